@@ -30,12 +30,14 @@ class ScriptRun:
     slowest: float = 1.0  # The learners' step times rise evenly from 1 to this.
     late: float = 0.0  # The second half of the learners starts after this share of the epoch.
     model_steps: float = 0.0  # the time that the trained weights need over a link in bf16; 0 is a free link
+    warm_up: float = 0.0  # as a share of the epoch
+    decays: bool = True
 
 
 def baselines(run: ScriptRun) -> tuple[ScriptRun, ScriptRun]:
     """The model before any training, and the script alone."""
     before = ScriptRun(DATA_PARALLEL, run.script, steps=0, seed=run.seed, weights=run.weights)
-    return before, replace(before, steps=run.steps, rate=run.rate)
+    return before, replace(before, steps=run.steps, rate=run.rate, warm_up=run.warm_up, decays=run.decays)
 
 
 def share_of_gain(before: float, alone: float, loss: float) -> float:
@@ -62,19 +64,28 @@ class Epoch:
 
 
 class DefaultTrainer:
-    """The defaults of Hugging Face's Trainer: AdamW, clipping, and a linear decay without a warm-up."""
+    """The defaults of Hugging Face's Trainer: AdamW, clipping, and a linear decay."""
 
     def __init__(self, run: ScriptRun, model: nn.Module, epoch: Epoch) -> None:
-        self._model, self._epoch, self._lr = model, epoch, SCRIPTS[run.script].lr * run.rate
+        self._run, self._model, self._epoch = run, model, epoch
         self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        self._optimizer = torch.optim.AdamW(self._trained, self._lr, weight_decay=0.0, fused=True)
+        self._optimizer = torch.optim.AdamW(
+            self._trained, SCRIPTS[run.script].lr * run.rate, weight_decay=0.0, fused=True
+        )
         self._progress = epoch.progress
+        self._schedule = torch.optim.lr_scheduler.LambdaLR(self._optimizer, self._share_of_rate)
+
+    def _share_of_rate(self, _: int) -> float:
+        if self._progress < self._run.warm_up:
+            return self._progress / self._run.warm_up
+        return (1 - self._progress) / (1 - self._run.warm_up) if self._run.decays else 1.0
 
     def step(self) -> int:
         """Returns the number of samples, which is 0 after the epoch's end."""
         if self._epoch.progress == 1:
             return 0
-        self._optimizer.param_groups[0]["lr"] = self._lr * (1 - self._progress)
+        if self._optimizer.state:  # Until now the optimizer shows the rate of its last step, which the learner reports.
+            self._schedule.step()
         self._model(batch := self._epoch.take()).backward()
         nn.utils.clip_grad_norm_(self._trained, 1.0, foreach=True)
         self._optimizer.step()

@@ -23,6 +23,12 @@ CONDITIONS = {
         ScriptRun(AUTO, "dpo", 4, steps=600, rate=10),
         ScriptRun(AUTO, "classifier", 4, steps=600, rate=10),
     ],
+    "warm-up": [
+        ScriptRun(AUTO, "lora", 4, warm_up=0.1),
+        ScriptRun(AUTO, "full", 2, rate=10, warm_up=0.1),
+        ScriptRun(AUTO, "classifier", 4, steps=600, warm_up=0.1),
+    ],
+    "constant rate": [ScriptRun(AUTO, "lora", 2, decays=False), ScriptRun(AUTO, "full", 4, decays=False)],
     "unequal speeds": [ScriptRun(AUTO, "lora", 4, slowest=2.0), ScriptRun(AUTO, "full", 4, rate=10, slowest=2.0)],
     "late second site": [ScriptRun(AUTO, "classifier", 4, late=0.25), ScriptRun(AUTO, "full", 2, late=0.25)],
     "slow links": [ScriptRun(AUTO, "lora", 4, steps=600, model_steps=24.0)],
@@ -62,8 +68,12 @@ def own_scripts(results: Results) -> Iterator[list[str]]:
     return by_script(results, ("lora", "full", "dpo", "classifier"), (0, 1, 2))
 
 
-def held_out_scripts(results: Results) -> Iterator[list[str]]:
+def larger_scripts(results: Results) -> Iterator[list[str]]:
     return by_script(results, ("gpt2-lora", "minilm"), (0,))
+
+
+def held_out_scripts(results: Results) -> Iterator[list[str]]:
+    return by_script(results, ("pythia-70m", "reranker"), (0,))
 
 
 def script_conditions(results: Results) -> Iterator[list[str]]:

@@ -15,7 +15,7 @@ from benchmarks.quality import task
 from benchmarks.quality.subwords import PRETRAINED, Files, python_manual, quotations
 
 PYTHIA, TINY_BERT = "EleutherAI/pythia-14m", "google/bert_uncased_L-2_H-128_A-2"
-MINI_LM = "sentence-transformers/all-MiniLM-L6-v2"
+MINI_LM, RERANKER = "sentence-transformers/all-MiniLM-L6-v2", "cross-encoder/ms-marco-MiniLM-L6-v2"
 LENGTH, PROMPT, COMMON_TOKENS, MOST_BYTES = 16, 3, 2000, 3_000_000
 
 
@@ -139,7 +139,9 @@ class Script:
         transformers.logging.set_verbosity_error()
         transformers.logging.disable_progress_bar()
         data, dtype = self.data(self.base), torch.float32 if weights == "float32" else torch.bfloat16
-        options: dict[str, Any] = {} if data.labels is None else {"num_labels": len(data.labels.unique())}
+        options: dict[str, Any] = {}
+        if data.labels is not None:
+            options = {"num_labels": len(data.labels.unique()), "ignore_mismatched_sizes": True}
         if weights == "nf4":
             options["quantization_config"] = transformers.BitsAndBytesConfig(
                 load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=dtype
@@ -150,6 +152,7 @@ class Script:
             table.data = table.data[data.vocabulary]
         if self.lora_rank:
             config = peft.LoraConfig(r=self.lora_rank, lora_alpha=16, fan_in_fan_out=self.base == PRETRAINED)
+            config.modules_to_save = None if data.labels is None else ["classifier"]
             model = peft.get_peft_model(model, config)
         for parameter in model.parameters():
             if parameter.requires_grad:
@@ -172,9 +175,13 @@ SCRIPTS = {
     "full": Script("SFT of all weights", PYTHIA, Sft, _MANUAL, 2e-5),
     "dpo": Script("DPO with LoRA", PYTHIA, Dpo, partial(preferences, files=python_manual), 1e-5, lora_rank=16),
     "classifier": Script("classifier", TINY_BERT, Classification, _kinds_of_text, 5e-5, batch=8, held_out_rows=768),
-    # These two had no part in choosing the rule or its constants.
     "gpt2-lora": Script(
         "distilgpt2 with LoRA", PRETRAINED, Sft, partial(passages, files=task.torch_docstrings), 2e-4, 8, 2, 96
     ),
     "minilm": Script("MiniLM as a classifier", MINI_LM, Classification, _parts_of_torch, 2e-5, batch=8),
+    # These two had no part in choosing the rule or its constants.
+    "pythia-70m": Script(
+        "Pythia-70M with LoRA", "EleutherAI/pythia-70m", Sft, partial(passages, files=quotations), 1e-4, 64, 4, 128
+    ),
+    "reranker": Script("a reranker as a classifier, with LoRA", RERANKER, Classification, _kinds_of_text, 3e-4, 16, 8),
 }

@@ -9,7 +9,7 @@ from dataclasses import replace
 from benchmarks.quality.faults import FAULTS
 from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
-from benchmarks.quality.script_tables import held_out_scripts, own_scripts, script_conditions
+from benchmarks.quality.script_tables import held_out_scripts, larger_scripts, own_scripts, script_conditions
 from benchmarks.quality.workloads import WORKLOADS
 
 PRETRAIN, NO_FLOOR, NO_PRESET = "preset=pretrain", "preset=pretrain iso_floor=0", "preset=none"
@@ -197,6 +197,7 @@ TABLES: dict[str, Callable[[Results], Table]] = {
     table.__name__: table
     for table in (
         own_scripts,
+        larger_scripts,
         held_out_scripts,
         script_conditions,
         language_models,

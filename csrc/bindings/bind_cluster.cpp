@@ -187,8 +187,9 @@ void bind_cluster(py::module_& m) {
   const auto on_learner_switch = [](void (Cluster::*method)(std::size_t, bool)) {
     return [method](PyCluster& self, std::size_t learner, bool on) { (self.get().*method)(self.index(learner), on); };
   };
-  const auto report_optimizer = [](PyCluster& self, std::size_t learner, bool orthogonal, double stride, std::optional<double> momentum) {
-    self.get().report_optimizer(self.index(learner), orthogonal, stride, momentum);
+  const auto report_optimizer = [](PyCluster& self, std::size_t learner, bool orthogonal, double stride, std::optional<double> momentum,
+                                   double peak_stride) {
+    self.get().report_optimizer(self.index(learner), {orthogonal, stride, momentum, peak_stride});
   };
   py::class_<PyCluster>(m, "VirtualCluster")
       .def(py::init(&make_cluster), py::arg("settings"), py::arg("layout"), py::arg("learners"), py::arg("seed"),
@@ -200,7 +201,8 @@ void bind_cluster(py::module_& m) {
       .def("start_learner", &PyCluster::start_learner, py::arg("learner"), py::arg("begin"))
       .def("freeze_learner", on_learner_switch(&Cluster::freeze_learner), py::arg("learner"), py::arg("frozen"))
       .def("partition_learner", on_learner_switch(&Cluster::partition_learner), py::arg("learner"), py::arg("cut_off"))
-      .def("report_optimizer", report_optimizer, py::arg("learner"), py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"))
+      .def("report_optimizer", report_optimizer, py::arg("learner"), py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"),
+           py::arg("peak_stride"))
       .def("poison", on_learner(&Cluster::poison), py::arg("learner"))
       .def("kill_syncer", [](PyCluster& self) { self.get().kill_syncer(); })
       .def("start_syncer", [](PyCluster& self) { self.get().start_syncer(); })

@@ -320,10 +320,10 @@ void bind_learner(py::module_& m) {
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("report_optimizer",
-           [](PyLearner& self, bool orthogonal, double stride, std::optional<double> momentum) {
-             self.get().report_optimizer(orthogonal, stride, momentum);
+           [](PyLearner& self, bool orthogonal, double stride, std::optional<double> momentum, double peak_stride) {
+             self.get().report_optimizer({orthogonal, stride, momentum, peak_stride});
            },
-           py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"), GilFree())
+           py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"), py::arg("peak_stride"), GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("report_script", [](PyLearner& self, std::map<std::string, std::string> script) { self.get().report_script(std::move(script)); },
            py::arg("script"), GilFree())

@@ -6,7 +6,7 @@ import gc
 import math
 import re
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -27,8 +27,8 @@ class Traits:
         self.orthogonal = any(_orthogonalises(one, group) for one in ones for group in one.param_groups)
         self._ones = [weakref.ref(one) for one in ones]
 
-    def report(self) -> tuple[bool, float, float | None]:
-        return self.orthogonal, self.stride(), self.momentum()
+    def report(self) -> tuple[bool, float, float | None, float]:
+        return self.orthogonal, self.stride(), self.momentum(), self.peak_stride()
 
     def momentum(self) -> float | None:
         """The least momentum of any parameter group, or None if there is no optimizer."""
@@ -37,10 +37,17 @@ class Traits:
 
     def stride(self) -> float:
         """How far a step moves the median weight when all gradients agree; 0 if the rate does not say, as with SGD."""
+        return self._median_stride(lambda group: group.get("lr"))
+
+    def peak_stride(self) -> float:
+        """The stride at the top of the schedule. It is 0 without one of torch's schedulers, which note that rate."""
+        return self._median_stride(lambda group: group.get("max_lr", group.get("initial_lr")))
+
+    def _median_stride(self, rate_of: Callable[[Mapping[str, Any]], object]) -> float:
         strides: dict[Tensor, float] = {}
         for one in filter(None, (reference() for reference in self._ones)):
             for group in one.param_groups:
-                stride = _stride_of(one, group)
+                stride = _stride_of(one, group, rate_of(group))
                 for tensor in group["params"]:  # a wrapper lists them too
                     strides[tensor] = max(stride, strides.get(tensor, 0.0))
         sizes = sorted((stride, tensor.numel()) for tensor, stride in strides.items() if tensor.requires_grad)
@@ -79,8 +86,7 @@ def _momentum_of(group: Mapping[str, Any]) -> float:
     return momentum if isinstance(momentum, float) and 0 < momentum < 1 and "train_mode" not in group else 0.0
 
 
-def _stride_of(optimizer: Optimizer, group: Mapping[str, Any]) -> float:
-    rate = group.get("lr")
+def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], rate: object) -> float:
     if isinstance(rate, Tensor) and rate.is_cpu:  # to read one on a device would wait for it
         rate = float(rate)
     if not isinstance(rate, float) or not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor

@@ -3,6 +3,7 @@ diloco_layer(core
     agreement.cpp
     bulk_link.cpp
     extrapolation.cpp
+    peak_stride.cpp
     island.cpp
     learner_core.cpp
     learner/adoptions.cpp

@@ -28,26 +28,28 @@ void Extrapolation::bound(const Bounds& bounds, bool is_new_run) {
   const bool was_sum = wanted_ >= static_cast<double>(bounds_.learners);
   bounds_ = bounds;
   if (syncs_ == 0.0) {
-    wanted_ = is_new_run ? std::max(1.0, expected()) : 1.0;
+    wanted_ = is_new_run ? expected() : 1.0;
   } else if (was_sum) {
     wanted_ = std::max(wanted_, std::min(expected(), most()));  // A sum goes on with those who join.
   }
 }
 
 void Extrapolation::observe(double agreement, double steps, double share) {
-  constexpr double kWindup = 1.3, kQuickest = 8.0, kMostNeeded = 0.1;
+  constexpr double kWindup = 1.3, kQuickest = 8.0, kMostNeeded = 0.1, kSteepestRise = 2.0;
   syncs_ += share;
   // A long round shows more of the curvature, so it gets less weight, except while the factor has yet to find its level.
   const double response = kQuickest / std::clamp(std::min(steps / 2.0, syncs_), 1.0, kQuickest);
   const double needed = kMostNeeded * std::clamp(std::log(factor() / expected()), -1.0, 1.0);
-  wanted_ = std::clamp(wanted_, bounds_.least / kWindup, most() * kWindup) * std::exp(share * response * (agreement - needed));
+  // The learners feel a longer step only a round or two later, so the factor rises slowly and falls at once.
+  const double change = std::min(response * (agreement - needed), std::log(kSteepestRise));
+  wanted_ = std::clamp(wanted_, bounds_.least / kWindup, most() * kWindup) * std::exp(share * change);
 }
 
 double Extrapolation::factor() const { return std::clamp(wanted_, bounds_.least, most()); }
 
 double Extrapolation::expected() const {
-  constexpr double kOfTrustRegion = 0.1;
-  return kOfTrustRegion * bounds_.trusted;
+  constexpr double kRoomOfMean = 6.0;  // Up to this edge of the trust region, a run begins with the mean.
+  return std::max(1.0, std::sqrt(bounds_.trusted / kRoomOfMean));
 }
 
 double Extrapolation::most() const { return std::max(bounds_.least, std::min(bounds_.trusted, static_cast<double>(bounds_.learners))); }
@@ -55,9 +57,9 @@ double Extrapolation::most() const { return std::max(bounds_.least, std::min(bou
 double leading_factor(const MergeJob& job) { return outer_gain(job.outer).long_run * job.iso.floor; }
 
 void drop_momentum(MergeJob& job, std::size_t learners) {
-  constexpr double kOfOneLearner = 0.7, kMostLearners = 8.0;
+  constexpr double kOfOneLearner = 0.7, kMostLearners = 8.0, kPower = 0.75;
   constexpr float kTrace = 1e-6F;  // Fitter::has_mask() finds the weights that have never moved by the zeros of the momentum.
-  const auto gain = static_cast<float>(kOfOneLearner * std::sqrt(std::min(static_cast<double>(learners), kMostLearners)));
+  const auto gain = static_cast<float>(kOfOneLearner * std::pow(std::min(static_cast<double>(learners), kMostLearners), kPower));
   job.iso.floor = job.iso.table_floor = static_cast<float>(leading_factor(job));
   job.iso.gain *= gain;
   job.iso.table_gain *= gain;
@@ -65,13 +67,15 @@ void drop_momentum(MergeJob& job, std::size_t learners) {
   job.outer.momentum = kTrace;
 }
 
-void extrapolate(MergeJob& job, double factor) {
-  constexpr float kGainOverFloor = 2.0F;  // The other directions are flatter than the leading ones, and bear a longer step.
-  if (factor <= leading_factor(job)) return;
+void extrapolate(MergeJob& job, double factor, double width) {
+  constexpr float kGainOverFloor = 2.5F;  // The other directions are flatter than the leading ones, and bear a longer step.
+  constexpr double kWide = 128.0, kOfNarrow = 0.5;
   const double of_averaged = outer_gain(job.outer).long_run;
   job.iso.floor = static_cast<float>(factor / of_averaged);
   job.iso.gain = std::max(job.iso.gain, kGainOverFloor * job.iso.floor);
   job.iso.table_gain = std::max(job.iso.table_gain, job.iso.gain);
+  // An adapter has few directions, so the isotropic merge hardly shortens its update.
+  job.iso.gain *= static_cast<float>(std::clamp(std::sqrt(width / kWide), kOfNarrow, 1.0));
   if (factor > of_averaged) set_rate_of_averaged(job, job.outer.lr * factor / of_averaged);
 }
 

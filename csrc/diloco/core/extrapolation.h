@@ -52,7 +52,7 @@ struct RoundMotion {
 double leading_factor(const MergeJob& job);
 // Each of these changes a job that has the fitted values of the preset. The early phase calls all three, in this order.
 void drop_momentum(MergeJob& job, std::size_t learners);
-void extrapolate(MergeJob& job, double factor);
+void extrapolate(MergeJob& job, double factor, double width);
 // Adds the change of velocity since the fragment's last round, times the steps by which the inner momentum lags behind the gradients.
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps);
 // The steps to look ahead, after so many steps of optimizers with this momentum.

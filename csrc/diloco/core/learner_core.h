@@ -67,6 +67,8 @@ struct OptimizerReported {  // as in Heartbeat
   bool orthogonal = false;
   double stride = 0.0;
   std::optional<double> momentum = {};
+  double peak_stride = 0.0;
+  bool operator==(const OptimizerReported&) const = default;
 };
 struct MovedToDevice {};  // between two boundaries: the learner `prepares` from now on
 struct LossReported {  // heartbeats carry it from now on

@@ -260,9 +260,7 @@ void Learner::report_script(std::map<std::string, std::string> script) {
   impl_->tell_core("report_script()", ScriptReported{std::move(script)});
 }
 void Learner::report_loss(double loss) { impl_->tell_core("report_loss()", LossReported{loss}); }
-void Learner::report_optimizer(bool orthogonal, double stride, std::optional<double> momentum) {
-  impl_->tell_core("step()", OptimizerReported{orthogonal, stride, momentum});
-}
+void Learner::report_optimizer(const OptimizerReported& optimizer) { impl_->tell_core("step()", optimizer); }
 
 void Learner::ask_ranks_to_finish(Seconds within_s) {
   impl_->check_process("ask_ranks_to_finish()");

@@ -110,7 +110,7 @@ class Learner {
   void report_batches(std::uint64_t digest);
   void report_script(std::map<std::string, std::string> script);
   // Tells the syncer about the inner optimizer; Heartbeat explains the values.
-  void report_optimizer(bool orthogonal, double stride, std::optional<double> momentum);
+  void report_optimizer(const OptimizerReported& optimizer);
   // `append` puts tensors behind those the store has: they are part of the model from now on, and are synchronised once the
   // run has them (core/syncer/growth.h). Training thread, between boundaries. Throws ConfigError for an island or several shards, and what
   // `append` throws; then nothing has changed.

@@ -167,7 +167,7 @@ class Cluster {
   void kill_syncer(std::uint32_t shard = 0);
   void start_syncer(std::uint32_t shard = 0);       // without state, unless it keeps some
   // As Learner's; its step may call this.
-  void report_optimizer(std::size_t learner, bool orthogonal, double stride, std::optional<double> momentum);
+  void report_optimizer(std::size_t learner, const OptimizerReported& optimizer);
   void poison(std::size_t learner);                 // its parameters become NaN at the next step
   void poison_huge(std::size_t learner);            // finite, and larger than any sum can be
   void stop_syncer(Seconds give_up_after_s, std::uint32_t shard = 0);  // SIGTERM

@@ -5,6 +5,7 @@
 #include <cmath>
 #include <nlohmann/json.hpp>
 
+#include "diloco/core/fit.h"
 #include "diloco/sim/invariants_impl.h"
 
 namespace diloco::sim {
@@ -45,14 +46,14 @@ void ShardInvariants::Impl::check_fit(const MergeJob& job) {
   }
   const bool is_extrapolated = job.iso.floor != static_cast<float>(settings.iso_floor) || job.retraction != 0.0F;
   if (is_extrapolated) return check_extrapolation(job);
-  const auto expect_used = [this](const char* name, float used) {
+  const auto expect_used = [this](const char* name, float used, float least_share = 1.0F) {
     const std::string logged = fitted.contains(name) ? fitted.at(name) : settings.get(name);
-    if (used != static_cast<float>(std::stod(logged)))
+    if (const auto value = static_cast<float>(std::stod(logged)); used > value || used < least_share * value)
       fail("fit", fmt::format("a merge uses {} = {}, and the log says {}", name, used, logged));
   };
   expect_used("outer_lr", job.outer.lr);
   expect_used("outer_momentum", job.outer.momentum);
-  expect_used("iso_gain", job.iso.gain);
+  expect_used("iso_gain", job.iso.gain, extrapolates(settings) ? 0.5F : 1.0F);  // That rule lowers the gain of narrow matrices.
 
   if (fitted.contains("outer_momentum") && (job.outer.momentum < 0.25F || job.outer.momentum > 0.75F)) {
     fail("fit", fmt::format("outer_momentum is fitted to {}", job.outer.momentum));

@@ -141,6 +141,7 @@ struct Heartbeat {
   double stride = 0.0;                       // how far that optimizer moves a weight in a step at full speed; 0 = not known
   std::map<std::string, std::string> script = {};  // its optimizer, batch and libraries, once in a session
   std::optional<double> momentum = {};             // of its optimizer, in [0, 1]; none if it has found no optimizer
+  double peak_stride = 0.0;                        // at the top of its schedule; 0 = not known
 };
 
 struct Arm {

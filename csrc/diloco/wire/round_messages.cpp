@@ -135,6 +135,7 @@ std::string pack_heartbeat(const Heartbeat& m) {
   json body = map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
   if (m.orthogonal) body["orthogonal"] = true;
   if (m.stride != 0.0) body["stride"] = m.stride;
+  if (m.peak_stride != 0.0) body["peak_stride"] = m.peak_stride;
   if (m.momentum) body["momentum"] = *m.momentum;
   if (!m.siblings.empty()) body["siblings"] = m.siblings;
   if (!m.script.empty()) body["script"] = m.script;
@@ -155,7 +156,7 @@ const std::string& plain_heartbeat() {
 std::string encode(const Heartbeat& m) {
   const bool says =
       m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss || m.batches != 0 || m.orthogonal || m.stride != 0.0;
-  return says || m.momentum || !m.script.empty() ? pack_heartbeat(m) : plain_heartbeat();
+  return says || m.momentum || m.peak_stride != 0.0 || !m.script.empty() ? pack_heartbeat(m) : plain_heartbeat();
 }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
@@ -170,6 +171,7 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
     m.lr = map.number("lr");
     m.orthogonal = map.has("orthogonal") && map.boolean("orthogonal");
     if (map.has("stride")) m.stride = map.number("stride");
+    if (map.has("peak_stride")) m.peak_stride = map.number("peak_stride");
     if (map.has("momentum")) m.momentum = map.number("momentum");
     if (m.momentum && (*m.momentum < 0.0 || *m.momentum > 1.0)) throw Refused("momentum must be between 0 and 1");
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");

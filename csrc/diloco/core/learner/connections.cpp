@@ -109,11 +109,8 @@ void Connections::on_grow(const Grow& grow) {
 
 // The syncer must know of a change before the next step, which may open a round.
 void Connections::on_optimizer(const OptimizerReported& optimizer) {
-  const bool urgent =
-      optimizer.orthogonal != counters().orthogonal || optimizer.stride != counters().stride || optimizer.momentum != counters().momentum;
-  counters().momentum = optimizer.momentum;
-  counters().orthogonal = optimizer.orthogonal;
-  counters().stride = optimizer.stride;
+  const bool urgent = optimizer != counters().optimizer;
+  counters().optimizer = optimizer;
   if (!urgent) return;
   for (auto& link : links_) {
     if (link.welcomed()) beat(link);
@@ -323,9 +320,10 @@ void Connections::beat(ShardLink& link) {
   link.liveness.said(now());
   Heartbeat beat;
   beat.lr = counters().lr;
-  beat.orthogonal = counters().orthogonal;
-  beat.stride = counters().stride;
-  beat.momentum = counters().momentum;
+  beat.orthogonal = counters().optimizer.orthogonal;
+  beat.stride = counters().optimizer.stride;
+  beat.peak_stride = counters().optimizer.peak_stride;
+  beat.momentum = counters().optimizer.momentum;
   beat.loss = counters().loss;
   beat.batches = counters().batches;
   if (!counters().script.empty() && std::exchange(link.script_told_in, link.session) != link.session) beat.script = counters().script;

@@ -20,9 +20,7 @@ class Context {
     std::uint64_t steps = 0, tokens = 0, largest_step = 0;
     Clock clock = 0;
     double lr = 0.0;
-    bool orthogonal = false;
-    double stride = 0.0;
-    std::optional<double> momentum;
+    OptimizerReported optimizer;
     std::optional<double> loss;
     std::uint64_t batches = 0;
     std::map<std::string, std::string> script;

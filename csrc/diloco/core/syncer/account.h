@@ -58,7 +58,7 @@ struct Account : Life {
   std::vector<Clock> due;                            // per fragment, trigger = arrival: its clock at the next pull
   std::optional<double> loss;                        // as in its last heartbeat
   bool orthogonal = false;                           // likewise
-  double stride = 0.0;                               // likewise
+  double stride = 0.0, peak_stride = 0.0;            // likewise
   std::optional<double> momentum;                    // likewise
   std::map<std::string, std::string> script;         // as in the last heartbeat that had it
   std::vector<Version> adopted;                      // last known

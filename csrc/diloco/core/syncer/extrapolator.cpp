@@ -16,16 +16,19 @@ namespace {
 // Tables are not extrapolated, and the drift of their unused rows would always agree with itself.
 bool is_extrapolated(const TensorSpec& tensor, const Settings& settings) { return !tensor.buffer && !is_floored_table(tensor, settings); }
 
-// A step that moves every weight of such a matrix by 1 has at most this spectral norm. Vectors count only in a model without matrices.
+// A step that moves every weight by 1 changes a layer's outputs by about this much. The shorter side of an adapter is its rank.
+// Vectors count only in a model without matrices.
 double width_of(const Layout& layout, const Settings& settings) {
   for (const std::size_t dimensions : {2, 0}) {
-    double elements = 0.0, matrices = 0.0;
+    double elements = 0.0, sum = 0.0;
     for (const TensorSpec& tensor : layout.tensors) {
       if (tensor.shape.size() < dimensions || !is_extrapolated(tensor, settings)) continue;
-      elements += static_cast<double>(tensor.numel());
-      matrices += static_cast<double>(MatrixStack::of(tensor.shape).count);
+      const MatrixStack stack = MatrixStack::of(tensor.shape);
+      const auto size = static_cast<double>(tensor.numel());
+      elements += size;
+      sum += size * (dimensions == 0 ? std::sqrt(size) : static_cast<double>(std::min(stack.rows, stack.columns)));
     }
-    if (elements > 0.0) return std::sqrt(elements / matrices);
+    if (elements > 0.0) return sum / elements;
   }
   return 0.0;
 }
@@ -34,23 +37,20 @@ double width_of(const Layout& layout, const Settings& settings) {
 
 void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long) {
   round.extrapolation = round.agreement = factor_ = std::nullopt;
-  const std::optional<Members> members = extrapolates(settings()) && !is_long ? members_of(round) : std::nullopt;
-  if (!members) return;
+  if (settings().trust_radius == 0.0 || is_long) return;
+  if (!extrapolates(settings())) return say_why_not("your own settings fix the outer step");
+  const std::optional<Members> members = members_of(round);
+  if (!members) return say_why_not("the learners of a round have found no torch optimizer");
   follow_model();
+  peak_.observe(members->strides, round.clock, members->steps);
   Track& track = tracks_.at(round.fragment);
-  if (gives_up(round, track, std::max(stride_, members->stride))) return;
-  const bool early = round.clock < kEarlySteps;
+  const std::optional<double> trusted = trusted_factor(round.clock);
+  if (!trusted || gives_up(round, track, peak_.value())) return;
+  const bool early = is_early(round.clock);
   learners = std::max<std::size_t>(learners, std::lround(members->count));
 
-  stride_ = std::max(stride_, members->stride > 0.0 ? members->stride : members->measured_stride);
-  const double speed = width_ * stride_;
-  // A warm-up does not tell where it will end. One that ends beyond the trust region is that of pretraining, which the fitted values suit.
-  const bool warms_up = track.peak_stride > 0.0 && members->stride > 1.001 * track.peak_stride;
-  track.peak_stride = std::max(track.peak_stride, members->stride);
-  has_warm_up_ = has_warm_up_ || warms_up;
-  if (warms_up || (has_warm_up_ && speed > settings().trust_radius)) return;
-  const double least = leading_factor(job), trusted = speed > 0.0 && sampled_fragments_ > 0 ? settings().trust_radius / speed : least;
-  extrapolation_.bound({least, trusted, learners}, early);
+  const double least = leading_factor(job);
+  extrapolation_.bound({least, *trusted, learners}, early);
   round.agreement = track.agreement.next(job, track.sampled);
   if (round.agreement) extrapolation_.observe(*round.agreement, members->steps, 1.0 / static_cast<double>(sampled_fragments_));
   const double sum = std::min(members->count / job.share, static_cast<double>(learners));
@@ -58,9 +58,9 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   round.extrapolation = factor_ = factor;
 
   if (early) drop_momentum(job, learners);
-  extrapolate(job, factor);
-  const RoundMotion motion{members->steps * job.share, members->stride, job.outer.lr};
-  if (early) make_up_for_first_round(job, round, track, motion.steps, sum);
+  extrapolate(job, factor, width_);
+  const RoundMotion motion{members->steps * job.share, members->strides.reported, job.outer.lr};
+  if (early) make_up_for_first_round(job, round, track, motion.steps * members->strides.present(), sum);
   // The outer state holds the last round's merged pseudo-gradient, unless that round has failed or the weights were replaced.
   if (early && track.motion && track.version == job.previous->version) {
     const double age = std::max(0.0, static_cast<double>(round.clock) - members->steps);
@@ -70,14 +70,30 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   track.version = job.next_version;
 }
 
+// Returns the edge of the trust region, or nothing if the fitted values apply. Those are made for long runs at the rates of pretraining.
+std::optional<double> Extrapolator::trusted_factor(Clock clock) {
+  const double speed = width_ * peak_.value();
+  const bool is_beyond = speed > settings().trust_radius;
+  if (!is_beyond && peak_.is_known()) return speed > 0.0 && sampled_fragments_ > 0 ? settings().trust_radius / speed : 1.0;
+  left_early_phase_ = left_early_phase_ || peak_.has_long_warm_up();
+  if (is_early(clock)) return 1.0;
+  say_why_not(is_beyond ? "the learning rate is as high as in pretraining"
+                        : "the learning rate is still rising, and no torch scheduler says how far");
+  return std::nullopt;
+}
+
+void Extrapolator::say_why_not(const std::string& reason) {
+  if (said_.insert(reason).second) log(LogLevel::kInfo, "preset-choice", "the preset does not extrapolate, because " + reason);
+}
+
 // The first round can be a quarter of a short run. Later rounds that bear the sum add what it withheld, as fast as they agree.
-void Extrapolator::make_up_for_first_round(MergeJob& job, const Round& round, Track& track, double steps, double sum) {
+void Extrapolator::make_up_for_first_round(MergeJob& job, const Round& round, Track& track, double distance, double sum) {
   const double factor = round.extrapolation.value_or(sum);
-  if (job.previous->outer_steps == 0) track.withheld_steps = std::max(0.0, sum - factor) * steps;
-  if (factor < sum) return;
-  const double added = std::clamp(round.agreement.value_or(0.0) * sum * steps, 0.0, track.withheld_steps);
-  track.withheld_steps -= added;
-  job.outer.lr *= static_cast<float>(1.0 + added / (sum * steps));
+  if (job.previous->outer_steps == 0) track.withheld = std::max(0.0, sum - factor) * distance;
+  if (factor < sum || distance == 0.0) return;
+  const double added = std::clamp(round.agreement.value_or(0.0) * sum * distance, 0.0, track.withheld);
+  track.withheld -= added;
+  job.outer.lr *= static_cast<float>(1.0 + added / (sum * distance));
 }
 
 // A script that prunes or projects a tensor undoes an outer step at once, and a longer step would make that swing ever wider. It shows in
@@ -118,8 +134,9 @@ std::optional<Extrapolator::Members> Extrapolator::members_of(const Round& round
     squares += weight * weight;
     all.steps += weight * steps;
     all.momentum += weight * account.momentum.value_or(0.0);
-    all.stride += weight * std::clamp(account.stride, 0.0, 1.0);
-    all.measured_stride += weight * kFullOverUsualSpeed * member.norm / (root_of_size * steps);
+    all.strides.reported += weight * std::clamp(account.stride, 0.0, 1.0);
+    all.strides.announced_peak += weight * std::clamp(account.peak_stride, 0.0, 1.0);
+    all.strides.measured += weight * kFullOverUsualSpeed * member.norm / (root_of_size * steps);
   }
   if (!has_optimizer) return std::nullopt;
   all.count = 1.0 / squares;

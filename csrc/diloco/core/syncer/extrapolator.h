@@ -6,10 +6,13 @@
 #include <cstdint>
 #include <map>
 #include <optional>
+#include <set>
+#include <string>
 #include <vector>
 
 #include "diloco/core/agreement.h"
 #include "diloco/core/extrapolation.h"
+#include "diloco/core/peak_stride.h"
 #include "diloco/core/syncer/component.h"
 
 namespace diloco::syncer_core {
@@ -20,6 +23,7 @@ class Extrapolator : Component {
 
   // Changes a job that has the fitted values, and notes the reasons in the round. `is_long` says that it follows an outage.
   void apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long);
+  bool is_early(Clock clock) const { return clock < kEarlySteps && !left_early_phase_; }
   // That of the last round, if the rule applied to it.
   std::optional<double> factor() const { return factor_; }
 
@@ -29,30 +33,32 @@ class Extrapolator : Component {
     Agreement agreement;
     std::optional<RoundMotion> motion;  // of the round that made `version`, if that was in the early phase
     Version version;
-    double withheld_steps = 0.0;       // by which its first round, which had no measurement, fell short of the sum
+    double withheld = 0.0;             // the distance by which its first round, which had no measurement, fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
     bool given_up = false;
-    double peak_stride = 0.0;
   };
   // Weighted means over the members of a round.
   struct Members {
     double count = 0.0;  // of as many equal ones as have the same sum
     double steps = 0.0, momentum = 0.0;
-    double stride = 0.0, measured_stride = 0.0;
+    Strides strides;
   };
   std::optional<Members> members_of(const Round& round) const;
-  static void make_up_for_first_round(MergeJob& job, const Round& round, Track& track, double steps, double sum);
+  static void make_up_for_first_round(MergeJob& job, const Round& round, Track& track, double distance, double sum);
+  std::optional<double> trusted_factor(Clock clock);
+  void say_why_not(const std::string& reason);
   bool gives_up(const Round& round, Track& track, double stride) const;
   void follow_model();
 
   Extrapolation extrapolation_;
   std::optional<double> factor_;
   std::map<FragmentId, Track> tracks_;
-  Plan plan_;            // that the tracks were made for
-  double width_ = 0.0;   // the root of the mean size of a matrix
-  double stride_ = 0.0;  // the longest so far, since the extrapolation must not undo a schedule's decay
+  Plan plan_;           // that the tracks were made for
+  double width_ = 0.0;  // the mean of the matrices' shorter sides
+  PeakStride peak_;
   std::size_t sampled_fragments_ = 0;
-  bool has_warm_up_ = false;
+  bool left_early_phase_ = false;
+  std::set<std::string> said_;
 };
 
 }  // namespace diloco::syncer_core

@@ -38,7 +38,7 @@ void Fitter::follow(Clock clock) {
   if (!settings().fit || std::exchange(followed_, clock) == clock) return;
   std::uint32_t interval = fit_.sync_every;
   const auto has_optimizer = [](const Session& session) { return session.account->momentum.has_value(); };
-  if (clock < kEarlySteps && extrapolates(settings()) && is_fitted(settings(), "sync_every") &&
+  if (extrapolator_.is_early(clock) && extrapolates(settings()) && is_fitted(settings(), "sync_every") &&
       std::ranges::any_of(sessions_.live(), has_optimizer)) {
     const RunTraits run = measure();
     interval = early_interval(clock, std::max({run.up_steps, run.down_steps, run.merge_steps}), interval);

@@ -37,6 +37,7 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->loss = heartbeat.loss;
   session.account->orthogonal = heartbeat.orthogonal;
   session.account->stride = heartbeat.stride;
+  session.account->peak_stride = heartbeat.peak_stride;
   session.account->momentum = heartbeat.momentum;
   if (!heartbeat.script.empty()) {
     session.account->script = heartbeat.script;
