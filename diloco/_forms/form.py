@@ -8,10 +8,11 @@ import zipfile
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._synced import replacing
+from diloco._checkpoint.atomic import replacing
+from diloco._checkpoint.manifest import Object
 
 FORM = "form.zip"
-_INDEX, _FORMAT = "form.json", 1
+_INDEX, _FORMAT = "form.json", 2
 
 
 class Entry(NamedTuple):
@@ -27,6 +28,7 @@ class Form(NamedTuple):
     entries: dict[str, Entry]
     load: str  # how to load it, with PATH in place of the path
     untrained: str = ""  # the file beside this one that has the tensors which the syncer lacks
+    sha256: str | None = None  # of that file, since format 2
 
 
 def write_form(file: Path, form: Form, others: Path) -> None:
@@ -47,13 +49,38 @@ def read_form(file: Path, others: Path | None = None) -> Form:
     """Puts the small files into the folder `others`. Raises ValueError if it is damaged or of a later version."""
     try:
         with zipfile.ZipFile(file) as archive:
+            _check_size(archive, file.stat().st_size)
             index = json.loads(archive.read(_INDEX))
-            if (version := index.pop("format")) != _FORMAT:
+            if (version := index.pop("format")) not in (1, _FORMAT):
                 raise ValueError(f"expected format {_FORMAT} in {file}, got {version!r}; use a newer version of diloco")
             if others:
                 archive.extractall(others, [name for name in archive.namelist() if name != _INDEX])
+        if not (isinstance(index["entries"], dict) and isinstance(index.get("untrained", ""), str)):
+            raise TypeError("expected its entries by name, and the name of a file")
         if not str.isprintable(index["load"]):
             raise TypeError("its advice is no line of text")
-        return Form(**index | {"entries": {key: Entry(*entry) for key, entry in index["entries"].items()}})
-    except (zipfile.BadZipFile, KeyError, TypeError) as error:
+        return Form(**index | {"entries": {key: _checked(Entry(*entry)) for key, entry in index["entries"].items()}})
+    except (zipfile.BadZipFile, EOFError, KeyError, TypeError, AttributeError, RuntimeError) as error:
         raise ValueError(f"{file} is damaged ({error}); a learner writes it again at its first step") from None
+
+
+def untrained_file(file: Path, form: Form) -> Path:
+    """Returns the file of frozen weights that the form names. Raises ValueError unless that is as it was written."""
+    untrained = Object(file.with_name(form.untrained), form.sha256)
+    if fault := untrained.fault():
+        raise ValueError(f"{fault}; remove it, and the next training writes it again")
+    return untrained.file
+
+
+def _check_size(archive: zipfile.ZipFile, size: int) -> None:
+    """Refuses an archive that would grow when it is unpacked. A learner compresses nothing."""
+    members = archive.infolist()
+    if any(one.compress_type != zipfile.ZIP_STORED for one in members) or sum(one.file_size for one in members) > size:
+        raise zipfile.BadZipFile("expected files that are not compressed")
+
+
+def _checked(entry: Entry) -> Entry:
+    counts = [*entry.shape, *(entry.part or ())]
+    if not (isinstance(entry.source, str) and all(isinstance(count, int) and count >= 0 for count in counts)):
+        raise TypeError("expected a name and whole numbers in each entry")
+    return entry

@@ -1,15 +1,8 @@
-"""diloco.snapshot(): collects a coloured cut of a running system into a folder, and the index of such a folder.
-
-FOLDER/manifest.json, fragment-*.safetensors      the syncer, as in a state directory
-       learner-N-part-R.safetensors               unmerged work, moments, own state
-       learner-N-schedule.safetensors             shared state
-       snapshot.json                              who is in it, and the SHA-256 of their files and of itself
-"""
+"""diloco.snapshot(): collects a coloured cut of a running system into a folder."""
 
 from __future__ import annotations
 
 import glob
-import hashlib
 import json
 import os
 import shutil
@@ -22,12 +15,9 @@ from typing import Any
 
 from diloco import _shards, config
 from diloco._arguments import address, path, seconds, text
-from diloco._synced import fault_of, sync, write_synced
-from diloco.config import document
+from diloco._checkpoint.atomic import sync, write_hashed
+from diloco._checkpoint.snapshot import FORMAT, write_index
 from diloco.recovery.line import Line, chunks
-
-FORMAT = 1
-_INDEX = "snapshot.json"
 
 
 def snapshot(
@@ -74,8 +64,7 @@ def snapshot(
             index = _collect(lines, draft, patience_s, progress, text("learners", learners))
         for name in ("lock", "manifest.before.json"):
             (draft / name).unlink(missing_ok=True)
-        write_synced(draft / _INDEX, [json.dumps(index | {"sha256": _digest(index)}, indent=1).encode()])
-        sync(draft)
+        write_index(draft, index)
         draft.rename(target)
         sync(target.parent)
         for killed in target.parent.glob(f"{glob.escape(target.name)}.partial-*"):
@@ -84,26 +73,6 @@ def snapshot(
     finally:
         shutil.rmtree(draft, ignore_errors=True)
     return index
-
-
-def read_index(folder: Path) -> dict[str, Any]:
-    """ValueError if it is no snapshot, of a newer format, or damaged."""
-    try:
-        index: dict[str, Any] = dict(json.loads(document(folder / _INDEX, "index", 256)))
-    except (OSError, ValueError, TypeError) as error:
-        raise ValueError(f"'{folder}' is no snapshot: expected a directory of `diloco snapshot` ({error})") from error
-    if index.pop("sha256", None) != _digest(index):
-        raise ValueError(f"'{folder / _INDEX}' is damaged; restore it from a copy, or take an older snapshot")
-    if index["format"] != FORMAT:
-        raise ValueError(f"snapshot '{folder}' has format {index['format']}, expected {FORMAT}; use a newer diloco")
-    return index
-
-
-def verify(folder: Path, files: dict[str, str]) -> None:
-    """ValueError naming the first file that is missing or not as it was written."""
-    for name, written in files.items():
-        if fault := fault_of(folder / name, written):
-            raise ValueError(f"{fault}; restore it from a copy, or take an older snapshot")
 
 
 def _collect(
@@ -132,7 +101,8 @@ def _collect(
             for stem, (part, parcel) in wanted.items():
                 line.ask(incarnation, part, parcel)
                 file = draft / f"learner-{number}-{stem}.safetensors"
-                files[file.name] = write_synced(file, chunks(line, patience_s))
+                files[file.name] = write_hashed(file, chunks(line, patience_s))
+                sync(file)
             learners[name] = {"files": files, "merged_to": [table.get(incarnation, 0) for table in merged]}
         except ConnectionError as error:
             missing[name] = str(error)
@@ -140,7 +110,3 @@ def _collect(
                 file.unlink()
     index = {"format": FORMAT, "id": uuid.uuid4().hex, "colour": cut["colour"], "versions": cut["versions"]}
     return index | {"learners": learners, "missing": missing}
-
-
-def _digest(index: dict[str, Any]) -> str:
-    return hashlib.sha256(json.dumps(index).encode()).hexdigest()

@@ -14,34 +14,50 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 from diloco import config
+from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.manifest import Checkpoint
 from diloco._errors import coded
+from diloco._launcher.core.events import Found
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.admission import has_joined, invited_sites
 from diloco._launcher.state.aside import Aside, entries_of
 from diloco._launcher.state.default_preset import with_default_preset
+from diloco._launcher.state.going_back import rescue_links, wanted_snapshot
 from diloco._launcher.state.model_folder import folders_in
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
 from diloco._launcher.state.timeline_files import has_state
 from diloco._light import light
 from diloco._run_directory import RunDirectory
-from diloco._shelf import Copy
-from diloco._synced import replace_synced
 from diloco._tools.command import CommandError
 from diloco._tools.export.supplements import copy_supplements
 
 _OF_A_FIRST_SITE = ("events*", "history.json", "report.html", "*.safetensors", "rescued", "moved-*", "inherited.json")
 
 
-def take_up_role(options: LaunchOptions, say: Callable[[str], None]) -> LaunchOptions:
-    directory = options.directory
+def check_role(options: LaunchOptions) -> None:
     if options.keys.exists() and has_joined(options) != bool(options.join):
         raise CommandError(f"this job is from before a take-over, and no longer fits {options.out}; launch it again")
-    if options.join:
-        if directory.timeline_file.exists():
-            say(_step_down(options))
-        return options
-    if options.site and (joined := present_timeline(directory)):
+
+
+def survey(options: LaunchOptions) -> Found:
+    """Looks at what the site's directory holds, for the machine to decide on."""
+    try:
+        wants_snapshot = wanted_snapshot(options) is not None
+    except CommandError:  # Going back then fails with it, so that the launch leaves its result.
+        wants_snapshot = True
+    return Found(
+        first_state=options.directory.timeline_file.exists(),
+        joined_state=bool(options.site and options.directory.timelines()),
+        rescued_weights=bool(rescue_links(options)),
+        wants_snapshot=wants_snapshot,
+    )
+
+
+def take_over_state(options: LaunchOptions, say: Callable[[str], None]) -> None:
+    """Turns what the site has kept as a joined one into the state of a first site."""
+    directory = options.directory
+    if joined := present_timeline(directory):
         if not directory.timeline_file.exists():
             say(_make_state(options, copy_to_take_over(options, say)))
         aside = Aside(options, ExitStack())
@@ -49,7 +65,11 @@ def take_up_role(options: LaunchOptions, say: Callable[[str], None]) -> LaunchOp
         _move_learners(joined, directory, options.site)
         aside.move(directory.path, [joined.path])
         say(f"What this site kept as a joined one is now in {aside.folder}, which you can remove.")
-    if options.take_over and not (directory.inherited_file.exists() and _can_go_on(options)):
+
+
+def with_run_settings(options: LaunchOptions) -> LaunchOptions:
+    """Adds the settings that a first site's stored run implies."""
+    if options.take_over and not (options.directory.inherited_file.exists() and _can_go_on(options)):
         raise _no_copy(options)
     return with_default_preset(with_inherited_settings(options))
 
@@ -61,7 +81,7 @@ def _can_go_on(options: LaunchOptions) -> bool:
     return bool(has_weights or has_state(options) or invited_sites(options.keys))
 
 
-def copy_to_take_over(options: LaunchOptions, say: Callable[[str], None]) -> Copy:
+def copy_to_take_over(options: LaunchOptions, say: Callable[[str], None]) -> Checkpoint:
     if copy := best_copy(options.directory, say):
         return copy
     raise _no_copy(options)
@@ -84,18 +104,17 @@ def _no_copy(options: LaunchOptions) -> CommandError:
     return CommandError(coded("take-over-refused", f"{text}. Take the run over at a site that has trained in it"), 1)
 
 
-def _make_state(options: LaunchOptions, copy: Copy) -> str:
+def _make_state(options: LaunchOptions, copy: Checkpoint) -> str:
     from diloco._launcher.state.kept_weights import KeptWeights
 
-    note, directory = copy.note, options.directory
-    trained = note["trained"] | {"": max(0, note["tokens"] - sum(note["trained"].values()))}
-    settings = light.chosen_settings(note["settings"], set(note["fitted"]))
-    values, data = KeptWeights(copy).tensor, json.dumps(note["data"]) if "data" in note else ""
-    light.store_kept(
-        str(options.state), note["outline"], values, note["versions"], settings, note["clock"], trained, data
-    )
-    replace_synced(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
-    replace_synced(directory.timeline_file, taken_over(secrets.token_hex(4), note["timeline"]) + "\n")
+    metadata, directory = copy.metadata, options.directory
+    trained = metadata["trained"] | {"": max(0, metadata["tokens"] - sum(metadata["trained"].values()))}
+    settings = light.chosen_settings(metadata["settings"], set(metadata["fitted"]))
+    values, data = KeptWeights(copy).tensor, json.dumps(metadata["data"]) if "data" in metadata else ""
+    outline, versions, clock = metadata["outline"], metadata["versions"], metadata["clock"]
+    light.store_kept(str(options.state), outline, values, versions, settings, clock, trained, data)
+    replace_text(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
+    replace_text(directory.timeline_file, taken_over(secrets.token_hex(4), metadata["timeline"]) + "\n")
     return (
         f"This site takes the run over with {described(copy)}. The outer momentum, all work that those weights lack, "
         "and the old first site's snapshots and logs are not carried over. The keys are new, so every other site needs "
@@ -103,7 +122,8 @@ def _make_state(options: LaunchOptions, copy: Copy) -> str:
     )
 
 
-def _step_down(options: LaunchOptions) -> str:
+def step_down(options: LaunchOptions) -> str:
+    """Sets the files of a former first site aside, and returns a sentence about that."""
     directory, aside = options.directory, Aside(options, ExitStack())
     _move_learners(directory, directory.of_timeline(directory.timeline_file.read_text().strip()), options.site)
     aside.move(directory.path, [one for pattern in _OF_A_FIRST_SITE for one in directory.path.glob(pattern)])
@@ -115,8 +135,8 @@ def _step_down(options: LaunchOptions) -> str:
 
 def _move_learners(source: RunDirectory, target: RunDirectory, site: str) -> None:
     """Their state and their own files. Those of a run's original first site get the site's name."""
-    copy_supplements(source.path, target.parting_states)
-    for old, new in ((source.parting_states, target.parting_states), (source.learners, target.learners)):
+    copy_supplements(source.path, target.learner_states)
+    for old, new in ((source.learner_states, target.learner_states), (source.learners, target.learners)):
         for entry in list(old.glob("*learner-*")):
             new.mkdir(parents=True, exist_ok=True)
             shutil.move(entry, new / learner_name(entry.name.rpartition("learner-")[2], site))

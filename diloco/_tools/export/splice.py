@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from safetensors import SafetensorError, safe_open
 
+from diloco._checkpoint.atomic import replacing
 from diloco._safetensors import DTYPES, lay_out, read_head
-from diloco._synced import replacing
 
 _PIECE = 4 << 20
 _NAMES = {dtype.code: name for name, dtype in DTYPES.items()}
@@ -34,6 +34,8 @@ def metadata_of(file: Path) -> dict[str, str]:
 def tensors_in(file: Path) -> dict[str, Stored]:
     metadata_of(file)
     head, begin = read_head(file)
+    if unknown := {one["dtype"] for one in head.values()} - _NAMES.keys():
+        raise ValueError(f"expected the dtypes of a model in {file}, got {min(unknown)}")
     return {
         name: Stored(_NAMES[one["dtype"]], one["shape"], file, [range(*(begin + at for at in one["data_offsets"]))])
         for name, one in head.items()

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import fnmatch
-import json
 import os
 import shutil
 from pathlib import Path
 
+from diloco._checkpoint.atomic import replacing
 from diloco._forms.form import FORM, read_form
 from diloco._forms.line import Line, Listed
 from diloco._run_directory import RECEIVED, RunDirectory
-from diloco._synced import replacing
-from diloco._tools.export.splice import metadata_of, splice, tensors_in
 
 _CONSTANTS = "constants-*.safetensors"
 
 
 def form_of(folder: Path) -> Path | None:
     return next(iter(_found(folder, FORM)), None)
+
+
+def constants_of(folder: Path) -> list[Path]:
+    return _found(folder, _CONSTANTS)
 
 
 def supplements_of(folder: Path) -> list[Path]:
@@ -80,16 +82,8 @@ def drop_unused(folder: Path) -> None:
             file.unlink()
 
 
-def correct(model: Path, folder: Path) -> None:
-    """Rewrites an export if `folder` has changed constants. OSError or ValueError if that fails."""
-    if files := _found(folder, _CONSTANTS):
-        dropped = {name for file in files for name in json.loads(metadata_of(file).get("dropped", "[]"))}
-        kept = {name: one for file in (model, *files) for name, one in tensors_in(file).items() if name not in dropped}
-        splice(model, kept, {alias: name for alias, name in metadata_of(model).items() if name in kept})
-
-
 def _found(folder: Path, pattern: str) -> list[Path]:
     """In a snapshot, a state directory, or the directory that learners are given."""
-    places = folder, folder / "learners", RunDirectory(folder).parting_states
+    places = folder, folder / "learners", RunDirectory(folder).learner_states
     current = (place / RECEIVED if (place / RECEIVED).is_dir() else place for place in places)
     return sorted(file for place in current for file in place.glob(pattern))

@@ -10,7 +10,7 @@ from launch import run_diloco
 from launched import SCRIPT, SMALL, events, logs, training, until
 from safetensors.torch import load_file
 
-from diloco._launcher.core.events import How
+from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.view import View
 from diloco._launcher.state.endings import Report, Reports, task_of
 from diloco._launcher.state.presence import await_result
@@ -132,12 +132,12 @@ def test_the_rank_that_ends_first_decides_and_takes_the_others_along(end, code, 
 @pytest.mark.parametrize(
     ("hosts", "returncode", "how"),
     [
-        ([(How.FAILED, 2), (How.KILLED, 1)], 70, How.KILLED),
-        ([("", 0), (How.FAILED, 1)], 137, How.FAILED),
-        ([(How.FAILED, 1), (How.WENT_BACK, 2)], 70, How.WENT_BACK),
-        ([(How.FINISHED, 1), ("", 0)], 0, How.KILLED),
-        ([(How.FINISHED, 1), (How.FINISHED, 2)], 0, How.FINISHED),
-        ([], 71, How.HUNG),
+        ([(Outcome.FAILED, 2), (Outcome.KILLED, 1)], 70, Outcome.KILLED),
+        ([("", 0), (Outcome.FAILED, 1)], 137, Outcome.FAILED),
+        ([(Outcome.FAILED, 1), (Outcome.WENT_BACK, 2)], 70, Outcome.WENT_BACK),
+        ([(Outcome.FINISHED, 1), ("", 0)], 0, Outcome.KILLED),
+        ([(Outcome.FINISHED, 1), (Outcome.FINISHED, 2)], 0, Outcome.FINISHED),
+        ([], 71, Outcome.HUNG),
     ],
 )
 def test_the_host_that_ends_first_decides(hosts, returncode, how, tmp_path):
@@ -160,5 +160,31 @@ def test_a_launch_that_ends_while_merging_is_paused_says_what_the_model_lacks(pr
 def test_stored_records_of_a_launch_are_still_read():
     run = RunDirectory(Path(__file__).parents[2] / "released/records-1")
     reports = Reports(run, "learner-0", 1)
-    assert reports.how(0) is How.FAILED and await_result(run)["codes"] == ["failed-after-training"]
+    assert reports.how(0) is Outcome.FAILED and await_result(run)["codes"] == ["failed-after-training"]
     assert [report.task for report in reports.read()] == [task_of(["-m", "train"], View())]
+
+
+FAILS_ONCE = """
+import os, time, torch, diloco
+from torch.distributed.fsdp import fully_shard
+torch.distributed.init_process_group("gloo")
+model = fully_shard(torch.nn.Linear(4, 4))
+optimizer = diloco.DiLoCoOptimizer(torch.optim.Adam(model.parameters()), model, tokens=lambda: 1)
+steps = {"made": 0}
+optimizer.recover(own={"steps": type("Steps", (), {"state_dict": steps.copy, "load_state_dict": steps.update})})
+found = [steps["made"], *(int(state["step"]) for state in optimizer.state.values())]
+print(found, file=open(f"found-{os.environ['RANK']}", "a"), flush=True)
+for _ in range(42):
+    model(torch.ones(4)).sum().backward()
+    steps["made"] += 1
+    optimizer.step()
+    time.sleep(0.02)
+assert found[0], "a bad batch"
+optimizer.close(finish=True)
+"""
+
+
+def test_an_island_whose_script_fails_is_restarted_with_its_state(launch, tmp_path):
+    (tmp_path / "train.py").write_text(FAILS_ONCE)
+    assert launch("", "--ranks", 2, "--setting", "sync_every=4").wait(200) == 0, logs(tmp_path / "run")
+    assert [(tmp_path / f"found-{rank}").read_text() for rank in range(2)] == ["[0]\n[42, 42, 42]\n"] * 2

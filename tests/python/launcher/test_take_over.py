@@ -20,6 +20,7 @@ from launched import events, logs, syncer_pids, until
 from safetensors.torch import load_file
 
 import diloco
+from diloco._checkpoint.snapshot import read_index
 from diloco._launcher.core.events import LEFT, Observation, Order, Say, Start, Terminate
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.timeline import follows, gone_back, taken_over
@@ -29,12 +30,11 @@ from diloco._launcher.sites import addresses, membership
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
 from diloco._launcher.state import kept_weights
-from diloco._launcher.state.roles import take_up_role
+from diloco._launcher.state.roles import check_role, take_over_state, with_run_settings
 from diloco._launcher.state.site_copy import copies_in, record_of
 from diloco._light import light
 from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError
-from diloco.recovery.snapshot import read_index
 from diloco.testing import Host, connect
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
@@ -157,6 +157,7 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     assert [one.wait(200) for one in (new, *others)] == [0, 0, 0], sites.logs()
     assert len({(tmp_path / site / "model.safetensors").read_bytes() for site in ("lyon", "oslo", "paris")}) == 1
     assert (tmp_path / "oslo/logs/fetch.log").read_text().endswith("and downloaded 0\n")
+    assert len({copy.objects("weights")[0].file.stat().st_ino for copy in sites.copies("oslo")}) == 1
     assert "exact" in sites.do("audit", "lyon", "oslo", "paris")
     again = sites.launch("lyon", *take_over)
     assert again.wait(200) == 0 and says(again, "has spent its budget already")
@@ -169,7 +170,7 @@ def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_l
     lyon = sites.join("paris", "lyon")
     assert sites.seen("lyon.learner-0.start")["donors"] == ("learner-0",)
     sites.do("snapshot", "paris", "snapshot", "--learners", "learner-*")
-    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/part-0.json")), sites.logs)
+    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/manifest-0.json")), sites.logs)
     sites.train("paris", 2)
     os.kill(events(tmp_path / "paris", "join")[-1]["pid"], signal.SIGKILL)
     assert sites.seen("lyon.learner-0.start")["donors"] == ("lyon.learner-0", "learner-0")
@@ -243,7 +244,7 @@ def test_no_learner_starts_while_a_rebuilt_site_lacks_the_weights(sites, tmp_pat
     sites.seen("lyon.learner-0.start")
     sites.train("paris", 2)
     sites.rebuild("paris", paris, "lost")
-    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/part-0.json")), sites.logs)
+    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/manifest-0.json")), sites.logs)
     os.kill(events(tmp_path / "lost", "join")[-1]["pid"], signal.SIGKILL)
     paris = sites.first("paris", *LISTEN, *RUN)
     says(lyon, "No learner starts")
@@ -332,7 +333,8 @@ def stored_site(out):
 def test_a_stored_site_is_taken_over_from_its_intact_copy_and_refused_without_one(tmp_path):
     def take_over(out, damaged):
         for copy in copies_in(RunDirectory(stored_site(out)))[:damaged]:
-            copy.files[-1].write_bytes(copy.files[-1].read_bytes()[:-1] + b"x")
+            file = copy.objects("weights")[-1].file
+            file.write_bytes(file.read_bytes()[:-1] + b"x")
         words = ["--learners", 1, "--max-tokens", 230, "--out", out, SUPPORT / "recovering_script.py"]
         return run_diloco("launch", "--take-over", *LISTEN, *words, cwd=tmp_path)
 
@@ -354,9 +356,9 @@ def test_a_busy_port_is_refused_before_the_keys_change(tmp_path):
 
 
 def test_a_copy_whose_parts_leave_a_gap_gives_no_model(tmp_path):
-    (sharded,) = (copy for copy in copies_in(RunDirectory(RELEASED / "site-copy-1")) if len(copy.notes) == 2)
+    (sharded,) = (copy for copy in copies_in(RunDirectory(RELEASED / "site-copy-1")) if len(copy.manifests) == 2)
     with pytest.raises(ValueError, match="do not cover"):
-        kept_weights.export(sharded._replace(notes=sharded.notes[:1]), tmp_path / "model")
+        kept_weights.export(sharded._replace(manifests=sharded.manifests[:1]), tmp_path / "model")
     assert not list(tmp_path.iterdir())
 
 
@@ -371,7 +373,8 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
 
     def take_over():
         options = LaunchOptions([], str(tmp_path / str(at)), 1, 1, 1, 0, None, 1, take_over=True)
-        return take_up_role(addresses.as_first(options, "127.0.0.1:0", on_cluster=False), print)
+        take_over_state(options := addresses.as_first(options, "127.0.0.1:0", on_cluster=False), print)
+        return with_run_settings(options)
 
     for at in range(14):
         out, calls = stored_site(tmp_path / str(at)), itertools.count()
@@ -386,7 +389,7 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
         assert (out / "state/learners/lyon.learner-0").is_dir() and (out / "keys/syncer.secret").exists()
     assert next(calls) < at
     with pytest.raises(CommandError, match="from before a take-over"):  # as if Slurm had requeued the old job
-        take_up_role(replace(options, join="a:1"), print)
+        check_role(replace(options, join="a:1"))
     shutil.rmtree(options.state)
     with pytest.raises(CommandError, match="none that is intact"):  # No invited site could bring the weights back.
         take_over()
@@ -403,7 +406,7 @@ def joining(versions):
     """What a site does whose copy has nine outer steps."""
     machine = Machine(LaunchOptions([], "", 1, 1, 1, 0, None, 1, join="a:1", site="lyon"), in_pod=False)
     seen = Observation(answer=View(timeline="a", versions=versions, max_learners=9), kept={"a": {0: 9}})
-    return [action for now in (0, 2, 4, 6) for action in machine.handle(seen, now)]
+    return [action for now in range(0, 12, 2) for action in machine.handle(seen, now)]
 
 
 def test_a_site_stays_out_of_a_syncer_without_the_weights_and_names_one_that_is_far_behind():
