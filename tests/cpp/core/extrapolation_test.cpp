@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "diloco/core/fit.h"
+#include "diloco/core/peak_stride.h"
 
 namespace diloco {
 namespace {
@@ -38,9 +39,9 @@ TEST(ExtrapolationRule, TheFactorStopsAtTheSumAndAtTheTrustRegionAndFallsAtOnce)
   }
 }
 
-TEST(ExtrapolationRule, ARunThatContinuesBeginsWithTheMeanAndNoiseLeadsToATenthOfTheTrustRegion) {
+TEST(ExtrapolationRule, ARunThatContinuesBeginsWithTheMeanAndNoiseLeadsToWhereANewRunBegins) {
   Extrapolation rule;
-  rule.bound({.least = 0.6, .trusted = 30.0, .learners = 8}, false);
+  rule.bound({.least = 0.6, .trusted = 54.0, .learners = 8}, false);
   EXPECT_EQ(rule.factor(), 1.0);
   EXPECT_NEAR(factor_after(rule, 0.0, 20), 3.0, 0.01);
 }
@@ -50,11 +51,36 @@ TEST(ExtrapolationRule, AveragedTensorsAndLeadingDirectionsGetTheFactorAndTables
     MergeJob job = job_of_the_preset();
     const double usual = leading_factor(job);
     if (early) drop_momentum(job, 4);
-    extrapolate(job, 4.0);
+    extrapolate(job, 4.0, 128.0);
     EXPECT_NEAR(leading_factor(job), 4.0, 1e-4);
     EXPECT_NEAR(outer_gain(job.outer).long_run, 4.0, 1e-4);
     EXPECT_NEAR(outer_gain(job.outer).long_run * job.iso.table_floor, usual, 1e-4);
   }
+}
+
+TEST(ExtrapolationRule, TheFactorAtMostDoublesInASync) {
+  Extrapolation rule;
+  rule.bound({.least = 0.6, .trusted = 54.0, .learners = 64}, true);
+  EXPECT_NEAR(factor_after(rule, 1.0, 1), 6.0, 1e-9);
+}
+
+TEST(ExtrapolationRule, AnAdapterGetsHalfTheGainOfAWideMatrix) {
+  for (const auto& [width, gain] : {std::pair{16.0, 5.0}, {4096.0, 10.0}}) {
+    MergeJob job = job_of_the_preset();
+    extrapolate(job, 4.0, width);
+    EXPECT_NEAR(outer_gain(job.outer).long_run * job.iso.gain, gain, 1e-4);
+  }
+}
+
+TEST(PeakStrideRule, AWarmUpThatIsReportedOncePerSyncCountsInEveryRound) {
+  PeakStride peak;
+  for (Clock clock = 16; clock < 2000; ++clock) {
+    peak.observe({.reported = 1e-7 * static_cast<double>(clock - clock % 16)}, clock, 16.0);
+    EXPECT_EQ(peak.is_known(), clock < 32) << clock;
+  }
+  peak.observe({.reported = 1e-5}, 2016, 16.0);
+  EXPECT_TRUE(peak.is_known());
+  EXPECT_DOUBLE_EQ(peak.value(), 1984e-7);
 }
 
 TEST(ExtrapolationRule, TheLookaheadAddsNothingWhileTheGradientsStayTheSame) {

@@ -124,6 +124,20 @@ def test_a_lone_learner_has_the_steps_rates_and_evaluations_of_the_plain_script(
         assert [row[compared] for row in run.logged(key)] == pytest.approx(expected)
 
 
+def test_by_default_every_shard_extrapolates_a_bf16_script_through_its_warm_up(run):
+    LlamaForCausalLM.from_pretrained("base", dtype=torch.bfloat16).save_pretrained("base")
+    arguments = json.dumps({"learning_rate": 2e-4, "warmup_steps": 0.9})
+    run.hold(0, *BOTH)
+    words = ["--trainer", "--shards", "2", "--out", "run", SCRIPT, arguments]
+    run.launcher = run.program("launch", *words, module="diloco", cwd=run.folder)
+    run.release(0, *BOTH)
+    run.end()
+    merges = events(run.out, "merge")
+    assert merges and all("extrapolation" in merge for merge in merges)
+    assert not any("wire_dtype" in fit["settings"] for fit in events(run.out, "fit"))
+    assert {one.dtype for one in load_file(run.out / "model/model.safetensors").values()} == {torch.bfloat16}
+
+
 def test_a_budget_stretches_the_schedule_of_an_island_and_a_larger_one_continues(run):
     arguments = {"max_steps": 5, "warmup_steps": 1, "eval_strategy": "steps"}
     for budget in (1000, 1400):

@@ -27,7 +27,7 @@ def slope(weight):
     return torch.ones_like(weight)
 
 
-def run(steps, gradient=slope, learners=FOUR, inner=torch.optim.Adam, options=None, **settings):
+def run(steps, gradient=slope, learners=FOUR, inner=torch.optim.Adam, options=None, shape=(WIDTH, WIDTH), **settings):
     optimizers = {}
 
     def begin(learner, model):
@@ -39,7 +39,7 @@ def run(steps, gradient=slope, learners=FOUR, inner=torch.optim.Adam, options=No
         optimizers[learner].step()
 
     def model(_):
-        return nn.ParameterList(torch.zeros(WIDTH, WIDTH) for _ in range(4))
+        return nn.ParameterList(torch.zeros(shape) for _ in range(4))
 
     torch.manual_seed(0)
     cluster = VirtualCluster(learners, model=model, begin=begin, step=step, settings={"preset": "auto"} | settings)
@@ -95,17 +95,49 @@ def test_a_tensor_that_the_script_projects_is_given_up_and_the_others_go_on():
     assert (cluster.global_parameters()["0"][0] - RATE).abs().max() < 10 * RATE
 
 
-@pytest.mark.parametrize(("peak", "factors"), [(RATE, [4]), (1 / WIDTH, [])])
-def test_a_warm_up_is_extrapolated_only_once_it_has_ended_within_the_trust_region(peak, factors):
-    def warming_up(parameters, lr):
-        optimizer = torch.optim.Adam(parameters, lr / 20)
-        (group,) = optimizer.param_groups
-        optimizer.register_step_post_hook(lambda *_: group.update(lr=min(lr, group["lr"] + lr / 20)))
-        return optimizer
+def by_hand(parameters, lr):
+    optimizer = torch.optim.Adam(parameters, lr / 20)
+    (group,) = optimizer.param_groups
+    optimizer.register_step_post_hook(lambda *_: group.update(lr=min(lr, group["lr"] + lr / 20)))
+    return optimizer
 
-    during, after = (logged(run(steps, inner=warming_up, options={"lr": peak}), "extrapolation") for steps in (18, 40))
-    assert len(during) == 4  # The first round of each fragment cannot know of it.
-    assert after[4:][-1:] == factors
+
+def by_scheduler(parameters, lr):
+    optimizer = torch.optim.Adam(parameters, lr)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, step / 20))
+    optimizer.register_step_post_hook(lambda *_: schedule.step())
+    return optimizer
+
+
+def reasons(cluster):
+    return [line.partition("does not extrapolate, because ")[2] for line in cluster.log_lines() if "not extrap" in line]
+
+
+def test_through_an_announced_warm_up_the_run_goes_as_far_as_one_process():
+    cluster = run(30, inner=by_scheduler, merge_overrides=".=mean")
+    steps = sum(merge.members[0].steps for merge in cluster.merges() if merge.fragment == 0)
+    (name,), _ = cluster.fragments()[0]
+    of_all = 4 * RATE * sum(min(1, step / 20) for step in range(steps))
+    assert -cluster.global_parameters()[name].mean().item() == pytest.approx(of_all, rel=0.25)
+    assert set(logged(cluster, "extrapolation")[8:]) == {4} and not reasons(cluster)
+
+
+def test_a_warm_up_by_hand_is_extrapolated_once_it_has_ended():
+    cluster = run(120, inner=by_hand)
+    (reason,) = reasons(cluster)
+    assert "still rising" in reason and logged(cluster, "extrapolation")[-1] == 4
+
+
+@pytest.mark.parametrize("inner", [by_hand, by_scheduler])
+def test_a_warm_up_to_the_rates_of_pretraining_ends_the_early_phase(inner):
+    cluster = run(80, inner=inner, options={"lr": 1 / WIDTH})
+    assert logged(cluster, "sync_every", "interval") == [1, 16]
+    assert len(logged(cluster, "extrapolation")) <= 4 * 4 and "as in pretraining" in reasons(cluster)[-1]
+
+
+def test_an_adapter_is_trusted_by_its_rank():
+    factors = logged(run(40, options={"lr": 0.1 / 16}, shape=(16, 1024)), "extrapolation")
+    assert max(factors) == pytest.approx(2)
 
 
 def test_the_trust_region_bounds_the_factor():
@@ -123,8 +155,9 @@ def test_at_the_rates_of_pretraining_the_fitted_values_follow_the_early_phase():
 
 @pytest.mark.parametrize("name", ["outer_lr", "outer_momentum", "iso_gain", "iso_floor"])
 def test_an_outer_step_that_the_user_sets_stays_fixed(name):
-    ours, fixed = (run(40, **{name: 0.5}, **more).global_parameters() for more in ({}, {"trust_radius": 0}))
-    torch.testing.assert_close(ours, fixed, rtol=0, atol=0)
+    ours, fixed = (run(40, **{name: 0.5}, **more) for more in ({}, {"trust_radius": 0}))
+    torch.testing.assert_close(ours.global_parameters(), fixed.global_parameters(), rtol=0, atol=0)
+    assert (len(reasons(ours)), reasons(fixed)) == (1, [])
 
 
 def test_an_interval_that_the_user_sets_stays_fixed():
@@ -146,6 +179,14 @@ def test_the_inner_momentum_is_found(inner, options, momentum):
     assert Traits(weights).momentum() is None
     optimizer = inner(weights, **options)
     assert Traits(weights, optimizer).momentum() == momentum
+
+
+def test_the_peak_of_a_schedule_is_found():
+    weights = [nn.Parameter(torch.zeros(2, 2))]
+    traits = Traits(weights, optimizer := torch.optim.AdamW(weights))
+    assert traits.peak_stride() == 0
+    torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.25, 100)
+    assert (traits.stride(), traits.peak_stride()) == pytest.approx((0.01, 0.25))
 
 
 def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):

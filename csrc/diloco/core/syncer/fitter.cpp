@@ -38,7 +38,7 @@ void Fitter::follow(Clock clock) {
   if (!settings().fit || std::exchange(followed_, clock) == clock) return;
   std::uint32_t interval = fit_.sync_every;
   const auto has_optimizer = [](const Session& session) { return session.account->momentum.has_value(); };
-  if (clock < kEarlySteps && extrapolates(settings()) && is_fitted(settings(), "sync_every") &&
+  if (extrapolator_.is_early(clock) && extrapolates(settings()) && is_fitted(settings(), "sync_every") &&
       std::ranges::any_of(sessions_.live(), has_optimizer)) {
     const RunTraits run = measure();
     interval = early_interval(clock, std::max({run.up_steps, run.down_steps, run.merge_steps}), interval);
@@ -92,6 +92,12 @@ void Fitter::describe(const Round& round, nlohmann::json& line) const {
   if (round.agreement) line["agreement"] = *round.agreement;
 }
 
+std::map<std::string, std::string> Fitter::values() const {
+  std::map<std::string, std::string> chosen = fit_.to_map(settings());
+  if (run_.has_16_bits) chosen.erase("wire_dtype");  // There is no choice, and a forecast must not expect one.
+  return chosen;
+}
+
 RunTraits Fitter::measure() {
   constexpr Seconds kShortestS = 0.5;  // a shorter time says more about the scheduler than about the link
   const Seconds step = pacer_.step_s();
@@ -137,7 +143,7 @@ void Fitter::choose() {
                         {"interval", fit_.interval}});
   std::vector<std::string> changes;
   for (const auto& [name, value] : before.to_map(settings())) {
-    if (recorded_.at(name) != value) changes.push_back(fmt::format("{} = {}", name, recorded_.at(name)));
+    if (recorded_.contains(name) && recorded_.at(name) != value) changes.push_back(fmt::format("{} = {}", name, recorded_.at(name)));
   }
   if (changes.empty()) return;
   log(LogLevel::kInfo, "preset-choice",
