@@ -73,13 +73,15 @@ def test_noise_neither_agrees_nor_reverses(momentum, codec):
 
 
 def test_in_a_sharp_valley_a_long_step_gives_way_before_it_diverges():
+    bottom = RATE / 4  # so near that the run begins with almost the sum
+
     def valley(weight):
-        return weight - RATE + 0.01 * RATE * torch.randn_like(weight)
+        return weight - bottom + 0.01 * bottom * torch.randn_like(weight)
 
     cluster = run(100, valley, inner=torch.optim.SGD, options={"lr": 0.5}, merge_overrides=".=mean")
     factors = logged(cluster, "extrapolation")
     assert factors[0] > 2 > fmean(factors[8:])
-    assert all((weight - RATE).abs().max() < 0.1 * RATE for weight in cluster.global_parameters().values())
+    assert all((weight - bottom).abs().max() < 0.1 * bottom for weight in cluster.global_parameters().values())
 
 
 def test_a_tensor_that_the_script_projects_is_given_up_and_the_others_go_on():
