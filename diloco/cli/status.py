@@ -10,6 +10,7 @@ from rich.table import Column, Table
 
 import diloco
 from diloco._errors import counted
+from diloco._shards import written_off
 from diloco._tools import units
 from diloco._tools.command import exits
 from diloco._tools.figures import figures_text
@@ -74,7 +75,7 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     lines = [
         f"syncer {syncer}: {_kind(status['settings'])}, quorum {status['quorum']}, "
         f"up {units.duration(status['uptime_s'])}, {counted(status['rounds_merged'], 'round')} merged{restarted}",
-        f"tokens: {status['run_tokens']:,} trained{_fate_of_tokens(status)}",
+        f"tokens: {status['run_tokens'] + written_off(status):,} trained{_fate_of_tokens(status)}",
         f"times: step {units.duration(timings['step_s'])}, quorum wait {units.duration(timings['quorum_s'])}, "
         f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "
         f"measured sync_every {effective['sync_every']:.4g}, overlap_steps {effective['overlap_steps']:.3g}",

@@ -100,7 +100,7 @@ def test_a_site_downloads_what_its_copy_lacks_and_both_give_the_same_model(serve
     copy = site_copy.copies_in(RunDirectory(tmp_path))[0]
     kept_weights.export(copy, tmp_path / "kept")
     assert (tmp_path / "kept").read_bytes() == expected
-    with copy.files[0].open("r+b") as file:
+    with copy.objects("weights")[0].file.open("r+b") as file:
         file.seek(whole // 3)
         file.write(b"damage")
     assert 0 < fetched()[1] <= 4 * PIECE

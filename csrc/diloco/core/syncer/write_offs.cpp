@@ -68,6 +68,7 @@ void WriteOffs::on_joined(const Account& account) {
 
 void WriteOffs::on_merged(const Account& account, const Begin& begin) {
   Row& row = rows_[account.incarnation];
+  row.learner = account.learner;
   if (row.overdue_from && begin.to >= *row.overdue_from) row.overdue_from.reset();
   open_.insert(account.incarnation);
   const std::uint64_t before = account.merged_to[begin.fragment];
@@ -97,7 +98,13 @@ bool WriteOffs::review() {
     for (const auto& [incarnation, row] : rows_) open_.insert(incarnation);
   }
   const bool has_news = !open_.empty();
-  std::erase_if(open_, [this](Incarnation one) { return review(one, rows_[one]); });
+  std::erase_if(open_, [this](Incarnation one) {
+    if (!review(one, rows_[one])) return false;
+    // A script that keeps failing before its first step leaves many incarnations, and none has anything to write off.
+    const Life* life = ledger_.life_of(one);
+    if (life && life->tokens == 0 && !sessions_.of_incarnation(one)) rows_.erase(one);
+    return true;
+  });
   publish();
   return has_news;
 }
