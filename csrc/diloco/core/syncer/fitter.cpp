@@ -92,12 +92,6 @@ void Fitter::describe(const Round& round, nlohmann::json& line) const {
   if (round.agreement) line["agreement"] = *round.agreement;
 }
 
-std::map<std::string, std::string> Fitter::values() const {
-  std::map<std::string, std::string> chosen = fit_.to_map(settings());
-  if (run_.has_16_bits) chosen.erase("wire_dtype");  // There is no choice, and a forecast must not expect one.
-  return chosen;
-}
-
 RunTraits Fitter::measure() {
   constexpr Seconds kShortestS = 0.5;  // a shorter time says more about the scheduler than about the link
   const Seconds step = pacer_.step_s();
@@ -143,7 +137,7 @@ void Fitter::choose() {
                         {"interval", fit_.interval}});
   std::vector<std::string> changes;
   for (const auto& [name, value] : before.to_map(settings())) {
-    if (recorded_.contains(name) && recorded_.at(name) != value) changes.push_back(fmt::format("{} = {}", name, recorded_.at(name)));
+    if (recorded_.at(name) != value) changes.push_back(fmt::format("{} = {}", name, recorded_.at(name)));
   }
   if (changes.empty()) return;
   log(LogLevel::kInfo, "preset-choice",
