@@ -9,7 +9,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from diloco._light import __version__
+from diloco._base.light import __version__
 from diloco.ctl import ctl
 from diloco.status import status
 

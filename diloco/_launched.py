@@ -8,9 +8,9 @@ import logging
 import os
 import sys
 
-from diloco import config
+from diloco._base import config
+from diloco._base.log_lines import print_lines
 from diloco._learner import exit
-from diloco._log_lines import print_lines
 from diloco.sigterm import leave_on_sigterm, sigterm_is_free
 
 # With the default --stop-s, these two stay below the 30 s that Slurm gives before SIGKILL. A longer one stretches them.

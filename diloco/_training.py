@@ -1,13 +1,14 @@
 """The names of the package that need torch."""
 
 from diloco import _launched, console, data, integrations, logs, metrics
+from diloco._base.moved_modules import keep_released_paths
+from diloco._learner.recovery.snapshot import snapshot
+from diloco._model.parameters import shard_seed
+from diloco._model.state.state import Recovery
 from diloco.collective import CollectiveDiLoCoOptimizer, CollectiveLearner
 from diloco.explain import Explanation, explain
 from diloco.learner import Drained, Learner, StepResult
 from diloco.optimizer import DiLoCoOptimizer
-from diloco.parameters import shard_seed
-from diloco.recovery.snapshot import snapshot
-from diloco.recovery.state import Recovery
 from diloco.schedule import ProgressLR
 from diloco.sigterm import leave_on_sigterm
 from diloco.syncer import Syncer
@@ -34,4 +35,5 @@ __all__ = [
     "snapshot",
 ]
 
+keep_released_paths()
 _launched.prepare_process()

@@ -7,17 +7,17 @@ from typing import Any, cast
 
 from torch.optim import Optimizer
 
-from diloco import config
-from diloco._dist import groups
-from diloco._dist.groups import Group
-from diloco._dist.parallelism import refuse_parts_as_learners
+from diloco._base import config
 from diloco._learner.collective import CollectiveRuntime, kernels_run
 from diloco._learner.options import Selection, select
-from diloco._values.masters import Masters
-from diloco._values.untrained import LocalBuffers
+from diloco._model.dist import groups
+from diloco._model.dist.groups import Group
+from diloco._model.dist.parallelism import refuse_parts_as_learners
+from diloco._model.parameters import Named
+from diloco._model.values.masters import Masters
+from diloco._model.values.untrained import LocalBuffers
 from diloco.learner import Learner
 from diloco.optimizer import DiLoCoOptimizer
-from diloco.parameters import Named
 
 _ARGUMENTS = ("group", "backend", "tokens", "masters", "local_buffers")
 
@@ -66,7 +66,7 @@ class CollectiveLearner(Learner):
 
     def stats(self) -> dict[str, Any]:
         """Returns this rank's state, steps, tokens, merges, versions, traffic, and the time that it was blocked."""
-        return {"learner_id": self.learner_id, "rank": self.rank, "ranks": self.ranks, **self._runtime.context.counts()}
+        return {"learner_id": self.learner_id, "rank": self.rank, "ranks": self.ranks, **self._runtime.context.stats()}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's checkpoint, without waiting for other ranks. Do not modify it.

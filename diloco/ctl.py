@@ -7,14 +7,14 @@ import uuid
 from collections.abc import Callable
 from functools import partial
 
-from diloco import _shards, config
-from diloco._arguments import address, seconds, text
-from diloco._errors import code_of, with_code
-from diloco._interruptible import interruptible
-from diloco._light import light
+from diloco._base import config, shard_status
+from diloco._base.arguments import address, seconds, text
+from diloco._base.errors import code_of, with_code
+from diloco._base.interruptible import interruptible
+from diloco._base.light import light
 
 # Orders about one learner go to the shards that know it.
-_TO_SOME: dict[str, Callable[[_shards.Status, str], bool]] = {
+_TO_SOME: dict[str, Callable[[shard_status.Status, str], bool]] = {
     "drain": lambda status, name: any(row["id"] == name and row["state"] != "gone" for row in status["learners"]),
     "readmit": lambda status, name: name in status["sent_away"],
 }
@@ -53,7 +53,7 @@ def ctl(
     syncer, order, learner = address("syncer", syncer), text("order", order, "pause"), text("learner", learner)
     within_s, timeout_s = seconds("within_s", within_s), seconds("timeout_s", timeout_s)
     order_id = text("order_id", order_id) or uuid.uuid4().hex[:16]
-    answers = _shards.ask(syncer, timeout_s, keys, need_all=order != "drain")
+    answers = shard_status.ask(syncer, timeout_s, keys, need_all=order != "drain")
     shards = [(index, answer.address) for index, answer in enumerate(answers) if answer.status]
     if order in _TO_SOME:
         shards = [one for one in shards if _TO_SOME[order](answers[one[0]].status, learner)] or shards[:1]

@@ -15,22 +15,22 @@ from typing import Any, Literal
 
 import torch.distributed as dist
 
-from diloco._arguments import index_and_count
-from diloco._data import stream_traits
-from diloco._data.by_file import ByFile
-from diloco._data.cutter import Cutter
-from diloco._data.indexed import IndexedLease, IndexedShare
-from diloco._data.leased_files import LeasedFiles
-from diloco._data.leased_sequence import LeasedSequence
-from diloco._data.sites import SiteCount, SiteShare, fixed_or_leased
-from diloco._data.source import Data, Kind, Source, Tokens
-from diloco._data.stream_share import StreamShare
-from diloco._errors import logger
-from diloco._learner.context import LearnerContext
-from diloco.config import variable
+from diloco._base.arguments import index_and_count
+from diloco._base.config import variable
+from diloco._base.errors import logger
+from diloco._learner.data import stream_traits
+from diloco._learner.data.by_file import ByFile
+from diloco._learner.data.cutter import Cutter
+from diloco._learner.data.indexed import IndexedLease, IndexedShare
+from diloco._learner.data.leased_files import LeasedFiles
+from diloco._learner.data.leased_sequence import LeasedSequence
+from diloco._learner.data.sites import SiteCount, SiteShare, fixed_or_leased
+from diloco._learner.data.source import Data, Kind, Source, Tokens
+from diloco._learner.data.stream_share import StreamShare
+from diloco._learner.parts.session import Session
+from diloco._learner.recovery.positions import KeptPosition, Loader
 from diloco.learner import Learner, runtime_of
 from diloco.optimizer import DiLoCoOptimizer
-from diloco.recovery.positions import KeptPosition, Loader
 
 __all__ = ["ByFile", "ShareLoader", "share"]
 
@@ -170,8 +170,8 @@ class ShareLoader(Loader):
 
         All ranks of an island call it. ValueError if the run leases another dataset under this name.
         """
-        if _context_of(learner).syncer:
-            self._attach(_context_of(learner), 0, {})
+        if _session_of(learner).syncer:
+            self._attach(_session_of(learner), 0, {})
         elif self.leases:
             raise ValueError("collective mode has no syncer that leases data; expected share=(index, count)")
 
@@ -188,21 +188,21 @@ class ShareLoader(Loader):
         """
         if not callable(tokens) and not tokens > 0:
             raise ValueError(f"tokens: expected more than 0 tokens per sample, or a function of a batch, got {tokens}")
-        if not _context_of(learner).syncer:
+        if not _session_of(learner).syncer:
             raise ValueError("resume: collective mode has no syncer that counts tokens; load the loader's state_dict()")
-        return self._attach(_context_of(learner), tokens, {})
+        return self._attach(_session_of(learner), tokens, {})
 
     def _kept_position(self, *, follows_run: bool) -> KeptPosition:
         self._source.follows_run |= follows_run
         return KeptPosition(
-            self._source.trained_state, lambda learner, kept: self._attach(learner, 0, kept), self.load_state_dict
+            self._source.trained_state, lambda session, kept: self._attach(session, 0, kept), self.load_state_dict
         )
 
-    def _attach(self, learner: LearnerContext, tokens: Tokens, kept: Mapping[str, Any]) -> int:
-        self._source.attach(learner, self._cutter(), tokens, kept)
-        learner.described.setdefault("batch", f"{self._cutter().step:,} samples")
+    def _attach(self, session: Session, tokens: Tokens, kept: Mapping[str, Any]) -> int:
+        self._source.attach(session, self._cutter(), tokens, kept)
+        session.described.setdefault("batch", f"{self._cutter().step:,} samples")
         if (samples := self._source.samples_read(self._cutter())) and not self.leases:
-            logger.info("[%s] continues its share of the data after %d samples", learner.learner_id, samples)
+            logger.info("[%s] continues its share of the data after %d samples", session.learner_id, samples)
         return samples
 
     def _cutter(self) -> Cutter:
@@ -234,8 +234,8 @@ def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: 
     return LeasedFiles(data) if data.kind is Kind.FILES else LeasedSequence(data)
 
 
-def _context_of(learner: DiLoCoOptimizer | Learner) -> LearnerContext:
-    return runtime_of(learner.learner if isinstance(learner, DiLoCoOptimizer) else learner).context
+def _session_of(learner: DiLoCoOptimizer | Learner) -> Session:
+    return runtime_of(learner.learner if isinstance(learner, DiLoCoOptimizer) else learner).session
 
 
 def expect_read_ahead(loader: ShareLoader) -> None:

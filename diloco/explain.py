@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from diloco import config
-from diloco._native import _C
-from diloco.parameters import Named, specs
+from diloco._base import config
+from diloco._model.native import _C
+from diloco._model.parameters import Named, specs
 
 
 @dataclass(frozen=True)

@@ -11,18 +11,18 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._arguments import path, seconds, token_count
+from diloco._base.arguments import path, seconds, token_count
 from diloco._learner.eager import eager
-from diloco._learner.goodput import goodput
 from diloco._learner.joining import join
 from diloco._learner.options import LearnerOptions, Selection, select, takes_options
+from diloco._learner.parts.goodput import goodput
+from diloco._learner.recovery.positions import Loader, with_positions
 from diloco._learner.runtime import Drained, Runtime, StepResult
 from diloco._learner.saving import copy_of_state
-from diloco._values.masters import Masters
-from diloco._values.overlap import refuse_overlap
-from diloco.parameters import Named, collect, repeatable
-from diloco.recovery.positions import Loader, with_positions
-from diloco.recovery.state import Recovery, Stateful
+from diloco._model.overlap import refuse_overlap
+from diloco._model.parameters import Named, collect, repeatable
+from diloco._model.state.state import Recovery, Stateful
+from diloco._model.values.masters import Masters
 
 __all__ = ["Drained", "Learner", "StepResult"]
 
@@ -85,37 +85,37 @@ class Learner:
     def _begin(self, runtime: Runtime, selection: Selection, given: Named | Selection, masters: Masters) -> None:
         self._runtime = runtime
         if given is not selection:  # else its optimizer attaches itself
-            runtime.context.weights.attach(None, masters)
+            runtime.replica.weights.attach(None, masters)
 
     @property
     def learner_id(self) -> str:
         """The name of this learner in the run."""
-        return self._runtime.context.learner_id
+        return self._runtime.session.learner_id
 
     @property
     def rank(self) -> int:
         """The rank of this process in its island."""
-        return self._runtime.context.rank
+        return self._runtime.session.ranks.rank
 
     @property
     def ranks(self) -> int:
         """The number of processes in the island."""
-        return self._runtime.context.ranks
+        return self._runtime.session.ranks.size
 
     @property
     def closed(self) -> bool:
         """Whether the learner has left the run. It counts as closed in a forked child."""
-        return self._runtime.context.closed
+        return self._runtime.session.closed
 
     @property
     def incarnation(self) -> str:
         """16 hex digits that change at every restart, and are the same on all ranks of an island."""
-        return f"{self._runtime.context.native.incarnation():016x}"
+        return f"{self._runtime.session.native.incarnation():016x}"
 
     @property
     def max_tokens(self) -> int:
         """The run's token budget. It is 0 if there is none, or if the syncer has not been reached yet."""
-        return self._runtime.context.budget()[1]
+        return self._runtime.session.budget()[1]
 
     @property
     def progress(self) -> float:
@@ -172,12 +172,12 @@ class Learner:
             TypeError: A state contains a value that cannot be transferred.
             ValueError: The snapshot is damaged, belongs to another run or has no syncer, or this is collective mode.
         """
-        runtime, context = self._runtime, self._runtime.context
+        runtime = self._runtime
         if runtime.giver is None:
             raise ValueError("recover: in collective mode all ranks start together; load a checkpoint on each")
-        if context.closed or context.steps > 0:
+        if runtime.session.closed or runtime.session.progress.steps > 0:
             raise RuntimeError("recover: expected an open learner before its first step, and no state loaded into it")
-        context.weights.check_open("recover()")
+        runtime.replica.weights.check_open("recover()")
         patience_s = seconds("patience_s", patience_s, zero=False)
         folder = None if snapshot is None else Path(path("snapshot", snapshot))
         if optimizer is not None:
@@ -204,7 +204,7 @@ class Learner:
         Call it as often as you like. The values are averaged, and a tensor is read at most twice a second, without
         waiting for its device. An island reports what its rank 0 is given.
         """
-        eager()(self._runtime.context.report_loss, loss)
+        eager()(self._runtime.context.telemetry.report_loss, loss)
 
     def report(self, name: str, value: float | Tensor) -> None:
         """Reports a named figure, such as `eval_loss`, for the page, the status, the metrics and the launcher's line.
@@ -219,8 +219,8 @@ class Learner:
         Raises:
             TypeError: `name` is no text, or `value` is not one real number.
         """
-        if (figures := self._runtime.context.figures) is not None:
-            eager()(figures.report, name, value)
+        if (metrics := self._runtime.context.telemetry.metrics) is not None:
+            eager()(metrics.report, name, value)
 
     def add_parameters(self, named_parameters: Named) -> None:
         """Synchronises tensors that were added or unfrozen since the start. Known tensors are skipped.
@@ -232,12 +232,12 @@ class Learner:
         Raises:
             ValueError: This is an island, collective mode, or a run with a sharded syncer.
         """
-        context = self._runtime.context
-        if why := context.cannot_grow():
+        runtime = self._runtime
+        if why := runtime.session.cannot_grow():
             raise ValueError(f"add_parameters: {why}; make a new learner of the whole model on every rank")
-        known = {id(parameter.in_model) for parameter in context.parameters}
+        known = {id(parameter.in_model) for parameter in runtime.replica.parameters}
         new = [p for p in collect(repeatable(named_parameters)) if id(p.tensor) not in known]
-        refuse_overlap([(p.name, p.real) for p in (*context.parameters, *new)])
+        refuse_overlap([(p.name, p.real) for p in (*runtime.replica.parameters, *new)])
         self._runtime.add(new)
 
     def stats(self) -> dict[str, Any]:
@@ -249,10 +249,10 @@ class Learner:
         return {
             "learner_id": self.learner_id,
             "incarnation": self.incarnation,
-            "syncer": self._runtime.context.syncer,
+            "syncer": self._runtime.session.syncer,
             "rank": self.rank,
             "ranks": self.ranks,
-            **self._runtime.context.counts(),
+            **self._runtime.context.stats(),
         }
 
     def take_blocked(self) -> list[float]:
@@ -272,7 +272,7 @@ class Learner:
                 ranks. Otherwise a DTensor has this rank's shard, and no rank waits, except that with `split_replicas`
                 the last step's adoptions must have ended on all ranks.
         """
-        return self._runtime.context.anchor_state_dict(aliases=aliases, full=full, buffers=True)
+        return self._runtime.replica.anchors.state_dict(aliases=aliases, full=full, buffers=True)
 
     def global_state_dict(self) -> dict[str, Any]:
         """Returns a copy of the model's own `state_dict()` on the CPU, with the global weights and buffers in it.
@@ -280,7 +280,7 @@ class Learner:
         The ranks of a sharded or pipelined island call it together, and each gets whole tensors of all stages.
         """
         with self.global_weights():
-            return copy_of_state(self._runtime.context)
+            return copy_of_state(self._runtime.replica.model, self._runtime.session.ranks.island)
 
     def global_weights(self) -> AbstractContextManager[None]:
         """A context manager that swaps the global weights into the model, for evaluation or saving.
@@ -290,13 +290,13 @@ class Learner:
         use the local weights. `step()`, `recover()`, `load_state_dict()` and adding parameters raise RuntimeError.
         Save `model.state_dict()` inside the block, because its tensors share the model's memory.
         """
-        context = self._runtime.context
-        if not context.ever_adopted():
-            context.warn(
+        runtime = self._runtime
+        if not runtime.session.ever_adopted():
+            runtime.session.warn(
                 "no-global-weights",
                 "global_weights(): none have been received yet, so the block sees the model's initial weights",
             )
-        return context.weights.showing_global()
+        return runtime.replica.weights.showing_global()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns what a restart needs: the anchors with their versions, the trained tensors and the counters.
@@ -315,7 +315,7 @@ class Learner:
         Raises:
             ValueError: The state has another model or format. The message names the first difference.
         """
-        self._runtime.context.weights.check_open("load_state_dict()")
+        self._runtime.replica.weights.check_open("load_state_dict()")
         self._runtime.load_state_dict(state_dict)
 
     def close(self, flush_s: float | None = None, *, finish: bool = False) -> None:
@@ -339,7 +339,7 @@ class Learner:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<diloco.Learner '{self.learner_id}' of {self._runtime.context.syncer}>"
+        return f"<diloco.Learner '{self.learner_id}' of {self._runtime.session.syncer}>"
 
     def __getstate__(self) -> object:
         raise TypeError("a diloco.Learner is a live connection and cannot be copied or pickled; make a new one there")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from diloco._log_lines import print_lines
+from diloco._base.log_lines import print_lines
 
 
 def log_to_stderr(level: str | int = "INFO") -> None:

@@ -12,25 +12,24 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from diloco._arguments import token_count
-from diloco._errors import counted, log_warning, name_list
-from diloco._learner.context import LearnerContext
+from diloco._base.arguments import token_count
+from diloco._base.errors import counted, log_warning, name_list
 from diloco._learner.eager import eager
 from diloco._learner.options import Selection, takes_options
+from diloco._learner.recovery.positions import Loader
+from diloco._learner.recovery.save import check, check_format, counters_only
 from diloco._learner.runtime import Runtime
-from diloco._optim.combined import Several, clear_gradients, inner_ones
-from diloco._optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
-from diloco._optim.inner_state import InnerReset, is_initialising_call
-from diloco._optim.nested import all_ones, groups_with_modes, in_eval_mode, rated, tensors_of, to_train_mode
-from diloco._optim.outer_state import OuterState
-from diloco._optim.scaler import caller, refuse_second_division
-from diloco._values.masters import Masters, paired
-from diloco.integrations._claimed import refuse_claimed
+from diloco._model.claimed import refuse_claimed
+from diloco._model.combined_optimizer import Several, clear_gradients, inner_ones
+from diloco._model.nested_optimizers import all_ones, groups_with_modes, in_eval_mode, rated, tensors_of, to_train_mode
+from diloco._model.optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
+from diloco._model.optim.inner_state import InnerReset, is_initialising_call
+from diloco._model.optim.outer_state import OuterState
+from diloco._model.optim.scaler import caller, refuse_second_division
+from diloco._model.parameters import Named, added, named_tensors, of_optimizer, repeatable
+from diloco._model.state.state import Recovery, Stateful
+from diloco._model.values.masters import Masters, paired
 from diloco.learner import Learner, disconnected_stats, runtime_of
-from diloco.parameters import Named, added, named_tensors, of_optimizer, repeatable
-from diloco.recovery.positions import Loader
-from diloco.recovery.save import check, check_format, counters_only
-from diloco.recovery.state import Recovery, Stateful
 
 # Optimizers that are wrapped right now.
 _wrapped: weakref.WeakKeyDictionary[Optimizer, weakref.ref[DiLoCoOptimizer]] = weakref.WeakKeyDictionary()
@@ -97,7 +96,7 @@ class DiLoCoOptimizer(Optimizer):
         self._learner = make_learner(Selection(model, parameters))
         self._runtime = runtime_of(self._learner)
         self._runtime.attach(optimizer, masters)
-        self._reset = InnerReset(optimizer, self._runtime.context.weights.copies.of)
+        self._reset = InnerReset(optimizer, self._runtime.replica.weights.copies.of)
         ours = {id(p) for p in tensors_of(optimizer)}
         self._names = {id(p.tensor) if id(p.tensor) in ours else id(p.in_model): p.name for p in parameters}
         me = weakref.ref(self)
@@ -136,7 +135,7 @@ class DiLoCoOptimizer(Optimizer):
     @param_groups.setter
     def param_groups(self, _: list[dict[str, Any]]) -> None:
         if self._learner is not None:
-            refuse_claimed(parameter.in_model for parameter in self._runtime.context.parameters)
+            refuse_claimed(parameter.in_model for parameter in self._runtime.replica.parameters)
         raise AttributeError("the param_groups of a DiLoCoOptimizer are its inner optimizer's; change them in place")
 
     @property
@@ -172,9 +171,9 @@ class DiLoCoOptimizer(Optimizer):
         """
         self._inner.add_param_group(param_group)
         if self._learner is not None:
-            self._take_in(self._runtime.context, self._inner.param_groups[-1]["params"])
+            self._take_in(self._inner.param_groups[-1]["params"])
 
-    def _take_in(self, learner: LearnerContext, tensors: list[torch.Tensor]) -> None:
+    def _take_in(self, tensors: list[torch.Tensor]) -> None:
         """Those of them that are trained from now on. A warning tells, once, how many cannot be synchronised."""
         new = [p for p in tensors if p.requires_grad and id(p) not in self._names and id(p) not in self._alone]
         if not new:
@@ -185,8 +184,8 @@ class DiLoCoOptimizer(Optimizer):
             for group in groups
             for p, name in zip(group["params"], group.get("param_names", ()), strict=False)
         }
-        why = learner.cannot_grow()
-        found = [] if why else added(self._model, new, given, learner.parameters)
+        why = self._runtime.session.cannot_grow()
+        found = [] if why else added(self._model, new, given, self._runtime.replica.parameters)
         self._runtime.add(found)
         self._names |= {id(parameter.tensor): parameter.name for parameter in found}
         alone = [p for p in new if id(p) not in self._names]
@@ -196,7 +195,7 @@ class DiLoCoOptimizer(Optimizer):
                 "parameters-local",
                 "[%s] this process alone trains %s (%s); to synchronise the whole model, close this optimizer and "
                 "wrap the inner one again, everywhere",
-                learner.learner_id,
+                self._runtime.session.learner_id,
                 counted(len(alone), "added or unfrozen parameter"),
                 why or "a parameter must have a name in the model before it is added, and must be able to travel",
             )
@@ -225,25 +224,25 @@ class DiLoCoOptimizer(Optimizer):
 
     def _begin_step(self, closure: Callable[[], Any] | None) -> tuple[Callable[[], Any] | None, bool]:
         """The closure to use, and whether the step only creates state. A step that is refused here changes nothing."""
-        learner = None if self._learner is None else self._runtime.context
-        if learner is not None and learner.closed:
-            learner.check_process()
+        runtime = None if self._learner is None else self._runtime
+        if runtime is not None and runtime.session.closed:
+            runtime.session.check_process()
             raise RuntimeError(
                 "this DiLoCoOptimizer is closed; expected no step after close(). "
                 "Go on with its inner optimizer (.inner), or wrap that again."
             )
-        if learner is not None and self._runtime.loads.due:
-            refuse_claimed(parameter.in_model for parameter in learner.parameters)
-            learner.weights.check_open("step()")
-            self._runtime.loads.settle()
+        if runtime is not None and runtime.loads.due:
+            refuse_claimed(parameter.in_model for parameter in runtime.replica.parameters)
+            runtime.replica.weights.check_open("step()")
+            runtime.loads.settle()
         if self._optimizer_step_pre_hooks:
             closure = self._run_pre_hooks(closure)
-        if learner is not None and learner.weights.wants_before_step:
-            learner.weights.before_step()
+        if runtime is not None and runtime.replica.weights.wants_before_step:
+            runtime.replica.weights.before_step()
         initialising = False
-        if learner is not None and closure is None and not self._inner.state:
-            initialising = is_initialising_call(self._inner.param_groups, learner.island)
-            self._runtime.loads.due = initialising  # a checkpoint is about to be loaded
+        if runtime is not None and closure is None and not self._inner.state:
+            initialising = is_initialising_call(self._inner.param_groups, runtime.session.ranks.island)
+            runtime.loads.due = initialising  # a checkpoint is about to be loaded
         self._stepping = True
         return closure, initialising
 
@@ -259,18 +258,18 @@ class DiLoCoOptimizer(Optimizer):
         if self._learner is None:
             return
         if self._forgotten:
-            self._say_fresh_window(self._runtime.context)
+            self._say_fresh_window()
         result = self._runtime.step(self._take_tokens(), self._lr())
-        if self._runtime.came_round:
-            self._look_at_groups(self._runtime.context)
+        if self._runtime.completed_sync:
+            self._look_at_groups()
         if result.reset:
             refused = set(result.reset)
-            outcome = self._reset.apply([p for p in self._runtime.context.parameters if p.tensor in refused])
-            self._runtime.context.warn(
+            outcome = self._reset.apply([p for p in self._runtime.replica.parameters if p.tensor in refused])
+            self._runtime.session.warn(
                 "contribution-refused", f"a contribution was refused; the global weights were reloaded and {outcome}"
             )
 
-    def _look_at_groups(self, learner: LearnerContext) -> None:
+    def _look_at_groups(self) -> None:
         """What is synchronised must be what is trained. Not at every step: it walks over all parameters."""
         tensors = tensors_of(self._inner)
         trained = {id(p) for p in tensors}
@@ -280,7 +279,7 @@ class DiLoCoOptimizer(Optimizer):
                 f"the optimizer has lost {counted(len(lost), 'synchronised parameter')} ({name_list(lost)}); expected "
                 "the same parameters all along. Make the optimizer from the model as it is now, and wrap it again"
             )
-        self._take_in(learner, tensors)
+        self._take_in(tensors)
 
     def _lr(self) -> float:
         """Of the first group, for the syncer to compare; 0 where an optimizer has none, or keeps it in a tensor on a
@@ -431,7 +430,7 @@ class DiLoCoOptimizer(Optimizer):
         state["diloco"] = self._outer_state_dict()
         if self._learner is not None:
             state["diloco"]["names"] = names_in_order(self._inner, self._names)
-            state["diloco"]["masters"] = list(self._runtime.context.weights.copies.places)
+            state["diloco"]["masters"] = list(self._runtime.replica.weights.copies.places)
         for post_hook in self._optimizer_state_dict_post_hooks.values():
             changed = post_hook(self, state)
             state = state if changed is None else changed
@@ -451,7 +450,7 @@ class DiLoCoOptimizer(Optimizer):
         if self._learner is None:
             self._inner.load_state_dict(state_dict)
         else:
-            self._load_inner(self._runtime.context, state_dict, own)
+            self._load_inner(state_dict, own)
         if own is not None:
             self._load_outer_state_dict(own)
         elif self._learner is not None:
@@ -459,25 +458,26 @@ class DiLoCoOptimizer(Optimizer):
         for hook in self._optimizer_load_state_dict_post_hooks.values():
             hook(self)
 
-    def _load_inner(self, learner: LearnerContext, state_dict: dict[str, Any], own: dict[str, Any] | None) -> None:
-        learner.weights.check_open("load_state_dict()")
-        if own is not None or learner.island is not None:
-            check(learner, own)  # before anything is changed
-        state_dict = in_our_order(state_dict, own or {}, self._inner, self._names, learner.warn)
-        learner.weights.search()
-        learner.weights.copies.expect((own or {}).get("masters", ()))
-        load_keeping_precision(self._inner, state_dict, learner.parameters, same_model=own is not None)
+    def _load_inner(self, state_dict: dict[str, Any], own: dict[str, Any] | None) -> None:
+        session, replica = self._runtime.session, self._runtime.replica
+        replica.weights.check_open("load_state_dict()")
+        if own is not None or session.ranks.island is not None:
+            check(session, replica, own)  # before anything is changed
+        state_dict = in_our_order(state_dict, own or {}, self._inner, self._names, session.warn)
+        replica.weights.search()
+        replica.weights.copies.expect((own or {}).get("masters", ()))
+        load_keeping_precision(self._inner, state_dict, replica.parameters, same_model=own is not None)
         if in_eval_mode(self._inner):
-            if not learner.ever_adopted():
+            if not session.ever_adopted():
                 to_train_mode(self._inner)  # the model still has the averaged weights that were saved with this state
             for group in groups_with_modes(self._inner):
                 group["train_mode"] = True
-        learner.weights.rewritten(complete=False)
+        replica.weights.rewritten(complete=False)
         self._runtime.loads.due = True  # the weights of the same checkpoint may have been copied into the model
 
-    def _say_fresh_window(self, learner: LearnerContext) -> None:
+    def _say_fresh_window(self) -> None:
         self._forgotten = False
-        learner.warn(
+        self._runtime.session.warn(
             "work-dropped",
             "the state_dict that was loaded has no 'diloco' entry: training continues without the checkpoint's "
             "unmerged updates",
@@ -505,7 +505,7 @@ def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
     opt = wrapper()
     if opt is None or opt._stepping or opt._learner is None or opt._learner.closed:
         return
-    opt._runtime.context.weights.trust()
+    opt._runtime.replica.weights.trust()
     opt._stepped_directly += 1
     if opt._stepped_directly == 1:
         log_warning(

@@ -10,9 +10,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from diloco._errors import log_warning
-from diloco._optim.combined import Several
-from diloco._optim.nested import rated
+from diloco._base.errors import log_warning
+from diloco._model.combined_optimizer import Several
+from diloco._model.nested_optimizers import rated
 from diloco.learner import Learner, runtime_of
 
 _DECAYS: dict[str, Callable[[float], float]] = {
@@ -67,7 +67,7 @@ class ProgressLR(LRScheduler):
         self._warmup, self._decay_from, self._final = float(warmup), float(decay_from), float(final)
         self._warned = False
         shape = f"{'custom' if callable(decay) else decay} decay from {decay_from:g} to a share of {final:g}"
-        runtime_of(self._learner).context.described["schedule"] = f"(warm-up {warmup:g}, {shape})"
+        runtime_of(self._learner).session.described["schedule"] = f"(warm-up {warmup:g}, {shape})"
         ones = rated(optimizer)
         target = Several(ones) if len(ones) > 1 else ones[0]
         if not all("lr" in group for group in target.param_groups):

@@ -11,9 +11,9 @@ import time
 from functools import partial
 from types import FrameType
 
-from diloco import config
-from diloco._arguments import seconds
-from diloco._errors import log_warning
+from diloco._base import config
+from diloco._base.arguments import seconds
+from diloco._base.errors import log_warning
 from diloco._learner import exit
 from diloco.optimizer import in_a_step
 

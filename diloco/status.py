@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from diloco import _shards, config
-from diloco._arguments import address, seconds
+from diloco._base import config, shard_status
+from diloco._base.arguments import address, seconds
 
 
 def status(
@@ -29,4 +29,4 @@ def status(
     """
     syncer, timeout_s = address("syncer", syncer), seconds("timeout_s", timeout_s)
     keys = config.key_files(key_file, syncer_key_file)
-    return _shards.joined(_shards.ask(syncer, timeout_s, keys, need_all=False))
+    return shard_status.joined(shard_status.ask(syncer, timeout_s, keys, need_all=False))

@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from diloco import config
-from diloco._arguments import address, flag, path, seconds, text, whole_number
+from diloco._base import config
+from diloco._base.arguments import address, flag, path, seconds, text, whole_number
 from diloco._learner import exit
-from diloco._native import _C
-from diloco._values.forms import restored
+from diloco._model.native import _C
+from diloco._model.values.forms import restored
 
 _MOST_THREADS = 1024
 _ARGUMENTS = (

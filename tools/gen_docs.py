@@ -16,7 +16,7 @@ from typing import Any
 
 import typer.main
 
-from diloco._light import light
+from diloco._base.light import light
 from diloco._tools.lab.config import FIELDS
 from diloco.cli import app
 

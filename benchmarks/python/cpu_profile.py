@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from diloco._native import _C
+from diloco._model.native import _C
 
 # By words in the name of a function or its library; the first that fits.
 GROUPS = {

@@ -10,7 +10,7 @@ import statistics
 import time
 from collections.abc import Callable
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench.pretrain import LLAMA_LAYER, MEMBERS
 from diloco._tools.bench.timing import in_turn
 

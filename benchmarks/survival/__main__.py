@@ -18,7 +18,7 @@ from benchmarks.quality.subwords import CONTEXT
 from benchmarks.quality.workloads import WORKLOADS
 from benchmarks.survival.train import LEARNING_RATE, adamw, backward
 from diloco._launcher.state.presence import read_record
-from diloco.recovery import brief
+from diloco._learner.recovery import brief
 from diloco.testing import Process
 
 PATIENCE_S = 7200

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from diloco._base.config import document
 from diloco._checkpoint.atomic import sha256_of
-from diloco.config import document
 
 FORMAT = 2  # released.py reads the earlier ones.
 _MOST_MEBIBYTES = 256

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from diloco._base.safetensors import read_head
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, WEIGHTS, Checkpoint, Manifest, Object, read_fields
-from diloco._safetensors import read_head
 
 _RECENT = ".recent.safetensors"
 

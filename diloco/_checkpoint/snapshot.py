@@ -13,9 +13,9 @@ import json
 from pathlib import Path
 from typing import Any
 
+from diloco._base.config import document
 from diloco._checkpoint.atomic import replace_text
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Checkpoint, Manifest, Object
-from diloco.config import document
 
 FORMAT = 1
 _INDEX = "snapshot.json"

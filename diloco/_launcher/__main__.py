@@ -3,11 +3,11 @@
 import json
 import sys
 
+from diloco._base.display.command import exits
 from diloco._launcher.clusters import kubernetes, slurm
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.run import run
 from diloco._launcher.shell.shard_pod import run_shard
-from diloco._tools.command import exits
 
 
 @exits("launch", {OSError: 1})

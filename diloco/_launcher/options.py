@@ -10,10 +10,10 @@ from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from diloco import config
-from diloco._light import light
-from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError, settings_from
+from diloco._base import config
+from diloco._base.display.command import CommandError, settings_from
+from diloco._base.light import light
+from diloco._checkpoint.run_directory import RunDirectory
 
 MOST_MERGE_THREADS = 256
 

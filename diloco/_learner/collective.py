@@ -7,19 +7,22 @@ from typing import Any, cast
 import torch
 from torch.distributed import ProcessGroup
 
-from diloco._dist.dtensor import is_sharded
-from diloco._dist.rendezvous import gather
-from diloco._errors import log_warning, logger, name_list
-from diloco._learner.context import LearnerContext
+from diloco._base.errors import log_warning, logger, name_list
 from diloco._learner.options import Selection
+from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.ranks import Ranks
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._learner.parts.timing import Timing
+from diloco._learner.recovery.save import NOT_SAVED, check_format, counters_only, trained_weights
 from diloco._learner.runtime import Runtime
-from diloco._learner.timing import Timing
-from diloco._native import _C
-from diloco._values.buffers import Buffer
-from diloco._values.digests import digests
-from diloco._values.untrained import LocalBuffers, Untrained
-from diloco.island import all_come
-from diloco.recovery.save import NOT_SAVED, check_format, counters_only, trained_weights
+from diloco._model.dist.rendezvous import gather
+from diloco._model.dtensor import is_sharded
+from diloco._model.island import all_come
+from diloco._model.native import _C
+from diloco._model.values.buffers import Buffer
+from diloco._model.values.digests import digests
+from diloco._model.values.untrained import LocalBuffers, Untrained
 
 
 def kernels_run(device: torch.device, control: ProcessGroup) -> bool:
@@ -43,14 +46,21 @@ def kernels_run(device: torch.device, control: ProcessGroup) -> bool:
     return not failed
 
 
-class CollectiveContext(LearnerContext):
+class CollectiveSession(Session):
+    def __init__(self, group: ProcessGroup) -> None:
+        super().__init__(Ranks())
+        self.ranks.rank, self.ranks.size = group.rank(), group.size()
+
+    def open(self, native: _C.Learner) -> None:
+        self.native, self.learner_id = native, f"rank-{self.ranks.rank}"
+
     def budget(self) -> tuple[int, int]:
         return 0, 0
 
     def ever_adopted(self) -> bool:
         return True
 
-    def native_beyond_run(self) -> set[int]:
+    def local_tensors(self) -> set[int]:
         return set()
 
     def cannot_grow(self) -> str:
@@ -59,10 +69,12 @@ class CollectiveContext(LearnerContext):
     def waited_s(self, stats: dict[str, Any]) -> float:
         return float(stats["waited_s"])
 
+
+class CollectiveContext(LearnerContext):
     def deliver(self, within_s: float, stays: bool) -> bool:
         """It delivers nothing: the other ranks would have to take part."""
-        if stays and self.native.stats()["tokens_outstanding"] > 0:
-            self.warn(
+        if stays and self.session.native.stats()["tokens_outstanding"] > 0:
+            self.session.warn(
                 "weights-not-final",
                 "in collective mode finish=True merges nothing more, so the last steps are in this rank's model only; "
                 "anchor_state_dict() has the global weights of the last rounds",
@@ -100,26 +112,26 @@ class CollectiveRuntime(Runtime):
             )
             return cast(_C.Learner, native)  # it has what the context and the runtime call
 
-        context = CollectiveContext(model, parameters, untrained, timing, connect)
-        self._first_buffers = context.buffers.copies()
-        context.buffers.write()
+        session = CollectiveSession(group)
+        replica = Replica(session, model, parameters, untrained)
+        session.open(connect())
+        self._first_buffers = replica.buffers.copies()
+        replica.buffers.write()
         self._reconnect, self._control = connect, control
-        context.rank, context.ranks = group.rank(), group.size()
-        context.learner_id = f"rank-{context.rank}"
-        super().__init__(context)
-        self._native = cast(_C.CollectiveLearner, context.native)
+        super().__init__(CollectiveContext(session, replica, timing))
+        self._native = cast(_C.CollectiveLearner, self.session.native)
         self._compare_frozen()
         timing.joined()
-        context.write_log()
-        logger.info("[%s] %s", context.learner_id, self._native.describe())
+        self.session.write_log()
+        logger.info("[%s] %s", self.session.learner_id, self._native.describe())
 
     def _compare_frozen(self) -> None:
-        untrained = self.context.untrained
+        untrained = self.replica.untrained
         own = digests([*untrained.frozen, *untrained.masks], [])
         with all_come("make their learner"):
             first = gather(self._control, own)[0]
         if names := [name for name, digest in own.items() if first.get(name, digest) != digest]:
-            self.context.warn(
+            self.session.warn(
                 "frozen-tensors-differ",
                 f"frozen tensors differ from those of rank 0: {name_list(names)}, so the "
                 "ranks train different models. Load the same values everywhere, or build the model with the same seed",
@@ -127,41 +139,40 @@ class CollectiveRuntime(Runtime):
 
     def _load_native(self, state: dict[str, Any]) -> bool:
         """A run that began without buffers continues without them."""
-        context, buffers = self.context, self.context.untrained.buffers
+        buffers = self.replica.untrained.buffers
         saved = {name for names in state["plan"] for name in names}
         with all_come("load their state"):
             without = bool(buffers) and all(gather(self._control, not any(one.name in saved for one in buffers)))
         if not without:
             return self._native.load(state)
-        kept = [parameter.real.detach().to("cpu", copy=True) for parameter in context.parameters]
+        kept = [parameter.real.detach().to("cpu", copy=True) for parameter in self.replica.parameters]
         native = self._reconnect([])
         try:
             exact = cast(_C.CollectiveLearner, native).load(state)
         except ValueError:
-            for parameter, values in zip(context.parameters, kept, strict=True):
+            for parameter, values in zip(self.replica.parameters, kept, strict=True):
                 parameter.real.data.copy_(values)
             raise
-        context.native, self._native = native, cast(_C.CollectiveLearner, native)
-        context.warn(
+        self.session.native, self._native = native, cast(_C.CollectiveLearner, native)
+        self.session.warn(
             "buffers-local",
             f"buffers stay local, because the run began without them: {name_list(b.name for b in buffers)}",
         )
         if not self.loads.loaded:  # else the model has those of its checkpoint
-            context.buffers.put(self._first_buffers)
-        context.buffers.clear()
+            self.replica.buffers.put(self._first_buffers)
+        self.replica.buffers.clear()
         return exact
 
     def state_dict(self) -> dict[str, Any]:
-        context = self.context
         state = self._native.save()
-        with context.weights.trained():
+        with self.replica.weights.trained():
             weights = (
-                trained_weights(context)
-                if context.weights.may_use(NOT_SAVED)
-                else context.anchor_state_dict(aliases=False)
+                trained_weights(self.replica)
+                if self.replica.weights.may_use(NOT_SAVED)
+                else self.replica.anchors.state_dict(aliases=False)
             )
             state["local"] = {name: tensor.clone() for name, tensor in weights.items()}
-        stats = context.counts()
+        stats = self.context.stats()
         return (
             counters_only(stats["total_steps"], stats["total_tokens"]) | {"collective": state} | self._saved_buffers()
         )
@@ -170,7 +181,6 @@ class CollectiveRuntime(Runtime):
         return self.state_dict() | {"pending_tokens": pending_tokens}  # nothing of it is sharded
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        context = self.context
         check_format(state_dict)
         if "collective" not in state_dict:
             raise ValueError(
@@ -181,19 +191,20 @@ class CollectiveRuntime(Runtime):
         exact = self._load_native(state)
         self._load_buffers(state_dict.get("buffers", {}) if exact else {})
         now = self._native.stats()
-        context.before.steps = int(state_dict["steps"]) - now["steps"]
-        context.before.tokens = int(state_dict["tokens"]) - now["tokens"]
-        context.write_log()
+        self.session.progress.before.steps = int(state_dict["steps"]) - now["steps"]
+        self.session.progress.before.tokens = int(state_dict["tokens"]) - now["tokens"]
+        self.session.write_log()
         if not exact:
-            context.warn(
+            ranks = self.session.ranks
+            self.session.warn(
                 "work-dropped",
-                f"the state of rank {state['rank']} of {state['ranks']} is loaded on rank {context.rank} of "
-                f"{context.ranks}: training continues from the global weights of step {state['clock']}; updates that "
+                f"the state of rank {state['rank']} of {state['ranks']} is loaded on rank {ranks.rank} of "
+                f"{ranks.size}: training continues from the global weights of step {state['clock']}; updates that "
                 "were not merged then are dropped",
             )
         else:
             with torch.no_grad():
-                for parameter in context.parameters:
+                for parameter in self.replica.parameters:
                     parameter.tensor.copy_(state["local"][parameter.name])
-        context.weights.rewritten()
+        self.replica.weights.rewritten()
         self.loads.accept()

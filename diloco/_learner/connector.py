@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from diloco import config
-from diloco._arguments import address, path, seconds, text
-from diloco._default_id import default_learner_id
+from diloco._base import config
+from diloco._base.arguments import address, path, seconds, text
 from diloco._learner.closing import EXIT_FLUSH_S
+from diloco._learner.default_id import default_learner_id
 from diloco._learner.device_defaults import device_defaults
 from diloco._learner.options import OPTIONS, LearnerOptions, Selection
 from diloco._learner.placement import RingOptions
-from diloco._native import _C
-from diloco._values.buffers import Buffer
-from diloco.island import Island, make_island
+from diloco._model.island import Island, make_island
+from diloco._model.native import _C
+from diloco._model.values.buffers import Buffer
 
 
 class Connector:

@@ -15,16 +15,16 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from diloco._base.errors import name_list
+from diloco._base.light import light
 from diloco._checkpoint.atomic import replacing
-from diloco._errors import name_list
-from diloco._forms.courier import Courier
-from diloco._learner.context import LearnerContext
-from diloco._light import light
-from diloco._values.buffers import Buffer
-from diloco._values.computed import is_computed
-from diloco._values.digests import digests
-from diloco._values.untrained import Untrained
-from diloco.parameters import Parameter
+from diloco._checkpoint.export.courier import Courier
+from diloco._learner.parts.session import Session
+from diloco._model.parameters import Parameter
+from diloco._model.values.buffers import Buffer, Buffers
+from diloco._model.values.computed import is_computed
+from diloco._model.values.digests import digests
+from diloco._model.values.untrained import Untrained
 
 _ROTARY = re.compile(r"rotary|inv_freq|freqs_cis")  # A run of version 0.2 has no digests of its first buffers.
 
@@ -48,33 +48,36 @@ class Constants:
     def is_open(self) -> bool:
         return bool(self._own)
 
-    def joined(self, context: LearnerContext, fixed: dict[str, str], *, has_weights: bool) -> None:
+    def joined(
+        self, session: Session, buffers: Buffers, courier: Courier | None, fixed: dict[str, str], *, has_weights: bool
+    ) -> None:
         """All ranks call it together. `fixed` has this learner's digests."""
-        names, self._first, trained, self._fragments = context.of_leader(lambda: _of_run(context, has_weights))
+        self._session, self._buffers, self._courier = session, buffers, courier
+        names, self._first, trained, self._fragments = session.ranks.of_leader(lambda: _of_run(session, has_weights))
         masks = [mask for mask in self._untrained.masks if names and self._first.get(mask.name) != fixed[mask.name]]
         self._changed |= {mask.name: mask.tensor for mask in masks if " " in fixed[mask.name]}
         self._dropped = sorted(self._untrained.transient().intersection(names))
         may_differ = {name for name in fixed if self._first.get(name) != fixed[name] or _ROTARY.search(name)}
         self._own = {one: values for one, values in self._own.items() if trained and one.name in may_differ}
         self._untold = bool(names)
-        self.look(context, for_the_last_time=has_weights)
+        self.look(for_the_last_time=has_weights)
 
-    def after_adoption(self, context: LearnerContext) -> None:
+    def after_adoption(self) -> None:
         """The first weights come one fragment at a time. Only rank 0 knows which, so the others look for two syncs."""
-        is_due = context.rank == 0 or context.native.stats()["adoptions"] >= 2 * self._fragments
-        self.look(context, for_the_last_time=is_due and context.ever_adopted())
+        is_due = self._session.ranks.rank == 0 or self._session.native.stats()["adoptions"] >= 2 * self._fragments
+        self.look(for_the_last_time=is_due and self._session.ever_adopted())
 
-    def look(self, context: LearnerContext, *, for_the_last_time: bool) -> None:
+    def look(self, *, for_the_last_time: bool) -> None:
         """Call it when global weights have been adopted. The file of the last start stays until all are known."""
         found = {one: own for one, own in self._own.items() if self._is_replaced(one, own)}
         self._own = {} if for_the_last_time else {one: own for one, own in self._own.items() if one not in found}
         if found:
-            context.buffers.keep_local(found)
+            self._buffers.keep_local(found)
             self._changed |= {buffer.name: buffer.tensor for buffer in found}
             self._untold = True
         if self._untold and not self._own:
             self._untold = False
-            self._tell(context)
+            self._tell()
 
     def _is_replaced(self, buffer: Buffer, own: Tensor) -> bool:
         """Other devices and dtypes compute slightly different values, most of all near a change of sign."""
@@ -84,22 +87,22 @@ class Constants:
         is_first = digests([Parameter(buffer.name, buffer.tensor)], [])[buffer.name] == self._first.get(buffer.name)
         return is_first or (bool(_ROTARY.search(buffer.name)) and is_computed(buffer.tensor))
 
-    def _tell(self, context: LearnerContext) -> None:
-        stages = context.island.model.stage_of if context.island else [0]
-        if stages.index(stages[context.rank]) != context.rank:
+    def _tell(self) -> None:
+        stages = self._session.ranks.island.model.stage_of if self._session.ranks.island else [0]
+        if stages.index(stages[self._session.ranks.rank]) != self._session.ranks.rank:
             return
         sizes = [
             f"{name} {[*one.shape]} {one.real.float().abs().nan_to_num(posinf=1).mean():.2g}"
             for name, one in self._changed.items()
         ]
-        context.described["constants"] = (
+        self._session.described["constants"] = (
             f"changed ({zlib.crc32(str(sorted(sizes)).encode()):08x})" if sizes else "original"
         )
-        why_not = self._store(context.courier, context.rank)
+        why_not = self._store(self._courier, self._session.ranks.rank)
         if names := [*self._changed, *self._dropped]:
             text = f"the script's constant buffers {name_list(names)} replace those that the run began with"
             remedy = f". The export keeps the old ones, because {why_not}; save learner.global_state_dict()"
-            context.warn("script-changed", text + remedy * bool(why_not))
+            self._session.warn("script-changed", text + remedy * bool(why_not))
 
     def _store(self, courier: Courier | None, rank: int) -> str:
         """Returns why it could not, or ""."""
@@ -120,18 +123,18 @@ class Constants:
         return ""
 
 
-def _of_run(context: LearnerContext, has_weights: bool) -> tuple[list[str], dict[str, str], bool, int]:
+def _of_run(session: Session, has_weights: bool) -> tuple[list[str], dict[str, str], bool, int]:
     """The names of its tensors, its digests, whether training may have changed its buffers, and its fragments."""
-    if not (versions := context.native.stats()["versions"]):
+    if not (versions := session.native.stats()["versions"]):
         return [], {}, False, 0
-    tensors, fixed, _ = light.model_in(context.native.outline())
-    trained = all(steps for _, steps in versions) if has_weights else _has_merged(context)
+    tensors, fixed, _ = light.model_in(session.native.outline())
+    trained = all(steps for _, steps in versions) if has_weights else _has_merged(session)
     return [*(tensor[0] for tensor in tensors), *fixed], fixed, trained, len(versions)
 
 
-def _has_merged(context: LearnerContext) -> bool:
+def _has_merged(session: Session) -> bool:
     """For a learner whose first weights are still on their way."""
     try:
-        return all(fragment["version"][1] for fragment in context.status()["fragments"])
+        return all(fragment["version"][1] for fragment in session.status()["fragments"])
     except (ConnectionError, ValueError):
         return True

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from diloco import config
+from diloco._base import config
 
 _RING_BYTES_PER_PARAMETER = 0.6  # two of 16 fragments in f32, beside the kernels' scratch
 _MOST_THREADS = 8  # they are bound by memory

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Protocol
 from weakref import WeakSet
 
-from diloco._errors import log_warning
+from diloco._base.errors import log_warning
 
 
 class Stoppable(Protocol):

@@ -5,22 +5,25 @@ from __future__ import annotations
 import time
 from functools import partial
 
-from diloco import config
-from diloco._arguments import seconds
-from diloco._errors import code_of, logger
+from diloco._base import config
+from diloco._base.arguments import seconds
+from diloco._base.errors import code_of, logger
 from diloco._learner.connector import Connector
 from diloco._learner.constants import Constants
-from diloco._learner.context import LearnerContext
 from diloco._learner.options import LearnerOptions, Selection
+from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.ranks import Ranks
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._learner.parts.timing import Timing
+from diloco._learner.recovery.giver import Giver
 from diloco._learner.rejoining import rejoin
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
 from diloco._learner.stand_ins import stand_in
 from diloco._learner.starting_over import tokens_before_restart
-from diloco._learner.timing import Timing
-from diloco._values.digests import digests
-from diloco._values.untrained import Untrained
-from diloco.recovery.giver import Giver
+from diloco._model.values.digests import digests
+from diloco._model.values.untrained import Untrained
 
 
 def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) -> Runtime:
@@ -49,9 +52,11 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     fixed = digests(
         untrained.frozen + constants.computed(), untrained.masks, island.gather if island else lambda own: [own]
     )
-    connect = partial(connector.native, island, untrained.buffers, fixed)
-    context = LearnerContext(model, parameters, untrained, timing, connect, island=island, syncer=syncer, keys=keys)
-    giver = Giver(context.native, context.state, island)
+    session = Session(Ranks(island), syncer, keys)
+    replica = Replica(session, model, parameters, untrained)
+    session.open(connector.native(island, untrained.buffers, fixed))
+    context = LearnerContext(session, replica, timing)
+    giver = Giver(session.native, replica.state, island)
     runtime = Runtime(context, giver, constants, connector.ring)
     try:
         with context.adopting():
@@ -60,12 +65,12 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
             )
         if island:
             island.joined()
-        runtime.tokens_to_repeat = context.trained_before = tokens_before_restart(context)
-        constants.joined(context, fixed, has_weights=has_weights)
+        runtime.tokens_to_repeat = session.progress.trained_before = tokens_before_restart(session)
+        constants.joined(session, replica.buffers, context.courier, fixed, has_weights=has_weights)
         runtime.loads.accept()
-        warn_of_other_names(context, fixed)
+        warn_of_other_names(session, replica, fixed)
     except BaseException:
-        context.native.close(0.0)
+        session.native.close(0.0)
         raise
     if not options.local_buffers:
         context.rejoin = partial(rejoin, connector, fixed, giver)
@@ -73,32 +78,33 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
 
 
 def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate: bool) -> bool:
+    session, replica = context.session, context.replica
     start = time.perf_counter()
     try:
-        joined = context.native.join(timeout_s, context.write_log)
+        joined = session.native.join(timeout_s, session.write_log)
     finally:
         context.timing.joined(start)
-        context.write_log()
-    logger.info("[%s] %s", context.learner_id, context.native.describe())
-    stats = context.native.stats()
+        session.write_log()
+    logger.info("[%s] %s", session.learner_id, session.native.describe())
+    stats = session.native.stats()
     if joined:
-        context.fill()
+        replica.anchors.fill_uninitialised()
         if any(n > 0 for _, n in stats["versions"]):
             logger.info(
                 "[%s] joined a run in progress and loaded its global weights. To restore unmerged updates, load this "
                 "learner's checkpoint. recover() copies the optimizer state and schedule from a running learner",
-                context.learner_id,
+                session.learner_id,
             )
     elif stats["state"] == "joining":  # the core itself says when nobody is there
-        context.warn(
+        session.warn(
             "no-global-weights",
-            f"the global weights of the syncer at {context.syncer} did not arrive within {timeout_s:g} s. Training "
+            f"the global weights of the syncer at {session.syncer} did not arrive within {timeout_s:g} s. Training "
             "starts from the local weights, and the learner joins when they arrive",
         )
     elif stats["state"] == "training" and may_evaluate and timeout_s > 0:
-        context.warn(
+        session.warn(
             "no-global-weights",
-            f"the global weights of the syncer at {context.syncer} did not arrive within {timeout_s:g} s, so the model "
+            f"the global weights of the syncer at {session.syncer} did not arrive within {timeout_s:g} s, so the model "
             "keeps its own until a step adopts them. To evaluate the run's weights, raise join_timeout_s",
         )
     return joined

@@ -9,43 +9,44 @@ from typing import Any
 
 from torch import nn
 
-from diloco._learner.context import LearnerContext
-from diloco._values.jumps import JumpWatch
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._model.values.jumps import JumpWatch
 
 _ORDER = "Load the model first, then wrap the optimizer"
 _ROUNDING = 1e-2  # of a parameter's norm: what an optimizer's modes or a constraint may change before the first step
 
 
 class LateLoads:
-    def __init__(self, context: LearnerContext) -> None:
-        self._context = context
+    def __init__(self, session: Session, replica: Replica) -> None:
+        self._session, self._replica = session, replica
         self._jumps = JumpWatch()
         self._unjoined = False  # weights were loaded before the global ones came
         self._said_jump = self._merged_before = self.loaded = False
-        self._right = context.weights.sample()  # what the next step should begin with
+        self._right = replica.weights.sample()  # what the next step should begin with
         self.due = True  # settle() has to look before the next step
-        model, self._handles = context.model, []
+        model, self._handles = replica.model, []
         for module in model.modules() if isinstance(model, nn.Module) else ():
             if module is model or any(one.requires_grad for one in module.parameters(recurse=False)):
                 self._handles.append(module.register_load_state_dict_post_hook(LateLoad(self)))  # type: ignore[no-untyped-call]
 
     def accept(self) -> None:
         """The learner itself has written the parameters. All ranks of an island call this together."""
-        context = self._context
-        self._merged_before = context.of_leader(lambda: any(n for _, n in context.native.stats()["versions"]))
-        if self._unjoined and context.ever_adopted():
+        session, replica = self._session, self._replica
+        self._merged_before = session.ranks.of_leader(lambda: any(n for _, n in session.native.stats()["versions"]))
+        if self._unjoined and session.ever_adopted():
             self._meet_run()
-        self._right, self.loaded, self.due = context.weights.sample(), False, True
+        self._right, self.loaded, self.due = replica.weights.sample(), False, True
 
     def notice(self, module: nn.Module) -> None:
-        context = self._context
-        if context.closed:
+        session, replica = self._session, self._replica
+        if session.closed:
             return
-        if module is context.model:
-            context.watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
-        context.weights.loaded_by_user()
+        if module is replica.model:
+            replica.watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
+        replica.weights.loaded_by_user()
         if not self.loaded:
-            context.warn(
+            session.warn(
                 "weights-loaded-late",
                 "weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
                 f"they count as its update in a new run, and give way to the global weights in a trained one. {_ORDER}",
@@ -55,7 +56,7 @@ class LateLoads:
     def settle(self) -> None:
         """Call while the parameters should be as the last step or the learner left them. Before the first step this
         also finds loads that bypass load_state_dict()."""
-        weights, loaded = self._context.weights, self.loaded
+        weights, loaded = self._replica.weights, self.loaded
         self.loaded = self.due = False
         then, now = self._right.by_parameter(), weights.sample().by_parameter()
         pairs = [(then[at], now[at]) for at in then if len(then[at]) and then[at].shape == now[at].shape]
@@ -68,18 +69,18 @@ class LateLoads:
         loaded, self.loaded, self.due = self.loaded, False, False
         if not loaded:
             return
-        back = self._jumps.stepped(self._right, self._context.weights.sample()) or self._jumps.evaluate()
-        if back or self._context.steps == 0:
+        back = self._jumps.stepped(self._right, self._replica.weights.sample()) or self._jumps.evaluate()
+        if back or self._session.progress.steps == 0:
             self._undo()
 
     def stepped(self) -> None:
         """Call when Weights has seen the step, before the adoptions."""
-        weights = self._context.weights
+        weights = self._replica.weights
         if self._jumps.stepped(self._right, weights.newest(), now=weights.has_read):
             self._say_jump()
 
     def after_boundary(self, *, adopted: bool) -> None:
-        self._right = self._context.weights.newest()
+        self._right = self._replica.weights.newest()
         if adopted and self._unjoined:
             self._meet_run()
 
@@ -94,27 +95,27 @@ class LateLoads:
             self._say_jump()
 
     def _undo(self) -> None:
-        context = self._context
-        joined = context.ever_adopted()
-        if self._merged_before or (joined and context.steps > 0):
+        session, replica = self._session, self._replica
+        joined = session.ever_adopted()
+        if self._merged_before or (joined and session.progress.steps > 0):
             self._take_global()
         else:
             self._unjoined = not joined
-        self._right = context.weights.sample()
+        self._right = replica.weights.sample()
 
     def _meet_run(self) -> None:
         """The first adoptions have put the loaded weights' difference on top of the run's."""
-        context = self._context
-        stats = context.native.stats()
+        session, replica = self._session, self._replica
+        stats = session.native.stats()
         self._unjoined = False
         # Only rank 0 of an island knows the versions.
-        if stats["run_tokens"] > stats["tokens"] if context.island else any(n for _, n in stats["versions"]):
+        if stats["run_tokens"] > stats["tokens"] if session.ranks.island else any(n for _, n in stats["versions"]):
             self._take_global()
-            self._right = context.weights.sample()
+            self._right = replica.weights.sample()
 
     def _take_global(self) -> None:
-        self._context.weights.take_global()
-        self._context.warn(
+        self._replica.weights.take_global()
+        self._session.warn(
             "weights-loaded-late",
             "the weights that were loaded after joining would set the run back, so the global weights have replaced "
             f"them. {_ORDER}",
@@ -123,7 +124,7 @@ class LateLoads:
     def _say_jump(self) -> None:
         if not self._said_jump:
             self._said_jump = True
-            self._context.warn(
+            self._session.warn(
                 "weights-loaded-late",
                 "the weights have jumped in one of the last steps, as if older ones had been copied into the model, "
                 f"which sets the run back unless the syncer refuses it. {_ORDER}",

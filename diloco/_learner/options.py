@@ -8,12 +8,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, TypeVar
 
-from diloco import config
-from diloco._values.masters import Masters, paired
-from diloco._values.untrained import LocalBuffers
-from diloco.integrations._claimed import refuse_claimed
-from diloco.island import Ranks
-from diloco.parameters import Named, Parameter, collect, named_tensors, repeatable
+from diloco._base import config
+from diloco._model.claimed import refuse_claimed
+from diloco._model.island import Ranks
+from diloco._model.parameters import Named, Parameter, collect, named_tensors, repeatable
+from diloco._model.values.masters import Masters, paired
+from diloco._model.values.untrained import LocalBuffers
 
 _Init = TypeVar("_Init", bound=Callable[..., None])
 

@@ -7,10 +7,11 @@ from typing import NamedTuple
 
 import torch
 
-from diloco import config
-from diloco._errors import logger
-from diloco._learner.context import LearnerContext
+from diloco._base import config
+from diloco._base.errors import logger
 from diloco._learner.device_defaults import device_defaults
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
 
 
 class RingOptions(NamedTuple):
@@ -23,44 +24,51 @@ class RingOptions(NamedTuple):
 class Placement:
     """A learner gets one ring in its life. In collective mode, which has no `options`, it gets none later."""
 
-    def __init__(self, context: LearnerContext, options: RingOptions | None) -> None:
-        self._context, self._options = context, options
-        self._devices = context.weights.devices
+    def __init__(self, session: Session, replica: Replica, options: RingOptions | None) -> None:
+        self._session, self._replica, self._options = session, replica, options
+        self._devices = replica.weights.devices
         self._home = _first_accelerator(self._devices)
         self._said_slow = False
-        self.capturing = _capture_check(self._home)
+        self._capturing = _capture_check(self._home)
+
+    def refuse_graph_capture(self) -> None:
+        if self._capturing is not None and self._capturing():
+            raise RuntimeError(
+                "step() is being captured into a graph, whose replays would never synchronise. Capture the inner "
+                "optimizer's step, and call diloco.Learner.step() after each replay"
+            )
 
     def follow(self) -> None:
         """Call before each boundary, when Weights has seen the step."""
-        context, devices = self._context, self._context.weights.devices
-        if devices == self._devices or context.closed:
+        session, replica, devices = self._session, self._replica, self._replica.weights.devices
+        if devices == self._devices or session.closed:
             return
         device = _first_accelerator(devices)
         if self._home is None and device is not None and self._options is not None:
             self._make_ring(device, self._options)
             self._home = device
         if self._options is not None and self._home is not None and self._home in devices:
-            context.buffers.move_mirrors(self._home)
+            replica.buffers.move_mirrors(self._home)
         if others := [str(one) for one in devices if one.type != "cpu" and one != self._home]:
             why = f"its ring is on {self._home}" if self._options else "collective mode chooses its device at the start"
             self._say_slow(f"parameters have moved to {' and '.join(others)}, but {why}")
-        self._devices, self.capturing = devices, _capture_check(device)
+        self._devices, self._capturing = devices, _capture_check(device)
 
     def _make_ring(self, device: torch.device, options: RingOptions) -> None:
-        context = self._context
-        own = config.take_own_settings(device_defaults(one.real for one in context.parameters) | options.settings)
+        session, replica = self._session, self._replica
+        own = config.take_own_settings(device_defaults(one.real for one in replica.parameters) | options.settings)
         ring_bytes = own["device_buffer_bytes"]
-        if context.island is not None and (split := context.island.split) is not None:
+        if session.ranks.island is not None and (split := session.ranks.island.split) is not None:
             ring_bytes = split.ring_bytes(ring_bytes)
-            if not split.move(context.native, device):
+            if not split.move(session.native, device):
                 self._say_slow(f"the process group of split_replicas cannot move tensors that are on {device.type}")
-        context.native.make_ring(ring_bytes, own["staging_threads"], options.with_kernels)
-        logger.info("[%s] the model has moved to %s: %s", context.learner_id, device, context.native.describe())
+        session.native.make_ring(ring_bytes, own["staging_threads"], options.with_kernels)
+        logger.info("[%s] the model has moved to %s: %s", session.learner_id, device, session.native.describe())
 
     def _say_slow(self, why: str) -> None:
         if not self._said_slow:
             self._said_slow = True
-            self._context.warn(
+            self._session.warn(
                 "slow-device-path",
                 f"{why}, so training waits while they are copied through host memory. Move the model to its device "
                 "before you wrap the optimizer",

@@ -7,9 +7,11 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 
 from diloco._learner.connector import Connector
-from diloco._learner.context import LearnerContext
+from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._learner.recovery.giver import Giver
 from diloco._learner.stand_ins import stand_in
-from diloco.recovery.giver import Giver
 
 
 def rejoin(
@@ -19,46 +21,47 @@ def rejoin(
 
     The new one gets the old one's anchors, steps and tokens, so that its work counts as any late learner's does.
     """
-    untrained, device = context.untrained, context.parameters[0].real.device
-    connector.name = context.learner_id
+    session, replica = context.session, context.replica
+    untrained, device = replica.untrained, replica.parameters[0].real.device
+    connector.name = session.learner_id
     with suppress(ConnectionError):  # The syncer has gone again, and its next refusal leads here once more.
-        stand_in(untrained, refusal, context.syncer, context.keys, connector.name, device)
-    with nullcontext() if context.of_leader(lambda: _has_trained_apart(context)) else _at_the_anchors(context):
-        context.native.close(0.0)
-        context.write_log()
-        if (island := connector.island(untrained.buffers)) and context.island:
-            island = replace(island, replicas=context.island.replicas)  # A comparison may be under way.
+        stand_in(untrained, refusal, session.syncer, session.keys, connector.name, device)
+    with nullcontext() if session.ranks.of_leader(lambda: _has_trained_apart(session)) else _at_the_anchors(replica):
+        session.native.close(0.0)
+        session.write_log()
+        if (island := connector.island(untrained.buffers)) and session.ranks.island:
+            island = replace(island, replicas=session.ranks.island.replicas)  # A comparison may be under way.
             untrained.buffers = island.buffers
         native = connector.native(island, untrained.buffers, fixed)
-        if added := context.parameters[len(connector.parameters) :]:
+        if added := replica.parameters[len(connector.parameters) :]:
             native.grow([parameter.given() for parameter in added])
     context.use(native, island)
     giver.use(native, island)
     if island:
-        native.join(0.0, context.write_log)  # It starts the exchanges between the ranks.
-    steps, tokens = context.crossed.steps, context.crossed.tokens
+        native.join(0.0, session.write_log)  # It starts the exchanges between the ranks.
+    steps, tokens = session.progress.crossed.steps, session.progress.crossed.tokens
     for step in range(steps):
-        native.boundary((tokens + step) // steps, 0.0, context.write_log)
+        native.boundary((tokens + step) // steps, 0.0, session.write_log)
 
 
-def _has_trained_apart(context: LearnerContext) -> bool:
+def _has_trained_apart(session: Session) -> bool:
     """The core drops such work too, but the global weights may reach it before it has heard of all the steps."""
     try:
-        status = context.status()
+        status = session.status()
     except ConnectionError:
         return False
     has_merged = any(fragment["version"][1] for fragment in status["fragments"])
-    return has_merged and context.crossed.steps > int(status["settings"]["sync_every"])
+    return has_merged and session.progress.crossed.steps > int(status["settings"]["sync_every"])
 
 
 @contextmanager
-def _at_the_anchors(context: LearnerContext) -> Iterator[None]:
+def _at_the_anchors(replica: Replica) -> Iterator[None]:
     """The trained values wait in host memory."""
-    tensors = [parameter.real.data for parameter in context.parameters]
+    tensors = [parameter.real.data for parameter in replica.parameters]
     trained = [tensor.to("cpu", copy=True) for tensor in tensors]
     try:
         for index, tensor in enumerate(tensors):
-            tensor.copy_(context.anchor(index))
+            tensor.copy_(replica.anchors.of(index))
         yield
     finally:
         for tensor, values in zip(tensors, trained, strict=True):

@@ -7,28 +7,29 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from diloco._dist.dtensor import whole
-from diloco._errors import name_list
-from diloco._forms.hints import hints_of
-from diloco._learner.context import LearnerContext
-from diloco.parameters import named_tensors, storage_key, without_wrappers
+from diloco._base.errors import name_list
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._learner.template.hints import hints_of
+from diloco._model.dtensor import whole
+from diloco._model.island import Island
+from diloco._model.parameters import Named, named_tensors, storage_key, without_wrappers
 
 
-def copy_of_state(context: LearnerContext) -> dict[str, Any]:
+def copy_of_state(model: Named, island: Island | None) -> dict[str, Any]:
     """Whole tensors on the CPU, of all pipeline stages. Tied ones stay tied within a stage."""
-    model = context.model
     state = model.state_dict() if isinstance(model, nn.Module) else dict(named_tensors(model))
     tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
     once = {storage_key(tensor): tensor for tensor in tensors.values()}
     copies = {key: whole(tensor.detach()) for key, tensor in once.items()}
     own = {name: copies[storage_key(tensor)] for name, tensor in tensors.items()}
-    state.update(context.island.of_all_stages(own) if context.island else own)
+    state.update(island.of_all_stages(own) if island else own)
     return state
 
 
-def warn_of_other_names(context: LearnerContext, fixed: dict[str, str]) -> None:
+def warn_of_other_names(session: Session, replica: Replica, fixed: dict[str, str]) -> None:
     """Hooks may rename the entries of a state_dict(), and modules may add some that are no parameters or buffers."""
-    model = context.model
+    model = replica.model
     fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
     if not isinstance(model, nn.Module) or any(isinstance(module, fsdp1) for module in model.modules()):
         return  # FSDP1 would copy the model
@@ -43,11 +44,11 @@ def warn_of_other_names(context: LearnerContext, fixed: dict[str, str]) -> None:
         return
     registered = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
     other = keys - {without_wrappers(name) for name, _ in registered}
-    other |= {*(one.name for one in context.parameters), *(one.name for one in context.buffers.all)} - keys
-    other -= context.untrained.transient() - keys
-    other |= {mask.name for mask in context.untrained.masks if " " not in fixed[mask.name]}
-    if other and context.rank == 0:
-        context.warn(
+    other |= {*(one.name for one in replica.parameters), *(one.name for one in replica.buffers.all)} - keys
+    other -= replica.untrained.transient() - keys
+    other |= {mask.name for mask in replica.untrained.masks if " " not in fixed[mask.name]}
+    if other and session.ranks.rank == 0:
+        session.warn(
             "export-names",
             f"the export will not match the model's state_dict() in {name_list(sorted(other))}. For a file that loads "
             "strictly, save learner.global_state_dict()",

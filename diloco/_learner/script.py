@@ -9,9 +9,10 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from diloco._learner.context import LearnerContext
-from diloco._run_directory import of_this_learner
-from diloco.recovery.schedules import has_stepped, plain
+from diloco._checkpoint.run_directory import of_this_learner
+from diloco._learner.parts.session import Session
+from diloco._model.state.schedules import has_stepped, plain
+from diloco._model.state.state import State
 
 _LIBRARIES = ("diloco", "torch", "transformers", "tokenizers", "datasets")
 _OPTIONS = {"weight_decay": "weight decay", "betas": "betas", "momentum": "momentum", "eps": "eps"}
@@ -22,9 +23,9 @@ _MOST, _LONGEST = 16, 200  # The protocol limits the number of texts and their l
 class Script:
     """Only rank 0 of a learner with a syncer tells."""
 
-    def __init__(self, context: LearnerContext) -> None:
-        self._context = context
-        self.is_due = bool(context.syncer) and context.rank == 0
+    def __init__(self, session: Session, state: State) -> None:
+        self._session, self._state = session, state
+        self.is_due = bool(session.syncer) and session.ranks.rank == 0
         self._first: dict[str, str] = {}
         self._steps = 0
 
@@ -39,27 +40,27 @@ class Script:
         if self._steps == _STEPS:
             self.is_due = False
             now = {name: ascii(text)[1:-1][:_LONGEST] for name, text in self._described().items() if text}
-            self._context.native.report_script(dict(list(now.items())[:_MOST]))
+            self._session.native.report_script(dict(list(now.items())[:_MOST]))
             self._say_changes(now | self._shared_settings())
 
     def _described(self) -> dict[str, str]:
-        context = self._context
+        session, state = self._session, self._state
         found = {
             f"the version of {name}": str(getattr(sys.modules.get(name), "__version__", "")) for name in _LIBRARIES
         }
         # A loader knows its batch, whereas samples of uneven length may have equal tokens by chance.
-        if "batch" not in context.described and len(tokens := set(list(context.recent)[1 - _STEPS :])) == 1:
+        if "batch" not in session.described and len(tokens := set(list(session.progress.recent)[1 - _STEPS :])) == 1:
             found["tokens per step"] = f"{tokens.pop():,}"
-        if optimizer := context.state.optimizer:
-            found["optimizer"] = context.state.outline()["optimizer"]
+        if optimizer := state.optimizer:
+            found["optimizer"] = state.outline()["optimizer"]
             found["learning rate"] = _of_groups(optimizer, "initial_lr") or self._first.get("lr", "")
             found |= {
                 name: text for key, name in _OPTIONS.items() if (text := self._first[key]) == _of_groups(optimizer, key)
             }
-        return context.described | found
+        return session.described | found
 
     def _shared_settings(self) -> dict[str, str]:
-        states = self._context.state.given.get("shared", {})
+        states = self._state.given.get("shared", {})
         values = ((name, *item) for name, state in states.items() if isinstance(state, dict) for item in state.items())
         return {f"{key} of '{name}'": str(value) for name, key, value in values if isinstance(value, int | float)}
 
@@ -67,13 +68,13 @@ class Script:
         now.pop("constants", "")  # They have a message of their own.
         if not (run := of_this_learner()):
             return
-        file, before = run.learner_states / f"{self._context.learner_id}.script.json", {}
+        file, before = run.learner_states / f"{self._session.learner_id}.script.json", {}
         with suppress(OSError, ValueError, TypeError):
             before = dict(json.loads(file.read_text()))
         if changed := [
             f"{name} from {before[name]} to {now[name]}" for name in now if before.get(name, now[name]) != now[name]
         ]:
-            self._context.warn("script-changed", f"the script has changed since its last start: {'; '.join(changed)}")
+            self._session.warn("script-changed", f"the script has changed since its last start: {'; '.join(changed)}")
         with suppress(OSError):
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(json.dumps(now, indent=1) + "\n")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import torch
 
-from diloco._errors import code_of, log_warning, name_list
-from diloco._interruptible import interruptible
-from diloco._native import _C
-from diloco._shards import addresses
-from diloco._values.buffers import Buffer
-from diloco._values.computed import is_computed
-from diloco._values.forms import DTYPES, INTEGERS, from_numbers
-from diloco._values.untrained import Untrained
+from diloco._base.errors import code_of, log_warning, name_list
+from diloco._base.interruptible import interruptible
+from diloco._base.shard_status import addresses
+from diloco._model.native import _C
+from diloco._model.values.buffers import Buffer
+from diloco._model.values.computed import is_computed
+from diloco._model.values.forms import DTYPES, INTEGERS, from_numbers
+from diloco._model.values.untrained import Untrained
 
 _TIMEOUT_S = 30.0
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from diloco._tools.command import CommandError
+from diloco._base.display.command import CommandError
 
 
 def check_writable(option: str, path: str) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 import torch
 
 from diloco._checkpoint.atomic import replacing
-from diloco._values.forms import Stored, restored
-from diloco.recovery.safetensors_header import lay_out
+from diloco._model.state.safetensors_header import lay_out
+from diloco._model.values.forms import Stored, restored
 
 
 def write_safetensors(path: Path, weights: Iterable[Stored]) -> None:

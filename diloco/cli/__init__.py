@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from diloco import audit
-from diloco._light import light
-from diloco._tools.command import CommandError, exits
-from diloco._tools.installed import torch_versions
+from diloco._base.display.command import CommandError, exits
+from diloco._base.installed import torch_versions
+from diloco._base.light import light
 from diloco.cli.bench import app as bench_app
 from diloco.cli.chaos import chaos
 from diloco.cli.counts import CountsGroup
@@ -189,7 +189,7 @@ def _syncer(context: typer.Context) -> int:
     words = ["diloco syncer", *context.args]
     if not any(word.startswith("--merge-device") for word in words):
         return light.run_syncer_program(words)
-    from diloco._native import _C
+    from diloco._model.native import _C
 
     return _C.run_syncer_program(words)
 

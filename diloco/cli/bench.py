@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
+from diloco._base.display.command import CommandError, exits
+from diloco._base.display.units import size
 from diloco._tools.bench.rows import report, table
-from diloco._tools.command import CommandError, exits
 from diloco._tools.report import check_outputs, command_line, cores, write_json
-from diloco._tools.units import size
 from diloco.cli.counts import CountsGroup
 from diloco.cli.options import JsonFile
 from diloco.testing import ProcessError

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
+from diloco._base.display.command import CommandError, exits
 from diloco._tools.chaos.script import FailureModel
-from diloco._tools.command import CommandError, exits
 
 
 @exits("chaos")

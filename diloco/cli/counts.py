@@ -9,7 +9,7 @@ from typing import Any, get_type_hints
 
 from typer.core import TyperGroup
 
-from diloco._light import light
+from diloco._base.light import light
 
 
 class CountsGroup(TyperGroup):

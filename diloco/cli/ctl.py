@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 import diloco
-from diloco._tools.command import exits, settings_from
+from diloco._base.display.command import exits, settings_from
 from diloco.cli.options import AnswerTimeout, KeyFile, SyncerKeyFile
 from diloco.cli.target import find
 

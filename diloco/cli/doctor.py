@@ -11,10 +11,10 @@ from typing import Annotated
 
 import typer
 
-from diloco._tools.command import CommandError, exits, settings_from
+from diloco._base.config import key_files
+from diloco._base.display.command import CommandError, exits, settings_from
 from diloco._tools.report import check_outputs, publish
 from diloco.cli.options import JsonFile, SyncerKeyFile
-from diloco.config import key_files
 
 
 @exits("doctor", {ValueError: 2})

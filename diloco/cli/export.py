@@ -14,17 +14,17 @@ from typing import Annotated
 
 import typer
 
+from diloco._base.display.command import CommandError, exits, handling, say
+from diloco._base.interruptible import result_of, started
 from diloco._checkpoint.atomic import replacing
-from diloco._interruptible import result_of, started
-from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError, exits, handling, say
-from diloco._tools.export.download import Download, Sink
-from diloco._tools.export.folder import draft_in, fill, is_free
-from diloco._tools.export.from_state import StoredWeights, UnreadableError
-from diloco._tools.export.held import Held
-from diloco._tools.export.model_file import ModelFile
-from diloco._tools.export.supplements import download_constants, download_form, form_of, supplements_of
-from diloco._tools.export.to_file import Draft, drafted
+from diloco._checkpoint.export.download import Download, Sink
+from diloco._checkpoint.export.folder import draft_in, fill, is_free
+from diloco._checkpoint.export.from_state import StoredWeights, UnreadableError
+from diloco._checkpoint.export.held import Held
+from diloco._checkpoint.export.model_file import ModelFile
+from diloco._checkpoint.export.supplements import download_constants, download_form, form_of, supplements_of
+from diloco._checkpoint.export.to_file import Draft, drafted
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco.cli.options import KeyFile, SyncerKeyFile
 from diloco.cli.target import Target, find, has_joined, is_run
 

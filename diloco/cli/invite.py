@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from diloco._tools.command import CommandError, exits
+from diloco._base.display.command import CommandError, exits
 
 
 @exits("invite", {OSError: 1})

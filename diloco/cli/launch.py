@@ -10,8 +10,8 @@ from typing import Annotated
 
 import typer
 
-from diloco._errors import coded
-from diloco._tools.command import CommandError, exits
+from diloco._base.display.command import CommandError, exits
+from diloco._base.errors import coded
 
 _OF_THE_SYNCER = (
     *("listen", "max_tokens", "preset", "setting", "config", "shards", "merge_device", "merge_threads", "syncer_node"),

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from diloco import audit
-from diloco._tools.command import exits
+from diloco._base.display.command import exits
 from diloco._tools.report import check_outputs, check_writable, publish
 from diloco.cli.options import JsonFile
 

@@ -8,11 +8,11 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from diloco._tools.command import Progress, exits
+from diloco._base.config import document
+from diloco._base.display.command import Progress, exits
 from diloco._tools.report import check_outputs, command_line, common, write_json
 from diloco.cli.counts import CountsGroup
 from diloco.cli.options import JsonFile
-from diloco.config import document
 
 SCHEMA = "diloco.simulate.cluster.1"
 CHUNK_EVENTS = 200_000  # events between two looks at Ctrl-C
@@ -49,7 +49,7 @@ def _cluster(
     ] = 0.0,
 ) -> int:
     """Simulate learners and a syncer under random faults, and check the invariants after every event."""
-    from diloco._native import _C
+    from diloco._model.native import _C
 
     if shrink and json_file == "-":
         raise ValueError("--shrink prints a scenario on stdout, so --json expects a file, got -")
@@ -120,7 +120,7 @@ def _run(
 
 def many(events: int, seed: int, values: bool) -> dict[str, Any]:
     """Scenario after scenario; a line now and then when it takes long. Ctrl-C ends it within a second or so."""
-    from diloco._native import _C
+    from diloco._model.native import _C
 
     progress = Progress(events)
     total: dict[str, Any] = {}

@@ -14,12 +14,12 @@ from typing import Annotated
 import typer
 
 import diloco
-from diloco._errors import counted
-from diloco._light import light
-from diloco._shards import written_off
-from diloco._tools.command import CommandError, exits, handling, say
-from diloco._tools.export.supplements import copy_supplements, download_constants, download_form
-from diloco._tools.figures import nearest_text
+from diloco._base.display.command import CommandError, exits, handling, say
+from diloco._base.display.figures import nearest_text
+from diloco._base.errors import counted
+from diloco._base.light import light
+from diloco._base.shard_status import written_off
+from diloco._checkpoint.export.supplements import copy_supplements, download_constants, download_form
 from diloco.cli.options import KeyFile, Run, SyncerKeyFile
 from diloco.cli.target import find, has_joined
 

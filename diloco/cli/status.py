@@ -9,13 +9,13 @@ from rich.console import Console
 from rich.table import Column, Table
 
 import diloco
-from diloco._errors import counted
-from diloco._shards import written_off
-from diloco._tools import units
-from diloco._tools.command import exits
-from diloco._tools.figures import figures_text
+from diloco._base.display import units
+from diloco._base.display.command import exits
+from diloco._base.display.figures import figures_text
+from diloco._base.display.terminal import LiteralConsole
+from diloco._base.errors import counted
+from diloco._base.shard_status import written_off
 from diloco._tools.report import check_outputs, write_json
-from diloco._tools.terminal import LiteralConsole
 from diloco.cli.options import AnswerTimeout, KeyFile, Run, SyncerKeyFile
 from diloco.cli.target import find
 

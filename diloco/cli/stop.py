@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
+from diloco._base.display.command import CommandError, exits
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.view import view_of
 from diloco._launcher.state.presence import ask_to_stop, await_result
-from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError, exits
 from diloco.cli import target
 from diloco.status import status
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco import _shards, config
+from diloco._base import config, shard_status
 
 ANSWER_S = 5.0
 _MARKS = ("launch.json", "result.json", "address", "keys/syncer.public", "job.sh")
@@ -52,7 +52,7 @@ def find(given: str, key_file: str | None, syncer_key_file: str | None, timeout_
     for one in _candidates(run, launch):
         target = Target(one.address, key_file or one.key_file, syncer_key_file or one.syncer_key_file)
         try:
-            _shards.ask(target.address, timeout_s, target.keys, need_all=False)
+            shard_status.ask(target.address, timeout_s, target.keys, need_all=False)
         except ConnectionError as error:
             errors.append(f" ({error})")
         else:

@@ -15,11 +15,11 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
-from diloco import _shards
-from diloco._light import light
-from diloco._tools import units
-from diloco._tools.figures import figures_text
-from diloco._tools.terminal import LiteralConsole
+from diloco._base import shard_status
+from diloco._base.display import units
+from diloco._base.display.figures import figures_text
+from diloco._base.display.terminal import LiteralConsole
+from diloco._base.light import light
 
 View = dict[str, Any]
 _LEVELS = "▁▂▃▄▅▆▇█"
@@ -44,16 +44,16 @@ def watch_status(syncer: str, timeout_s: float, keys: tuple[str, str]) -> None:
 
 def _views(syncer: str, timeout_s: float, keys: tuple[str, str]) -> Iterator[View]:
     view = light.RunView()
-    answers = _shards.ask(syncer, timeout_s, keys, need_all=False)
+    answers = shard_status.ask(syncer, timeout_s, keys, need_all=False)
     while True:
         texts = [(json.dumps(answer.status) if answer.status else "", answer.error) for answer in answers]
         reported = figures_text(answers[0].status.get("figures", {}))
         yield json.loads(view.update(texts, time.monotonic())) | {"reported": reported}
         time.sleep(light.pause_between_statuses(max(len(status) for status, _ in texts)))
         try:
-            answers = _shards.ask(syncer, timeout_s, keys, need_all=False)
+            answers = shard_status.ask(syncer, timeout_s, keys, need_all=False)
         except (ConnectionError, ValueError) as error:  # a syncer that restarts comes back
-            answers = [_shards.Answer(syncer, {}, str(error))]
+            answers = [shard_status.Answer(syncer, {}, str(error))]
 
 
 def _redraw(views: Iterator[View], console: Console) -> None:

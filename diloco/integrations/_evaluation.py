@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from torch import nn
 
-from diloco._dist.dtensor import reshard
+from diloco._model.dtensor import reshard
 from diloco.optimizer import DiLoCoOptimizer
 
 

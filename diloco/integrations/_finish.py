@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from torch import nn
 
-from diloco._arguments import seconds
-from diloco._dist.dtensor import reshard
+from diloco._base.arguments import seconds
+from diloco._model.dtensor import reshard
+from diloco._model.state.state import FrameworkState
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
-from diloco.recovery.state import FrameworkState
 
 
 def checked_limit(finish_s: float | None) -> float | None:
@@ -21,7 +21,7 @@ def finish(
     """Waits until the learner's work is merged and the model has the global weights. A second call does nothing."""
     if optimizer.learner.closed:
         return
-    for holder in runtime_of(optimizer.learner).context.state.own.values():
+    for holder in runtime_of(optimizer.learner).replica.state.own.values():
         if isinstance(holder, FrameworkState):
             holder.has_ended = not is_interrupted
     reshard(model)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from diloco._errors import log_warning
-from diloco.recovery.parcel import as_bytes, pack, unpack
-from diloco.recovery.state import FrameworkState
+from diloco._base.errors import log_warning
+from diloco._model.state.parcel import as_bytes, pack, unpack
+from diloco._model.state.state import FrameworkState
 
 
 class CallbackStates(FrameworkState):

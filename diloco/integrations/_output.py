@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from diloco import config
-from diloco._errors import log_warning, name_list
+from diloco._base import config
+from diloco._base.errors import log_warning, name_list
 from diloco.learner import Learner
 
 _MARK = ".diloco-learner-"

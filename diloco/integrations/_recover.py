@@ -6,11 +6,11 @@ import copy
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from diloco._model.state.schedules import SCHEDULED
+from diloco._model.state.state import FrameworkState, Stateful
 from diloco.data import ShareLoader
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
-from diloco.recovery.schedules import SCHEDULED
-from diloco.recovery.state import FrameworkState, Stateful
 
 
 def scheduled_values(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -21,14 +21,14 @@ def recover_unasked(
     optimizer: DiLoCoOptimizer, schedulers: Sequence[Stateful], data: Sequence[ShareLoader], patience_s: float
 ) -> None:
     """The default under the launcher. The script keeps its steps and rates, since it may be a new stage of the run."""
-    context, values = runtime_of(optimizer.learner).context, scheduled_values(optimizer.param_groups)
-    if context.steps:
+    session, values = runtime_of(optimizer.learner).session, scheduled_values(optimizer.param_groups)
+    if session.progress.steps:
         return
     step = optimizer.recover(data=data, patience_s=patience_s).step
     for group, own in zip(optimizer.param_groups, values, strict=True):
         group.update(own)
-    if step and context.trained_before and not all(hasattr(one, "_follows_the_run") for one in schedulers):
-        context.warn(
+    if step and session.progress.trained_before and not all(hasattr(one, "_follows_the_run") for one in schedulers):
+        session.warn(
             "schedule-restarts",
             "it has recovered its optimizer state and starts again at step 0, so it repeats its whole schedule on the "
             "trained model. Pass recover=True to continue the steps and the schedule too",
@@ -38,7 +38,7 @@ def recover_unasked(
 def save_now(optimizer: DiLoCoOptimizer, name: str) -> None:
     """Stores one own object ahead of the next sync. All ranks call it together."""
     runtime = runtime_of(optimizer.learner)
-    if runtime.closing.checkpointer and name in runtime.context.state.own and not runtime.context.closed:
+    if runtime.closing.checkpointer and name in runtime.replica.state.own and not runtime.session.closed:
         runtime.closing.checkpointer.save_own([name])
 
 
@@ -55,6 +55,6 @@ def first_step(
     if resumed_at == 0:
         return optimizer.recover(data=data, shared=shared, own=framework, patience_s=patience_s).step
     runtime = runtime_of(optimizer.learner)
-    runtime.context.state.shared = shared
+    runtime.replica.state.shared = shared
     runtime.resumed(resumed_at)  # a checkpoint from before it was a learner does not say
     return resumed_at

@@ -14,8 +14,8 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from diloco._data.sites import fixed_or_leased
-from diloco._errors import log_warning
+from diloco._base.errors import log_warning
+from diloco._learner.data.sites import fixed_or_leased
 from diloco.data import ShareLoader, follow_run
 from diloco.optimizer import DiLoCoOptimizer
 

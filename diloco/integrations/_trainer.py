@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
-from diloco._dist.dtensor import reshard
-from diloco._forms.hints import hints_of
-from diloco.config import launched
+from diloco._base.config import launched
+from diloco._learner.template.hints import hints_of
+from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sized
 from pathlib import Path
 from typing import Any
 
-from diloco._errors import log_warning
-from diloco.recovery.state import FrameworkState
+from diloco._base.errors import log_warning
+from diloco._model.state.state import FrameworkState
 
 PROGRESS = "trainer progress"
 

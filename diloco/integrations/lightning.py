@@ -17,9 +17,9 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from diloco._dist.dtensor import reshard
-from diloco._learner.loss import is_loss
-from diloco.config import launched
+from diloco._base.config import launched
+from diloco._learner.parts.loss import is_loss
+from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader, expect_read_ahead, follow_run
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._lightning_state import CallbackStates

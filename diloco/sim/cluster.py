@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from diloco._native import _C
-from diloco._optim.traits import Traits
-from diloco.config import SettingValue, setting_texts
-from diloco.parameters import collect
+from diloco._base.config import SettingValue, setting_texts
+from diloco._model.native import _C
+from diloco._model.optim.traits import Traits
+from diloco._model.parameters import collect
 from diloco.sim.types import LearnerSpec, Ledger, Member, Merge
 
 Parameters = nn.Module | dict[str, Tensor]

@@ -19,7 +19,7 @@ class Keys:
     """What `diloco keygen` makes for a syncer and these learners, and an allow-list with all of them."""
 
     def __init__(self, folder: str | os.PathLike[str], *learners: str) -> None:
-        from diloco._light import light
+        from diloco._base.light import light
 
         self.folder = Path(folder)
         for name in ("syncer", _MONITOR, *learners):

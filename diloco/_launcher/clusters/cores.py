@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-from diloco._errors import counted
+from diloco._base.errors import counted
 from diloco._launcher.options import MOST_MERGE_THREADS, LaunchOptions
 
 

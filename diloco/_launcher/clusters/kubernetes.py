@@ -14,8 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from diloco import config
-from diloco._errors import coded
+from diloco._base import config
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded
 from diloco._launcher.clusters import pods
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, ShardHost, dialled_as, island_command, variables_of_learner
@@ -28,7 +29,6 @@ from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites import keys
 from diloco._launcher.sites.admission import record_address
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF
-from diloco._tools.command import CommandError
 
 _RUN = Path("/diloco/run")
 _FIRST_PORT = 29410  # clear of torchrun's defaults

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import socket
 
-from diloco._errors import counted
+from diloco._base.display.command import CommandError
+from diloco._base.errors import counted
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, Seat
 from diloco._launcher.options import LaunchOptions, endpoints, is_loopback
-from diloco._tools.command import CommandError
 
 
 def visible_gpus() -> list[str]:

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from diloco._base.config import OWN_SETTINGS
 from diloco._launcher.clusters.cores import Cores
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.invitation import FIRST_SITE
 from diloco._launcher.sites.keys import LEARNER_FILES
-from diloco.config import OWN_SETTINGS
 
 
 @dataclass(frozen=True)

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+from diloco._base.display.command import CommandError, settings_from
 from diloco._launcher.options import LaunchOptions
-from diloco._tools.command import CommandError, settings_from
 
 Manifest = dict[str, Any]
 SECRETS = Path("/diloco/secrets")

@@ -16,7 +16,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from diloco._errors import coded, counted
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded, counted
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, Seat, ShardHost, dialled_as
 from diloco._launcher.node.nodes import variables_of_nodes
@@ -24,7 +25,6 @@ from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites.admission import record_address
 from diloco._launcher.sites.keys import make_keys
 from diloco._launcher.state.going_back import wanted_snapshot
-from diloco._tools.command import CommandError
 
 _MEETING_PORTS = range(20000, 29000)  # below those that the kernel hands out
 _EARLY_SIGNAL_S = 60  # Slurm may send --signal this much earlier than it was asked to.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
+from diloco._base.display import units
 from diloco._launcher.core.events import Silence
-from diloco._tools import units
 
 TAKE_OVER = "stop the first site, and launch here with --take-over and --listen in place of --join"
 _REFUSED_S = 3.0  # a new key takes a second to be admitted, and a syncer that restarts can look like another one

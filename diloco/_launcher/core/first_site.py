@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from diloco._errors import counted
+from diloco._base.errors import counted
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import Begin, Forget, Open, Order, Say

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from diloco._base.display import units
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import LEFT
 from diloco._launcher.core.view import Steps, site_of
-from diloco._tools import units
 
 _QUIET_S = 12.0  # a site's launcher asks for the status more often than this
 _SLOWEST_BYTES_PER_S = 1 << 18

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from diloco._base.display import units
 from diloco._launcher.core.view import Member, View
-from diloco._tools import units
 
 BUSY_FACTOR = 12  # an evaluation, a checkpoint or a compilation may take this many times `hang_s`
 _SLOW_STEPS = 10

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from diloco._base.display import units
 from diloco._launcher.core.contact import TAKE_OVER, Contact, reason
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import FETCH, LEFT, Begin, ModelFromCopy, Order, Outcome, Say, Silence, StepDown
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.process import Process, State
 from diloco._launcher.core.view import View, lacking
-from diloco._tools import units
 
 _FETCHES = 6  # that may fail while the syncer answers
 _FETCH_AGAIN_S = 2.0

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from diloco._base.display import units
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Action, Cancel, Ending, GoBack, Open, Outcome, RestoreRescued, TakeOver
 from diloco._launcher.core.process import IN_A_ROW
-from diloco._tools import units
 
 _RETRY_S = 3.0
 START_S, START_TRAINED_S = 600.0, 3600.0  # A shard reads its stored weights before it listens.

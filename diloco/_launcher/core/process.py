@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import enum
 
-from diloco._errors import counted
+from diloco._base.display import units
+from diloco._base.errors import counted
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Kill, Say, Start, Terminate
-from diloco._tools import units
 
 IN_A_ROW = 3
 HEALTHY_S = 60.0  # of work, which ends a row of failures

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from diloco._errors import counted
+from diloco._base.errors import counted
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Say
 from diloco._launcher.core.process import Process, State

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from diloco._base.display import units
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import AnnounceSnapshots, Cancel, Outcome, Say, TakeSnapshot
 from diloco._launcher.core.view import View
-from diloco._tools import units
 
 _RETRY_S = 300.0
 

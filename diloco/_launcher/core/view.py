@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from diloco._shards import Status
+from diloco._base.shard_status import Status
 
 Steps = Mapping[int, int]  # the number of outer steps, by fragment
 NO_LABEL = "none"  # A site that returns confirms this, since the syncer takes no empty label.

@@ -19,8 +19,10 @@ from contextlib import closing, suppress
 from itertools import count, takewhile
 from pathlib import Path
 
-from diloco import config
-from diloco._errors import log_warning
+from diloco._base import config
+from diloco._base.errors import log_warning
+from diloco._base.shard_status import Status
+from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
@@ -35,8 +37,6 @@ from diloco._launcher.node.watchdog import Watchdog
 from diloco._launcher.sites.follower import FollowingLine
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF, Report, Reports, task_of
-from diloco._run_directory import RunDirectory, of_this_learner
-from diloco._shards import Status
 
 _LIMITS = {"hang": 0, "stop": 60, "alone": 0}  # in seconds, for the manifests of a release that lacks one
 _LEDGER_BYTES = 1 << 20

@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
+from diloco._base.rank_reports import PIPE_VARIABLE
 from diloco._launcher.core.ranks import Ranks
 from diloco._launcher.node.processes import kill_descendants
-from diloco._rank_reports import PIPE_VARIABLE
 
 _STOPS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 _END = b"\0"

@@ -13,7 +13,8 @@ import threading
 import time
 from contextlib import suppress
 
-from diloco._errors import log_warning
+from diloco._base.config import STACKS_SIGNAL
+from diloco._base.errors import log_warning
 from diloco._launcher.core import grace
 from diloco._launcher.core.contact import Contact
 from diloco._launcher.core.events import Outcome, Silence
@@ -23,7 +24,6 @@ from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.processes import Activity, catches, descendants, kill_descendants
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state.endings import STATUS_OF
-from diloco.config import STACKS_SIGNAL
 
 _LONGEST_POLL_S = 5.0
 _STACKS_S = 0.3  # for each process to write them

@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from diloco._base.light import light
 from diloco._launcher.node.tied import tied
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.rotation import older_part, rotate
-from diloco._light import light
 
 _TAIL_BYTES, _TAIL_LINES = 16384, 40
 _NOT_STARTED = 127

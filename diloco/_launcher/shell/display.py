@@ -15,13 +15,13 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from diloco._base.display import units
+from diloco._base.display.figures import figures_text
+from diloco._base.display.terminal import LiteralConsole
+from diloco._base.light import light
+from diloco._base.shard_status import Status
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.options import LaunchOptions
-from diloco._light import light
-from diloco._shards import Status
-from diloco._tools import units
-from diloco._tools.figures import figures_text
-from diloco._tools.terminal import LiteralConsole
 
 _RATE_WINDOW_S = 60.0
 _LEAST_WINDOW_S = 5.0

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 
-from diloco._errors import coded
+from diloco._base.errors import coded
+from diloco._base.installed import torch_versions
+from diloco._base.light import light
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.options import LaunchOptions
-from diloco._light import light
-from diloco._tools.installed import torch_versions
 
 _NVCC = "pip install 'cuda-toolkit[nvcc,crt,nvvm,cccl]'"
 _REBUILD = "pip install --force-reinstall --no-deps --no-cache-dir ."

@@ -6,10 +6,10 @@ import math
 import re
 from collections.abc import Iterable, Iterator
 
-from diloco._errors import coded, counted
-from diloco._light import light
-from diloco._shards import Status
-from diloco._tools.forecast import Forecast, forecast_of
+from diloco._base.display.forecast import Forecast, forecast_of
+from diloco._base.errors import coded, counted
+from diloco._base.light import light
+from diloco._base.shard_status import Status
 
 # A progress bar may stand before a line.
 _LINE = re.compile(r"\d\d:\d\d:\d\d diloco (?P<level>[A-Z]+) \[[^\]]*\] (?P<text>.*?(?: \[(?P<code>[a-z-]+)\])?)$")

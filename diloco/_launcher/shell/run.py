@@ -7,7 +7,9 @@ import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from diloco._errors import coded
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded
+from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core import events
 from diloco._launcher.core.context import Phase
@@ -31,8 +33,6 @@ from diloco._launcher.sites.line import Line
 from diloco._launcher.state import presence, site_copy
 from diloco._launcher.state.model_folder import write_folder
 from diloco._launcher.state.roles import check_role, step_down, survey
-from diloco._shards import Status
-from diloco._tools.command import CommandError
 
 _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
 

@@ -6,7 +6,9 @@ import json
 import time
 from contextlib import suppress
 
-from diloco import config
+from diloco._base import config
+from diloco._base.light import light
+from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement, dialled_as
 from diloco._launcher.core.timeline import Timeline
 from diloco._launcher.core.view import view_of
@@ -17,8 +19,6 @@ from diloco._launcher.sites.line import FAR_S
 from diloco._launcher.state.default_preset import with_default_preset
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.roles import with_inherited_settings
-from diloco._light import light
-from diloco._shards import Status
 
 _POLL_S = 0.25
 

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from diloco._tools.command import handling
+from diloco._base.display.command import handling
 
 
 @contextmanager

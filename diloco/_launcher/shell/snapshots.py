@@ -7,17 +7,17 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from pathlib import Path
 
-from diloco._errors import coded, counted
+from diloco._base.display import units
+from diloco._base.display.figures import nearest_text
+from diloco._base.errors import coded, counted
+from diloco._base.light import light
+from diloco._base.shard_status import Status, written_off
+from diloco._checkpoint.export.supplements import copy_supplements, form_of, supplements_of
 from diloco._launcher.core import retention
 from diloco._launcher.core.events import ending_of
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell.child import module_child
 from diloco._launcher.state.presence import read_record
-from diloco._light import light
-from diloco._shards import Status, written_off
-from diloco._tools import units
-from diloco._tools.export.supplements import copy_supplements, form_of, supplements_of
-from diloco._tools.figures import nearest_text
 
 _PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
 _UNFINISHED = "unfinished-snapshot"

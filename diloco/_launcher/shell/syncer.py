@@ -10,7 +10,8 @@ from functools import partial
 from pathlib import Path
 
 import diloco
-from diloco._errors import coded
+from diloco._base.errors import coded
+from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Ending, Found, Observation, Outcome, WriteModel
@@ -38,7 +39,6 @@ from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._launcher.state.roles import take_over_state, with_run_settings
 from diloco._launcher.state.timeline_files import enter_timeline
-from diloco._shards import Status
 
 
 class Syncer:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from functools import partial
 
+from diloco._base.display.command import CommandError
 from diloco._launcher.core.events import Action, Ending, Outcome
 from diloco._launcher.shell.shards import StartError
-from diloco._tools.command import CommandError
 
 Task = Generator[None, None, None]  # It yields while it waits, and cleans up when it is closed.
 

@@ -6,7 +6,10 @@ import shlex
 import socket
 from collections.abc import Iterable, Iterator
 
-from diloco._errors import coded, counted
+from diloco._base.display import units
+from diloco._base.display.figures import figures_text
+from diloco._base.errors import coded, counted
+from diloco._base.shard_status import Status, written_off
 from diloco._launcher.clusters.cores import Cores
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.events import Exit
@@ -15,9 +18,6 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.display import Row
 from diloco._launcher.shell.shards import Shards
 from diloco._launcher.state.event_logs import EventLog
-from diloco._shards import Status, written_off
-from diloco._tools import units
-from diloco._tools.figures import figures_text
 
 _NO_PRESET = (
     "This run has no preset, and the default settings give a worse model (docs/results/quality.md). Begin a run with "

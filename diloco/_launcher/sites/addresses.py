@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from diloco._base.display.command import CommandError
 from diloco._launcher.options import LaunchOptions, checked_address, endpoints
 from diloco._launcher.sites import admission, membership
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.take_over import take_over
-from diloco._tools.command import CommandError
 
 
 def as_joined(options: LaunchOptions, file: Path, key_file: Path | None, proxy: str | None) -> LaunchOptions:

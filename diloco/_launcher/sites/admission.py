@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from diloco._base.display.command import CommandError
+from diloco._base.light import light
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites import membership
 from diloco._launcher.sites.invitation import Invitation
 from diloco._launcher.sites.keys import read_pair, read_public, write_private
 from diloco._launcher.sites.membership import Membership
-from diloco._light import light
-from diloco._tools.command import CommandError
 
 _OF_SITE = re.compile(r"\s*\S{40}\s+([\w-]+)\.learner-\*(\s+#.*)?\s*")
 

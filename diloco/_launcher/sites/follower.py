@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from diloco._base.shard_status import Status
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.events import Silence
 from diloco._launcher.core.timeline import Lineage
@@ -12,8 +14,6 @@ from diloco._launcher.core.view import view_of
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state.presence import write_record
 from diloco._launcher.state.site_copy import kept_steps, record_of
-from diloco._run_directory import RunDirectory
-from diloco._shards import Status
 
 _OTHER_HISTORY = (
     "the syncer has begun anew or from an old backup, and its weights must not replace the trained ones of this site. "

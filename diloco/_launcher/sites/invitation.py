@@ -10,8 +10,8 @@ import zlib
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from diloco import config
-from diloco._tools.command import CommandError
+from diloco._base import config
+from diloco._base.display.command import CommandError
 
 FIRST_SITE = "first"
 _FORMATS = (1, 2)  # 2 has `earlier`

@@ -8,11 +8,11 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from diloco import config
+from diloco._base import config
+from diloco._base.display.command import CommandError
+from diloco._base.light import light
 from diloco._checkpoint.atomic import replacing
 from diloco._launcher.options import learner_name
-from diloco._light import light
-from diloco._tools.command import CommandError
 
 SYNCER_FILES = ("syncer.secret", "syncer.public", "operator.secret", "allowed")
 LEARNER_FILES = ("learner.secret", "syncer.public")

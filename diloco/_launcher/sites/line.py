@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import diloco
-from diloco import _shards, config
+from diloco._base import config, shard_status
+from diloco._base.light import light
+from diloco._base.shard_status import Status
 from diloco._launcher.core.events import Order, Silence
 from diloco._launcher.core.view import NO_LABEL
 from diloco._launcher.sites.socks import Tunnel
-from diloco._light import light
-from diloco._shards import Status
 
 NEAR_S, FAR_S = 2.0, 10.0  # for an answer from this site, and from another
 
@@ -37,7 +37,7 @@ class Line:
         """It is `paused` only if all shards are. A syncer that has missed an answer gets more time for the next."""
         timeout_s, self._answer_s = self._answer_s, FAR_S
         try:
-            answers = _shards.ask(self.address, timeout_s, self.keys, need_all=False)
+            answers = shard_status.ask(self.address, timeout_s, self.keys, need_all=False)
         except (
             ConnectionError,
             ValueError,
@@ -45,7 +45,7 @@ class Line:
             return Silence(getattr(error, "code", "no-answer"), self._tunnel.error or str(error))
         if all(answer.status for answer in answers):
             self._answer_s = self._usual_s
-        return _shards.joined(answers) | {"paused": all(answer.status.get("paused", True) for answer in answers)}
+        return shard_status.joined(answers) | {"paused": all(answer.status.get("paused", True) for answer in answers)}
 
     def give(self, order: Order, within_s: float) -> bool:
         """Whether it was carried out. A shard that is away does not keep it from the others."""
@@ -55,7 +55,7 @@ class Line:
                 return True
             return False
         details, obeyed = {"weights": order.subject or NO_LABEL} if order.verb == "confirm" else {}, True
-        for shard in _shards.addresses(self.address):
+        for shard in shard_status.addresses(self.address):
             try:
                 light.give_order(shard, order.verb, details, "", within_s, uuid.uuid4().hex[:16], FAR_S, self.keys)
             except (ConnectionError, ValueError):

@@ -6,14 +6,14 @@ import errno
 import socket
 import time
 
-from diloco._errors import coded
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded
 from diloco._launcher.core.events import Silence
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites import membership
 from diloco._launcher.sites.keys import make_keys
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state.roles import copy_to_take_over
-from diloco._tools.command import CommandError
 
 _RESTART_S = 4.0  # in which a launcher has restarted a syncer that died
 

@@ -7,9 +7,9 @@ import mmap
 from collections.abc import Iterator
 from pathlib import Path
 
-from diloco._errors import coded, counted
+from diloco._base.errors import coded, counted
+from diloco._base.shard_status import Status
 from diloco._launcher.options import LaunchOptions, learner_name
-from diloco._shards import Status
 
 
 def settings_at_last(event: str, options: LaunchOptions) -> dict[str, str]:

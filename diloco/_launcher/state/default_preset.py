@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
+from diloco._base.light import light
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.changes import settings_at_last
-from diloco._light import light
 
 
 def with_default_preset(options: LaunchOptions) -> LaunchOptions:

@@ -12,9 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.view import View
-from diloco._run_directory import RunDirectory
 
 # A Job of Kubernetes sees only the exit status, and stored manifests name these numbers.
 STATUS_OF = {

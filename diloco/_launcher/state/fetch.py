@@ -15,25 +15,25 @@ from contextlib import closing, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 
+from diloco._base.display.command import CommandError, exits
+from diloco._base.errors import log_warning
+from diloco._base.interruptible import result_of, started
+from diloco._base.log_lines import print_lines
+from diloco._base.shard_status import addresses
+from diloco._checkpoint.export.download import Download, Sink
+from diloco._checkpoint.export.form import FORM
+from diloco._checkpoint.export.model_file import ModelFile
+from diloco._checkpoint.export.supplements import download_constants, download_form, supplements_of
+from diloco._checkpoint.export.to_file import drafted, write_at
 from diloco._checkpoint.manifest import Metadata
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import Store, Writer
 from diloco._checkpoint.weights import commit_copy, ranked_copies
-from diloco._errors import log_warning
-from diloco._forms.form import FORM
-from diloco._interruptible import result_of, started
 from diloco._launcher.core.events import Silence
 from diloco._launcher.sites.follower import FollowingLine
 from diloco._launcher.state.kept_weights import KeptWeights
 from diloco._launcher.state.presence import write_record
 from diloco._launcher.state.site_copy import record_of
-from diloco._log_lines import print_lines
-from diloco._run_directory import RunDirectory
-from diloco._shards import addresses
-from diloco._tools.command import CommandError, exits
-from diloco._tools.export.download import Download, Sink
-from diloco._tools.export.model_file import ModelFile
-from diloco._tools.export.supplements import download_constants, download_form, supplements_of
-from diloco._tools.export.to_file import drafted, write_at
 
 _FETCH_S = 7 * 86400  # The launcher ends this process when the syncer is lost.
 

@@ -11,17 +11,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from diloco._base.display.command import CommandError
+from diloco._base.display.figures import snapshot_texts
+from diloco._base.light import light
 from diloco._checkpoint.atomic import sync
+from diloco._checkpoint.export.supplements import copy_supplements
+from diloco._checkpoint.run_directory import Origin
 from diloco._checkpoint.snapshot import read_index, verify
 from diloco._launcher.core.view import lacking
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.aside import Aside, entries_of
 from diloco._launcher.state.model_folder import folders_in
-from diloco._light import light
-from diloco._run_directory import Origin
-from diloco._tools.command import CommandError
-from diloco._tools.export.supplements import copy_supplements
-from diloco._tools.figures import snapshot_texts
 
 _OF_A_STATE = ("manifest", "fragment-", "shard-", "learners", "lock", "timeline")
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from diloco._base.light import light
+from diloco._base.safetensors import read_head
+from diloco._checkpoint.export.model_file import ModelFile, Spec
+from diloco._checkpoint.export.to_file import drafted
 from diloco._checkpoint.manifest import WEIGHTS, Checkpoint
-from diloco._light import light
-from diloco._safetensors import read_head
-from diloco._tools.export.model_file import ModelFile, Spec
-from diloco._tools.export.to_file import drafted
 
 Values = NDArray[np.float32]
 

@@ -9,13 +9,13 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from diloco._base.display import units
+from diloco._base.light import light
+from diloco._checkpoint.export.from_state import StoredWeights, UnreadableError
 from diloco._launcher.core.events import WriteModel
 from diloco._launcher.core.view import Steps, lacking
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.rescue import SparePlaces
-from diloco._light import light
-from diloco._tools import units
-from diloco._tools.export.from_state import StoredWeights, UnreadableError
 
 
 def stored_weights(options: LaunchOptions) -> tuple[Path, Steps]:

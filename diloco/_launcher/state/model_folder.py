@@ -11,15 +11,15 @@ from contextlib import suppress
 from itertools import chain, count
 from pathlib import Path
 
-from diloco._errors import coded
-from diloco._forms.form import FORM
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded
+from diloco._checkpoint.export.folder import draft_in, fill, is_free, is_ours
+from diloco._checkpoint.export.form import FORM
+from diloco._checkpoint.export.supplements import copy_supplements, drop_unused, form_of
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.site_copy import learners_directory
-from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError
-from diloco._tools.export.folder import draft_in, fill, is_free, is_ours
-from diloco._tools.export.supplements import copy_supplements, drop_unused, form_of
 
 
 def folders_in(out: Path) -> list[Path]:

@@ -12,12 +12,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded
+from diloco._base.light import light
 from diloco._checkpoint.atomic import replace_text
-from diloco._errors import coded
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core import grace
-from diloco._light import light
-from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError
 
 _BEAT_S, _DEAD_S = 1.0, 30.0
 

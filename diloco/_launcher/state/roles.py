@@ -13,10 +13,14 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 
-from diloco import config
+from diloco._base import config
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded
+from diloco._base.light import light
 from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.export.supplements import copy_supplements
 from diloco._checkpoint.manifest import Checkpoint
-from diloco._errors import coded
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.events import Found
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
@@ -27,10 +31,6 @@ from diloco._launcher.state.going_back import rescue_links, wanted_snapshot
 from diloco._launcher.state.model_folder import folders_in
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
 from diloco._launcher.state.timeline_files import has_state
-from diloco._light import light
-from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError
-from diloco._tools.export.supplements import copy_supplements
 
 _OF_A_FIRST_SITE = ("events*", "history.json", "report.html", "*.safetensors", "rescued", "moved-*", "inherited.json")
 

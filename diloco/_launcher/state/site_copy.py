@@ -6,16 +6,16 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from diloco._base.display import units
+from diloco._base.errors import coded
+from diloco._base.shard_status import Status
 from diloco._checkpoint.manifest import Checkpoint, Metadata
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import Store
 from diloco._checkpoint.weights import ranked_copies
-from diloco._errors import coded
 from diloco._launcher.core.view import Steps
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.presence import read_record
-from diloco._run_directory import RunDirectory
-from diloco._shards import Status
-from diloco._tools import units
 
 
 def record_of(status: Status) -> Metadata:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench.rows import Row, speed_row, time_row
 from diloco._tools.bench.timing import in_turn
 

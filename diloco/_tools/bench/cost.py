@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench.fleet_cell import Cell, Stretch, measure
 from diloco._tools.bench.timing import in_turn
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench.gloo import AllReduce
 from diloco._tools.bench.rows import Row, time_row
 from diloco._tools.bench.timing import in_turn

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from diloco._native import _C
+from diloco._base.display.units import duration, size
+from diloco._model.native import _C
 from diloco._tools.bench.cost import Cost, calibrate
 from diloco._tools.bench.fleet_cell import Cell, Stretch, measure
 from diloco._tools.bench.rows import Op, Row
 from diloco._tools.bench.timing import ratios
-from diloco._tools.units import duration, size
 
 STATE_BYTES = 8  # of a parameter: weights, outer state
 _EVENTS_PER_S = 200_000

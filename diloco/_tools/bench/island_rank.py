@@ -23,7 +23,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import diloco
-from diloco._dist.dtensor import local
+from diloco._model.dtensor import local
 
 VARIANTS = ("bare", "alone", "joined")
 SHARDINGS = ("ddp", "fsdp2")

@@ -21,7 +21,7 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any
 
-from diloco._errors import counted
+from diloco._base.errors import counted
 from diloco._tools.bench.island_rank import PEAK, SHARDINGS, VARIANTS, Job, width_of
 from diloco.testing import ForkServer, Process, ProcessError, SyncerProcess
 

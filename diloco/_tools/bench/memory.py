@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from functools import partial
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench.timing import in_turn
 
 NAMES = ("read", "copy", "triad")

@@ -10,7 +10,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench.rows import Row, speed_row, time_row
 from diloco._tools.bench.timing import in_turn
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench.rows import Row, speed_row, time_row
 from diloco._tools.bench.timing import in_turn, spread
 from diloco.testing import LearnerProcess, SyncerProcess

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.workload.paired import Pair
 from diloco._tools.workload.transformer import Shape, Transformer
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 import diloco
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench.fleet_cell import thread_seconds
 from diloco._tools.bench.rows import Row, time_row
 from diloco._tools.bench.timing import in_turn, spread

@@ -12,11 +12,11 @@ from typing import Any
 
 import torch
 
+from diloco._base.display.command import CommandError, say
 from diloco._tools.chaos import job, report
 from diloco._tools.chaos.experiment import run_both
 from diloco._tools.chaos.outcome import read_back
 from diloco._tools.chaos.script import FailureModel, draw
-from diloco._tools.command import CommandError, say
 from diloco._tools.report import check_outputs, common, finite, write_json
 from diloco.audit import AuditError
 from diloco.testing import HostError, ProcessError, missing

@@ -6,13 +6,13 @@ import asyncio
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+from diloco._base.display.command import Progress
 from diloco._tools.chaos import job
 from diloco._tools.chaos.cluster import Cluster
 from diloco._tools.chaos.faults import carry_out
 from diloco._tools.chaos.network import Network
 from diloco._tools.chaos.record import Record, Violated, Violation
 from diloco._tools.chaos.script import Fault
-from diloco._tools.command import Progress
 from diloco.testing import ForkServer, ProcessError
 
 LAST_MERGES = 8 * job.FRAGMENTS  # of every learner, after the last fault

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import torch
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.chaos import job
 from diloco._tools.chaos.learner import SPOILERS
 from diloco._tools.chaos.outcome import Outcome

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
 
-from diloco import _shards
+from diloco._base import shard_status
 from diloco._tools.chaos.job import LEARNERS
 from diloco._tools.chaos.relay import Relay
 from diloco.testing import Host, Link, connect
@@ -43,8 +43,10 @@ class Network:
 
     def status(self, ports: list[int], timeout_s: float) -> dict[str, Any]:
         """As `diloco status` has it on the syncer's machine."""
-        ask = partial(_shards.ask, ",".join(f"127.0.0.1:{port}" for port in ports), timeout_s, ("", ""), need_all=True)
-        return _shards.joined(self.syncer_host.call(ask) if self.syncer_host else ask())
+        ask = partial(
+            shard_status.ask, ",".join(f"127.0.0.1:{port}" for port in ports), timeout_s, ("", ""), need_all=True
+        )
+        return shard_status.joined(self.syncer_host.call(ask) if self.syncer_host else ask())
 
     def silence_bulk(self, learner: str, up: bool) -> bool:
         """A bulk connection of the learner carries no more data in one direction. False if it has none at present."""

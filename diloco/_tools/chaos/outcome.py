@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from diloco import audit
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.chaos import job
 from diloco._tools.chaos.log import tokens_of
 from diloco._tools.chaos.record import Record

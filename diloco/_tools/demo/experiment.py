@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import diloco
-from diloco._tools.command import CommandError, handling
+from diloco._base.display.command import CommandError, handling
 from diloco._tools.demo.cluster import ONE_THREAD, Cluster, last_words
 from diloco._tools.demo.evaluate import CurveThread, Evaluator, Place, weight_files
 from diloco._tools.demo.plan import REFERENCE, SLOWDOWN, VICTIM

@@ -7,7 +7,8 @@ import statistics
 from dataclasses import asdict
 from typing import Any
 
-from diloco._errors import counted
+from diloco._base.display.units import ledger_shares
+from diloco._base.errors import counted
 from diloco._tools.demo.checks import (
     Check,
     above_data_parallel,
@@ -20,7 +21,6 @@ from diloco._tools.demo.checks import (
 from diloco._tools.demo.plan import LEARNING_RATE, PRESET
 from diloco._tools.demo.record import Paired, Record
 from diloco._tools.report import common, finite
-from diloco._tools.units import ledger_shares
 
 SCHEMA = "diloco.demo.1"
 

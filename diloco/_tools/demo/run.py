@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
 
-from diloco._tools.command import CommandError, exits, handling
+from diloco._base.display.command import CommandError, exits, handling
 from diloco._tools.demo import picture, report
 from diloco._tools.demo.plan import LEAST_STEPS, DemoOptions
 from diloco._tools.demo.table import make_screen

@@ -15,8 +15,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from diloco._base.display.terminal import LiteralConsole
 from diloco._tools.demo.record import Life, LossPoint, Record
-from diloco._tools.terminal import LiteralConsole
 
 ROUNDS_SHOWN = 8
 PLAIN_EVERY_S = 5.0

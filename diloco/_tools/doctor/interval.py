@@ -6,10 +6,10 @@ import math
 import re
 from collections.abc import Mapping
 
-from diloco._native import _C
+from diloco._base.display.forecast import Forecast
+from diloco._model.native import _C
+from diloco._model.parameters import Spec
 from diloco._tools.doctor.report import Report, State
-from diloco._tools.forecast import Forecast
-from diloco.parameters import Spec
 
 _SAMPLE = 1 << 22  # elements
 _PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}

@@ -16,19 +16,19 @@ from typing import Any
 
 import torch
 
-from diloco import _shards, config
-from diloco._errors import code_of
-from diloco._light import light
-from diloco._native import _C
+from diloco._base import config, shard_status
+from diloco._base.display.forecast import Forecast
+from diloco._base.display.units import bit_rate, duration, size
+from diloco._base.errors import code_of
+from diloco._base.light import light
+from diloco._model.native import _C
+from diloco._model.parameters import Spec
 from diloco._tools.doctor import machine
 from diloco._tools.doctor.interval import encode_seconds, report_interval
 from diloco._tools.doctor.merge import merge_seconds, report_merge
 from diloco._tools.doctor.model import fingerprint, load_specs
 from diloco._tools.doctor.report import Report, Wrong
-from diloco._tools.forecast import Forecast
 from diloco._tools.report import cores
-from diloco._tools.units import bit_rate, duration, size
-from diloco.parameters import Spec
 
 _CONNECT_S = 5.0
 _ASSUMED_STEP_S = 1.0
@@ -64,10 +64,10 @@ class _Learner:
                     "--syncer: expected the address that learners connect to, such as 10.0.0.1:29400, got "
                     f"'{one}', one to listen on"
                 )
-        self.shards = _shards.addresses(asked.syncer)
+        self.shards = shard_status.addresses(asked.syncer)
         self.address = self.shards[0]  # of the shard that is being looked at
         self.resolved = ""  # the address of its host that learners dial
-        self.answers: list[_shards.Answer] = []
+        self.answers: list[shard_status.Answer] = []
         self.report = Report("learner", f"DILOCO_SYNCER={','.join(self.shards)} python train.py")
         self.status: dict[str, Any] = {}
         self.specs: list[Spec] = []
@@ -108,10 +108,10 @@ class _Learner:
 
     def check_shards(self) -> None:
         try:
-            _shards.check(self.answers)
+            shard_status.check(self.answers)
         except ValueError as error:
             raise Wrong(str(error)) from None
-        self.status = _shards.joined(self.answers)
+        self.status = shard_status.joined(self.answers)
         if len(self.shards) > 1:
             self.report.add("shards", "ok", f"the {len(self.shards)} shards of one run, in order")
 
@@ -190,7 +190,7 @@ class _Learner:
             raise Wrong(str(error), next="diloco keygen --help") from None
         except ConnectionError as error:
             raise self._why_no_status(str(error), code_of(error)) from None
-        self.answers.append(_shards.Answer(self.address, status, ""))
+        self.answers.append(shard_status.Answer(self.address, status, ""))
         learners = status["learners"]
         here = sum(one["state"] != "gone" for one in learners)
         most = int(status["settings"]["max_learners"])

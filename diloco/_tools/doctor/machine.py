@@ -11,7 +11,7 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._native import _C
+from diloco._model.native import _C
 
 _SIOCGIFCONF = 0x8912
 _IFREQ = struct.Struct("16s16s8x")  # struct ifreq on 64-bit Linux: name, sockaddr, rest of the union

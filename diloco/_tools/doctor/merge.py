@@ -6,10 +6,10 @@ import math
 import statistics
 from collections.abc import Mapping
 
-from diloco._native import _C
+from diloco._base.display.units import duration
+from diloco._model.native import _C
+from diloco._model.parameters import Spec
 from diloco._tools.doctor.report import Report, Wrong
-from diloco._tools.units import duration
-from diloco.parameters import Spec
 
 _HEADROOM = 1.5  # of the advice, because the times of merges and steps vary
 _IN_A_SYNCER = 1.2  # it also validates, takes checksums and has cold caches; fitted to runs of GPT-2

@@ -13,8 +13,8 @@ import torch
 from safetensors import safe_open
 from torch import Tensor, nn
 
+from diloco._model.parameters import Spec, specs
 from diloco._tools.doctor.report import Wrong
-from diloco.parameters import Spec, specs
 
 _FORM = "expected module:function, which returns a torch.nn.Module, or a .safetensors or torch file of a state_dict"
 _SAFETENSORS = {

@@ -13,19 +13,19 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from diloco import config
-from diloco._errors import counted
-from diloco._light import light
-from diloco._native import _C
+from diloco._base import config
+from diloco._base.display.forecast import Forecast
+from diloco._base.display.units import size
+from diloco._base.errors import counted
+from diloco._base.light import light
+from diloco._model.native import _C
+from diloco._model.parameters import Spec
 from diloco._tools.doctor import machine
 from diloco._tools.doctor.interval import report_interval
 from diloco._tools.doctor.merge import merge_seconds, report_merge
 from diloco._tools.doctor.model import fingerprint, load_specs
 from diloco._tools.doctor.report import Report, Wrong
-from diloco._tools.forecast import Forecast
 from diloco._tools.report import cores
-from diloco._tools.units import size
-from diloco.parameters import Spec
 
 _QUESTION_S = 1.0  # to whoever has the port: a syncer of this machine answers in milliseconds
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from diloco._tools.command import CommandError, exits, say
+from diloco._base.display.command import CommandError, exits, say
 from diloco._tools.evidence.check import check
 from diloco._tools.evidence.page import page
 from diloco._tools.evidence.report import build, write

@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from typing import Any
 
-from diloco._errors import counted
+from diloco._base.errors import counted
 from diloco._tools.evidence.stats import CONTRADICTED, NOT_RESOLVED, REPRODUCED
 from diloco._tools.evidence.table import Table
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import torch
 
-from diloco._tools.command import Progress
+from diloco._base.display.command import Progress
 from diloco._tools.evidence.table import Results, Runnable, Table
 from diloco._tools.evidence.train import Config, Result
 

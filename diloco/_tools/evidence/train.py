@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
+from diloco._base.config import SettingValue, setting_defaults, setting_texts
 from diloco._tools.evidence import data
 from diloco._tools.evidence.model import TinyModel, loss_of
-from diloco.config import SettingValue, setting_defaults, setting_texts
 from diloco.sim import LearnerSpec, VirtualCluster
 
 STEPS = 640  # of a learner with step_s = 1

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from diloco._tools.command import CommandError, exits
+from diloco._base.display.command import CommandError, exits
 from diloco._tools.lab.bandwidth import table_bandwidth, table_eager, table_scaling
 from diloco._tools.lab.goodput import Switches, decoupled_spec, table_1a, table_1b, table_11
 from diloco._tools.lab.hetero import table_hetero

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from diloco._base.config import document
 from diloco._tools.lab.parameters import value
-from diloco.config import document
 
 
 @dataclass(frozen=True)

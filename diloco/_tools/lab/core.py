@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from typing import Any
 
-from diloco._native import _C
-from diloco._tools.command import Progress
+from diloco._base.display.command import Progress
+from diloco._model.native import _C
 from diloco._tools.report import cores
 
 Spec = dict[str, Any]

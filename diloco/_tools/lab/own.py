@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from diloco._tools.command import exits
+from diloco._base.display.command import exits
 from diloco._tools.lab.bandwidth import GRID, METHODS, fragment_gbit, needed, utilisations
 from diloco._tools.lab.config import read, whole
 from diloco._tools.lab.core import Spec, goodput, percents, run_all

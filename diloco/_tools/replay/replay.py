@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
-from diloco._native import _C
-from diloco._tools.command import Progress
+from diloco._base.display.command import Progress
+from diloco._model.native import _C
+from diloco._model.parameters import dtype_name
+from diloco._model.values.forms import restored
 from diloco._tools.replay.rounds import Event
 from diloco._tools.weights_file import write_safetensors
-from diloco._values.forms import restored
-from diloco.parameters import dtype_name
 
 
 def replay(

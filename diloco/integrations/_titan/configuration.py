@@ -9,8 +9,8 @@ from typing import Any
 from torchtitan.tools import filesystem
 from torchtitan.trainer import Trainer
 
-from diloco._errors import log_warning
-from diloco.config import variable
+from diloco._base.config import variable
+from diloco._base.errors import log_warning
 
 
 def refuse_unsupported(config: Any) -> None:

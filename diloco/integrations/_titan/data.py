@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from diloco._errors import log_warning
-from diloco.config import variable
+from diloco._base.config import variable
+from diloco._base.errors import log_warning
 from diloco.data import share
 
 

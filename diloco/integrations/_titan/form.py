@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from diloco._forms.form import Entry, Form
-from diloco._forms.subject import Subject
-from diloco.parameters import without_wrappers
+from diloco._checkpoint.export.form import Entry, Form
+from diloco._learner.template.subject import Subject
+from diloco._model.parameters import without_wrappers
 
 
 def describe(subject: Subject, _: Path) -> Form:

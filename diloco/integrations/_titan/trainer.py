@@ -10,9 +10,10 @@ from typing import Any
 from torchtitan.components.checkpointer.base import DATALOADER
 from torchtitan.trainer import Trainer
 
-from diloco._errors import logger
-from diloco._forms.hints import hints_of
-from diloco.config import variable
+from diloco._base.config import variable
+from diloco._base.errors import logger
+from diloco._learner.parts.trained import tokens_of_earlier_lives
+from diloco._learner.template.hints import hints_of
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import finish
@@ -24,7 +25,6 @@ from diloco.integrations._titan.position import Position, dataset_of
 from diloco.learner import runtime_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
-from diloco.recovery.trained import tokens_of_earlier_lives
 
 
 class LearnerTrainer(Trainer):
@@ -62,7 +62,7 @@ class LearnerTrainer(Trainer):
         around(self.checkpointer, "save", self._save)
         around(self.metrics_processor, "log", self._log)
         if config.validator.enable:
-            around(self.validator, "should_validate", lambda is_due, step: is_due(step) or self._context.closed)
+            around(self.validator, "should_validate", lambda is_due, step: is_due(step) or self._session.closed)
             around(self.validator, "validate", self._validate)
             around(self.metrics_processor, "log_validation", self._log_validation)
 
@@ -74,24 +74,24 @@ class LearnerTrainer(Trainer):
             self.optimizers, self.model_parts[0], tokens=self._tokens, join_timeout_s=patience_s
         )
         runtime = runtime_of(self.optimizers.learner)
-        self._context = context = runtime.context
+        self._session = session = runtime.session
         runtime.resumed(self.step)
-        context.described["the version of torchtitan"] = version("torchtitan")
-        context.described["dataset"] = dataset_of(self.config.dataloader)
+        session.described["the version of torchtitan"] = version("torchtitan")
+        session.described["dataset"] = dataset_of(self.config.dataloader)
         self.optimizers.recover(
             data=self.dataloader.loaders if self._leases else (), own=self._own, patience_s=patience_s
         )
-        self._catch_up(context.of_leader(lambda: tokens_of_earlier_lives(context)))
+        self._catch_up(session.ranks.of_leader(lambda: tokens_of_earlier_lives(session)))
         runtime.resumed(self.step)
-        if context.rank == 0 and not self.optimizers.learner.max_tokens:
-            context.warn(
+        if session.ranks.rank == 0 and not self.optimizers.learner.max_tokens:
+            session.warn(
                 "no-budget",
                 f"the run has no token budget, so it ends after the {self._configured_tokens} tokens of "
                 "training.steps, and a learner's last checkpoint may lack the last steps of the others. For one final "
                 f"model, pass --max-tokens {self._configured_tokens} to diloco launch",
             )
-        if context.rank == 0 and self.step > 0 and context.budget()[0] == 0:
-            context.warn(
+        if session.ranks.rank == 0 and self.step > 0 and session.budget()[0] == 0:
+            session.warn(
                 "schedule-restarts",
                 f"the checkpoint is at step {self.step} and the run is new, so the schedule begins again",
             )
@@ -102,10 +102,10 @@ class LearnerTrainer(Trainer):
         seen_per_step = self._rank_tokens // self.parallel_dims.cp
         steps = max(0, trained // self._step_tokens - self.ntokens_seen // seen_per_step)
         if self._leases:
-            self.dataloader.seed = f"{self._context.learner_id} {trained}"
+            self.dataloader.seed = f"{self._session.learner_id} {trained}"
         elif steps:
             self._steps_to_skip = steps
-            logger.info("[%s] skips the data of %d steps after step %d", self._context.learner_id, steps, self.step)
+            logger.info("[%s] skips the data of %d steps after step %d", self._session.learner_id, steps, self.step)
         self.step += steps
         self.ntokens_seen += steps * seen_per_step
 
@@ -114,7 +114,7 @@ class LearnerTrainer(Trainer):
         return super().batch_generator(islice(data_iterable, skipped, None))
 
     def _tokens(self) -> int:
-        return int(self._step_tokens) if self._context.rank == 0 else 0
+        return int(self._step_tokens) if self._session.ranks.rank == 0 else 0
 
     def _scheduled_step(self) -> int:
         """The step of the configuration that the run has reached. It is the same on all ranks."""
@@ -124,7 +124,7 @@ class LearnerTrainer(Trainer):
     def should_continue_training(self) -> bool:
         """It reads the progress once for the next step, since more tokens may be reported at any moment."""
         step = self._scheduled_step()
-        if self._context.closed or step >= self.config.training.steps:
+        if self._session.closed or step >= self.config.training.steps:
             return False
         for scheduler in self.lr_schedulers:
             scheduler.last_epoch, scheduler.optimizer._opt_called = step - 1, True  # or torch warns of the order
@@ -146,7 +146,7 @@ class LearnerTrainer(Trainer):
                 self.validator.validate(self.model_parts, self.step)
 
     def _save(self, save: Callable[..., bool], curr_step: int, last_step: bool = False) -> bool:
-        self._saved_last = last_step = self._context.closed
+        self._saved_last = last_step = self._session.closed
         return (self._checkpoints or last_step) and save(curr_step, last_step=last_step)
 
     def _log(self, log: Callable[..., None], step: int, loss: float, *more: Any, extra_metrics: dict[str, Any]) -> None:

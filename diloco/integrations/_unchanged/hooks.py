@@ -8,8 +8,8 @@ from typing import Any
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import IterableDataset
 
-from diloco._errors import log_warning
-from diloco.config import variable
+from diloco._base.config import variable
+from diloco._base.errors import log_warning
 from diloco.data import share
 from diloco.integrations._around import around_all
 from diloco.integrations._unchanged.imports import after_import

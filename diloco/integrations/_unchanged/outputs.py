@@ -8,8 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from diloco._errors import logger
-from diloco.config import variable
+from diloco._base.config import variable
+from diloco._base.errors import logger
 from diloco.integrations._around import around_all
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from diloco._learner.context import LearnerContext
+from diloco._learner.parts.session import Session
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
 from diloco.integrations._trainer import JoinedTrainer
@@ -59,12 +59,12 @@ class Pace(TrainerCallback):
             return
         runtime = runtime_of(self._joined.wrapper().learner)
         runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
-        self._context = context = runtime.context
-        self._plan.begin(context)
+        self._session = session = runtime.session
+        self._plan.begin(session)
         self._follow(state)
-        if self._resumed_at and not self._progress and context.rank == 0:
+        if self._resumed_at and not self._progress and session.ranks.rank == 0:
             text = f"the checkpoint is at step {self._resumed_at} and the run is new, so the schedule begins again"
-            context.warn("schedule-restarts", text)
+            session.warn("schedule-restarts", text)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         before = self._progress
@@ -75,7 +75,7 @@ class Pace(TrainerCallback):
         self._end_if_done(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if not self._context.closed:
+        if not self._session.closed:
             self._end_if_done(args, state, control)
 
     def _follow(self, state: Any) -> None:
@@ -93,24 +93,24 @@ class Pace(TrainerCallback):
         control.should_evaluate |= args.eval_strategy == "steps"
         control.should_save |= args.save_strategy == "steps"
         if self._finishes_last and not self._plan.budget:
-            _wait_for_the_others(self._context)
+            _wait_for_the_others(self._session)
 
 
-def _wait_for_the_others(context: LearnerContext) -> None:
+def _wait_for_the_others(session: Session) -> None:
     """Without a budget the syncer does not hold a learner back, and the model that it pushes would lack their work."""
     deadline = time.monotonic() + _WAIT_FOR_OTHERS_S
 
     def they_train() -> bool:
         try:
-            status = context.status()
+            status = session.status()
         except ConnectionError:
             return False
-        others = [row for row in status["learners"] if row["id"] != context.learner_id and row["state"] != "gone"]
+        others = [row for row in status["learners"] if row["id"] != session.learner_id and row["state"] != "gone"]
         late = [row["id"] for row in others if row["step"] and not row["finished"]]
         if late and time.monotonic() > deadline:
-            context.warn("finished-late", f"'{late[0]}' still trains, so what this script saves lacks its last steps")
+            session.warn("finished-late", f"'{late[0]}' still trains, so what this script saves lacks its last steps")
             return False
         return bool(late) and status["mode"] != "lockstep"  # where they would wait for this one
 
-    while context.of_leader(they_train):
+    while session.ranks.of_leader(they_train):
         time.sleep(_ASK_EVERY_S)

@@ -11,8 +11,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from diloco._data.spans import Spans
-from diloco._learner.context import LearnerContext
+from diloco._learner.data.spans import Spans
+from diloco._learner.parts.session import Session
 from diloco.data import follow_run
 from diloco.integrations._batches import Batches
 from diloco.integrations._trainer import JoinedTrainer
@@ -45,10 +45,10 @@ class Plan:
         self._own = 0  # batches of this process
         self.has_begun = False
 
-    def begin(self, context: LearnerContext) -> None:
+    def begin(self, session: Session) -> None:
         """Call it once the learner has recovered."""
-        self._context, self.has_begun = context, True
-        self._first_tokens, self.budget = context.of_leader(context.budget)
+        self._session, self.has_begun = session, True
+        self._first_tokens, self.budget = session.ranks.of_leader(session.budget)
         self._first_read = self._read()
         if not self.budget:
             if self._stream is not None and self._batches.are_prompts:
@@ -56,12 +56,12 @@ class Plan:
                     "the tokens of generated text cannot be foreseen, so a stream of prompts has no known end; "
                     "expected --max-tokens, or a dataset that is loaded without streaming"
                 )
-            context.described["planned samples"] = f"{self._total * self._samples / self._batches.repeats:,.0f}"
+            session.described["planned samples"] = f"{self._total * self._samples / self._batches.repeats:,.0f}"
             if self._stream is None and self._per_epoch:
-                context.described["planned epochs"] = f"{self._total / self._per_epoch:.3g}"
-            self._stream_tokens = 0.0 if self._stream is None else context.of_leader(self._measure_stream)
+                session.described["planned epochs"] = f"{self._total / self._per_epoch:.3g}"
+            self._stream_tokens = 0.0 if self._stream is None else session.ranks.of_leader(self._measure_stream)
             if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
-                context.described["planned tokens of the whole run"] = f"{self._stream_tokens * self._total:.3g}"
+                session.described["planned tokens of the whole run"] = f"{self._stream_tokens * self._total:.3g}"
 
     def __iter__(self) -> Iterator[Any]:
         """A restart may find nothing left of its epoch, and the Trainer would take that for the end of the data."""
@@ -79,7 +79,7 @@ class Plan:
     @property
     def progress(self) -> float:
         """The leases tell of the others' samples only now and then, so their tokens give an estimate."""
-        tokens = self._context.budget()[0] if self._own else self._first_tokens
+        tokens = self._session.budget()[0] if self._own else self._first_tokens
         if self.budget:
             return tokens / self.budget
         if self._stream is not None:

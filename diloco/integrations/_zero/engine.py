@@ -9,18 +9,18 @@ from typing import Any, NoReturn
 import torch.distributed as dist
 from torch import Tensor
 
-from diloco._dist.dtensor import like, local
-from diloco._learner.first_inputs import FirstInputs
 from diloco._learner.options import Selection
-from diloco._optim.inner_state import InnerReset, reset_inner_state
+from diloco._learner.parts.first_inputs import FirstInputs
+from diloco._model.dtensor import like, local
+from diloco._model.optim.inner_state import InnerReset, reset_inner_state
+from diloco._model.parameters import Parameter
+from diloco._model.state.state import Recovery
 from diloco.integrations._around import around
 from diloco.integrations._zero.partitions import Partitions
 from diloco.integrations._zero.rows import Rows
 from diloco.integrations._zero.views import model_view, optimizer_view
 from diloco.learner import Learner
 from diloco.optimizer import DiLoCoOptimizer
-from diloco.parameters import Parameter
-from diloco.recovery.state import Recovery
 
 
 class EngineOptimizer(DiLoCoOptimizer):
@@ -41,7 +41,7 @@ class EngineOptimizer(DiLoCoOptimizer):
             lambda chosen: _EngineLearner(chosen, syncer, options, engine, self._update_model),
         )
         if self.learner.rank == 0:  # the view of the model is never called
-            self._runtime.context.first_inputs = FirstInputs(engine.module)
+            self._runtime.context.telemetry.first_inputs = FirstInputs(engine.module)
         self._reset = _WholeReset(self._partitions)
         vars(self)["_opt_called"] = True  # or torch's schedulers warn that step() was not called
         self._runtime.resumed(engine.global_steps)
@@ -59,7 +59,7 @@ class EngineOptimizer(DiLoCoOptimizer):
 
     def _step_engine(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         if not self.learner.closed:
-            self._runtime.context.weights.check_open("engine.step()")
+            self._runtime.replica.weights.check_open("engine.step()")
             self._stepping = True
         steps = self._engine.global_steps
         try:
@@ -93,7 +93,7 @@ class EngineOptimizer(DiLoCoOptimizer):
     def _load_late(self, load: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if self.learner.closed:
             return load(*arguments, **options)
-        weights, loads = self._runtime.context.weights, self._runtime.loads
+        weights, loads = self._runtime.replica.weights, self._runtime.loads
         weights.check_open("load_checkpoint()")
         path, client_state = load(*arguments, **options)
         if path is not None:
@@ -109,7 +109,7 @@ class EngineOptimizer(DiLoCoOptimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         state = dict(state_dict)
-        if not self._runtime.context.on_all_ranks([state.pop("cuts", None) == self._cuts()])[0]:
+        if not all(self._runtime.session.ranks.gather(state.pop("cuts", None) == self._cuts())):
             raise ValueError(
                 "expected on each rank the state_dict() that it saved itself, with the same model, ZeRO stage and "
                 "number of ranks. Otherwise load only the engine's checkpoint, which drops the unmerged updates"
@@ -117,10 +117,10 @@ class EngineOptimizer(DiLoCoOptimizer):
         self._load_outer_state_dict(self._converted(state, like))
 
     def _cuts(self) -> dict[str, tuple[int, int]]:
-        return {p.name: (getattr(p.tensor, "start", 0), p.real.numel()) for p in self._runtime.context.parameters}
+        return {p.name: (getattr(p.tensor, "start", 0), p.real.numel()) for p in self._runtime.replica.parameters}
 
     def _converted(self, state: dict[str, Any], convert: Callable[[Tensor, Tensor], Tensor]) -> dict[str, Any]:
-        parameters = self._runtime.context.parameters
+        parameters = self._runtime.replica.parameters
         return state | {
             kind: {p.name: convert(state[kind][p.name], p.tensor) for p in parameters}
             for kind in ("anchors", "weights")

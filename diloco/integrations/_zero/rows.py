@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from diloco._dist.span import Span
+from diloco._model.span import Span
 
 
 class Piece(NamedTuple):

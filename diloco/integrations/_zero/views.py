@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from diloco._dist.dtensor import local
-from diloco._dist.span import Span
-from diloco._forms.hints import hints_of
-from diloco._optim.nested import tensors_of
+from diloco._learner.template.hints import hints_of
+from diloco._model.dtensor import local
+from diloco._model.nested_optimizers import tensors_of
+from diloco._model.span import Span
 from diloco.integrations._zero.partitions import Partitions, untrained_piece
 from diloco.integrations._zero.rows import Rows
 

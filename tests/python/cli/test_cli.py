@@ -20,8 +20,8 @@ from rich.console import Console
 from toys import QUICK, dead_address, small_model
 
 import diloco
-from diloco._light import light
-from diloco._tools.units import duration, size
+from diloco._base.display.units import duration, size
+from diloco._base.light import light
 from diloco.cli.status import fragment_row, headlines, render
 
 

@@ -13,7 +13,7 @@ import pytest
 from launch import SUPPORT, run_diloco
 from launched import events, training, until
 
-from diloco._run_directory import Origin, RunDirectory
+from diloco._checkpoint.run_directory import Origin, RunDirectory
 from diloco.cli.target import find
 
 RELEASED = Path(__file__).parents[2] / "released"

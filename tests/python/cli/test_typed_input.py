@@ -8,8 +8,9 @@ from launch import run_diloco, run_program
 from toys import QUICK, small_model
 
 import diloco
-from diloco import _C, audit, config
-from diloco._light import light
+from diloco import _C, audit
+from diloco._base import config
+from diloco._base.light import light
 from diloco._tools.lab import config as lab_config
 from diloco.testing import Keys, syncer_program
 

@@ -15,7 +15,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from toys import assert_same, loss_of, small_model, train_step
 
 import diloco
-from diloco._dist.groups import merges_on_device
+from diloco._model.dist.groups import merges_on_device
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -97,7 +97,7 @@ def test_where_the_numbers_are_merged() -> None:
 def test_settings_come_from_arguments_environment_and_presets(job: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DILOCO_OVERLAP_STEPS", "3")
     with wrapped(preset="streaming", sync_every=10) as opt:
-        text = opt.learner._runtime.context.native.describe()
+        text = opt.learner._runtime.session.native.describe()
     assert "one sync of each per 10 steps, 3 steps of overlap" in text and "adopt blend" in text
 
 

@@ -18,7 +18,7 @@ from readers import Life, covered, one_call, written_off
 from streams import Files, Remembering
 
 import diloco
-from diloco._data.identity import digests_of
+from diloco._learner.data.identity import digests_of
 from diloco.data import ByFile, ShareLoader
 
 SYNC, BATCH, SAMPLES = 8, 2, 400

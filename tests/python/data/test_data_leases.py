@@ -21,9 +21,9 @@ from test_data import Stream
 from toys import small_model
 
 import diloco
-from diloco._data import unattached
-from diloco._data.lease_line import LeaseLine
-from diloco._data.spans import Spans
+from diloco._learner.data import unattached
+from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.spans import Spans
 from diloco.data import ShareLoader
 from diloco.learner import runtime_of
 
@@ -223,7 +223,7 @@ def test_a_wrong_dataset_that_comes_first_after_a_restart_does_not_take_over(syn
 
 def test_the_syncer_bounds_requests_and_serves_only_its_learners(syncer, reader) -> None:
     one = reader(syncer(), "a")
-    line = LeaseLine(runtime_of(one.learner).context, {})
+    line = LeaseLine(runtime_of(one.learner).session, {})
 
     def ask(request):
         line.ask(request)

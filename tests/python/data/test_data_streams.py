@@ -110,7 +110,7 @@ def test_tensor_parallel_ranks_get_the_same_batches(monkeypatch):
         def __getitem__(self, key):
             return 1
 
-    monkeypatch.setattr("diloco._data.stream_ranks._streams", OnePerProcess())
+    monkeypatch.setattr("diloco._learner.data.stream_ranks._streams", OnePerProcess())
     with job():
         got = on_all(4, lambda rank: batches(ShareLoader(Files(UNEVEN), (0, 1), ranks=(rank // 2, 2))))
     assert got[0] == got[1] and got[2] == got[3] and sorted(got[0] + got[2]) == [[one] for one in range(120)]

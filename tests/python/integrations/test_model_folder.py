@@ -143,7 +143,9 @@ def test_a_form_that_cannot_be_written_again_leaves_the_earlier_one_in_use_only_
     model = language_model()
     assert train(model).returncode == 0
     with monkeypatch.context() as full_disk:
-        full_disk.setattr("diloco._forms.learner.write_form", lambda *_: Path("/dev/full").write_text("form"))
+        full_disk.setattr(
+            "diloco._learner.template.learner.write_form", lambda *_: Path("/dev/full").write_text("form")
+        )
         assert train(model).returncode == 0 and "of an earlier start" in caplog.text
     model.config.not_for_json = object()
     assert "has none" in train(model).stderr and "[no-model-folder]" in caplog.text

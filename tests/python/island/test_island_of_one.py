@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from toys import QUICK, snapshot
 
 import diloco
-from diloco._dist.rendezvous import Meeting, gather
+from diloco._model.dist.rendezvous import Meeting, gather
 
 
 @pytest.fixture

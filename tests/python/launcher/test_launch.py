@@ -17,14 +17,14 @@ from safetensors.torch import load_file
 from watching import view_at
 
 import diloco
+from diloco._base.display.command import CommandError
+from diloco._base.light import light
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
 from diloco._launcher.shell.display import Display, Row, details_of
 from diloco._launcher.shell.texts import summary
 from diloco._launcher.state import presence
-from diloco._light import light
-from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError
 
 
 @pytest.mark.timeout(300)

@@ -62,7 +62,7 @@ def test_the_number_of_learners_matters_only_with_fixed_shares(leases, tmp_path)
 
 @pytest.mark.usefixtures("warm_starts")
 def test_learners_get_their_own_settings_from_every_source_of_the_launch(tmp_path):
-    tells = "print(diloco.config.take_own_settings(diloco.config.environment_settings()))"
+    tells = "print(diloco._base.config.take_own_settings(diloco._base.config.environment_settings()))"
     (tmp_path / "train.py").write_text(TRAINS + tells)
     (tmp_path / "run.toml").write_text("staging_bytes = 1e6\nstaging_threads = 2\n")
     words = ["--learners", 1, "--config", "run.toml", "--setting", "device_buffer_bytes=3MB", "train.py"]

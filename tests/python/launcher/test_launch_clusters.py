@@ -18,14 +18,14 @@ from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model,
 from pods import node_of, read_manifests, start_pod, write_manifests
 from slurm_cluster import Cluster
 
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
 from diloco._launcher.clusters import slurm
 from diloco._launcher.clusters.placement import Placement, dialled_as
 from diloco._launcher.clusters.slurm import job_script
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import keys
-from diloco._run_directory import RunDirectory
-from diloco.recovery.parcel import unpack
+from diloco._model.state.parcel import unpack
 
 RECOVERS = SUPPORT / "recovering_script.py"
 RELEASED = Path(__file__).parents[2] / "released/clusters"

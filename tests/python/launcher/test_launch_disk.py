@@ -15,8 +15,8 @@ from launched import syncer_pids, training, until
 from safetensors.torch import load_file
 
 import diloco
+from diloco._base.light import light
 from diloco._launcher.core.view import lacking
-from diloco._light import light
 from diloco.testing import Process
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]  # mount needs root

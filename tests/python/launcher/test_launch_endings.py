@@ -10,11 +10,11 @@ from launch import run_diloco
 from launched import SCRIPT, SMALL, events, logs, training, until
 from safetensors.torch import load_file
 
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.view import View
 from diloco._launcher.state.endings import Report, Reports, task_of
 from diloco._launcher.state.presence import await_result
-from diloco._run_directory import RunDirectory
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]
 

@@ -11,8 +11,8 @@ import torch
 from launch import SUPPORT, run_diloco
 from safetensors.torch import load_file, save_file
 
-from diloco._tools.export.folder import fill
-from diloco._tools.export.from_state import StoredWeights
+from diloco._checkpoint.export.folder import fill
+from diloco._checkpoint.export.from_state import StoredWeights
 
 RELEASED = Path(__file__).parents[2] / "released"
 

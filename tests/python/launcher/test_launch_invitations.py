@@ -11,6 +11,7 @@ import pytest
 from launch import run_diloco
 from launched import until
 
+from diloco._base.display.command import CommandError
 from diloco._launcher.core.contact import Contact
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Observation, Silence
@@ -21,7 +22,6 @@ from diloco._launcher.shell import rotation
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites import admission, keys
 from diloco._launcher.sites.invitation import read_invitation
-from diloco._tools.command import CommandError
 
 SAMPLE = Path(__file__).parents[2] / "released/invitation-1/lyon.invite"
 MAILED = {

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from launch import run_diloco
 
+from diloco._base.light import light
 from diloco._launcher.clusters.placement import Placement, Seat
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import kernels
-from diloco._light import light
 
 ROOT = Path(__file__).resolve().parents[3]
 ON_CPU, ON_GPU = (Placement([Seat(variables={"CUDA_VISIBLE_DEVICES": gpus})]) for gpus in ("", "0"))

@@ -4,10 +4,10 @@ import re
 
 import pytest
 
+from diloco._base.display.command import CommandError
 from diloco._launcher.clusters import local, slurm
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.shards import Ports, syncer_command
-from diloco._tools.command import CommandError
 
 
 @pytest.fixture(autouse=True)

@@ -16,8 +16,8 @@ from launched import SCRIPT, assert_delivered, events, logs, saved_model, seen_b
 from pods import mount_secret, read_manifests, start_pod, write_manifests
 from slurm_cluster import Cluster
 
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
-from diloco._run_directory import RunDirectory
 from diloco.testing import Process
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.usefixtures("warm_starts")]

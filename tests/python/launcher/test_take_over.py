@@ -20,6 +20,9 @@ from launched import events, logs, syncer_pids, until
 from safetensors.torch import load_file
 
 import diloco
+from diloco._base.display.command import CommandError
+from diloco._base.light import light
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
 from diloco._launcher.core.events import LEFT, Observation, Order, Say, Start, Terminate
 from diloco._launcher.core.machine import Machine
@@ -32,9 +35,6 @@ from diloco._launcher.sites.keys import read_public
 from diloco._launcher.state import kept_weights
 from diloco._launcher.state.roles import check_role, take_over_state, with_run_settings
 from diloco._launcher.state.site_copy import copies_in, record_of
-from diloco._light import light
-from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError
 from diloco.testing import Host, connect
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]

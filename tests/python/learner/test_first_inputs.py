@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from diloco._learner.first_inputs import FirstInputs
+from diloco._learner.parts.first_inputs import FirstInputs
 
 
 class Model(nn.Module):

@@ -13,7 +13,7 @@ from torch import nn
 from toys import QUICK, small_model
 
 import diloco
-from diloco._values.samples import Sample
+from diloco._model.values.samples import Sample
 
 KINDS = {
     "in state, lazy": InState,
@@ -144,7 +144,7 @@ def test_equal_copies_are_paired_only_where_their_order_is_certain(nobody):
     model = nn.ParameterList([nn.Parameter(torch.zeros(3, dtype=torch.bfloat16)) for _ in range(2)])
     copies = [nn.Parameter(torch.zeros(3)) for _ in range(2)]
     with wrap(torch.optim.SGD(copies), model, nobody) as opt:
-        assert [id(parameter.tensor) for parameter in opt.learner._runtime.context.parameters] == [
+        assert [id(parameter.tensor) for parameter in opt.learner._runtime.replica.parameters] == [
             id(one) for one in copies
         ]
     with pytest.raises(ValueError, match="pass masters="):

@@ -15,7 +15,7 @@ from toys import LOCKSTEP, QUICK, Pair, alone, small_model, train_step, train_to
 
 import diloco
 from diloco import metrics
-from diloco._learner.goodput import goodput, lost_share
+from diloco._learner.parts.goodput import goodput, lost_share
 from diloco.console import Console
 
 GROUPS = {"train", "outer", "sync", "goodput"}

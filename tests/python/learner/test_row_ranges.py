@@ -15,7 +15,7 @@ from torch import nn
 from toys import LOCKSTEP
 
 import diloco
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco.cli.export import run_export
 from diloco.cli.replay import run_replay as replay
 from diloco.sim import LearnerSpec, VirtualCluster

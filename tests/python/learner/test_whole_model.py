@@ -19,10 +19,10 @@ from toys import LOCKSTEP, alone, small_model, snapshot, train_step
 from whole_model import FIRST_COUNT, Whole, assert_equal, blank, train
 
 import diloco
-from diloco._values.digests import digests
-from diloco._values.untrained import Untrained
+from diloco._model.parameters import Parameter, collect
+from diloco._model.values.digests import digests
+from diloco._model.values.untrained import Untrained
 from diloco.cli.export import run_export
-from diloco.parameters import Parameter, collect
 
 MOMENTUM_AND_INT4 = {"outer_optimizer": "nesterov", "outer_momentum": 0.6, "wire_dtype": "int4", "adopt": "rebase"}
 

@@ -182,7 +182,11 @@ def test_stats_when_the_modules_have_been_taken_apart(monkeypatch: pytest.Monkey
         model = small_model()
         with diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, syncer.endpoint) as optimizer:
             train_step(model, optimizer, 0)
-    for name in ("optimizer", "learner", "_learner.goodput", "_learner.timing", "_learner.context"):
+    for name in (
+        "optimizer",
+        "learner",
+        *(f"_learner.parts.{one}" for one in ("goodput", "timing", "context", "session")),
+    ):
         module = sys.modules[f"diloco.{name}"]
         for word in [word for word in vars(module) if not word.startswith("__")]:
             monkeypatch.setattr(module, word, None)

@@ -18,8 +18,8 @@ from torch.optim import swa_utils
 from toys import LOCKSTEP, QUICK, loss_of, small_model, snapshot, train_step
 
 import diloco
-from diloco._learner.watch import Watch
-from diloco.parameters import collect
+from diloco._learner.parts.watch import Watch
+from diloco._model.parameters import collect
 
 NESTEROV = {"outer_optimizer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9}
 

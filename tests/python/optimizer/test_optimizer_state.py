@@ -13,7 +13,7 @@ from torch.optim import lr_scheduler
 from toys import QUICK, Pair, assert_same, small_model, snapshot, train_step
 
 import diloco
-from diloco._optim.inner_state import reset_inner_state
+from diloco._model.optim.inner_state import reset_inner_state
 
 
 def adamw(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:

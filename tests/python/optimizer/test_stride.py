@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn, optim
 
-from diloco._optim.traits import Traits
+from diloco._model.optim.traits import Traits
 
 
 @pytest.mark.parametrize("kind", [optim.AdamW, optim.Adamax, optim.Adagrad, optim.Muon])

@@ -13,7 +13,13 @@ FILES = {
     for file in sorted((ROOT / "diloco").rglob("*.py"))
 }
 TREES = {name: ast.parse(file.read_text()) for name, file in FILES.items()}
-ABOVE_THE_LIBRARY = [f"diloco.{name}" for name in ("__main__", "cli", "_launcher", "_tools", "testing", "sim")]
+# A module imports only from its own layer and later ones. The star stands for the package's other modules.
+LAYERS = {
+    "diloco": "__main__ cli _launcher _tools testing sim * _learner _model _checkpoint ops _base",
+    "diloco._learner": "* recovery template data parts",
+    "diloco._model": "state optim island values dist *",
+}
+RELEASED_ENTRY_POINTS = {"diloco._tools.launch.__main__", "diloco._tools.launch.island"}
 
 
 def imports(module):
@@ -33,27 +39,33 @@ def within(module, packages):
     return any(module == package or module.startswith(f"{package}.") for package in packages)
 
 
-def test_the_library_imports_no_tool_and_no_tool_imports_the_command_line():
-    arrows = [(module, other) for module in FILES for other in imports(module)]
-    assert ("diloco.optimizer", "diloco.learner") in arrows
-    assert not [(a, b) for a, b in arrows if not within(a, ABOVE_THE_LIBRARY) and within(b, ABOVE_THE_LIBRARY)]
-    assert not [(a, b) for a, b in arrows if within(b, ["diloco.cli"]) and not within(a, ABOVE_THE_LIBRARY[:2])]
-
-
 def test_only_the_integrations_name_deepspeed_and_torchtitan():
     naming = [name for name, file in FILES.items() if re.search("deepspeed|torchtitan", file.read_text(), re.I)]
-    assert naming and not [name for name in naming if not within(name, ["diloco.integrations"])]
+    assert naming and not [
+        name for name in naming if not within(name, ["diloco.integrations", "diloco._model.claimed"])
+    ]
 
 
 def test_there_is_no_import_cycle():
     TopologicalSorter({module: set(imports(module)) for module in FILES}).prepare()  # CycleError names it
 
 
-def test_the_helper_packages_import_only_later_ones():
-    order = [f"diloco.{name}" for name in ("optimizer", "learner", "_learner", "_values", "_optim", "_dist")]
-    rank = {module: at for module in FILES for at, package in enumerate(order) if within(module, [package])}
-    assert set(rank.values()) == set(range(len(order)))
-    assert not [(a, b) for a in rank for b in imports(a) if b in rank and rank[b] < rank[a]]
+@pytest.mark.parametrize("package", LAYERS)
+def test_imports_run_one_way(package):
+    layers = LAYERS[package].split()
+
+    def layer(module):
+        name = module.removeprefix(f"{package}.").partition(".")[0]
+        return layers.index(name if name in layers else "*")
+
+    inside = {module for module in FILES if within(module, [package])} - RELEASED_ENTRY_POINTS
+    assert set(map(layer, inside)) == set(range(len(layers)))
+    assert not [(a, b) for a in inside for b in imports(a) if b in inside and layer(b) < layer(a)]
+
+
+def test_few_modules_know_all_parts_of_a_learner():
+    users = {module.rpartition(".")[2] for module in FILES if "diloco._learner.parts.context" in imports(module)}
+    assert users <= {"closing", "collective", "from_donor", "joining", "load", "recover", "rejoining", "runtime"}
 
 
 def test_the_core_of_the_launcher_imports_nothing_that_touches_the_world():
@@ -63,7 +75,7 @@ def test_the_core_of_the_launcher_imports_nothing_that_touches_the_world():
     named |= {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
     assert named - set(core) == {
         *("__future__", "collections", "collections.abc", "dataclasses", "enum", "math", "signal", "typing", "zlib"),
-        *("diloco._errors", "diloco._launcher.options", "diloco._shards", "diloco._tools"),
+        *("diloco._base.errors", "diloco._launcher.options", "diloco._base.shard_status", "diloco._base.display"),
     }
 
 
@@ -94,7 +106,7 @@ def defined_members(tree):
 
 def test_no_module_uses_the_private_names_of_another():
     members = {module: set(filter(private, defined_members(tree))) for module, tree in TREES.items()}
-    ours = set().union(*members.values()) - {"_parameters"}  # torch.nn.Module has that one too
+    ours = set().union(*members.values()) - {"_parameters", "_buffers"}  # torch.nn.Module has those too
     assert "_runtime" in ours
     found = []
     for module, tree in TREES.items():

@@ -15,7 +15,7 @@ import pytest
 import torch
 from launch import output_of, run_program
 
-from diloco import config
+from diloco._base import config
 
 ROOT = Path(__file__).resolve().parents[3]
 CSRC = ROOT / "csrc" / "diloco"

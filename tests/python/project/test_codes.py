@@ -4,7 +4,7 @@ import ast
 import re
 from pathlib import Path
 
-from diloco._light import light
+from diloco._base.light import light
 
 ROOT = Path(__file__).resolve().parents[3]
 CODES = [info.name for info in light.codes_table()]
@@ -40,7 +40,7 @@ def test_every_native_warning_has_a_code():
 
 def test_the_library_warns_only_through_the_function_that_takes_a_code():
     calls = python_calls(r"(logger|logging|warnings)\.(warn|warning|error|exception|critical)")
-    assert [file.name for file, _ in calls] == ["_errors.py"]
+    assert [file.name for file, _ in calls] == ["errors.py"]
 
 
 def test_the_table_has_exactly_the_codes_of_the_sources():

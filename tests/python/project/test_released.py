@@ -12,7 +12,7 @@ from launch import run_diloco, run_python
 import diloco
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
-from diloco._native import _C
+from diloco._model.native import _C
 
 RELEASED = Path(__file__).parents[2] / "released"
 COMMITS = ["521c019", "d5b3c54", "7e497f7", "c6fbc99"]
@@ -35,6 +35,14 @@ def run_program(*words):
 def test_every_released_name_flag_and_report_key_is_still_offered(commit):
     released = json.loads((RELEASED / f"{commit}-surface.json").read_text())
     assert sorted(set(released) - surface.offered()) == []
+
+
+def test_what_released_pickles_of_models_and_optimizers_name_is_found_in_a_new_process():
+    names = ["_optim.combined\nSeveral", "_several\nSeveral", "_late_load\nLateLoad", "_learner.late_load\nLateLoad"]
+    names += ["_learner.first_inputs\n_note", "recovery.state\nRecovery", "parameters\nshard_seed"]
+    pickles = [f"cdiloco.{name}\n.".encode() for name in names]
+    done = run_python("-c", f"import pickle; print(*(pickle.loads(one).__name__ for one in {pickles}))")
+    assert done.stdout.split() == [name.split()[1] for name in names], done.stderr
 
 
 @pytest.mark.parametrize("sample", ["521c019", "row-ranges"])

@@ -12,9 +12,9 @@ from torch import nn
 from torch.optim import lr_scheduler as schedulers
 
 import diloco
-from diloco._values.computed import is_computed
+from diloco._model.state.state import State
+from diloco._model.values.computed import is_computed
 from diloco.learner import runtime_of
-from diloco.recovery.state import State
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def test_a_new_learner_keeps_its_constants_when_the_weights_come_late(syncer, ta
         learner.close(finish=True)
     held = (cable := tap(run)).hold("down", "begin")
     with diloco.Learner(model := model_of(1e6), cable.endpoint, learner_id="new", join_timeout_s=5) as learner:
-        assert not runtime_of(learner).context.ever_adopted() and file.exists()
+        assert not runtime_of(learner).session.ever_adopted() and file.exists()
         line = held.wait()
         while not learner.step().adopted and line.down.waiting:  # The first fragment arrives alone.
             line.let_pass("down", 16)

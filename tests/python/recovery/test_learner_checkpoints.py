@@ -10,8 +10,8 @@ import torch
 from recovering import Position, Trainer, assert_equal
 
 from diloco._checkpoint.store import Store
+from diloco._learner.recovery import checkpointer
 from diloco.learner import runtime_of
-from diloco.recovery import checkpointer
 
 RELEASED = Path(__file__).parents[2] / "released"
 

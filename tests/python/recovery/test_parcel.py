@@ -11,8 +11,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from diloco.recovery.parcel import Shard, as_bytes, joined, pack, unpack
-from diloco.recovery.safetensors_header import DTYPES
+from diloco._model.state.parcel import Shard, as_bytes, joined, pack, unpack
+from diloco._model.state.safetensors_header import DTYPES
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.binary()
 TREES = st.recursive(

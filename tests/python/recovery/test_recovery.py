@@ -13,9 +13,9 @@ from torch import nn
 from toys import LOCKSTEP, small_model
 
 import diloco
-from diloco._native import _C
-from diloco.recovery import brief, giver
-from diloco.recovery.line import chunks
+from diloco._learner.recovery import brief, giver
+from diloco._learner.recovery.line import chunks
+from diloco._model.native import _C
 from diloco.testing import Keys
 
 
@@ -217,11 +217,11 @@ def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, train
     a = donor(live, "a", **keys.files("a"))
     b = trainer(live, "b", **keys.files("b"))
     assert meanwhile(b.recover, a.idle).source == "donor"
-    assert len(b.opt.learner._runtime.context.status()["learners"]) == 2  # as load_state_dict() asks
+    assert len(b.opt.learner._runtime.session.status()["learners"]) == 2  # as load_state_dict() asks
     with closing(_C.ParcelLine(live.endpoint, 30.0, tuple(keys.files().values()))) as line:
         with pytest.raises(ConnectionError, match="with its own key"):
-            line.donors_for(b.opt.learner._runtime.context.native.incarnation())
-        line.ask(a.opt.learner._runtime.context.native.incarnation(), 0, "index")
+            line.donors_for(b.opt.learner._runtime.session.native.incarnation())
+        line.ask(a.opt.learner._runtime.session.native.incarnation(), 0, "index")
         with pytest.raises(ConnectionError, match="expected DONOR_OFFER or MARKER before"):
             list(chunks(line, 30.0))
 
@@ -232,8 +232,8 @@ def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, train
 def test_no_request_harms_the_donor(live, donor, trainer, name):
     a, b = donor(live, "a"), trainer(live, "b")
     with closing(_C.ParcelLine(live.endpoint, 30.0, ("", ""))) as line:
-        line.donors_for(b.opt.learner._runtime.context.native.incarnation())
-        line.ask(a.opt.learner._runtime.context.native.incarnation(), 0, name)
+        line.donors_for(b.opt.learner._runtime.session.native.incarnation())
+        line.ask(a.opt.learner._runtime.session.native.incarnation(), 0, name)
         with pytest.raises(ConnectionError, match="Error: "):
             meanwhile(lambda: list(chunks(line, 30.0)), a.step)
     assert meanwhile(b.recover, a.step).source == "donor"

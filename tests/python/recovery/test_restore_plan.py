@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from diloco.recovery.plan import Live, Situation, Stored, plan_restore
+from diloco._learner.recovery.plan import Live, Situation, Stored, plan_restore
 
 DONORS, SCRIPT = Live.DONORS, Live.SCRIPT
 EXIT = Stored("exit", "a", 100, [1, 20])

@@ -16,7 +16,7 @@ from lives import ALONE, H, Life, same, syncer
 from toys import LOCKSTEP, QUICK, small_model
 
 import diloco
-from diloco.recovery import load as _resume
+from diloco._learner.recovery import load as _resume
 
 
 def interrupted(

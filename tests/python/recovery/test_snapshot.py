@@ -18,12 +18,12 @@ from toys import LOCKSTEP, snapshot
 from typer.testing import CliRunner
 
 import diloco
-from diloco._native import _C
+from diloco._model.native import _C
+from diloco._model.state.parcel import unpack
 from diloco.cli import app
 from diloco.cli.export import run_export
 from diloco.cli.replay import run_replay as replay
 from diloco.cli.snapshot import run_snapshot
-from diloco.recovery.parcel import unpack
 
 SETTINGS = {"sync_every": 4, "num_fragments": 2, "outer_optimizer": "nesterov", "outer_lr": 0.5, "outer_momentum": 0.3}
 

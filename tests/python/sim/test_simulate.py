@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from launch import run_diloco
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco.cli.simulate import add
 
 

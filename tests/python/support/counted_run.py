@@ -13,7 +13,9 @@ import pytest
 from counting import CountingModel, counts_in
 from torch import Tensor
 
-from diloco._data.lease_line import LeaseLine
+from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.parts.ranks import Ranks
+from diloco._learner.parts.session import Session
 from diloco.data import ShareLoader
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -38,19 +40,15 @@ class _Line(LeaseLine):
         return bool(self._lease(self.dataset | report | self.journal.report()))
 
 
-class _Incarnation:
-    """It has what a loader uses of a LearnerContext."""
-
-    rank, ranks, island, closed, syncer, keys = 0, 1, None, False, "tcp://simulated:1", ("", "")
-    steps, trained_before, began_without_record, crossed = 0, 0, False, SimpleNamespace(tokens=0)
+class _Incarnation(Session):
+    """The session of a simulated learner."""
 
     def __init__(self, run: CountedRun, index: int) -> None:
-        cores = run.cluster.cluster
-        self.learner_id, self.readers, self.unsent_reports, self.described = str(index), {}, {}, {}
+        super().__init__(Ranks(), "tcp://simulated:1")
+        cores, self.learner_id = run.cluster.cluster, str(index)
         self.native = SimpleNamespace(stats=lambda: cores.stats(index), incarnation=lambda: 0)
         self.lease = lambda request: cores.lease(index, request) if run.answers else None
         self.budget = lambda: (cores.stats(index)["run_tokens"], run.budget)
-        self.of_leader, self.gather = lambda value: value(), lambda value: [value]
         self.warn = lambda code, text: run.warnings.append(text)
         self.batches: Any = None
         self.is_done = False
@@ -67,8 +65,8 @@ class CountedRun:
         learners: int = 3,
         **options: Any,
     ) -> None:
-        patch.setattr("diloco._data.source.LeaseLine", _Line)
-        patch.setattr("diloco._data.lease.time", SimpleNamespace(monotonic=lambda: self.cluster.now))
+        patch.setattr("diloco._learner.data.source.LeaseLine", _Line)
+        patch.setattr("diloco._learner.data.lease.time", SimpleNamespace(monotonic=lambda: self.cluster.now))
         self._loader, self.budget = loader, options.get("max_tokens", 0)
         self.answers = True  # whether requests about data reach the syncer
         self.spoils: Callable[[int, list[int]], bool] = lambda index, samples: False
@@ -104,8 +102,7 @@ class CountedRun:
             life.batches = chain.from_iterable(repeat(loader) if self.budget else [loader] * (1 - loader.epoch))
         if life.is_done or 0 < self.budget <= life.budget()[0] or (batch := next(life.batches, None)) is None:
             life.is_done = True
-            while life.readers:
-                life.readers.popitem()[1].close()
+            life.readers.close()
             return 0
         samples = batch.tolist()
         model.train_on(samples, [self.visits[sample] for sample in samples])
@@ -113,6 +110,5 @@ class CountedRun:
         if self.spoils(index, samples):
             for counts in model.values():
                 counts.data.fill_(float("nan"))
-        for reader in list(life.readers.values()):
-            reader.after_step()
+        life.readers.after_step()
         return len(samples)

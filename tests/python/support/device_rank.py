@@ -23,7 +23,7 @@ from torch import distributed, nn
 
 import diloco
 from diloco._learner.device_defaults import device_defaults
-from diloco.recovery.parcel import tensors_in
+from diloco._model.state.parcel import tensors_in
 
 PATIENCE_S = 120
 
@@ -242,7 +242,7 @@ def moved(device, syncer, steps, kind, **options):
             values.add_(increment.to(values.device))
         model.count += 1
         waits.during(learner.step)
-    stats, mirrors = learner.stats(), [one.mirror.device.type for one in learner._runtime.context.buffers.all]
+    stats, mirrors = learner.stats(), [one.mirror.device.type for one in learner._runtime.replica.buffers.all]
     model.cpu()  # as frameworks do before they save
     learner.close(60, finish=True)
     say("done", wrong=wrong_elements(model.parameters(), first + steps), waits=waits.of_steps[first:], mirrors=mirrors,

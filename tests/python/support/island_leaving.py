@@ -47,7 +47,7 @@ def sigterm_while_finishing(syncer: str, **options: Any) -> None:
     opt = wrap(model, "fsdp", "fused", syncer, **options)
     backward(model, 0, "fsdp")
     opt.step()
-    opt.learner._runtime.context.write_log = lambda: signal.raise_signal(signal.SIGTERM)  # called between the exchanges
+    opt.learner._runtime.session.write_log = lambda: signal.raise_signal(signal.SIGTERM)  # called between the exchanges
     opt.close(20.0, finish=True)
 
 

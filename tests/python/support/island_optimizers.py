@@ -18,7 +18,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from toys import small_model
 
 import diloco
-from diloco._dist.dtensor import local
+from diloco._model.dtensor import local
 
 
 class PerRank(torch.optim.AdamW):

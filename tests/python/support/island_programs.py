@@ -28,7 +28,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Partial
 
 import diloco
-from diloco._dist.dtensor import local
+from diloco._model.dtensor import local
 
 
 @program

@@ -13,7 +13,7 @@ from island_task import Here, backward, full, make_model, program, say, shard, w
 from recovering import Position
 
 import diloco
-from diloco.recovery import giver
+from diloco._learner.recovery import giver
 
 
 @program

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from island_task import Here, make_model, program, say, shard
 
 import diloco
-from diloco._dist import split
+from diloco._model.dist import split
 
 
 def odd_tensors() -> dict[str, torch.Tensor]:

@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 
 import diloco
-from diloco.recovery import brief
+from diloco._learner.recovery import brief
 
 
 class Pipeline:
@@ -281,5 +281,5 @@ def at_a_joined_site(how, syncer, out, name="lyon.learner-0"):
             opt.step()
             opt.zero_grad()
             time.sleep(0.01)
-    weights = opt.learner._runtime.context.anchor_state_dict(full=True)
+    weights = opt.learner._runtime.replica.anchors.state_dict(full=True)
     say("done", sums={name: zlib.crc32(values.numpy().tobytes()) for name, values in weights.items()})

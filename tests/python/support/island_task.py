@@ -18,7 +18,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import diloco
-from diloco._dist.dtensor import local
+from diloco._model.dtensor import local
 
 BATCH = 12  # samples of an island's step, split over its ranks
 PROGRAMS: dict[str, Callable[..., None]] = {}

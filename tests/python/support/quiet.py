@@ -2,7 +2,7 @@
 
 import re
 
-from diloco._light import light
+from diloco._base.light import light
 
 # These say truly that the machine is too busy for such small steps.
 OF_THE_MACHINE = {"slow-merge", "slow-sync", "learner-late"}

@@ -12,7 +12,7 @@ import torch
 from torch import distributed, nn
 
 import diloco
-from diloco import config
+from diloco._base import config
 from diloco._learner.collective import CollectiveRuntime
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from itertools import chain, islice, repeat
 from toys import small_model
 
 import diloco
-from diloco import _shards
+from diloco._base import shard_status
 
 
 def let_replies_arrive():
@@ -44,13 +44,13 @@ class Life:
 
     def kill(self):
         """It makes no last report."""
-        diloco.learner.runtime_of(self.learner).context.readers.clear()
+        diloco.learner.runtime_of(self.learner).session.readers.attached.clear()
         self.learner.close(0.1)
 
 
 def written_off(run):
     """Returns the tokens that the run has given back, whose samples must come again."""
-    return _shards.written_off(run.status())
+    return shard_status.written_off(run.status())
 
 
 def covered(seen, samples, given_back):

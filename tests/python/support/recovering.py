@@ -95,7 +95,7 @@ def while_it_stands(donor: diloco.DiLoCoOptimizer, call: Callable[[], T]) -> T:
     step = donor.stats()["total_steps"] + 1
 
     def answer() -> None:
-        donor.learner._runtime.context.native.boundary(1, 0.0, lambda: None)
+        donor.learner._runtime.session.native.boundary(1, 0.0, lambda: None)
         donor.learner._runtime.giver.answer(step)
         time.sleep(0.002)  # the pace of a step
 

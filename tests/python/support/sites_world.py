@@ -19,7 +19,7 @@ from typing import Any
 from launch import SUPPORT, forks
 from sites_rules import FIRST, Ending, Evidence, Steps
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.chaos import job
 from diloco._tools.weights_file import write_safetensors
 from diloco._tools.workload.tail import Tail

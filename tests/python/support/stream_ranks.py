@@ -20,7 +20,7 @@ from diloco.data import ShareLoader
 def job() -> Iterator[None]:
     dist.init_process_group("fake", rank=0, world_size=4, store=dist.HashStore())
     try:
-        with patch("diloco._data.stream_ranks.timeout_of", return_value=timedelta(seconds=TIMEOUT_S)):
+        with patch("diloco._learner.data.stream_ranks.timeout_of", return_value=timedelta(seconds=TIMEOUT_S)):
             yield
     finally:
         dist.destroy_process_group()

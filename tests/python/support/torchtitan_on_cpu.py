@@ -96,10 +96,10 @@ def is_held(trainer):
     """A file holds a learner from its step on, except for the steps that it needs to be a donor."""
     holds = Path(trainer.config.hf_assets_path).glob(f"hold-{os.environ['DILOCO_LEARNER_ID']}-*")
     held = any(trainer.step >= int(hold.name.rpartition("-")[2]) for hold in holds)
-    if held and trainer._context.steps > 0:  # a stalled learner is not asked
-        rows = {row["id"]: row for row in trainer._context.status()["learners"] if row["state"] != "gone"}
-        held = rows[trainer._context.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
-    votes = torch.tensor(int(held and not trainer._context.native.wanted_parcels()))
+    if held and trainer._session.progress.steps > 0:  # a stalled learner is not asked
+        rows = {row["id"]: row for row in trainer._session.status()["learners"] if row["state"] != "gone"}
+        held = rows[trainer._session.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
+    votes = torch.tensor(int(held and not trainer._session.native.wanted_parcels()))
     torch.distributed.all_reduce(votes, torch.distributed.ReduceOp.MIN)
     return bool(votes)
 

@@ -16,33 +16,33 @@ from diloco.integrations.transformers import DiLoCoCallback
 from diloco.learner import runtime_of
 
 
-def is_held(context):
+def is_held(session):
     """The file hold-ID-N holds a learner after N steps, except for the steps that it needs to be a donor."""
-    holds = Path().glob(f"hold-{context.learner_id}-*")
-    held = any(context.steps >= int(hold.name.rpartition("-")[2]) for hold in holds)
-    if held and context.steps:  # a stalled learner is not asked
-        rows = {row["id"]: row for row in context.status()["learners"] if row["state"] != "gone"}
-        held = rows[context.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
-    return held and not context.native.wanted_parcels()
+    holds = Path().glob(f"hold-{session.learner_id}-*")
+    held = any(session.progress.steps >= int(hold.name.rpartition("-")[2]) for hold in holds)
+    if held and session.progress.steps:  # a stalled learner is not asked
+        rows = {row["id"]: row for row in session.status()["learners"] if row["state"] != "gone"}
+        held = rows[session.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
+    return held and not session.native.wanted_parcels()
 
 
 def watched(self, model, inputs, *more, step=Trainer.training_step):
     """A sample's first word is its number."""
     (callback,) = [one for one in self.callback_handler.callbacks if isinstance(one, DiLoCoCallback)]
-    optimizer, context = callback.optimizer, runtime_of(callback.optimizer.learner).context
+    optimizer, session = callback.optimizer, runtime_of(callback.optimizer.learner).session
     if isinstance(inputs, list):
         samples = [int(one["prompt"].split()[0]) for one in inputs]
     else:
         samples = inputs["input_ids"][:, 0].tolist()
     row = {"samples": samples, "lr": self.optimizer.param_groups[0]["lr"], "pid": os.getpid()}
     row |= {"adam_step": min((int(state["step"]) for state in optimizer.state.values()), default=0)}
-    with Path(f"batches-{context.learner_id}-{context.rank}").open("a") as file:
+    with Path(f"batches-{session.learner_id}-{session.ranks.rank}").open("a") as file:
         print(json.dumps(row | {"progress": optimizer.progress}), file=file)
     tokens = 0  # After a hold it goes on only when it has heard what the others have trained meanwhile.
-    while context.of_leader(lambda: is_held(context)):
+    while session.ranks.of_leader(lambda: is_held(session)):
         time.sleep(0.1)
-        tokens = context.status()["run_tokens"] if context.ranks == 1 else 0
-    while context.budget()[0] < tokens:
+        tokens = session.status()["run_tokens"] if session.ranks.size == 1 else 0
+    while session.budget()[0] < tokens:
         time.sleep(0.1)
     return step(self, model, inputs, *more)
 

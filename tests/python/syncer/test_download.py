@@ -15,12 +15,12 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import diloco
+from diloco._base.light import light
+from diloco._checkpoint.export.held import Held
+from diloco._checkpoint.export.model_file import ModelFile, Spec
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.shell.notices import Notices
 from diloco._launcher.state import fetch, kept_weights, site_copy
-from diloco._light import light
-from diloco._run_directory import RunDirectory
-from diloco._tools.export.held import Held
-from diloco._tools.export.model_file import ModelFile, Spec
 from diloco.cli.export import run_export
 
 PIECE = light.FETCH_PIECE_ELEMENTS

@@ -12,10 +12,10 @@ from launched import until
 from torch import nn
 
 import diloco
+from diloco._base.light import light
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.default_preset import with_default_preset
-from diloco._light import light
-from diloco._optim.traits import Traits
+from diloco._model.optim.traits import Traits
 from diloco.sim import LearnerSpec, VirtualCluster
 
 RELEASED = Path(__file__).parents[2] / "released"

@@ -47,7 +47,7 @@ def test_a_launched_syncer_takes_no_weights_from_an_evaluator(syncer, monkeypatc
     server, loaded = syncer(env={"DILOCO_LAUNCHED": "1"}), filled(1000.0)
     with diloco.Learner(filled(0.0), server.endpoint, learner_id="evaluator", join_timeout_s=3):
         assert "To evaluate the run's weights, raise join_timeout_s" in caplog.text
-        monkeypatch.setattr(diloco.config, "launched", lambda: True)
+        monkeypatch.setattr(diloco._base.config, "launched", lambda: True)
         with diloco.Learner(loaded, server.endpoint, learner_id="trainer", join_timeout_s=100):
             assert server.wait_for("init")["from"] == "trainer" and values(loaded) == {1000}
 

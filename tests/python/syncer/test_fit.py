@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from diloco._optim.traits import Traits
+from diloco._model.optim.traits import Traits
 from diloco.sim import LearnerSpec, VirtualCluster
 
 PRESET = {"sync_every": "16", "wire_dtype": "int4", "downlink_dtype": "int4"}

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import diloco
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco.sim import LearnerSpec, VirtualCluster
 
 RELEASED = Path(__file__).parents[2] / "released"

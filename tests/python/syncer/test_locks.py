@@ -18,7 +18,7 @@ int fcntl(int fd, int what, long with) {
 """
 ATTEMPTS = """
 import sys
-from diloco._light import light
+from diloco._base.light import light
 a, b, c = (open(sys.argv[1], "a+") for _ in range(3))
 found = [light.try_lock(a.fileno(), exclusive=False), light.try_lock(b.fileno(), False), light.try_lock(c.fileno())]
 a.close(), b.close()

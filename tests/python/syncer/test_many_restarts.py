@@ -8,7 +8,7 @@ from safetensors import safe_open
 from zmtp import RawPeer, pack
 
 import diloco
-from diloco._light import light
+from diloco._base.light import light
 
 LIVES, TOKENS = 1200, 10**9
 

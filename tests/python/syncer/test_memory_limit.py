@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from diloco._native import _C
+from diloco._model.native import _C
 
 MACHINE = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
 V1, V2, UNLIMITED = "memory.limit_in_bytes", "memory.max", 9223372036854771712

@@ -17,7 +17,7 @@ from toys import LOCKSTEP, QUICK, loss_of, small_model, train_step, train_togeth
 
 import diloco
 from diloco import audit
-from diloco._light import light
+from diloco._base.light import light
 
 
 def merges_in(log: Path) -> list[dict[str, Any]]:

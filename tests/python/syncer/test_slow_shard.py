@@ -10,7 +10,7 @@ from slow_downlink import slow_downlink
 from torch import nn
 
 import diloco
-from diloco._light import light
+from diloco._base.light import light
 from diloco.cli.export import run_export
 
 WIDTH = 128

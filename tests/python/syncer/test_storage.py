@@ -19,7 +19,7 @@ from safetensors.torch import load_file, load_model
 from toys import QUICK, small_model
 
 import diloco
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.replay.replay import replay
 from diloco._tools.weights_file import write_safetensors
 from diloco.audit import read_events

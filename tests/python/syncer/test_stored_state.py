@@ -4,7 +4,7 @@ import pytest
 from light import FIRST, end_light, start_light
 
 import diloco
-from diloco._light import light
+from diloco._base.light import light
 
 
 def test_it_follows_a_run_that_is_being_written_and_changes_its_shards(syncer, process, tmp_path):

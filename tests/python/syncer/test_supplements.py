@@ -12,12 +12,12 @@ from launch import run_python
 from launched import until
 
 import diloco
-from diloco._forms.courier import Courier
-from diloco._forms.form import read_form
-from diloco._forms.line import Line, Listed, NotWantedError
+from diloco._checkpoint.export.courier import Courier
+from diloco._checkpoint.export.form import read_form
+from diloco._checkpoint.export.line import Line, Listed, NotWantedError
+from diloco._checkpoint.export.supplements import download_constants, download_form, supplements_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.model_folder import expect_supplements
-from diloco._tools.export.supplements import download_constants, download_form, supplements_of
 
 NO_KEYS, FROZEN = ("", ""), "form-0123456789abcdef.safetensors"
 

@@ -1,6 +1,6 @@
 """`diloco bench pretrain` at a tiny size. No speed is asserted."""
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.bench import pretrain
 from diloco._tools.bench.all import PARTS
 

@@ -22,13 +22,13 @@ from toys import QUICK, dead_address, small_model
 from zmtp import RawPeer, pack
 
 import diloco
-from diloco._native import _C
+from diloco._base.display.units import bit_rate
+from diloco._model.native import _C
+from diloco._model.parameters import specs
 from diloco._tools.doctor import Check, LearnerSide, Report, SyncerSide, check_learner, check_syncer
 from diloco._tools.doctor.machine import Memory, interface_of, interfaces, memory
 from diloco._tools.doctor.model import fingerprint, load_specs
 from diloco._tools.doctor.report import Wrong
-from diloco._tools.units import bit_rate
-from diloco.parameters import specs
 
 MODEL = "toys:small_model"
 

@@ -7,10 +7,10 @@ import pytest
 import torch
 from launch import run_diloco
 
+from diloco._base.display.forecast import Forecast, forecast_of
 from diloco._launcher.shell.notices import Notices
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.doctor.interval import bytes_per_s
-from diloco._tools.forecast import Forecast, forecast_of
 from diloco.sim import LearnerSpec, VirtualCluster
 
 PRETRAIN = _C.complete_settings({"preset": "pretrain"})

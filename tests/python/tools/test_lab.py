@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from launch import run_diloco, run_python
 
-from diloco._native import _C
+from diloco._model.native import _C
 from diloco._tools.evidence.failures import FailureConfig
 from diloco._tools.lab import bandwidth, goodput, hetero, parameters, published, scavenge
 from diloco._tools.lab.command import TABLES, run_table

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from zmtp import GREETING
 
 import diloco
-from diloco._light import light
-from diloco._native import _C
+from diloco._base.light import light
+from diloco._model.native import _C
 from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
 from diloco.cli import app
 from diloco.testing import Keys, Tap

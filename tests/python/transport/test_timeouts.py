@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import diloco
-from diloco._light import light
+from diloco._base.light import light
 from diloco.testing import ProcessError
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "timeouts.md"

@@ -15,10 +15,10 @@ from launched import until
 from watching import ODD_IDS, QUICK, fetch, installed, two_shards, url_of, view_at
 
 import diloco
+from diloco._base.display.figures import snapshot_texts
+from diloco._base.light import light
 from diloco._launcher.shell.display import Display, details_of
-from diloco._learner.figures import Figures
-from diloco._light import light
-from diloco._tools.figures import snapshot_texts
+from diloco._learner.parts.metrics import Metrics
 from diloco.metrics import flatten
 
 
@@ -109,7 +109,7 @@ def test_figures_wait_for_a_syncer_that_is_away(caplog, cleanup) -> None:
         arrived.extend(value for _, _, value in batch)
         return ""
 
-    figures = Figures("a", send)
+    figures = Metrics("a", send)
     cleanup.callback(figures.close, 60)
     figures.report("score", 0)
     until(lambda: len(tries) >= 2)

@@ -10,7 +10,7 @@ from launched import until
 from watching import QUICK, url_of, view_at
 
 import diloco
-from diloco._learner.loss import LossMean
+from diloco._learner.parts.loss import LossMean
 
 
 def test_losses_are_averaged_between_readings() -> None:

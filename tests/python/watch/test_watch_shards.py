@@ -11,8 +11,8 @@ import pytest
 import torch
 
 import diloco
-from diloco._light import light
-from diloco._shards import Status
+from diloco._base.light import light
+from diloco._base.shard_status import Status
 
 Both = Callable[[list[Status]], tuple[Status, Status]]
 ADDRESSES = ["127.0.0.1:1", "127.0.0.1:2"]  # They are never dialled.

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import diloco
-from diloco._light import light
-from diloco._tools.terminal import LiteralConsole
+from diloco._base.display.terminal import LiteralConsole
+from diloco._base.light import light
 from diloco.cli.watch import picture
 
 

@@ -1,8 +1,8 @@
 """Quorum and grace with learners of unequal speed."""
 
+from diloco._base.config import SettingValue
 from diloco._tools.evidence.table import GOODPUT, LOSS, MERGED, Claim, Column, Row, Table, lower, of, same
 from diloco._tools.evidence.train import BASE
-from diloco.config import SettingValue
 
 SOURCE = "Decoupled DiLoCo, section on heterogeneous learners"
 UNEQUAL = BASE.but(speeds=(1.0,) * 4 + (1.18,) * 4, jitter=0.1)

@@ -1,5 +1,6 @@
 """How often to meet, and momentum against it. Classic DiLoCo: lockstep, the whole model at once."""
 
+from diloco._base.config import SettingValue
 from diloco._tools.evidence.table import (
     LOSS,
     Claim,
@@ -13,7 +14,6 @@ from diloco._tools.evidence.table import (
     lower,
 )
 from diloco._tools.evidence.train import CLASSIC_BASE, Config
-from diloco.config import SettingValue
 
 EVERY = (1, 2, 4, 8, 16, 32, 64, 128)
 MOMENTUM_EVERY = (4, 16, 64)

@@ -1,0 +1,126 @@
+"""Where options come from: argument, then DILOCO_<NAME> in the environment, then the default."""
+
+from __future__ import annotations
+
+import enum
+import os
+import signal
+import sys
+from collections.abc import Mapping
+from functools import cache
+from typing import TypeAlias
+
+from diloco._base.arguments import path
+from diloco._base.errors import log_warning
+from diloco._base.light import light
+
+SettingValue: TypeAlias = str | int | float | bool | enum.Enum
+
+DEFAULT_SYNCER = "127.0.0.1:29400"
+OWN_SETTINGS = ("staging_bytes", "staging_threads", "device_buffer_bytes")  # Learners do not get them from the syncer.
+GRACE_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"  # the seconds that torchrun leaves between SIGTERM and SIGKILL
+STACKS_SIGNAL = signal.SIGRTMIN + 7  # makes a launched process log its stacks; scripts use SIGUSR1 and SIGUSR2
+# Variables that are no settings: the arguments of a learner, and what the build and the tests read.
+_OTHER_VARIABLES = (
+    "DILOCO_SYNCER",
+    "DILOCO_SYNCER_KEY_FILE",
+    "DILOCO_KEY_FILE",
+    "DILOCO_LEARNER_ID",
+    "DILOCO_LEARNER_DIR",
+    "DILOCO_SHARE",
+    "DILOCO_LAUNCHED",
+    "DILOCO_RUN_DIR",
+    "DILOCO_SITE",
+    "DILOCO_TIMELINE",
+    "DILOCO_AWAIT_WEIGHTS",
+    "DILOCO_LEDGER_DIR",
+    "DILOCO_LOG_LEVEL",
+    "DILOCO_BUILD_DIR",
+    "DILOCO_SANITIZE",
+    "DILOCO_SOAK",
+)
+
+
+@cache
+def setting_defaults() -> Mapping[str, str]:
+    return {info.name: info.default_value for info in light.settings_table()}
+
+
+def setting_names() -> tuple[str, ...]:
+    return tuple(setting_defaults())
+
+
+def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: tuple[str, ...]) -> dict[str, str]:
+    """Checked settings as canonical text. An unknown name is a TypeError, as for any keyword, with the nearest one."""
+    for name in given:
+        if name not in setting_names():
+            near = light.suggest(name, [*setting_names(), *arguments])
+            advice = f"did you mean {near}?" if near else "docs/reference/settings.md lists the settings"
+            raise TypeError(f"{function} got an unexpected argument '{name}'; {advice}")
+    return light.check_settings({name: _text(value) for name, value in given.items()})
+
+
+def variable(name: str, default: str = "") -> str:
+    """The value of a variable without the white space around it. An empty variable counts as unset."""
+    return os.environ.get(name, "").strip() or default
+
+
+def document(file: str | os.PathLike[str], kind: str, most_mebibytes: int = 1) -> str:
+    """The text of a TOML or JSON file. ValueError if it cannot be read, is too large, or is nested too deeply."""
+    try:
+        return light.read_document(os.fsencode(file), kind, most_mebibytes).decode()
+    except UnicodeDecodeError as error:
+        raise ValueError(f"the {kind} {os.fspath(file)} is not UTF-8 text: {error.reason}") from None
+
+
+def environment_settings() -> dict[str, str]:
+    """Settings named by DILOCO_* variables. ValueError for an unknown variable, with the nearest known one."""
+    return light.settings_from_environment(
+        {name: value for name, value in os.environ.items() if name.startswith("DILOCO_")}, list(_OTHER_VARIABLES)
+    )
+
+
+def take_own_settings(texts: dict[str, str]) -> dict[str, int]:
+    """Removes the settings that each learner chooses for itself from `texts`, and gives their values."""
+    return {name: int(texts.pop(name, setting_defaults()[name])) for name in OWN_SETTINGS}
+
+
+def torchrun_hint(port: int) -> str:
+    """For the end of a message about a port that another program has."""
+    if not DEFAULT_SYNCER.endswith(f":{port}"):
+        return ""
+    return f". Port {port} is also the default of torchrun's c10d rendezvous; give one of the two another port"
+
+
+def launched() -> bool:
+    """Whether `diloco launch` has started this process."""
+    return variable("DILOCO_LAUNCHED") == "1"
+
+
+def argument(value: str | None, name: str, default: str) -> str:
+    """Under `diloco launch` the variable wins, so that a script with a fixed address or id runs unchanged."""
+    if value is not None and launched() and (imposed := variable(name, value)) != value:
+        log_warning("argument-replaced", "diloco launch replaces the script's %r by %s=%s", value, name, imposed)
+        return imposed
+    return value if value is not None else variable(name, default)
+
+
+def key_files(
+    key_file: str | os.PathLike[str] | None, syncer_key_file: str | os.PathLike[str] | None
+) -> tuple[str, str]:
+    """The .secret file of whoever connects and the syncer's .public file, "" for none."""
+    return (
+        light.link_target(path("key_file", key_file, variable("DILOCO_KEY_FILE"))),
+        light.link_target(path("syncer_key_file", syncer_key_file, variable("DILOCO_SYNCER_KEY_FILE"))),
+    )
+
+
+def _text(value: SettingValue) -> str:
+    numpy = sys.modules.get("numpy")  # the command line does not import it
+    if numpy is not None and isinstance(value, numpy.generic):
+        value = value.item()
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, enum.Enum):
+        return str(value.value)
+    return repr(value) if isinstance(value, float) else str(value)

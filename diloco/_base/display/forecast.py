@@ -1,0 +1,124 @@
+"""The sync interval to expect of a run, what bounds it, and how to lift that bound."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, replace
+from itertools import compress
+from typing import Literal
+
+from diloco._base.display.units import duration
+from diloco._base.light import light
+from diloco._base.shard_status import Status
+
+Bound = Literal["link", "merge", "learner"]
+_SETTLED_AFTER = 4  # steps of a learner; its first ones are slow
+_INT2_OF_INT4 = 34 / 66  # the bytes of 128 elements
+_NARROWER = {"f32": "bf16", "bf16": "int8", "param": "int8", "int8": "int4", "e3m0": "int2", "int4": "int2"}
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """All times but `step_s` are for one sync of the whole model, and 0 if they are not known."""
+
+    settings: Mapping[str, str]
+    step_s: float
+    fragments: int  # of one shard
+    merge_s: float
+    up_s: float
+    down_s: float
+    encode_s: float = 0.0  # on a learner's CPU, which training waits for
+    on_device: bool = False  # the merge
+    is_early: bool = False  # The preset still syncs more often.
+
+    def with_fitted(self, names: Container[str]) -> Forecast:
+        """After the preset has chosen these codecs. The times must be those of int4."""
+        times = {"wire_dtype": self.up_s, "downlink_dtype": self.down_s}
+        slow = (name for name, seconds in times.items() if light.is_narrowed(self.asked, seconds / self.step_s))
+        narrow = {name: "int2" for name in slow if name in names}
+        up_s, down_s = (seconds * (_INT2_OF_INT4 if name in narrow else 1) for name, seconds in times.items())
+        return replace(self, settings={**self.settings, **narrow}, up_s=up_s, down_s=down_s)
+
+    @property
+    def asked(self) -> int:
+        return int(self.settings["sync_every"])
+
+    @property
+    def link_s(self) -> float:
+        return max(self.up_s, self.down_s)
+
+    @property
+    def _training_s(self) -> float:
+        return self.asked * self.step_s + self.encode_s
+
+    @property
+    def seconds(self) -> float:
+        """Fragments overlap, so the slowest stage counts. But each must be back before it is sent again."""
+        there_and_back = (self.up_s + self.merge_s + self.down_s) / self.fragments
+        return max(self._training_s, self.merge_s, self.link_s, there_and_back)
+
+    @property
+    def steps(self) -> float:
+        waits = self.settings["mode"] == "lockstep"
+        return self.asked if waits or self.bound == "learner" else (self.seconds - self.encode_s) / self.step_s
+
+    @property
+    def bound(self) -> Bound:
+        if self.seconds <= self._training_s:
+            return "learner"
+        return "merge" if self.merge_s >= self.link_s else "link"
+
+    @property
+    def remedy(self) -> str:
+        if self.bound == "learner":
+            if self.encode_s > self.asked * self.step_s:
+                return "More DILOCO_STAGING_THREADS lift that bound, and so does a GPU with diloco's CUDA kernels"
+            return "--setting sync_every=N changes the interval"
+        if self.seconds > max(self.merge_s, self.link_s):
+            return "A larger --setting num_fragments=N lifts that bound, since transfers and merges then overlap"
+        if self.bound == "merge" and self.on_device:
+            return "More --shards, each with a GPU, lift that bound"
+        if self.bound == "merge":
+            return "More --merge-threads on free cores, or --merge-device cuda, lift that bound"
+        slow = (("wire_dtype", self.up_s), ("downlink_dtype", self.down_s))
+        codecs = {name: self.settings[name] for name, seconds in slow if seconds > self._training_s}
+        if set(codecs.values()) - _NARROWER.keys():
+            return "A faster link lifts that bound"
+        flags = " ".join(f"--setting {name}={_NARROWER[codec]}" for name, codec in codecs.items())
+        return f"A faster link lifts that bound, and {flags} halves the bytes at some cost in loss"
+
+    def __str__(self) -> str:
+        asked = ", on schedule" if round(self.steps) == self.asked else f" instead of every {self.asked}"
+        bound = {"learner": "Only the learners' speed bounds", "merge": "The merge bounds", "link": "The link bounds"}[
+            self.bound
+        ]
+        times = {"of merging": self.merge_s, "on the link": self.link_s, "of a learner's CPU": self.encode_s}
+        *first, last = [f"{duration(seconds)} {what}" for what, seconds in times.items() if seconds] or ["no time"]
+        needs = f"{', '.join(first)} and {last}" if first else last
+        early = f" The first {light.EARLY_STEPS} steps sync more often if they can." if self.is_early else ""
+        return (
+            f"Expect a sync every {self.steps:.0f} steps ({duration(self.seconds)}){asked}. {bound} it: a step takes "
+            f"{duration(self.step_s)}, and one sync needs {needs}. {self.remedy}.{early}"
+        )
+
+
+def forecast_of(status: Status) -> Forecast | None:
+    """From what a syncer has timed, which is enough before the first sync has ended."""
+    timings = status["timings"]
+    # In a continued run, a learner may begin by replaying the unmerged steps of a snapshot, which take no time.
+    settled = _SETTLED_AFTER + (2 * int(status["settings"]["sync_every"]) if status.get("epoch", 1) > 1 else 0)
+    rows = [row for row in status["learners"] if row["state"] == "live" and row["step"] >= settled]
+    if not (rows and timings["step_s"] and timings["expected_merge_s_per_sync"]):
+        return None
+    links = [(row["upload_s_per_sync"], row["download_s_per_sync"]) for row in rows]
+    fitted, asked = status.get("fitted", {}), int(status["settings"]["sync_every"])
+    waited_for = light.links_keep_up(links, timings["step_s"], asked, status["quorum"], "sync_every" in fitted)
+    up_s, down_s = max(compress(links, waited_for), key=max)
+    fragments = len(status["fragments"]) // len({fragment["shard"] for fragment in status["fragments"]})
+    merge_s, on_device = timings["expected_merge_s_per_sync"], "merge_device" in status
+    chosen = {name: values.split(" or ")[0] for name, values in fitted.items()}  # shards may differ
+    forecast = Forecast(status["settings"] | chosen, timings["step_s"], fragments, merge_s, up_s, down_s, 0, on_device)
+    if "sync_every" in fitted and status.get("effective", {}).get("extrapolation"):
+        forecast = replace(forecast, is_early=max(row["clock"] for row in rows) < light.EARLY_STEPS)
+    in_first_sync = fitted and status["rounds_merged"] < len(status["fragments"])  # which travels in int4
+    return forecast.with_fitted(fitted) if in_first_sync else forecast

@@ -1,0 +1,88 @@
+"""The shards of a syncer behind one list of addresses: asks them all, and makes one status of their answers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, NamedTuple
+
+from diloco._base.errors import code_of, with_code
+from diloco._base.interruptible import result_of, started
+from diloco._base.light import light
+
+Status = dict[str, Any]
+
+
+class Answer(NamedTuple):
+    address: str
+    status: Status  # empty if the shard has not answered
+    error: str
+    code: str = ""  # of the error
+
+
+def addresses(syncer: str) -> list[str]:
+    """As "host:port", by shard. ValueError for one that is malformed or named twice."""
+    return [one.removeprefix("tcp://") for one in light.parse_endpoints(syncer)]
+
+
+def ask(syncer: str, timeout_s: float, keys: tuple[str, str], *, need_all: bool) -> list[Answer]:
+    """ValueError if the list is not that of one run. ConnectionError if no shard answers, or with `need_all` if one
+    does not. A shard that refuses the caller tells more than a silent one, so its code is preferred."""
+    calls = {one: started(partial(light.query_status, one, timeout_s, keys)) for one in addresses(syncer)}
+    answers = [_answer(address, call) for address, call in calls.items()]
+    check(answers)
+    failed = [(index, answer) for index, answer in enumerate(answers) if answer.error]
+    if len(failed) == len(answers) or (failed and need_all):
+        index, (_, _, error, code) = min(failed, key=lambda one: one[1].code == "no-answer")
+        raise with_code(code, ConnectionError(f"shard {index}: {error}" if len(answers) > 1 else error))
+    return answers
+
+
+def _answer(address: str, call: Future[str]) -> Answer:
+    try:
+        return Answer(address, json.loads(result_of(call)), "")
+    except ConnectionError as error:
+        return Answer(address, {}, str(error), code_of(error))
+
+
+def check(answers: Sequence[Answer]) -> None:
+    """ValueError that names the first shard which is out of place or of another run."""
+    here = [(index, answer) for index, answer in enumerate(answers) if answer.status]
+    for index, (address, status, *_) in here:
+        own, count = status["shard"]
+        if (own, count) != (index, len(answers)):
+            raise ValueError(
+                f"{address} is shard {own} of {count}, and stands for shard {index} of {len(answers)} in this list; "
+                f"expected the addresses of all {count} shards in order, separated by commas"
+            )
+    for index, answer in here[1:]:
+        if why := _why_foreign(here[0][1].status, answer.status):
+            raise ValueError(
+                f"shard {here[0][0]} at {here[0][1].address} and shard {index} at {answer.address} belong to different "
+                f"runs: {why}. Correct the list, or give all shards the same settings"
+            )
+
+
+def _why_foreign(one: Status, other: Status) -> str:
+    live = {setting.name for setting in light.settings_table() if setting.live}
+    for name, value in one["settings"].items():
+        if name not in live and other["settings"][name] != value:
+            return f"{name} is '{value}' and '{other['settings'][name]}'"
+    # Learners join all shards at once, so two shards of one run that both have some have one in common.
+    ours, theirs = ({row["incarnation"] for row in status["learners"] if row["step"] > 0} for status in (one, other))
+    names = {row["id"] for row in one["learners"]} & {row["id"] for row in other["learners"]}
+    training = all(any(row["state"] == "live" for row in status["learners"]) for status in (one, other))
+    return "they have no learner in common" if ours and theirs and not ours & theirs and (training or not names) else ""
+
+
+def joined(answers: Sequence[Answer]) -> Status:
+    """The status of the whole run, by the rules of csrc/diloco/watch/joined_status.cpp."""
+    rows = [{"index": index, **answer._asdict()} for index, answer in enumerate(answers)]
+    return dict(json.loads(light.joined_status(json.dumps(rows))))
+
+
+def written_off(status: Status) -> int:
+    """Returns the tokens that were trained on and do not count, because their updates are lost."""
+    return int(sum(status["trained"][name] - tokens for name, tokens in status.get("counted_tokens", {}).items()))

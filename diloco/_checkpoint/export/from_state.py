@@ -1,0 +1,41 @@
+"""Reads the weights of a state directory or a snapshot, without torch and one fragment at a time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from diloco._base.light import light
+from diloco._checkpoint.export.model_file import ModelFile, Spec
+from diloco._checkpoint.export.to_file import drafted
+
+
+class UnreadableError(OSError):
+    """The fault is the state's, and not that of the file that is being written."""
+
+
+class StoredWeights:
+    def __init__(self, folder: Path) -> None:
+        self._folder = str(folder)
+        tensors, fixed, self._fragments = light.stored_model(self._folder)
+        self.model = ModelFile([Spec(*one) for one in tensors], fixed)
+        self.versions: list[tuple[int, int]] = []  # of the last export, by fragment
+        self.damage: list[str] = []  # what that had to leave out
+
+    def export(self, file: Path, supplements: Path) -> None:
+        self.versions.clear()
+        with drafted(self.model, file, supplements) as draft:
+            for index, (_, blocks) in enumerate(self._fragments):
+                values = memoryview(self._read(index))
+                for name, first, numel in blocks:
+                    draft.write_f32(name, 4 * first, values[: 4 * numel].tobytes())
+                    values = values[4 * numel :]
+                del values
+
+    def _read(self, fragment: int) -> bytes:
+        try:
+            version, values, damage = light.stored_fragment(self._folder, fragment)
+        except OSError as error:
+            raise UnreadableError(str(error)) from None
+        self.versions.append(version)
+        self.damage += [text for text in damage if text not in self.damage]
+        return values

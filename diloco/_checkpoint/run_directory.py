@@ -1,0 +1,176 @@
+"""The places in the --out of a launched run that both the launcher and its learners use."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from diloco._base import config
+from diloco._checkpoint.atomic import replace_text
+
+RECEIVED = "received"  # While this folder exists, it has the supplements, and learners may send new ones into it.
+_SNAPSHOT = re.compile(r"(\d+)-at-\d+-tokens")
+
+
+class Origin(NamedTuple):
+    """The snapshot that a run last went back to."""
+
+    id: str
+    folder: Path
+
+
+@dataclass(frozen=True)
+class RunDirectory:
+    path: Path
+
+    @property
+    def snapshots(self) -> Path:
+        return self.path / "snapshots"
+
+    @property
+    def learner_states(self) -> Path:
+        return self.path / "state" / "learners"
+
+    @property
+    def received(self) -> Path:
+        return self.learner_states / RECEIVED
+
+    @property
+    def origin_file(self) -> Path:
+        return self.path / "state" / "went-back.json"
+
+    @property
+    def timeline_file(self) -> Path:
+        """It names the history of the weights, so it goes wherever the state goes."""
+        return self.path / "state" / "timeline"
+
+    @property
+    def remembered_timeline(self) -> Path:
+        return self.path / "keys" / "timeline"
+
+    @property
+    def inherited_file(self) -> Path:
+        """The settings of a run that this site has taken over. A backup of the keys has them, except in a pod."""
+        return (keys if (keys := self.path / "keys").is_dir() else self.path) / "inherited.json"
+
+    @property
+    def is_of_a_joined_site(self) -> bool:
+        """Of the directory that a learner is given."""
+        return self == RunDirectory(self.path.parent).of_timeline(config.variable("DILOCO_RUN_ID"))
+
+    @property
+    def weights(self) -> Path:
+        """In a joined site's directory of a timeline, the store with its copies of the global weights."""
+        return self.path / "weights"
+
+    @property
+    def record_file(self) -> Path:
+        """In the same directory, the run's settings and counts as the syncer last told them."""
+        return self.path / "run.json"
+
+    @property
+    def fetched_file(self) -> Path:
+        """In the same directory, when the site last fetched the model."""
+        return self.path / "fetched.json"
+
+    @property
+    def ledgers(self) -> Path:
+        return self.path / "ledgers"
+
+    @property
+    def learners(self) -> Path:
+        """It has a directory for each learner, which belongs to the script."""
+        return self.path / "learners"
+
+    @property
+    def rescued(self) -> Path:
+        """A symbolic link to weights that are newer than the state. A full disk usually still has room for a link."""
+        return self.path / "rescued"
+
+    def moved(self, shard: int | str) -> Path:
+        """A symbolic link to the state of a shard that had to leave a full disk."""
+        return self.path / f"moved-{shard}"
+
+    @property
+    def endings(self) -> Path:
+        return self.path / "endings"
+
+    @property
+    def launch_file(self) -> Path:
+        return self.path / "launch.json"
+
+    @property
+    def lock_file(self) -> Path:
+        """Its time is the start of the last launch, by the clock of the file system."""
+        return self.path / ".lock"
+
+    @property
+    def result_file(self) -> Path:
+        return self.path / "result.json"
+
+    @property
+    def stop_file(self) -> Path:
+        return self.path / ".stop"
+
+    def launch_id(self) -> int:
+        """Returns a number that differs between the launches of a learner's site, or 0 without a launcher."""
+        file = (RunDirectory(self.path.parent) if self.is_of_a_joined_site else self).lock_file
+        return file.stat().st_mtime_ns if file.exists() else 0
+
+    def stop_asked(self) -> bool:
+        return os.path.exists(self.stop_file)
+
+    def of_timeline(self, timeline: str) -> RunDirectory:
+        """Where the learners of a joined site keep their state, so that none of it survives when the run goes back.
+        It stays when the run is taken over."""
+        return RunDirectory(self.path / f"timeline-{re.sub('[.].*|[^0-9a-z]', '', timeline)}")
+
+    def timelines(self) -> list[RunDirectory]:
+        return [RunDirectory(folder) for folder in self.path.glob("timeline-*")]
+
+    def taken(self) -> list[Path]:
+        """The snapshots that the launcher took, the oldest first."""
+        return [folder for _, folder in self._numbered("snapshots/*")]
+
+    def abandoned(self) -> list[Path]:
+        return [folder for _, folder in self._numbered("abandoned-*/snapshots/*")]
+
+    def has_abandoned(self) -> bool:
+        """False if a snapshot only begins a run in a new directory."""
+        return any(self.path.glob("abandoned-*"))
+
+    def next_snapshot(self, tokens: int) -> Path:
+        used = self._numbered("snapshots/*") + self._numbered("abandoned-*/snapshots/*")
+        return self.snapshots / f"{max((number for number, _ in used), default=0) + 1:04}-at-{tokens}-tokens"
+
+    def origin(self) -> Origin | None:
+        """ValueError if the record is damaged."""
+        if not self.origin_file.exists():
+            return None
+        try:
+            record = json.loads(config.document(self.origin_file, "file"))
+            return Origin(record["id"], (self.path / record["snapshot"]).resolve())
+        except (ValueError, KeyError, TypeError):
+            raise ValueError(
+                f"{self.origin_file} is damaged: expected the id and the path of a snapshot. Remove it, and leave out "
+                "--from-snapshot unless the run should go back again"
+            ) from None
+
+    def record_origin(self, origin: Origin) -> None:
+        """A path inside the directory is stored as a relative one, so that the directory can be moved."""
+        root = self.path.resolve()
+        folder = origin.folder.relative_to(root) if origin.folder.is_relative_to(root) else origin.folder
+        replace_text(self.origin_file, json.dumps({"id": origin.id, "snapshot": str(folder)}) + "\n")
+
+    def _numbered(self, pattern: str) -> list[tuple[int, Path]]:
+        return sorted((int(name[1]), one) for one in self.path.glob(pattern) if (name := _SNAPSHOT.fullmatch(one.name)))
+
+
+def of_this_learner() -> RunDirectory | None:
+    """None unless `diloco launch` has started this process, with access to its directory."""
+    given = config.variable("DILOCO_RUN_DIR")
+    return RunDirectory(Path(given)) if given else None

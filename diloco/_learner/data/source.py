@@ -1,0 +1,282 @@
+"""What a ShareLoader needs from its source of samples, and how any source finds its place in a run."""
+
+from __future__ import annotations
+
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from itertools import islice
+from typing import Any, NamedTuple, TypeAlias
+
+from torch.utils.data import IterableDataset
+
+from diloco._learner.data import stream_traits as traits
+from diloco._learner.data.cutter import Cutter
+from diloco._learner.data.identity import digests_of
+from diloco._learner.data.journal import Mark
+from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.spans import Spans
+from diloco._learner.parts.session import Session
+
+Tokens: TypeAlias = float | Callable[[Any], int]  # of a sample, or a function of a batch; 0 if they are unknown
+
+FEWEST_LEASED_FILES = 16
+_ENDLESS = 1 << 56
+_MEASURED_BATCHES = 32
+
+
+class Kind(IntEnum):
+    """It is `DatasetKind` of the protocol."""
+
+    INDEXED = 0
+    FILES = 1
+    SEQUENCE = 2
+
+
+@dataclass(frozen=True)
+class Data:
+    """The arguments of a ShareLoader that all sources need. `options` are those of the DataLoader."""
+
+    dataset: Any
+    name: str
+    identity: str | None
+    shuffle: bool
+    seed: int
+    options: dict[str, Any]
+    files_end: bool = True
+
+    @property
+    def kind(self) -> Kind:
+        if not isinstance(self.dataset, IterableDataset):
+            return Kind.INDEXED
+        by_file = traits.divides_by_file(self.dataset) and traits.files_of(self.dataset) >= FEWEST_LEASED_FILES
+        return Kind.FILES if by_file and self.files_end else Kind.SEQUENCE
+
+    def described(self) -> dict[str, Any]:
+        """The fields that all requests about this dataset share."""
+        if self.kind is Kind.INDEXED:
+            size, order = len(self.dataset), f"seed {self.seed}" if self.shuffle else "shuffle=False"
+        else:
+            files = traits.files_of(self.dataset)
+            size, order = files if self.kind is Kind.FILES else _ENDLESS, f"{files} files"
+        digests = digests_of(self.dataset, self.identity, self.options)
+        return {"name": self.name, "kind": int(self.kind), "samples": size, "order": order, "digests": digests}
+
+
+class Record(NamedTuple):
+    """What is merged or under way of a dataset. `other_data` says that the learner has trained on another one."""
+
+    read: Spans
+    marks: list[Mark]
+    other_data: bool
+    is_empty: bool
+    answered: bool
+
+    @property
+    def knows_no_data(self) -> bool:
+        """Whether the run has nothing of this dataset, nor of another that the learner has read."""
+        return self.is_empty and not self.other_data
+
+    def read_in_shares(self, samples: int) -> int:
+        """How many samples of a map-style dataset fixed shares have read, under the count that came furthest."""
+        sums: dict[int, int] = {}
+        for mark in self.marks:
+            count, index = divmod(mark.at, 1 << 32)
+            sums[count] = sums.get(count, 0) + mark.epoch * len(range(index, samples, count or 1)) + mark.taken
+        return max(sums.values(), default=0)
+
+
+class Source(ABC):
+    """All ranks of an island attach it together, and only rank 0 talks to the syncer."""
+
+    leases = False
+
+    def __init__(self, data: Data) -> None:
+        self._data = data
+        self.reads_ahead = False  # whether the loop takes a batch before it trains on the one before
+        self.follows_run = False  # whether the run's record outranks a position that the script loads
+        self.tolerant: bool | None = None  # of samples that differ from the run's; by default unless it follows the run
+        self.has_told_length = False
+        self.described: dict[str, Any] = {}
+        self._member: weakref.ref[Session] | None = None  # A learner that is dropped must close at once.
+        self._tokens: Tokens = 0
+        self._is_loaded = False  # whether the script has loaded the position since the last step
+        self._takes_positions = True
+        self._untrained = False  # whether no step has followed the last batch
+        self._news: tuple[str, str] | None = None  # a warning that is due once a step has trained on these data
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy keeps the position, and belongs to no learner."""
+        return vars(self) | {"_member": None, "_tokens": 0, "_takes_positions": True}
+
+    @property
+    @abstractmethod
+    def epoch(self) -> int: ...
+
+    @property
+    @abstractmethod
+    def moved(self) -> bool:
+        """Whether anything but the first batch has been read, or a position has been set."""
+
+    @abstractmethod
+    def length(self, cutter: Cutter) -> int:
+        """The batches of an epoch. TypeError if that is unknown."""
+
+    @abstractmethod
+    def samples_read(self, cutter: Cutter) -> int: ...
+
+    @abstractmethod
+    def order(self) -> dict[str, Any]:
+        """What decides which sample is at a position."""
+
+    @abstractmethod
+    def _position(self, *, before_last: bool) -> dict[str, Any]: ...
+
+    @abstractmethod
+    def _load(self, saved: Mapping[str, Any]) -> None: ...
+
+    @abstractmethod
+    def _go_to_start(self) -> None: ...
+
+    @abstractmethod
+    def _rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]: ...
+
+    @abstractmethod
+    def _preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
+        """The first batches and their sizes. They do not count as read, and no other rank takes part."""
+
+    @abstractmethod
+    def _slot(self) -> Hashable:
+        """A source takes the place of an earlier one of its learner with the same slot."""
+
+    @abstractmethod
+    def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
+        """Goes to the run's place. Only rank 0 has a `line`."""
+
+    @abstractmethod
+    def _trained(self) -> None:
+        """A step has trained on all batches so far."""
+
+    def _describe(self) -> dict[str, Any]:
+        return self._data.described()
+
+    @property
+    def attached(self) -> bool:
+        return self._member is not None and (session := self._member()) is not None and not session.closed
+
+    @property
+    def _session(self) -> Session:
+        if self._member is None or (session := self._member()) is None:
+            raise RuntimeError(
+                "this loader's learner is gone, or another loader has taken over its lease; expected one loader for "
+                "each name= of a learner"
+            )
+        return session
+
+    def batches(self, cutter: Cutter) -> Iterator[Any]:
+        for batch in self._rest_of_epoch(cutter):
+            self._untrained = True
+            yield batch
+            if self.reads_ahead:
+                self._confirm()
+
+    def state(self, *, before_last: bool = False) -> dict[str, Any]:
+        return self.order() | self._position(before_last=before_last)
+
+    def trained_state(self) -> dict[str, Any]:
+        return self.state(before_last=self._untrained and bool(self.described))
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        for name, ours in self.order().items():
+            if saved.get(name) != ours:
+                raise ValueError(
+                    f"this position was saved with {name} = {saved.get(name)}, and the loader has {ours}; make "
+                    "the loader as it was then, or do not load the position"
+                )
+        if self._takes_positions:
+            self._load(saved)
+            self._is_loaded = True
+
+    def attach(self, session: Session, cutter: Cutter, tokens: Tokens, kept: Mapping[str, Any]) -> None:
+        """Continues at the run's position. `kept` was stored with this learner's state, perhaps of another dataset."""
+        self._tokens, self.described = tokens or self._tokens, self.described or session.ranks.of_leader(self._describe)
+        for former in dict.fromkeys([self, session.readers.attached.get(self._slot(), self)]):
+            former.close()
+        session.readers.attached[self._slot()], self._member = self, weakref.ref(session)
+        line = (
+            LeaseLine(session, self.described | {"tolerant": self._is_tolerant()}) if session.ranks.rank == 0 else None
+        )
+        read, marks, other_data, *rest = session.ranks.of_leader(lambda: _recall(line, session))
+        record, self._news = Record(Spans(read), [Mark(*mark) for mark in marks], other_data, *rest), None
+        if record.is_empty and other_data and session.progress.trained_before and not session.progress.steps:
+            self._news = "script-changed", "its dataset is new to the run, and is read from its beginning"
+        self._untrained = False
+        # A position does not name its dataset. Where there have been several, only the run's record can be trusted.
+        session.readers.began_without_record |= record.knows_no_data
+        is_only_dataset = session.readers.began_without_record or not other_data
+        self._takes_positions = is_only_dataset or not self.follows_run
+        if self._is_loaded and (self.follows_run or tokens):
+            self._is_loaded = False
+            if not is_only_dataset:
+                self._go_to_start()
+        # A stored position includes unmerged work, so it holds only if recovery has brought that work back.
+        holds = session.ranks.of_leader(
+            lambda: record.is_empty or session.progress.crossed.tokens > 0 or self._has_counted_steps()
+        )
+        self._continue(line, record, cutter, kept if holds and is_only_dataset else {})
+
+    def _is_tolerant(self) -> bool:
+        """Version 0.2 compared no samples. Its programs have no identity=, recover(data=) or leased streams."""
+        tolerant = not self.follows_run if self.tolerant is None else self.tolerant
+        return tolerant and self.leases and self._data.kind is Kind.INDEXED and self._data.identity is None
+
+    def _has_counted_steps(self) -> bool:
+        """Whether the script may have planned its schedule by len(), so that further batches could overrun it."""
+        return self.has_told_length and not self._session.budget()[1]
+
+    def after_step(self) -> None:
+        if not self.reads_ahead:
+            self._confirm()
+
+    def _confirm(self) -> None:
+        if self._untrained and self.attached:
+            self._untrained, self._is_loaded, self._takes_positions = False, False, True
+            if self._news and self._session.ranks.rank == 0:
+                code, text = self._news
+                self._session.warn(code, text)
+            self._news = None
+            self._trained()
+
+    def close(self) -> None:
+        self._member, self._takes_positions = None, True
+
+    def _tokens_of_a_sample(self, cutter: Cutter) -> float:
+        if not callable(tokens := self._tokens):
+            return float(tokens)
+        seen = [(tokens(batch), samples) for samples, batch in islice(self._preview(cutter), _MEASURED_BATCHES)]
+        mean = sum(n for n, _ in seen) / sum(samples for _, samples in seen)
+        if not mean > 0:
+            raise ValueError(f"tokens: expected a function that counts more than 0 tokens in {len(seen)} batches")
+        if self._session.progress.trained_before and any(n / samples != mean for n, samples in seen):
+            self._session.warn(
+                "data-position",
+                f"the position in the data is estimated from {mean:.1f} tokens per sample, so some samples may be "
+                "repeated or skipped",
+            )
+        return mean
+
+    def _begins_again(self, why: str) -> None:
+        self._news = "data-position", f"it reads its data from their beginning, because {why}"
+
+    def _lacks_record(self) -> None:
+        if self._session.progress.trained_before and not self.moved:
+            self._begins_again("the run has no record of them. loader.resume(optimizer, tokens=...) derives one")
+
+
+def _recall(line: LeaseLine | None, session: Session) -> tuple[list[int], list[Any], bool, bool, bool]:
+    if line is None or (reply := line.recall(session)) is None:
+        return [], [], False, True, False
+    line.journal.restart(reply.rewinds)
+    return reply.read, reply.marks, reply.other_data, not reply.known, True

@@ -1,0 +1,64 @@
+"""The source for a fixed share of an iterable dataset."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from diloco._learner.data.cutter import Cutter, Position
+from diloco._learner.data.fixed import FixedShare
+from diloco._learner.data.journal import Mark
+from diloco._learner.data.source import Data
+from diloco._learner.data.stream import Stream
+
+
+class StreamShare(FixedShare):
+    def __init__(self, data: Data, share: tuple[int, int], per_rank: bool) -> None:
+        super().__init__(data, share)
+        self._stream, self._per_rank = Stream(data.dataset, share, per_rank, data.options), per_rank
+
+    @property
+    def moved(self) -> bool:
+        return self._stream.previous.moved
+
+    def length(self, cutter: Cutter) -> int:
+        if self._per_rank:
+            raise TypeError("a loader with per_rank=True has no len(), because the other ranks' lengths are unknown")
+        return cutter.batches(len(range(self._share[0], len(self._data.dataset), self._share[1])))
+
+    def samples_read(self, cutter: Cutter) -> int:
+        return self._stream.samples_read
+
+    def order(self) -> dict[str, Any]:
+        return {"share": list(self._share), "samples": None}
+
+    def _describe(self) -> dict[str, Any]:
+        self._stream.rewind()
+        return super()._describe()
+
+    def _position(self, *, before_last: bool) -> dict[str, Any]:
+        return (self._stream.previous if before_last else self._stream.position).saved()
+
+    def _load(self, saved: Mapping[str, Any]) -> None:
+        self._stream.load(saved)
+
+    def _point(self) -> Position:
+        position = self._stream.position
+        return position.epoch, position.taken + position.skip
+
+    def _state_text(self) -> str:
+        return self._stream.as_text()
+
+    def _go_to(self, mark: Mark) -> None:
+        if mark.state:
+            self._stream.load_text(mark.state)
+        self._stream.skip_to(mark.epoch, mark.taken)
+
+    def _start_after(self, samples: int, cutter: Cutter) -> None:
+        self._stream.start_after(samples, cutter)
+
+    def _rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]:
+        return self._stream.rest_of_epoch(cutter)
+
+    def _preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
+        return self._stream.preview(cutter)

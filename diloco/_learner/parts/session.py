@@ -1,0 +1,84 @@
+"""A learner's membership in its run."""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import Any
+
+from diloco._base import shard_status
+from diloco._base.errors import log_warning, logger
+from diloco._learner.parts.progress import Progress
+from diloco._learner.parts.ranks import Ranks
+from diloco._learner.parts.readers import Readers
+from diloco._model.native import _C
+
+
+class Session:
+    """Knows who a learner is, how far it has come, and how to reach its syncer. It knows nothing of the model.
+
+    Attributes:
+        closed: Whether the learner has left the run. It counts as closed in a forked child.
+        described: What loaders, schedulers and integrations add to the description of the script.
+    """
+
+    def __init__(self, ranks: Ranks, syncer: str = "", keys: tuple[str, str] = ("", "")) -> None:
+        self.ranks, self.syncer, self.keys = ranks, syncer, keys
+        self.progress, self.readers = Progress(), Readers()
+        self.described: dict[str, str] = {}
+        self.closed = False
+        self.pid = os.getpid()
+
+    def open(self, native: _C.Learner) -> None:
+        """Takes the native learner, which all other methods need."""
+        self.native, self.learner_id = native, native.learner_id()
+
+    def budget(self) -> tuple[int, int]:
+        """Returns the run's tokens and its budget, which is 0 if it has none."""
+        return self.native.budget()
+
+    def status(self, timeout_s: float = 5.0) -> dict[str, Any]:
+        """Asks all shards for the run's status. Raises ConnectionError if one does not answer."""
+        return shard_status.joined(shard_status.ask(self.syncer, timeout_s, self.keys, need_all=True))
+
+    def has_global_weights(self) -> bool:
+        """Returns whether the learner is connected and has adopted every fragment. Call it on rank 0."""
+        stats = self.native.stats()
+        return stats["state"] == "training" and all(epoch > 0 for epoch, _ in stats["versions"])
+
+    def ever_adopted(self) -> bool:
+        """Returns whether the anchors are global weights, which they remain while the syncer is away."""
+        stats = self.native.stats()
+        if self.ranks.rank > 0:  # Only rank 0 knows the versions.
+            return bool(stats["adoptions"])
+        return bool(stats["versions"]) and all(epoch > 0 for epoch, _ in stats["versions"])
+
+    def local_tensors(self) -> set[int]:
+        """Returns the native indices of the tensors that this learner has and the run lacks."""
+        return set(self.native.beyond_run())
+
+    def cannot_grow(self) -> str:
+        """Returns the reason why this learner cannot add parameters, or an empty text if it can."""
+        if "," in self.syncer:
+            return "a run with several syncer shards cannot add parameters"
+        return "the ranks of an island cannot add parameters" if self.ranks.island is not None else ""
+
+    def waited_s(self, stats: dict[str, Any]) -> float:
+        """Returns how long the native learner with these statistics has waited for other processes."""
+        return float(stats["hold_s"] + stats["rank_waits_s"])
+
+    def check_process(self) -> None:
+        if os.getpid() != self.pid:
+            raise RuntimeError(
+                f"learner '{self.learner_id}' belongs to process {self.pid} and cannot be used in its child "
+                f"{os.getpid()}: threads and sockets do not survive fork(); make a learner in the child, or leave it "
+                "to the parent"
+            )
+
+    def warn(self, code: str, line: str) -> None:
+        log_warning(code, "[%s] %s", self.learner_id, line)
+
+    def write_log(self) -> None:
+        """Passes the native learner's new log lines to Python's logger."""
+        for level, line in self.native.take_log():
+            logger.log(getattr(logging, level), "[%s] %s", self.learner_id, line)

@@ -1,0 +1,32 @@
+"""How much a learner's id had trained before this process."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from diloco._base import shard_status
+from diloco._learner.parts.session import Session
+
+_ANSWER_S = 5.0
+
+
+def tokens_of_earlier_lives(session: Session, key: str = "trained") -> int:
+    """Returns their part of that key of the status. Call it on rank 0. ConnectionError if a shard does not answer."""
+    counts = []
+    for _, status, *_ in shard_status.ask(session.syncer, _ANSWER_S, session.keys, need_all=True):
+        own = (row for row in status["learners"] if int(row["incarnation"], 16) == session.native.incarnation())
+        counts.append(status[key].get(session.learner_id, 0) - sum(row["tokens"] for row in own))
+    return int(max(0, *counts))
+
+
+def tokens_of_this_life(session: Session) -> int:
+    """Call it on rank 0. The syncer may not have heard of all of them yet."""
+    return int(session.native.tokens_under_way(session.write_log) + session.native.stats()["tokens"])
+
+
+def counted_steps(session: Session) -> dict[str, int] | None:
+    """Returns the steps that are merged or under way, by learner id, or None without a syncer. Call it on rank 0."""
+    if session.has_global_weights():
+        with suppress(ConnectionError, ValueError):
+            return dict(session.status(_ANSWER_S)["counted_steps"])
+    return None

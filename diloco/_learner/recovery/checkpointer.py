@@ -1,0 +1,243 @@
+"""Writes the checkpoints of a launched learner.
+
+Its own objects are stored once in every sync, and its whole state when it ends. A joined site also stores the whole
+state with each of its copies. A checkpoint stays until all of its parts have successors.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from torch.optim import Optimizer
+
+from diloco._base.config import variable
+from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Metadata
+from diloco._checkpoint.run_directory import RunDirectory
+from diloco._checkpoint.store import Store, Writer
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._learner.parts.trained import tokens_of_this_life
+from diloco._learner.recovery.plan import run_version
+from diloco._learner.recovery.positions import KeptPosition
+from diloco._model.combined_optimizer import inner_ones
+from diloco._model.state.parcel import as_tensor, pack
+from diloco._model.state.state import has_nan
+
+_MOST_STEPS = 16  # between two checkpoints of the own objects
+_SMALL_BYTES = 1 << 20  # A larger object is stored only as often as the next two limits allow.
+_SHARE_OF_TIME, _BYTES_PER_S = 0.01, 10e6
+_SPARED_BYTES = 12  # of the disk for each parameter, for the last versions and the model
+
+Contents = dict[str, memoryview]
+
+
+class Checkpointer:
+    """All ranks make it and call it together, except for close(). Failures become warnings.
+
+    `trained` counts the tokens of the learner's earlier incarnations.
+    """
+
+    def __init__(self, session: Session, replica: Replica, run: RunDirectory, trained: int) -> None:
+        self._session, self._replica, self._trained, own = session, replica, trained, replica.state.own
+        self._store = Store(run.learner_states / session.learner_id)
+        incarnation = session.ranks.of_leader(lambda: uuid.uuid4().hex)
+        self._writer = Writer(self._store, "state", incarnation, session.ranks.rank, session.ranks.size)
+        self._origin = {"timeline": variable("DILOCO_RUN_ID"), "launch": run.launch_id()}
+        self._parts = {OPTIMIZER, *(OWN + name for names in session.ranks.gather(list(own)) for name in names)}
+        # The run itself keeps the positions of its loaders.
+        self._due_at = {name: 0.0 for name, holder in own.items() if not isinstance(holder, KeptPosition)}
+        self._every = (
+            session.ranks.of_leader(self._sync_interval) if any(session.ranks.gather(bool(self._due_at))) else 0
+        )
+        self._watches = [_StepWatch(one) for one in inner_ones(replica.state.optimizer)]
+        self._thread: threading.Thread | None = None
+        self._thread_of_all: threading.Thread | None = None
+        self._saves = self._adoptions = 0
+        self._warned: set[str] = set()
+
+    def after_step(self) -> None:
+        """Saves the own objects if they are due. Steps that no new weights have followed may yet be lost."""
+        session, replica = self._session, self._replica
+        if not self._every or session.progress.steps % self._every or replica.weights.replays:
+            return
+        adoptions, now = session.native.anchor_changes(), time.monotonic()
+        is_ready = not _is_running(self._thread) and (session.ranks.rank > 0 or adoptions != self._adoptions)
+        ranks = session.ranks.gather((is_ready, [name for name, at in self._due_at.items() if now < at]))
+        if all(is_ready for is_ready, _ in ranks):
+            self._adoptions = adoptions
+            self.save_own(self._due_at.keys() - {name for _, early in ranks for name in early})
+
+    def save_own(self, names: Iterable[str]) -> None:
+        """Copies these own objects to host memory, and writes them in the background."""
+        wanted = set(names)
+        contents = self._copy_own(wanted)
+        ranks = self._session.ranks.gather({OWN + name: OWN + name in contents for name in wanted})
+        failed = {name for rank in ranks for name, is_copied in rank.items() if not is_copied}
+        if any(rank.keys() - failed for rank in ranks):
+            self._saves += 1
+            self._start({name: contents[name] for name in contents.keys() - failed})
+
+    def save_all(self, after: Callable[[], None]) -> None:
+        """Copies the whole state to host memory, and writes it in the background once `after` has returned there."""
+        self._saves += 1
+        if contents := self._copy_all():
+            self._start(contents, after)
+            self._thread_of_all = self._thread
+
+    def close(self, *, save: bool) -> None:
+        """Writes the exit checkpoint, unless an error has interrupted the optimizer. Other ranks may be gone."""
+        self.wait()
+        self._saves += 1
+        has_failed = hasattr(sys, "last_value") or isinstance(sys.exc_info()[1], Exception)
+        is_intact = not has_failed or all(watch.is_between_steps for watch in self._watches)
+        for watch in self._watches:
+            watch.close()
+        if save and is_intact and self._session.progress.steps and (contents := self._copy_all(has_failed)):
+            with self._or_warning("the optimizer state"):
+                self._write(self._sequence(), contents, self._metadata(contents))
+            if (
+                has_failed and self._session.ranks.size > 1
+            ):  # The launcher kills the other ranks when this one has ended.
+                self._store.await_writers()
+
+    @property
+    def holds_a_copy(self) -> bool:
+        """Whether a copy of the whole state is still in host memory, on its way to the disk."""
+        return _is_running(self._thread_of_all)
+
+    def wait(self) -> None:
+        if self._thread and self._thread.is_alive():
+            self._thread.join()
+
+    # ---- on the training thread ----
+
+    def _sync_interval(self) -> int:
+        with suppress(ConnectionError, ValueError):
+            return min(_MOST_STEPS, int(self._session.status()["settings"]["sync_every"]))
+        return _MOST_STEPS
+
+    def _copy_own(self, names: Iterable[str]) -> Contents:
+        contents = {}
+        for name in names:
+            with self._or_warning(f"the present state of '{name}'"):
+                start = time.monotonic()
+                content = contents[OWN + name] = _serialised(self._replica.state.own[name].state_dict())
+                if name in self._due_at and len(content) > _SMALL_BYTES:
+                    pause_s = max((time.monotonic() - start) / _SHARE_OF_TIME, len(content) / _BYTES_PER_S)
+                    self._due_at[name] = start + pause_s
+        return contents
+
+    def _copy_all(self, has_failed: bool = False) -> Contents:
+        session, state = self._session, self._replica.state
+        with self._or_warning("the optimizer state"):
+            if not session.native.anchor_changes() and self._store.checkpoints():
+                return {}  # It has never had the run's weights, to which the stored state belongs.
+            moments = state.moments() if session.ranks.rank == 0 or self._ranks_differ() else {}
+            if has_nan(moments, or_infinity=has_failed):  # The script may have failed because it diverged.
+                raise ValueError("it is not finite")
+            return self._copy_own(state.own) | {
+                OPTIMIZER: _serialised({"outline": state.outline(), "moments": moments}),
+                SCHEDULE: _serialised({"schedule": state.schedule()}),
+            }
+        return {}
+
+    def _ranks_differ(self) -> bool:
+        island, state = self._session.ranks.island, self._replica.state
+        return island is not None and (island.model.has_shards() or bool(state.foreign) or not state.is_known())
+
+    def _sequence(self) -> int:
+        """Numbers a checkpoint. Ranks that end at different steps get different numbers, and so complete none."""
+        return self._session.progress.steps + self._saves
+
+    def _metadata(self, contents: Contents) -> Metadata:
+        session = self._session
+        if session.ranks.rank > 0:
+            return {}
+        position = {"step": session.progress.total_steps(), "version": run_version(session.native.stats()["versions"])}
+        trained = {"trained": self._trained + tokens_of_this_life(session)} if OPTIMIZER in contents else {}
+        return {**self._origin, **position, **trained}
+
+    def _start(self, contents: Contents, after: Callable[[], None] = lambda: None) -> None:
+        earlier, sequence, metadata = self._thread, self._sequence(), self._metadata(contents)
+
+        def write() -> None:
+            after()
+            if earlier:
+                earlier.join()
+            with self._or_warning("the optimizer state" if OPTIMIZER in contents else "the state of its own objects"):
+                self._write(sequence, contents, metadata)
+
+        self._thread = threading.Thread(target=write, name="diloco-checkpoint")
+        self._thread.start()
+
+    # ---- on any thread ----
+
+    def _write(self, sequence: int, contents: Contents, metadata: Metadata) -> None:
+        size = sum(map(len, contents.values()))
+        if is_large := size > _SMALL_BYTES or OPTIMIZER in contents:
+            self._check_room(size)
+        self._writer.commit(sequence, {name: [content] for name, content in contents.items()}, metadata)
+        if is_large or self._session.ranks.rank == 0:  # Any rank may be the one that completes it.
+            self._remove_replaced()
+
+    def _remove_replaced(self) -> None:
+        wanted = set(self._parts)
+        for checkpoint in self._store.checkpoints():
+            if not wanted & checkpoint.names:
+                self._store.remove(checkpoint)
+            wanted -= checkpoint.names
+
+    def _check_room(self, size: int) -> None:
+        """Raises OSError unless all learners can write so much and still leave room for the weights."""
+        session, replica, folder = self._session, self._replica, self._store.path
+        learners = int(os.environ.get("DILOCO_SHARE", "0/1").rpartition("/")[2])
+        writers = learners * (session.ranks.size if self._ranks_differ() else 1)
+        needed = writers * size + _SPARED_BYTES * sum(one.tensor.numel() for one in replica.parameters)
+        folder.mkdir(parents=True, exist_ok=True)
+        if (free := shutil.disk_usage(folder).free) < needed:
+            raise OSError(f"expected {needed:,} free bytes in {folder}, got {free:,}")
+
+    @contextmanager
+    def _or_warning(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # of the disk, or of the script's own state_dict()
+            if what not in self._warned or self._session.closed:
+                self._warned.add(what)
+                self._session.warn("state-not-kept", f"{what} is not kept for the next start: {error}")
+
+
+class _StepWatch:
+    """Knows whether an optimizer's last step has ended. That stays unknown for one that does not run torch's hooks."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.is_between_steps = False
+        self._hooks = []
+        with suppress(AttributeError):
+            self._hooks = [optimizer.register_step_pre_hook(self._begin), optimizer.register_step_post_hook(self._end)]
+
+    def _begin(self, *_: object) -> None:
+        self.is_between_steps = False
+
+    def _end(self, *_: object) -> None:
+        self.is_between_steps = True
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+
+def _is_running(thread: threading.Thread | None) -> bool:
+    return thread is not None and thread.is_alive()
+
+
+def _serialised(state: Any) -> memoryview:
+    return as_tensor(pack(state)).numpy().data

@@ -1,0 +1,216 @@
+"""Keeps the global weights and a learner's state on the disk of a joined site, so that the run outlives its syncer."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+import uuid
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any
+
+import torch
+
+from diloco._checkpoint.manifest import Metadata
+from diloco._checkpoint.run_directory import RunDirectory
+from diloco._checkpoint.store import Store, Writer
+from diloco._checkpoint.weights import commit_copy
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._learner.recovery.checkpointer import Checkpointer
+from diloco._learner.recovery.giver import Giver
+from diloco._model.island import all_come
+from diloco._model.state.safetensors_header import lay_out
+
+AWAY_S = 8.0  # A syncer that only restarts is back sooner.
+_EVERY_S = 4000.0  # if the run takes no snapshots, or rare ones
+_LOOK_S = 0.5
+_AGREE_EVERY = 4  # steps
+
+Job = Callable[[], None]
+
+
+class Keeper:
+    """All ranks make it and call it together. A step only copies to host memory, and a thread writes.
+
+    While the syncer is away the weights do not change, so that thread keeps them even if no step comes.
+    """
+
+    def __init__(self, session: Session, replica: Replica, giver: Giver, run: RunDirectory) -> None:
+        self._session, self._replica, self._giver, self._weights = (
+            session,
+            replica,
+            giver,
+            _Weights(session, replica, run),
+        )
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+        self._writes = self._away = self._kept_away = False
+        self._seen_at = time.monotonic()
+        self._due_at = self._seen_at + _EVERY_S
+        self._snapshot = 0
+        self._alone_with: int | None = None  # the weights at which the state was kept in the present outage
+        self._decision: tuple[Any, torch.Tensor] | None = None  # rank 0's decision, on its way to the others
+        arguments = weakref.WeakMethod(self._tend), self._jobs  # a learner that is dropped must close at once
+        self._thread = threading.Thread(target=_serve, args=arguments, name="diloco-keeper", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_alone(self) -> bool:
+        """Steps without the syncer are lost with the process, so the state from before them is the one to keep."""
+        return self._alone_with == self._session.native.anchor_changes()
+
+    def after_step(self, checkpointer: Checkpointer | None) -> None:
+        colour = self._giver.kept.colour if self._giver.kept else 0
+        if self._snapshot not in (0, colour):  # The snapshot has freed its memory.
+            self._due_at = 0.0
+        self._snapshot = colour
+        if self._session.progress.steps % _AGREE_EVERY or self._replica.weights.replays:
+            return
+        due, away = self._agree(is_busy=bool(checkpointer and checkpointer.holds_a_copy))
+        if not away:
+            self._alone_with = None
+        if due and not self.is_alone:
+            if job := self._weights.copied(again=True):
+                self._jobs.put(job)
+            if checkpointer:
+                self._jobs.put((written := threading.Event()).set)
+                checkpointer.save_all(after=partial(_await, written, self._thread))  # The weights matter more.
+            self._alone_with = self._session.native.anchor_changes() if away else None
+
+    def close(self) -> None:
+        self._jobs.put(None)
+        self._thread.join()
+        if job := self._weights.copied(again=True):
+            job()
+
+    def _decide(self, is_busy: bool) -> list[bool]:
+        """Whether a copy is due, and whether the syncer is away."""
+        away, now = self._away, time.monotonic()
+        is_busy = is_busy or self._writes or not self._jobs.empty()
+        due = (now >= self._due_at or (away and not self._kept_away)) and not is_busy
+        if due:
+            self._due_at = now + _EVERY_S
+        self._kept_away = away and (due or self._kept_away)
+        return [due, away]
+
+    def _agree(self, is_busy: bool) -> list[bool]:
+        """An island acts on the decision of the call before, so that no rank waits for it."""
+        if (island := self._session.ranks.island) is None:
+            return self._decide(is_busy)
+        with all_come("step"):
+            if earlier := self._decision:
+                earlier[0].wait()
+            decision = torch.tensor(self._decide(is_busy), dtype=torch.uint8, device="cpu")
+            self._decision = island.talk.broadcast([decision]), decision
+        return earlier[1].bool().tolist() if earlier else [False, False]
+
+    def _tend(self, job: Job | None) -> None:
+        if self._session.native.stats()["state"] == "training":
+            self._seen_at = time.monotonic()
+        unchanged_s = self._weights.follow()
+        self._away = time.monotonic() >= self._seen_at + AWAY_S
+        if job := job or (self._weights.copied(again=False) if self._away and unchanged_s >= AWAY_S else None):
+            self._writes = True
+            job()
+            self._writes = False
+
+
+def _await(event: threading.Event, setter: threading.Thread) -> None:
+    while setter.is_alive() and not event.wait(_LOOK_S):
+        pass
+
+
+def _serve(tend: weakref.WeakMethod[Callable[[Job | None], None]], jobs: SimpleQueue[Job | None]) -> None:
+    while True:
+        job = None
+        with suppress(Empty):
+            if (job := jobs.get(timeout=_LOOK_S)) is None:
+                return
+        if (method := tend()) is None:
+            return
+        method(job)
+        del method
+
+
+class _Weights:
+    """This rank's part of the global weights. Both threads call it."""
+
+    def __init__(self, session: Session, replica: Replica, run: RunDirectory) -> None:
+        self._session, self._replica, self._record_file = session, replica, run.record_file
+        incarnation = session.ranks.of_leader(lambda: uuid.uuid4().hex)
+        holders = session.ranks.island.holders if session.ranks.island else [0]
+        self._writer: Writer | None = None
+        if session.ranks.rank in holders:
+            self._writer = Writer(
+                Store(run.weights), session.learner_id, incarnation, holders.index(session.ranks.rank), len(holders)
+            )
+        self._changes = self._taken = 0
+        self._changed_at = time.monotonic()
+        self._record: Metadata = {}
+
+    def follow(self) -> float:
+        """Notes the run's counts whenever the weights have changed. Returns the time since then."""
+        if (changes := self._session.native.anchor_changes()) != self._changes:
+            if self._session.ranks.rank == 0:
+                with suppress(OSError, ValueError):
+                    self._record = json.loads(self._record_file.read_text())
+            self._changes, self._changed_at = changes, time.monotonic()
+        return time.monotonic() - self._changed_at
+
+    def copied(self, *, again: bool) -> Job | None:
+        """What writes them, or None if there is nothing new to keep. `again` repeats an attempt that has failed."""
+        self.follow()
+        changes, writer = self._changes, self._writer
+        if writer is None or changes == (writer.committed if again else self._taken):
+            return None
+        self._taken, tensors = changes, None
+        with self._or_warning():
+            metadata = self._metadata()
+            tensors = None if metadata is None else self._tensors()
+        if tensors is None or metadata is None:
+            return None
+
+        def write() -> None:
+            with self._or_warning():
+                commit_copy(writer, changes, _pieces_of(tensors), metadata)
+
+        return write
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        anchors, island = self._replica.anchors.named(), self._session.ranks.island
+        if island is None:
+            return dict(anchors)
+        return {name: values.view(island.places[name][0][1]) for name, values in anchors if name in island.places}
+
+    def _metadata(self) -> Metadata | None:
+        """None if the weights are untrained."""
+        session = self._session
+        places = session.ranks.island.places.items() if session.ranks.island else ()
+        metadata = {"places": {name: [offset, whole] for name, ((offset, shape), whole) in places if shape != whole}}
+        if session.ranks.rank > 0:
+            return metadata
+        versions = session.native.stats()["versions"]
+        if not (session.ever_adopted() and any(steps for _, steps in versions)):
+            return None
+        if not self._record:
+            raise OSError(f"{self._record_file} cannot be read")
+        return self._record | metadata | {"versions": versions, "outline": session.native.outline()}
+
+    @contextmanager
+    def _or_warning(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, RuntimeError, MemoryError) as error:
+            self._session.warn("weights-not-kept", f"this site's copy of the global weights is not renewed: {error}")
+
+
+def _pieces_of(tensors: dict[str, torch.Tensor]) -> Iterator[bytes | memoryview]:
+    """Yields a safetensors file. The names are sorted, so that equal weights give equal objects."""
+    head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in sorted(tensors.items())}, {})
+    yield head
+    for name in places:
+        yield tensors[name].reshape(-1).numpy().data

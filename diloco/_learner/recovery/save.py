@@ -1,0 +1,207 @@
+"""What a learner saves of itself, and whether a state fits the learner that loads it (load.py).
+
+The account (counters, versions, windows) is the leader's. Tensors are each rank's: plain ones whole, DTensors its part;
+so a state says which rank saved it. One that all ranks saved together says none and is the same on all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._model.dtensor import is_sharded, like, local, whole
+from diloco._model.parameters import Parameter, describe_tensor
+
+FORMAT = 2
+NOT_SAVED = "the saved state has the global weights in their place and none of the unmerged updates"
+_TENSORS = ("anchors", "weights")
+
+
+# ---- saving ----
+
+
+def save(session: Session, replica: Replica) -> dict[str, Any]:
+    """This rank's."""
+    own = {"format": FORMAT, "rank": session.ranks.rank, "ranks": session.ranks.size}
+    return (
+        own
+        | account_of_rank(session)
+        | {"anchors": _anchors(replica, short=True)}
+        | _work(session, replica, together=False)
+    )
+
+
+def account_of_rank(session: Session, settled: Sequence[int] = ()) -> dict[str, Any]:
+    """`settled`: by fragment, where the unmerged tokens began at a snapshot's cut. An adoption may have followed it."""
+    return _account(session, settled) if session.ranks.rank == 0 else _counters(session)
+
+
+def save_together(session: Session, replica: Replica, pending_tokens: int, *, full: bool) -> dict[str, Any]:
+    """The same on all ranks, which call this together; `full`: with whole tensors on the CPU. Tensors are copies."""
+    account = session.ranks.of_leader(lambda: _account(session))
+    pending = session.ranks.island.tokens_of(pending_tokens) if session.ranks.island else pending_tokens
+    own = {"format": FORMAT, "rank": None, "ranks": session.ranks.size, "pending_tokens": pending}
+    state: dict[str, Any] = (
+        own | account | {"anchors": _anchors(replica, short=False)} | _work(session, replica, together=True)
+    )
+    for kind in _TENSORS:
+        state[kind] = {name: whole(tensor) if full else tensor.clone() for name, tensor in state[kind].items()}
+        if full and session.ranks.island:
+            state[kind] = session.ranks.island.of_all_stages(state[kind])
+    return state
+
+
+def _work(session: Session, replica: Replica, *, together: bool) -> dict[str, Any]:
+    """The trained weights. Where the user has swapped them out, the global weights and no steps to count again."""
+    with replica.weights.trained():
+        usable = replica.weights.may_use(NOT_SAVED)
+        if all(session.ranks.gather(usable)) if together else usable:
+            return {"weights": trained_weights(replica)}
+    weights = replica.anchors.state_dict(aliases=False)
+    return {"weights": weights, "window": []} if together or session.ranks.rank == 0 else {"weights": weights}
+
+
+def counters_only(steps: int, tokens: int) -> dict[str, Any]:
+    """The state of a copy that takes no part in a run."""
+    return {"format": FORMAT, "steps": steps, "tokens": tokens}
+
+
+def _counters(session: Session) -> dict[str, Any]:
+    stats = session.native.stats()
+    uncounted = session.native.tokens_under_way(session.write_log)
+    return {
+        "learner_id": session.learner_id,
+        "steps": stats["steps"] + session.progress.before.steps,
+        "tokens": stats["tokens"] + uncounted + session.progress.before.tokens,
+    }
+
+
+def _account(session: Session, settled: Sequence[int] = ()) -> dict[str, Any]:
+    uncounted = session.native.tokens_under_way(session.write_log)
+    stats, before = session.native.stats(), session.progress.before
+    fragments = len(stats["versions"])
+    outstanding = sum(stats["tokens"] - start for start in settled) if settled else stats["tokens_outstanding"]
+    recent = [*session.progress.recent, uncounted] if uncounted else list(session.progress.recent)
+    return _counters(session) | {
+        "merged": before.merged + stats["tokens_merged"],
+        "processed": before.processed + (stats["tokens"] + uncounted) * fragments,
+        "closed": stats["state"] == "closed",
+        "under_way": stats["sent_image_bytes"] > 0,
+        "clock": stats["clock"],
+        "versions": [list(version) for version in stats["versions"]],
+        "window": _window(recent, outstanding // max(fragments, 1) + uncounted),
+    }
+
+
+def _window(recent: list[int], tokens: int) -> list[int]:
+    """The token counts of the last steps, as many as it takes to have so many tokens."""
+    first = len(recent)
+    while first > 0 and tokens > 0:
+        first -= 1
+        tokens -= recent[first]
+    return recent[first:]
+
+
+@torch.no_grad()
+def _anchors(replica: Replica, *, short: bool) -> dict[str, Tensor]:
+    """`short`: in the parameter's own dtype where that loses nothing; a DTensor has one dtype on all ranks."""
+    out = {}
+    for index, parameter in enumerate(replica.parameters):
+        anchor, dtype = replica.anchors.of(index), parameter.real.dtype
+        if short and dtype in (torch.bfloat16, torch.float16) and not is_sharded(parameter.tensor):
+            own = anchor.to(dtype)
+            anchor = own if torch.equal(own.float(), anchor) else anchor
+        out[parameter.name] = like(
+            torch.view_as_complex(anchor) if parameter.tensor.is_complex() else anchor, parameter.tensor
+        )
+    return out
+
+
+def trained_weights(replica: Replica) -> dict[str, Tensor]:
+    """Call inside Weights.trained(). They are copied only if the parameters get other values afterwards."""
+    weights = {parameter.name: parameter.tensor.detach() for parameter in replica.parameters}
+    return {name: tensor.clone() for name, tensor in weights.items()} if replica.weights.borrowed else weights
+
+
+# ---- loading ----
+
+
+def check_format(state: Any) -> None:
+    if not isinstance(state, dict) or state.get("format") != FORMAT:
+        found = state.get("format") if isinstance(state, dict) else type(state).__name__
+        raise ValueError(
+            f"this state_dict has diloco format {found!r}, expected {FORMAT}; "
+            "load it with the version of diloco that saved it, or drop its 'diloco' entry"
+        )
+
+
+def check(session: Session, replica: Replica, state: dict[str, Any] | None) -> None:
+    """ValueError for a state of another format, another model or another rank, naming the first difference; in an
+    island, whose ranks call this together, on all of them. None: there is none, which must be so on all ranks."""
+    fault = ""
+    try:
+        if state is not None:
+            _check_own(session, replica, state)
+    except ValueError as error:
+        if session.ranks.island is None:
+            raise
+        fault = str(error)
+    if session.ranks.island is None:
+        return
+    seen = session.ranks.island.gather((fault, state is not None, state is not None and "weights" in state))
+    for rank, (text, _, _) in enumerate(seen):
+        if text:
+            raise ValueError(f"rank {rank}: {text}")
+    for rank, (_, *kind) in enumerate(seen):
+        if kind != [*seen[0][1:]]:
+            words = ("no 'diloco' entry", "one without weights", "one with weights")
+            raise ValueError(
+                f"the ranks of this island load different states: rank 0 {words[sum(seen[0][1:])]}, rank {rank} "
+                f"{words[sum(kind)]}; load what was saved together on all ranks"
+            )
+
+
+def _check_own(session: Session, replica: Replica, state: dict[str, Any]) -> None:
+    check_format(state)
+    if "weights" not in state:
+        return
+    saver = state.get("rank", 0)
+    if session.ranks.rank == 0 and "window" not in state:
+        raise ValueError(
+            f"rank 0 was given the checkpoint of rank {saver} (world size {state['ranks']}). Only rank 0's checkpoint "
+            "contains the token ledger; load that one on rank 0"
+        )
+    foreign = replica.state.foreign
+    saved = {name: describe_tensor(tensor) for name, tensor in state["weights"].items() if name not in foreign}
+    ours = {parameter.name: describe_tensor(parameter.tensor) for parameter in replica.parameters}
+    for name in [*ours, *saved]:
+        if saved.get(name) != ours.get(name):
+            raise ValueError(
+                f"this state_dict is of another model: parameter '{name}' is {saved.get(name, 'not there')} in it and "
+                f"{ours.get(name, 'not there')} here; load it into the model it was saved from"
+            )
+    for parameter in replica.parameters:
+        for kind in _TENSORS:
+            _check_part(session, replica, parameter, state[kind][parameter.name], saver, int(state.get("ranks", 1)))
+
+
+def _check_part(
+    session: Session, replica: Replica, parameter: Parameter, saved: Tensor, saver: int | None, savers: int
+) -> None:
+    """Of a DTensor every rank has its own part, which no other one can use."""
+    if not is_sharded(saved):
+        return
+    here, place = parameter.tensor, f"parameter '{parameter.name}'"
+    advice = "save with torch.distributed.checkpoint, or outer_state(full=True), which load at any world size"
+    if saver is not None and (saver, savers) != (session.ranks.rank, session.ranks.size):
+        raise ValueError(
+            f"this is what rank {saver} of {savers} saved: its own parts of DTensors ({place}). Expected those of rank "
+            f"{session.ranks.rank} of {session.ranks.size}; {advice}"
+        )
+    if not is_sharded(here) or local(here).shape != local(saved).shape or here.placements != saved.placements:  # type: ignore[attr-defined]
+        raise ValueError(f"{place} was saved as a DTensor that is laid out otherwise than here; {advice}")

@@ -1,0 +1,158 @@
+"""Loads the parts of a learner's state from a checkpoint or a snapshot. The ranks of an island do it together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from diloco._base.errors import Warn, counted
+from diloco._checkpoint import released
+from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Checkpoint, Object
+from diloco._checkpoint.snapshot import learner_checkpoint
+from diloco._checkpoint.store import read_checkpoint
+from diloco._learner.recovery.candidates import warn_of_unusable
+from diloco._learner.recovery.plan import Stored
+from diloco._learner.recovery.positions import KeptPosition
+from diloco._model.state.parcel import joined, unpack
+from diloco._model.state.placing import placed_like
+from diloco._model.state.schedules import step_counter
+from diloco._model.state.state import FrameworkState, Moments, State, has_nan
+
+
+class UnusableError(ValueError):
+    """All ranks raise it together, before they have loaded anything from the source."""
+
+    def __init__(self, text: str, source: Stored, is_intact: bool) -> None:
+        super().__init__(text)
+        self.source, self._is_intact = source, is_intact
+
+    def rules_out(self, other: Stored) -> bool:
+        """Whether to skip that source. If a better one does not suit the script, snapshots are of an earlier stage."""
+        return other == self.source or (self._is_intact and other.is_snapshot and not other.is_named)
+
+
+def place_of(source: Stored) -> str:
+    return f"{'snapshot' if source.is_snapshot else 'checkpoint'} '{source.path}'"
+
+
+class StateLoader:
+    """`gather` returns the values that all ranks give it."""
+
+    def __init__(self, state: State, rank: int, ranks: int, gather: Callable[[Any], list[Any]], warn: Warn) -> None:
+        self._state, self._rank, self._ranks, self._gather, self._warn = state, rank, ranks, gather, warn
+        self._verified: set[Object] = set()
+
+    def load_optimizer(self, source: Stored) -> dict[str, Any]:
+        """Loads the moments, and returns the schedule that belongs to them. Raises UnusableError."""
+        state = self._state
+        with self._on_all_ranks(source):
+            checkpoint = self._open(source, {OPTIMIZER, SCHEDULE})
+            parts = [unpack(one.file) for one in checkpoint.objects(OPTIMIZER)]
+            first = self._rank if len(parts) == self._ranks and not source.is_snapshot else 0
+            schedule: dict[str, Any] = unpack(checkpoint.objects(SCHEDULE)[first].file)
+        with self._on_all_ranks(source, is_intact=True):
+            moments = self._own_share(parts[first:] + parts[:first])  # Where replicas differ, the first one counts.
+        with self._on_all_ranks(source):
+            if not source.is_named and has_nan(moments):
+                raise ValueError("its optimizer state contains NaN")
+        state.copies.expect([name for part in parts for name in part["outline"].get("masters", ())])
+        state.load_moments(moments)
+        if shortfall := state.shortfall(moments):
+            self._warn("state-not-restored", shortfall)
+        return schedule if source.is_snapshot else dict(schedule["schedule"])
+
+    def load_schedule(self, source: Stored, schedule: dict[str, Any]) -> None:
+        self._state.load_schedule(schedule)
+        # A checkpoint may be from inside a step, before the script had called its schedulers.
+        for holder in () if source.is_snapshot else self._state.shared.values():
+            if (scheduler := step_counter(holder)) and 0 < scheduler.last_epoch == source.step - 1:
+                scheduler.step()
+
+    def load_own(self, sources: Sequence[Stored]) -> None:
+        """Gives each own object its state from the first source that has it for all ranks."""
+        waiting, faults = dict(self._state.own), {}
+        for source in sources:
+            if not (names := self._of_any_rank(waiting)):
+                break
+            try:
+                saved, ranks = self._read_own(source, names)
+            except UnusableError as error:
+                warn_of_unusable(self._warn, error)
+                continue
+            lacking = self._of_any_rank(waiting.keys() - saved.keys())
+            for name, holder in list(waiting.items()):
+                is_ours = isinstance(holder, KeptPosition | FrameworkState)  # These suit any number of ranks.
+                if name not in lacking and (is_ours or ranks == self._ranks):
+                    self._load_one(name, saved[name], source)
+                    del waiting[name]
+                elif not is_ours:
+                    why = f"the learner had {counted(ranks, 'rank')} then"
+                    faults[name] = source, why if ranks != self._ranks else "nothing was saved under that name"
+            if source.is_snapshot:
+                break  # Older snapshots would take long to verify, and have no other objects.
+        for name in waiting.keys() & faults.keys():
+            self._warn_of_own(name, *faults[name])
+
+    def _load_one(self, name: str, saved: Any, source: Stored) -> None:
+        holder = self._state.own[name]
+        try:
+            holder.load_state_dict(
+                saved if isinstance(holder, KeptPosition) else placed_like(saved, holder.state_dict())
+            )
+        except Exception as error:  # of the script's own class
+            if source.is_named:
+                raise
+            self._warn_of_own(name, source, error)
+
+    def _warn_of_own(self, name: str, source: Stored, why: object) -> None:
+        self._warn("state-not-restored", f"'{name}' is not restored from {place_of(source)}: {why}")
+
+    def _read_own(self, source: Stored, names: Collection[str]) -> tuple[dict[str, Any], int]:
+        """Returns this rank's states by name, and how many ranks the learner had then."""
+        with self._on_all_ranks(source):
+            checkpoint = self._open(source, {OWN, *(OWN + name for name in names)})
+            if source.is_snapshot:
+                ranks = unpack(checkpoint.objects(OWN)[0].file)["own"]
+                return unpack(ranks[self._rank % len(ranks)]) if ranks else {}, len(ranks)
+            objects = checkpoint.manifests[self._rank % len(checkpoint.manifests)].objects
+            if OWN in objects:
+                return released.own_states(unpack(objects[OWN].file), self._rank, unpack)
+            files = {name: objects[OWN + name].file for name in names if OWN + name in objects}
+            return {name: unpack(file.read_bytes()) for name, file in files.items()}, len(checkpoint.manifests)
+
+    def _open(self, source: Stored, names: Collection[str]) -> Checkpoint:
+        """Reads the manifests, and verifies this rank's share of the objects that have these names."""
+        path = Path(source.path)
+        checkpoint = learner_checkpoint(path, source.learner) if source.is_snapshot else read_checkpoint(path)
+        for name in names:
+            for one in checkpoint.objects(name)[self._rank :: self._ranks]:
+                if one not in self._verified and (fault := one.fault()):
+                    raise ValueError(fault)
+                self._verified.add(one)
+        return checkpoint
+
+    def _own_share(self, parts: list[dict[str, Any]]) -> Moments:
+        """Returns what this rank holds of the moments. Raises ValueError if they do not fit."""
+        self._state.check_outline(parts[0]["outline"])
+        moments: Moments = {}
+        for name in (parameter.name for parameter in self._state.parameters):  # one whole tensor at a time
+            if (found := joined([part["moments"].get(name) for part in parts])) is not None:
+                moments |= self._state.fitted({name: found})
+        return moments
+
+    def _of_any_rank(self, names: Iterable[str]) -> set[str]:
+        return {name for of_rank in self._gather(list(names)) for name in of_rank}
+
+    @contextmanager
+    def _on_all_ranks(self, source: Stored, *, is_intact: bool = False) -> Iterator[None]:
+        """Turns an error of any rank into an UnusableError on all."""
+        fault = ""
+        try:
+            yield
+        except (OSError, ValueError, LookupError) as error:
+            verdict = "does not fit" if is_intact else "cannot be used"
+            fault = f"learner '{source.learner}' of {place_of(source)} {verdict}: {error}"
+        for text in filter(None, self._gather(fault)):
+            raise UnusableError(text, source, is_intact)

@@ -1,0 +1,80 @@
+"""Puts the work that a learner had not got merged at a snapshot back on top of the snapshot's weights."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from diloco._base.errors import name_list
+from diloco._checkpoint.manifest import OPTIMIZER, Checkpoint
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
+from diloco._learner.recovery.load import Replay, steps_again
+from diloco._model.dist.parallelism import part_of
+from diloco._model.state.parcel import Shard, joined, unpack
+
+
+def restore_unmerged(
+    session: Session, replica: Replica, checkpoint: Checkpoint, mode: str, written_off: int, *, keeps_work: bool
+) -> Replay:
+    """Returns the steps that count again. All ranks call it together, and only in the learner's first incarnation
+    since the snapshot, because only then is it certain that this work has not been merged."""
+    parts, merged_to = [unpack(one.file) for one in checkpoint.objects(OPTIMIZER)], checkpoint.metadata["merged_to"]
+    if keeps_work:
+        _put_back(session, replica, parts, merged_to)
+    steps = steps_again(parts[0]["account"], session.ranks.of_leader(session.native.stats), mode)
+    if "life_tokens" in parts[0]:
+        counted = max(min(merged_to), max(merged_to) - written_off)
+        steps = _with_total(steps, parts[0]["life_tokens"] - counted if keeps_work else 0)
+    return Replay(parts[0]["account"], steps)
+
+
+def _with_total(steps: list[int], tokens: int) -> list[int]:
+    """Keeps the last `tokens` of the steps. The run has counted the earlier ones."""
+    counts = []
+    for step in reversed(steps):
+        counts.append(min(step, max(0, tokens)))
+        tokens -= step
+    return counts[::-1]
+
+
+def _by_fragment(work: dict[str, Any]) -> dict[int, dict[int | None, Any]]:
+    """The copies of a parameter by fragment and step. One that is split into row ranges is in several fragments."""
+    ranges: dict[int, dict[int | None, Any]] = work.get("ranges") or {work["fragment"]: work["copies"]}
+    return ranges
+
+
+def _difference(u: Any, d: Any = None) -> Any:
+    """Of two tensors, or of two Shards of the same place."""
+    if d is None:
+        return u
+    return replace(u, values=u.values - d.values) if isinstance(u, Shard) else u - d
+
+
+@torch.no_grad()
+def _put_back(session: Session, replica: Replica, parts: list[dict[str, Any]], merged_to: list[int]) -> None:
+    """local = Θ - (u - d): u the displacement at the cut, d the sent copy of it that the snapshot's weights contain, if
+    any. So what was on its way up is kept, and what was on its way down does not count twice."""
+    dropped = []
+    for index, parameter in enumerate(replica.parameters):
+        works = [_by_fragment(part["work"][parameter.name]) for part in parts if parameter.name in part["work"]]
+        kept, lost = [], 0
+        for fragment in works[0] if works else ():
+            settled, step_of = parts[0]["fragments"][fragment]
+            merged = merged_to[fragment] if fragment < len(merged_to) else 0
+            steps = [0, step_of.get(merged)] if merged > settled else [0]
+            if not all(step in work[fragment] for work in works for step in steps):
+                steps, lost = [0, 0], lost + 1  # u - u: nothing is kept
+            kept += [_difference(*(work[fragment][step] for step in steps)) for work in works]
+        if lost:
+            dropped.append(parameter.name)
+        if works and lost < len(works[0]):
+            parameter.real.copy_(parameter.rounded(replica.anchors.of(index)) - part_of(joined(kept), parameter))
+    if dropped:
+        session.warn(
+            "work-dropped",
+            f"unmerged work on {name_list(dropped)} is dropped: it cannot be told from what the snapshot's weights "
+            "contain",
+        )

@@ -1,0 +1,39 @@
+"""The module that a framework saves, and which of the run's tensors it consists of."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from diloco._checkpoint.export.form import Entry, Form
+
+
+class Subject(NamedTuple):
+    module: Any
+    entries: dict[str, Entry]  # by their names in the module; tied ones have one source
+    trained: set[str]  # the sources that are trained parameters
+    tokenizer: Any  # if an integration has named one
+
+    @property
+    def own_class(self) -> type:
+        """FSDP2 derives another class from the module's."""
+        return next(one for one in type(self.module).__mro__ if not one.__name__.startswith("FSDP"))
+
+    @property
+    def class_name(self) -> str:
+        return self.own_class.__name__
+
+
+Describe = Callable[[Subject, Path], Form]  # It writes the framework's small files into the folder.
+
+
+def saved_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """The parameters and persistent buffers. `state_dict()` would run hooks that all ranks must run together."""
+    yield from model.named_parameters(remove_duplicate=False)
+    for path, module in model.named_modules(remove_duplicate=False):
+        for key, tensor in module._buffers.items():
+            if tensor is not None and key not in module._non_persistent_buffers_set:
+                yield f"{path}.{key}".lstrip("."), tensor

@@ -1,0 +1,100 @@
+"""What the syncer is told about the inner optimizer: whether it is a relative of Muon, its stride and momentum."""
+
+from __future__ import annotations
+
+import gc
+import math
+import re
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from diloco._model.nested_optimizers import all_ones, tensors_of
+
+_ORTHOGONAL = re.compile("muon|dion|scion|gluon|polargrad|shampoo|soap", re.IGNORECASE)
+_NORMALISED = re.compile("adam|ademamix|adabelief|adagrad|adan|adopt|lion|rmsprop|soap|yogi", re.IGNORECASE)
+_GROUP_KEYS = ("use_muon", "ns_steps")
+
+
+class Traits:
+    """Of the optimizers that train these tensors. Without `optimizer`, those of the process are searched."""
+
+    def __init__(self, tensors: Sequence[Tensor], optimizer: Optimizer | None = None) -> None:
+        ones = _search(tensors) if optimizer is None else [one for _, one in all_ones(optimizer)]
+        self.orthogonal = any(_orthogonalises(one, group) for one in ones for group in one.param_groups)
+        self._ones = [weakref.ref(one) for one in ones]
+
+    def report(self) -> tuple[bool, float, float | None, float]:
+        return self.orthogonal, self.stride(), self.momentum(), self.peak_stride()
+
+    def momentum(self) -> float | None:
+        """The least momentum of any parameter group, or None if there is no optimizer."""
+        groups = [group for reference in self._ones if (one := reference()) for group in one.param_groups]
+        return min(map(_momentum_of, groups), default=None)
+
+    def stride(self) -> float:
+        """How far a step moves the median weight when all gradients agree; 0 if the rate does not say, as with SGD."""
+        return self._median_stride(lambda group: group.get("lr"))
+
+    def peak_stride(self) -> float:
+        """The stride at the top of the schedule. It is 0 without one of torch's schedulers, which note that rate."""
+        return self._median_stride(lambda group: group.get("max_lr", group.get("initial_lr")))
+
+    def _median_stride(self, rate_of: Callable[[Mapping[str, Any]], object]) -> float:
+        strides: dict[Tensor, float] = {}
+        for one in filter(None, (reference() for reference in self._ones)):
+            for group in one.param_groups:
+                stride = _stride_of(one, group, rate_of(group))
+                for tensor in group["params"]:  # a wrapper lists them too
+                    strides[tensor] = max(stride, strides.get(tensor, 0.0))
+        sizes = sorted((stride, tensor.numel()) for tensor, stride in strides.items() if tensor.requires_grad)
+        left = sum(size for _, size in sizes) / 2
+        for stride, size in sizes:
+            left -= size
+            if left <= 0:
+                return stride
+        return 0.0
+
+
+def _search(tensors: Sequence[Tensor]) -> list[Optimizer]:
+    own = set(tensors)
+    found = (one for one in gc.get_referrers(*_classes_from(Optimizer)) if issubclass(type(one), Optimizer))
+    return [one for one in found if "param_groups" in vars(one) and not own.isdisjoint(tensors_of(one))]
+
+
+def _classes_from(base: type[object]) -> list[type]:
+    return [base, *(found for kind in base.__subclasses__() for found in _classes_from(kind))]
+
+
+def _is_named(optimizer: Optimizer, names: re.Pattern[str]) -> bool:
+    return any(names.search(base.__name__) for base in type(optimizer).__mro__)
+
+
+def _orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
+    return _is_named(optimizer, _ORTHOGONAL) or any(group.get(key) for key in _GROUP_KEYS)
+
+
+def _momentum_of(group: Mapping[str, Any]) -> float:
+    betas = group.get("betas")
+    momentum = betas[0] if isinstance(betas, Sequence) and betas else group.get("momentum", group.get("beta1"))
+    if isinstance(momentum, Tensor) and momentum.is_cpu:
+        momentum = float(momentum)
+    # A schedule-free optimizer has betas, but its weights follow each gradient at once.
+    return momentum if isinstance(momentum, float) and 0 < momentum < 1 and "train_mode" not in group else 0.0
+
+
+def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], rate: object) -> float:
+    if isinstance(rate, Tensor) and rate.is_cpu:  # to read one on a device would wait for it
+        rate = float(rate)
+    if not isinstance(rate, float) or not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor
+        return 0.0
+    if group.get("adjust_lr_fn") == "match_rms_adamw" or (
+        _is_named(optimizer, _NORMALISED) and not group.get("use_muon")
+    ):
+        return rate
+    if _orthogonalises(optimizer, group):  # the elements of an orthogonal matrix shrink with its longer side
+        return rate / math.sqrt(max([1, *(side for tensor in group["params"] for side in tensor.shape)]))
+    return 0.0

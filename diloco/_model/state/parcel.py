@@ -1,0 +1,195 @@
+"""A state as bytes and back, without pickle: a safetensors file with the tensors, and one more named "tree" that holds
+everything else as JSON. Reading it makes plain data and runs nothing."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from diloco._model.dist.parallelism import box_of
+from diloco._model.dtensor import is_sharded, local
+from diloco._model.native import _C
+from diloco._model.parameters import Parameter, has_plain_storage
+from diloco._model.state.safetensors_header import DTYPES, lay_out
+
+
+@dataclass(frozen=True)
+class Shard:
+    """What one rank holds of a tensor of `shape`: the elements from `offset` on. Flat values have a flat offset."""
+
+    values: Tensor
+    offset: Sequence[int]
+    shape: Sequence[int]
+
+
+@dataclass(frozen=True)
+class Wrapped:
+    """A tensor subclass as plain data, such as a quantised moment: its class by name and the tensors that it wraps."""
+
+    kind: str
+    inner: dict[str, Tensor]
+    context: Any
+    shape: Sequence[int]
+    stride: Sequence[int]
+
+    def rebuilt(self) -> Tensor:
+        """Only a tensor subclass that this process has already imported is used. ValueError if there is none."""
+        kinds: list[Any] = [Tensor]
+        for kind in kinds:
+            kinds += kind.__subclasses__()
+            if _kind_name(kind) == self.kind and hasattr(kind, "__tensor_unflatten__"):
+                inner = {name: tensor.clone() for name, tensor in self.inner.items()}
+                made: Tensor = kind.__tensor_unflatten__(inner, self.context, tuple(self.shape), tuple(self.stride))
+                return made
+        raise ValueError(f"its state has tensors of class {self.kind}, which this process has not imported")
+
+
+def _kind_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+@torch.no_grad()
+def pack(tree: Any, allocate: Callable[[int], _C.Buffer] = _C.Buffer) -> _C.Buffer:
+    """Copies every tensor once, from wherever it is; of a DTensor this rank's Shard. TypeError for anything but dense
+    tensors, numpy values, numbers, text, bytes, None, and lists, tuples and dictionaries of them."""
+    tensors: dict[str, Tensor] = {}
+    text = json.dumps(_encode(tree, tensors)).encode()
+    tensors["tree"] = as_tensor(bytearray(text))
+    head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}, {})
+    parcel = allocate(len(head) + max(place.stop for place in places.values()))
+    room = as_tensor(parcel)
+    room[: len(head)] = as_tensor(bytearray(head))
+    room = room[len(head) :]
+    for name, tensor in tensors.items():
+        room[places[name]].view(tensor.dtype).view(tensor.shape).copy_(tensor)
+    return parcel
+
+
+def unpack(parcel: bytes | Path) -> Any:
+    """What was packed, on the CPU; a file is mapped, not read. ValueError if it is no parcel."""
+    try:
+        tensors = safetensors.torch.load_file(parcel) if isinstance(parcel, Path) else safetensors.torch.load(parcel)
+        return _decode(json.loads(tensors["tree"].numpy().tobytes()), tensors)
+    except Exception as error:  # of three libraries, about bytes from anywhere
+        raise ValueError(f"its state cannot be read ({type(error).__name__}: {error})") from error
+
+
+def as_tensor(buffer: _C.Buffer | bytearray, dtype: torch.dtype = torch.uint8) -> Tensor:
+    """The same memory, flat."""
+    return torch.frombuffer(buffer, dtype=dtype) if len(buffer) else torch.empty(0, dtype=dtype, device="cpu")
+
+
+def as_bytes(buffer: _C.Buffer) -> bytes:
+    return as_tensor(buffer).numpy().tobytes()
+
+
+def joined(parts: Sequence[Any]) -> Any:
+    """The same tree of every part of an island as one, with whole tensors for Shards. A part has None for what
+    belongs to another pipeline stage."""
+    parts = [part for part in parts if part is not None] or [None]
+    first = parts[0]
+    if isinstance(first, dict):
+        return type(first)({key: joined([part[key] for part in parts]) for key in first})
+    if isinstance(first, list | tuple):
+        return type(first)(joined(each) for each in zip(*parts, strict=True))
+    if not isinstance(first, Shard):
+        return first
+    if sum(part.values.numel() for part in parts) < math.prod(first.shape):
+        raise ValueError(f"its ranks' shards do not add up to a tensor of shape {tuple(first.shape)}")
+    whole = first.values.new_zeros(tuple(first.shape))
+    for part in parts:
+        box = tuple(slice(at, at + size) for at, size in zip(part.offset, part.values.shape, strict=True))
+        (whole.view(-1) if part.values.dim() == 1 else whole)[box] = part.values
+    return whole
+
+
+def tensors_in(tree: Any) -> Iterator[Tensor]:
+    if isinstance(tree, Tensor):
+        yield tree
+    elif isinstance(tree, Wrapped):
+        yield from tensors_in(tree.inner)
+    elif isinstance(tree, Mapping | list | tuple):
+        for value in tree.values() if isinstance(tree, Mapping) else tree:
+            yield from tensors_in(value)
+
+
+def _encode(value: Any, tensors: dict[str, Tensor]) -> Any:
+    """JSON's scalars as they are, all else as [kind, content...]."""
+
+    def node(kind: str, *content: Any) -> list[Any]:
+        return [kind, *(_encode(one, tensors) for one in content)]
+
+    match value:
+        case None | bool() | int() | float() | str():
+            return value
+        case Tensor() if is_sharded(value) and not has_plain_storage(local(value)):
+            raise TypeError(f"expected plain tensors as the shards of a DTensor, got {type(local(value)).__name__}")
+        case Tensor() if is_sharded(value):
+            return node("shard", local(value), box_of(Parameter("of a state", value))[0], value.shape)
+        case Tensor() if hasattr(value, "__tensor_flatten__"):
+            names, context = value.__tensor_flatten__()
+            inner = {name: getattr(value, name) for name in names}
+            return node("wrapped", _kind_name(type(value)), inner, context, value.shape, value.stride())
+        case Wrapped():
+            return node("wrapped", value.kind, value.inner, value.context, value.shape, value.stride)
+        case torch.dtype():
+            return node("dtype", str(value))
+        case Tensor() if value.is_complex():
+            return node("complex", torch.view_as_real(value))
+        case Tensor() if has_plain_storage(value) and value.dtype in DTYPES:
+            tensors[name := str(len(tensors))] = value
+            return node("tensor", name)
+        case Shard():
+            return node("shard", value.values, value.offset, value.shape)
+        case bytes():
+            return node("bytes", as_tensor(bytearray(value)))
+        case np.ndarray() if value.dtype.kind in "biufc":
+            return node("array", value.tobytes(), value.dtype.str, value.shape)
+        case np.generic():
+            return _encode(value.item(), tensors)
+        case Mapping():
+            return node("counter" if isinstance(value, Counter) else "dict", *value.items())
+        case list() | tuple():
+            return node("list" if isinstance(value, list) else "tuple", *value)
+    raise TypeError(
+        f"expected dense tensors, numbers, text, and lists and dictionaries of them, got {type(value).__name__}"
+    )
+
+
+def _decode(node: Any, tensors: dict[str, Tensor]) -> Any:
+    if not isinstance(node, list):
+        return node
+    match [_decode(one, tensors) for one in node]:
+        case ["tensor", name]:
+            return tensors[name]
+        case ["shard", values, offset, shape]:
+            return Shard(values, offset, shape)
+        case ["wrapped", kind, inner, context, shape, stride]:
+            return Wrapped(kind, inner, context, shape, stride)
+        case ["dtype", name]:
+            return {str(dtype): dtype for dtype in DTYPES}[name]
+        case ["complex", values]:
+            return torch.view_as_complex(values.clone())
+        case ["bytes", values]:
+            return values.numpy().tobytes()
+        case ["array", data, dtype, shape]:
+            return np.frombuffer(data, dtype).reshape(shape).copy()
+        case ["counter", *items]:
+            return Counter(dict(items))
+        case ["dict", *items]:
+            return dict(items)
+        case ["list", *items]:
+            return items
+        case ["tuple", *items]:
+            return tuple(items)
+    raise ValueError(f"unknown entry {str(node)[:60]}")

@@ -1,0 +1,121 @@
+"""Restores what training has changed in schedulers and parameter groups, and keeps what the script has set.
+
+A stored schedule comes with the values that its own script had *given*. What still has that value is a setting.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from diloco._model.state.placing import placed_like
+
+Group = dict[str, Any]
+
+SCHEDULED = ("lr", "initial_lr", "momentum", "betas", "weight_decay")  # what schedulers write into param_groups
+_UNKNOWN = "#unknown"
+
+
+def plain(value: Any) -> Any:
+    """A copy for comparing, without large or unusual values."""
+    if isinstance(value, Mapping):
+        return {key: plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [plain(item) for item in value]
+    if type(value) is Tensor and value.dim() == 0 and value.is_floating_point():
+        return value.item()
+    return value if isinstance(value, int | float | str | None) else _UNKNOWN
+
+
+def has_stepped(optimizer: Optimizer) -> bool:
+    """Some optimizers make their state before the first step."""
+    steps = (state.get("step") if isinstance(state, dict) else None for state in optimizer.state.values())
+    return any(plain(step) != 0 for step in steps)
+
+
+def step_counter(holder: Any) -> LRScheduler | None:
+    """The scheduler, if its rate follows from the number of its steps."""
+    scheduler = getattr(holder, "scheduler", holder)  # accelerate wraps it
+    return scheduler if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau) else None
+
+
+def restore(shared: Mapping[str, Any], groups: list[Group], schedule: dict[str, Any], *, is_fresh: bool) -> None:
+    """`is_fresh` says that no checkpoint has replaced this script's values."""
+    given, theirs = schedule.get("given") or {}, schedule["shared"]
+    states = {
+        name: _merged(holder.state_dict(), theirs[name], given.get("shared", {}).get(name, _UNKNOWN), _rates(holder))
+        for name, holder in shared.items()
+    }
+    schedulers = {name: step_counter(holder) for name, holder in shared.items() if _rates(holder)}
+    if any(plain(states[name]) != plain(theirs[name]) for name in schedulers) and _replay(schedulers, theirs):
+        states = {name: state for name, state in states.items() if name not in schedulers}
+    elif groups:
+        firsts = given.get("groups", [{}] * len(groups))
+        for group, saved, first in zip(groups, schedule["groups"], firsts, strict=True):
+            _restore_group(group, saved, first, is_fresh=is_fresh)
+    for name, state in states.items():
+        shared[name].load_state_dict(placed_like(state, shared[name].state_dict()))
+
+
+def advance(shared: Mapping[str, Any], stored_step: int, step: int) -> None:
+    """Moves restored schedulers on to a later step. One that is not stepped at every step keeps its own pace."""
+    counters = [one for one in map(step_counter, shared.values()) if one and not hasattr(one, "_follows_the_run")]
+    made = [getattr(one, "last_epoch", stored_step) for one in counters]
+    more = [step - stored_step if abs(n - stored_step) <= 1 else n * step // max(1, stored_step) - n for n in made]
+    _step_together(list(zip(counters, more, strict=True)))
+
+
+def _step_together(counts: list[tuple[Any, int]]) -> None:
+    with warnings.catch_warnings(action="ignore"):  # about steps before the optimizer's first
+        for step in range(max((count for _, count in counts), default=0)):
+            for scheduler, count in counts:
+                if step < count:
+                    scheduler.step()
+
+
+def _rates(holder: Any) -> bool:
+    return hasattr(getattr(holder, "scheduler", holder), "optimizer")
+
+
+def _merged(ours: Any, theirs: Any, given: Any, is_scheduler: bool) -> Any:
+    """Of other objects only floats can be settings, since all learners may need the first one's seed or name."""
+    is_setting = (is_scheduler or isinstance(theirs, float)) and _UNKNOWN not in repr(given)
+    if is_setting and plain(theirs) == given:
+        return ours
+    if type(theirs) is dict and isinstance(ours, dict):
+        first = given if isinstance(given, dict) else {"base_lrs": plain(theirs.get("base_lrs"))}
+        both = theirs.keys() & ours.keys()
+        return theirs | {key: _merged(ours[key], theirs[key], first.get(key, _UNKNOWN), is_scheduler) for key in both}
+    if type(theirs) is list and isinstance(ours, list) and len(ours) == len(theirs):
+        firsts = given if isinstance(given, list) and len(given) == len(theirs) else [_UNKNOWN] * len(theirs)
+        return [_merged(*three, is_scheduler=is_scheduler) for three in zip(ours, theirs, firsts, strict=True)]
+    return theirs
+
+
+def _replay(schedulers: dict[str, Any], theirs: dict[str, Any]) -> bool:
+    """Most of torch's schedulers derive a rate from the last one, so changed ones make their steps again."""
+    if any(getattr(one, "last_epoch", None) != 0 or hasattr(one, "_follows_the_run") for one in schedulers.values()):
+        return False
+    _step_together([(one, theirs[name].get("last_epoch", 0)) for name, one in schedulers.items()])
+    return True
+
+
+def _restore_group(group: Group, saved: Group, first: Group, *, is_fresh: bool) -> None:
+    """A state of version 0.2 has no `first` values. None of torch's schedulers changes the weight decay."""
+    constant = first or {"weight_decay": plain(saved.get("weight_decay"))}
+    values = {key: saved[key] for key in saved.keys() & SCHEDULED if plain(saved[key]) != constant.get(key)}
+    ours: Any = group.get("initial_lr", group.get("lr") if is_fresh else None)
+    theirs: Any = saved.get("initial_lr", first.get("lr"))
+    for key in saved.keys() & {"lr", "initial_lr"}:
+        is_scaled = ours is not None and theirs and float(ours) != float(theirs)
+        values[key] = float(saved[key]) / float(theirs) * float(ours) if is_scaled else saved[key]
+    for key, value in values.items():
+        if isinstance(group.get(key), Tensor):
+            group[key].fill_(float(value))
+        else:
+            group[key] = value

@@ -1,0 +1,353 @@
+"""The values in a learner's parameters: keeps master weights in step with them, knows whether they are the trained
+ones, and exchanges them for the global weights and back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from diloco._base.errors import Warn, counted, name_list
+from diloco._model.dtensor import is_sharded, local, reshard
+from diloco._model.nested_optimizers import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
+from diloco._model.parameters import Named, Parameter
+from diloco._model.values import masters as _masters
+from diloco._model.values.buffers import Buffer, Buffers
+from diloco._model.values.copies import Copies
+from diloco._model.values.samples import Sample, Sampler
+from diloco._model.values.swapped import SwapGuard
+from diloco._model.values.undone import UndoWatch, join_undone
+
+Anchors = Callable[[], Iterator[tuple[Parameter, Tensor]]]  # the global weights, one parameter at a time
+BufferAnchors = Callable[[], Iterator[tuple[Buffer, Tensor]]]
+
+_PASS_MASTERS = (
+    "If the optimizer or the training loop writes its own copy of the weights into the model, pass that copy as "
+    "masters= (docs/reference/optimizers.md)"
+)
+
+
+class Weights:
+    """Make it before the learner joins. Its owner reports every write to the parameters: each step boundary with
+    before_boundary() and after_boundary(), all others with rewritten()."""
+
+    def __init__(
+        self,
+        model: Named,
+        parameters: list[Parameter],
+        anchors: Anchors,
+        buffers: Buffers,
+        buffer_anchors: BufferAnchors,
+        warn: Warn,
+    ) -> None:
+        self._mirrored, self._buffer_anchors = buffers, buffer_anchors
+        self._model, self._parameters, self._anchors, self._warn = model, parameters, anchors, warn
+        self._mastered = [parameter for parameter in parameters if parameter.working is not None]
+        _masters.check_agreement(self._mastered, "before the first step")
+        self.copies = Copies(parameters)
+        self._sampler = Sampler(parameters)
+        self._guard = SwapGuard(parameters, self._sampler)
+        self._undo: UndoWatch | None = UndoWatch()  # None once it has warned
+        self._initial = self._earlier = self._latest = self._sampler.take()
+        self._joined: Sample | None = None  # the values that the next step must start from
+        self._refusal = ""
+        self.replays = False
+        self._steps = 0  # since the last rewritten()
+        self._versions: list[int] = []
+        self._aside: _Kept | None = None  # the local weights, while the model has the global ones
+        self.borrowed = False  # the parameters have their trained values only until trained() ends
+        self.wants_before_step = True
+
+    # ---- writes outside a step ----
+
+    def attach(self, optimizer: Optimizer | None, masters: _masters.Masters = None) -> None:
+        self.copies.optimizer = optimizer
+        if callable(masters):
+            self.copies.given = masters
+        self.rewritten()
+
+    def search(self) -> None:
+        self.copies.search_between_steps([self._initial, self._sampler.take()])
+
+    def rewritten(self, *, complete: bool = True) -> None:
+        """The parameters or the optimizer's state were loaded. The parameters are right, and all copies follow them:
+        at once, or before the next step if the load is not `complete` and the weights of the copies may still come."""
+        self.search()
+        if complete:
+            self.propagate()
+        self._joined = self._latest = self._sampler.take()
+        self._steps, self._guard.trained = 0, None
+        self.wants_before_step = True
+        if self._undo is not None:
+            self._undo.forget()
+
+    @contextmanager
+    def replaying(self) -> Iterator[None]:
+        """Around boundaries that count saved steps again. No optimizer step precedes them, so they prove nothing."""
+        self.replays = True
+        try:
+            yield
+        finally:
+            self.replays = False
+            self.rewritten()
+
+    def loaded_by_user(self) -> None:
+        """model.load_state_dict() was called, so a return to the initial weights is not the optimizer's doing."""
+        self._joined = None
+
+    def take_global(self) -> None:
+        """Replaces the local weights."""
+        self._write_global()
+        self.propagate(exactly=True)
+        self.rewritten()
+
+    def sample(self) -> Sample:
+        for parameter in self._parameters:
+            parameter.follow()
+        return self._sampler.take()
+
+    @property
+    def has_read(self) -> bool:
+        """Whether the last boundary was one of the few at which samples are read on the host."""
+        return self._undo is not None and self._undo.evaluated
+
+    @property
+    def devices(self) -> list[torch.device]:
+        """Where the parameters were when they were last looked at."""
+        return self._sampler.devices
+
+    def newest(self) -> Sample:
+        """The values that before_boundary() or after_boundary() saw last."""
+        return self._guard.trained or self._latest
+
+    def propagate(self, changed: list[Parameter] | None = None, *, exactly: bool = False) -> None:
+        """Brings masters and the model up to date with the synchronised tensors."""
+        if self.copies.places:
+            self.copies.follow(self._parameters if changed is None else changed, exactly=exactly)
+        for parameter in self._mastered:
+            assert parameter.working is not None
+            local(parameter.working).data.copy_(parameter.real.data)
+
+    # ---- steps ----
+
+    def check_open(self, call: str) -> None:
+        if self._aside is not None:
+            raise RuntimeError(
+                f"{call} was called inside global_weights(), where the model does not have this learner's weights. "
+                "Expected only evaluation and saving there; call it after the block"
+            )
+
+    def before_step(self) -> None:
+        """Call before the inner optimizer's step while `wants_before_step` is set, which is for a few steps."""
+        self.check_open("step()")
+        if self._steps == 0:
+            self.search()  # masters may have been made or loaded since the learner joined
+            self.copies.follow(self._parameters)
+            if self._mastered and self.copies.optimizer is not None:
+                _masters.check_gradients(self._mastered, self.copies.optimizer)
+        elif self._guard.gaps_left:
+            self._guard.observe_gap()
+        self.wants_before_step = self._steps == 0 or self._guard.gaps_left > 0
+
+    def trust(self) -> None:
+        """Whatever the parameters hold until the next boundary counts as trained."""
+        self._guard.trained = None
+
+    def before_boundary(self) -> None:
+        if self._aside is not None:
+            self.check_open("step()")
+        self._earlier, self._latest = self._guard.trained or self._latest, self._sampler.take()
+        now = self._latest
+        if self._joined is not None:
+            self._check_first_step(self._joined, now)
+        if self._refusal:
+            raise RuntimeError(self._refusal)
+        self._guard.trained = None  # until the boundary ends, every change is an adoption
+        self._steps += 1
+        if self._mirrored.active:
+            self._mirrored.read()
+        if self.copies.due(self._steps) and not self.replays:
+            self._look_at_masters(now)
+        if self._undo is not None and (undone := self._undo.stepped(now)):
+            self._report_undone(undone)
+        if self.copies.places:
+            self._versions = [parameter.real._version for parameter in self._parameters]
+
+    def after_boundary(self, *, adopted: bool) -> None:
+        now = self._latest
+        if adopted:
+            self._mirrored.write()
+            self.propagate(self._adopted_ones() if self.copies.places else None)
+            now = self._sampler.take()
+            if self._undo is not None:
+                self._undo.adopted(self._earlier, self._latest, now)
+        self._guard.trained = now
+
+    def _adopted_ones(self) -> list[Parameter]:
+        """Only an adoption into a 16-bit tensor on the CPU is sure to raise the tensor's version counter."""
+        return [
+            parameter
+            for parameter, version in zip(self._parameters, self._versions, strict=True)
+            if parameter.real._version != version or parameter.real.element_size() > 2 or not parameter.real.is_cpu
+        ]
+
+    def _look_at_masters(self, now: Sample) -> None:
+        followed = set(self.copies.places)
+        self.copies.search_after_step(now)
+        others = sorted(followed - self.copies.places.keys())
+        if others and self._steps == 1 and not torch.equal(self._initial.flat(), self._earlier.flat()):
+            self._warn(
+                "optimizer-copies",
+                f"the optimizer's copies of the initial weights ({name_list(others)}) were set to the global weights "
+                "when this learner joined, but they are not master weights and receive no later adoptions. If they "
+                "must keep the initial values, set them again after wrapping the optimizer and making one step",
+            )
+        if self._mastered and self.copies.optimizer is not None:
+            written = set(tensors_of(self.copies.optimizer))  # the loop writes the others, after the step
+            _masters.check_agreement([p for p in self._mastered if p.working in written], "after a step")
+
+    def _check_first_step(self, joined: Sample, now: Sample) -> None:
+        self._joined = None
+        if undone := join_undone(self._initial, joined, now):
+            self._refusal = (
+                f"the first step has replaced the global weights with those that the model had before it joined "
+                f"({self._names(undone)}), so nothing is sent. {_PASS_MASTERS}"
+            )
+
+    def _report_undone(self, undone: list[int]) -> None:
+        self._undo = None
+        self._warn(
+            "adoption-undone",
+            f"the step after an adoption has put the earlier values back ({self._names(undone)}), so this learner "
+            f"does not train on the global weights and pulls them towards its own. {_PASS_MASTERS}",
+        )
+
+    def _names(self, indices: list[int]) -> str:
+        return name_list(self._parameters[index].name for index in indices)
+
+    def close(self) -> None:
+        if self._undo is not None and (undone := self._undo.evaluate()):
+            self._report_undone(undone)
+
+    # ---- trained values and others ----
+
+    def swapped(self) -> list[str]:
+        """The names of the parameters whose trained values were replaced by the user and cannot be put back."""
+        if self._refusal:
+            return [parameter.name for parameter in self._parameters]
+        if self._aside is not None or in_eval_mode(self.copies.optimizer):
+            return []
+        return self._guard.swapped(lossy=bool(groups_with_modes(self.copies.optimizer)))
+
+    def may_use(self, consequence: str) -> bool:
+        """Whether the parameters have their trained values. If not, a warning names them and the `consequence`."""
+        if names := self.swapped():
+            self._warn(
+                "weights-swapped",
+                f"{counted(len(names), 'parameter does', 'parameters do')} not have the values of the last step "
+                f"({name_list(names)}), so {consequence}. Put the trained weights back first",
+            )
+        return not names
+
+    @contextmanager
+    def showing_global(self) -> Iterator[None]:
+        if self._aside is not None:
+            yield
+            return
+        try:
+            self._set_aside()
+            yield
+        finally:
+            self._take_back()
+
+    @contextmanager
+    def trained(self) -> Iterator[None]:
+        """For reading: suspends global_weights() and the optimizer's eval mode."""
+        aside = self._aside
+        if aside is None and not in_eval_mode(self.copies.optimizer):
+            yield
+            return
+        shown = self._keep()
+        try:
+            self._take_back()
+            to_train_mode(self.copies.optimizer)
+            self.borrowed = True
+            yield
+        finally:
+            self.borrowed, self._aside = False, aside
+            shown.put_back()
+
+    @contextmanager
+    def finishing(self) -> Iterator[None]:
+        """Like trained(), but what is written meanwhile becomes the local weights."""
+        inside = self._aside is not None
+        self._take_back()
+        to_train_mode(self.copies.optimizer)
+        try:
+            yield
+        finally:
+            if inside:
+                self._set_aside()
+
+    def finished(self, *, take_global: bool) -> None:
+        """The last adoptions are over. With `take_global` the global weights become the local ones."""
+        if take_global:
+            self._write_global()
+        self.propagate(exactly=take_global)
+        self._guard.trained = self._sampler.take()
+
+    def _keep(self) -> _Kept:
+        for parameter in self._parameters:
+            parameter.follow()
+        return _Kept(self._parameters, self._mirrored, groups_with_modes(self.copies.optimizer))
+
+    def _set_aside(self) -> None:
+        self._drop_caches()
+        self._aside, self.wants_before_step = self._keep(), True
+        self._write_global()
+
+    def _take_back(self) -> None:
+        if self._aside is not None:
+            self._aside.put_back()
+            self._aside = None
+            self._drop_caches()
+
+    def _write_global(self) -> None:
+        self._drop_caches()
+        for parameter, values in self._anchors():
+            for tensor in _holders(parameter):
+                tensor.copy_(values)
+        self._mirrored.put(self._buffer_anchors())
+
+    def _drop_caches(self) -> None:
+        """Autocast keeps converted weights, and FSDP2 gathered ones, from one forward pass to the next."""
+        torch.clear_autocast_cache()
+        if isinstance(self._model, nn.Module) and any(is_sharded(p.tensor) for p in self._parameters):
+            reshard(self._model)
+
+
+class _Kept:
+    """A copy of the weights in host memory, with the optimizer's modes that belong to them."""
+
+    def __init__(self, parameters: list[Parameter], buffers: Buffers, groups: list[dict[str, Any]]) -> None:
+        self._mirrored, self._copies = buffers, buffers.copies()
+        self._values = [(p, [tensor.to("cpu", copy=True) for tensor in _holders(p)]) for p in parameters]
+        self._modes = [(group, group["train_mode"]) for group in groups]
+
+    def put_back(self) -> None:
+        for parameter, kept in self._values:
+            parameter.follow()
+            for tensor, values in zip(_holders(parameter), kept, strict=True):
+                tensor.copy_(values)
+        self._mirrored.put(self._copies)
+        for group, mode in self._modes:
+            group["train_mode"] = mode
+
+
+def _holders(parameter: Parameter) -> list[Tensor]:
+    """Writes to these leave the version counters alone, so a graph that awaits its backward pass stays valid."""
+    return [parameter.real.data] + ([] if parameter.working is None else [local(parameter.working).data])
