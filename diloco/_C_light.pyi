@@ -1,6 +1,7 @@
 """Checked against the built module by mypy.stubtest (tests/python/project/test_stub.py)."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum
 from os import PathLike
 from typing import Final, Literal, TypeAlias
 
@@ -10,8 +11,10 @@ from numpy.typing import NDArray
 __version__: Final[str]
 BUFFER_INFINITY: Final[float]
 CUDA_KERNELS: Final[bool]
-FETCH_OPEN_PIECES: Final[int]
-FETCH_PIECE_ELEMENTS: Final[int]
+MOST_OPEN_REQUESTS: Final[int]
+PIECE_BYTES: Final[int]
+TO_THE_END: Final[int]
+WRITTEN_PIECE_BYTES: Final[int]
 LONGEST_FIGURE_NAME: Final[int]
 MOST_FIGURE_NAMES: Final[int]
 PROTOCOL_VERSION: Final[int]
@@ -63,21 +66,38 @@ _Model: TypeAlias = tuple[
     list[tuple[int, list[tuple[str, int, int]]]],  # by fragment: its shard, and (tensor, first element, elements)
 ]
 
-class FetchLine:
-    def __init__(self, endpoint: str, shards: int, timeout_s: float, keys: tuple[str, str]) -> None: ...
-    def model(self) -> _Model: ...
-    def outline(self) -> str: ...
-    def ask(self, fragment: int, first: int, count: int, dtype: str, held: bytes) -> None: ...
-    def take(self) -> tuple[tuple[int, int], bytes]: ...
+class Verb(Enum):
+    READ = 0
+    WRITE = 1
+    REMOVE = 2
+    CREDIT = 3
+    CANCEL = 4
 
-SUPPLEMENT_PIECE_BYTES: int
+class Outcome(Enum):
+    DONE = 0
+    SKIPPED = 1
+    REFUSED = 2
+    FAILED = 3
 
-def supplement_stamp(file: str) -> int: ...
-
-class SupplementLine:
+class Connection:
     def __init__(self, endpoint: str, timeout_s: float, keys: tuple[str, str]) -> None: ...
-    def ask(self, verb: int, learner: int, stamp: int, offset: int, total: int, body: bytes) -> None: ...
-    def take(self, wait_s: float) -> tuple[int, int, bytes] | None: ...
+    def send(
+        self, verb: Verb, id: int, caller: int, name: str, offset: int, count: int, stamp: int, dtype: str, data: bytes
+    ) -> None: ...
+    def receive(self, wait_s: float) -> tuple[Outcome, int, int, int, tuple[int, int], bytes] | None: ...
+
+def checksum(data: bytes) -> int: ...
+def decode_run(data: bytes, shards: int) -> tuple[_Model, str]: ...
+def unpack_weights(packed: bytes, width: int, count: int) -> bytes: ...
+def file_stamp(file: str | PathLike[str]) -> int: ...
+def stored_objects(directory: str | PathLike[str]) -> tuple[str, dict[str, int]]: ...
+def store_snapshot(
+    shards: int,
+    pieces_of: Callable[[int, str], Iterable[tuple[int, bytes]]],
+    index: str,
+    folder: str,
+    stored: Callable[[list[tuple[int, int]]], None],
+) -> None: ...
 
 class RunView:
     def __init__(self) -> None: ...

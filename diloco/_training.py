@@ -2,7 +2,7 @@
 
 from diloco import _launched, console, data, integrations, logs, metrics
 from diloco._base.moved_modules import keep_released_paths
-from diloco._learner.recovery.snapshot import snapshot
+from diloco._checkpoint.collect import snapshot
 from diloco._model.parameters import shard_seed
 from diloco._model.state.state import Recovery
 from diloco.collective import CollectiveDiLoCoOptimizer, CollectiveLearner

@@ -173,7 +173,7 @@ class Learner:
             ValueError: The snapshot is damaged, belongs to another run or has no syncer, or this is collective mode.
         """
         runtime = self._runtime
-        if runtime.giver is None:
+        if runtime.donor is None:
             raise ValueError("recover: in collective mode all ranks start together; load a checkpoint on each")
         if runtime.session.closed or runtime.session.progress.steps > 0:
             raise RuntimeError("recover: expected an open learner before its first step, and no state loaded into it")

@@ -1,8 +1,8 @@
 """What a step pays for being a donor: python benchmarks/python/donor_cost.py [--million 16] [--json FILE]
 
-A learner with AdamW gives its moments to one that returns, several times. The time of its training thread for a parcel
+A learner with AdamW gives its moments to one that returns, several times. The time of its training thread for a chunk
 is set against its time for staging a fragment in the same run. Both are CPU time of that thread, so syncer and
-recipient, which share the machine, do not count. Exit status 1 if the longest parcel of a return takes a tenth more.
+recipient, which share the machine, do not count. Exit status 1 if the longest chunk of a return takes a tenth more.
 """
 
 from __future__ import annotations
@@ -49,15 +49,15 @@ def measure(million: int) -> dict[str, float]:
         donor.inner.step()
         steps = [donor.step() for _ in range(12 * H)]
         staging = statistics.median(took for took, done in steps[4 * H :] if done == {"stage"})
-        giver, answers = donor.learner._runtime.giver, []
-        answer = giver.answer
+        serving, answers = donor.learner._runtime.donor, []
+        answer = serving.answer
 
         def timed(step: int) -> None:
             began = time.thread_time()
             answer(step)
             answers[-1].append(1e3 * (time.thread_time() - began))
 
-        giver.answer = timed
+        serving.answer = timed
         for _ in range(RETURNS):
             answers.append([])
             back = Member(syncer.endpoint, "back", million)
@@ -68,11 +68,11 @@ def measure(million: int) -> dict[str, float]:
             if found.result().source != "donor":
                 raise SystemExit("the returning learner got nothing from the donor")
         donor.learner.close()
-    parcels = [sorted(times)[-2 * FRAGMENTS :] for times in answers]
+    chunks = [sorted(times)[-2 * FRAGMENTS :] for times in answers]
     return {
         "staging_ms": staging,
-        "parcel_ms": statistics.median(took for one in parcels for took in one),
-        "longest_parcel_ms": statistics.median(one[-1] for one in parcels),
+        "chunk_ms": statistics.median(took for one in chunks for took in one),
+        "longest_chunk_ms": statistics.median(one[-1] for one in chunks),
     }
 
 
@@ -87,4 +87,4 @@ if __name__ == "__main__":
         print(f"{name:18} {took:8.2f}   {took / times['staging_ms']:.2f} x staging")
     if given.json:
         given.json.write_text(json.dumps(times))
-    sys.exit(times["longest_parcel_ms"] > MOST * times["staging_ms"])
+    sys.exit(times["longest_chunk_ms"] > MOST * times["staging_ms"])

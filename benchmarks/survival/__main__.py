@@ -18,7 +18,7 @@ from benchmarks.quality.subwords import CONTEXT
 from benchmarks.quality.workloads import WORKLOADS
 from benchmarks.survival.train import LEARNING_RATE, adamw, backward
 from diloco._launcher.state.presence import read_record
-from diloco._learner.recovery import brief
+from diloco._learner.recovery import quantised
 from diloco.testing import Process
 
 PATIENCE_S = 7200
@@ -86,7 +86,9 @@ def moments(task: str, steps: int, seed: int) -> dict[str, float]:
         if name == "fresh":
             optimizer.state.clear()
         for state in optimizer.state.values() if name == "from afar" else ():
-            state.update({key: brief.restored(brief.shortened(key, one), one.numel()) for key, one in state.items()})
+            state.update(
+                {key: quantised.dequantise(quantised.quantise(key, one), one.numel()) for key, one in state.items()}
+            )
         train(model, optimizer, range(steps // 2, steps))
         losses[name] = workload.held_out_loss(model)
     return losses

@@ -4,7 +4,7 @@ add_compile_options($<$<CONFIG:Release>:-O1>)
 # The only targets that include Python. Not pybind11_add_module: torch bundles the pybind11 that must be used.
 Python3_add_library(_C MODULE WITH_SOABI bindings.cpp bind_learner.cpp bind_syncer.cpp bind_plan.cpp
   bind_doctor.cpp bind_cluster.cpp bind_simulate.cpp bind_lab.cpp bind_collective.cpp bind_bench.cpp bind_wire.cpp
-  bind_replay.cpp bind_parcels.cpp bind_leases.cpp named_weights.cpp)
+  bind_replay.cpp bind_buffers.cpp bind_leases.cpp named_weights.cpp)
 set_target_properties(_C PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)  # as the layers are
 target_include_directories(_C PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
 target_link_libraries(_C PRIVATE torch_python diloco_flags diloco::torch)
@@ -13,7 +13,7 @@ diloco_link_first(_C ${DILOCO_TORCH_FREE_LAYERS})
 set_target_properties(_C PROPERTIES INSTALL_RPATH "$ORIGIN/../torch/lib")
 
 # What the command line needs. It takes headers from torch and none of its libraries, so it loads in milliseconds.
-Python3_add_library(_C_light MODULE WITH_SOABI light.cpp bind_copies.cpp bind_fetch.cpp bind_settings.cpp cuda_kernels.cpp)
+Python3_add_library(_C_light MODULE WITH_SOABI light.cpp bind_copies.cpp bind_objects.cpp bind_settings.cpp cuda_kernels.cpp)
 set_source_files_properties(cuda_kernels.cpp PROPERTIES COMPILE_DEFINITIONS DILOCO_CUDA_KERNELS=$<BOOL:${DILOCO_USE_CUDA}>)
 set_target_properties(_C_light PROPERTIES UNITY_BUILD ON)
 target_include_directories(_C_light PRIVATE ${PROJECT_SOURCE_DIR}/csrc)

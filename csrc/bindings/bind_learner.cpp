@@ -224,9 +224,9 @@ py::object take_cut(PyLearner& self) {
   return py::make_tuple(recorded->cut.colour, fragments, tensors);
 }
 
-py::list wanted_parcels(PyLearner& self) {
+py::list wanted_objects(PyLearner& self) {
   py::list out;
-  for (const auto& one : self.get().wanted_parcels()) out.append(py::make_tuple(one.ticket, py::bytes(one.name), one.snapshot));
+  for (const auto& one : self.get().wanted_objects()) out.append(py::make_tuple(one.ticket, py::bytes(one.name), one.snapshot));
   return out;
 }
 
@@ -341,11 +341,11 @@ void bind_learner(py::module_& m) {
       .def("take_cut", &take_cut)
       .def("snapshot_goes_on", [](PyLearner& self, std::uint32_t colour) { return self.get().snapshot_goes_on(colour); },
            py::arg("colour"))
-      .def("wanted_parcels", &wanted_parcels)
-      .def("give_parcel", [](PyLearner& self, std::uint64_t ticket, BufferPtr parcel) { self.get().give_parcel(ticket, parcel); },
-           py::arg("ticket"), py::arg("parcel"))
-      .def("decline_parcel", [](PyLearner& self, std::uint64_t ticket, const std::string& why) {
-        self.get().decline_parcel(ticket, why);
+      .def("wanted_objects", &wanted_objects)
+      .def("give_object", [](PyLearner& self, std::uint64_t ticket, BufferPtr object) { self.get().give_object(ticket, object); },
+           py::arg("ticket"), py::arg("object"))
+      .def("decline_object", [](PyLearner& self, std::uint64_t ticket, const std::string& why) {
+        self.get().decline_object(ticket, why);
       }, py::arg("ticket"), py::arg("why"))
       .def("largest_fragment", [](PyLearner& self) { return self.get().largest_fragment(); })
       .def("stats", &stats_dict)

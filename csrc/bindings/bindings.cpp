@@ -21,7 +21,7 @@ PYBIND11_MODULE(_C, m) {
 
   bindings::bind_plan(m);
   bindings::bind_doctor(m);
-  bindings::bind_parcels(m);
+  bindings::bind_buffers(m);
   bindings::bind_learner(m);
   bindings::bind_collective(m);
   bindings::bind_syncer(m);

@@ -53,7 +53,7 @@ class Held {
 void bind_settings(py::module_& m);
 void bind_plan(py::module_& m);
 void bind_doctor(py::module_& m);
-void bind_parcels(py::module_& m);
+void bind_buffers(py::module_& m);
 void bind_learner(py::module_& m);
 void bind_collective(py::module_& m);
 void bind_syncer(py::module_& m);

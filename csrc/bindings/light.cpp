@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "bind_copies.h"
-#include "bind_fetch.h"
+#include "bind_objects.h"
 #include "bindings.h"
 #include "cuda_kernels.h"
 #include "diloco/base/codes.h"
@@ -150,7 +150,7 @@ void bind_light(py::module_& m) {
   bind_settings(m);
   bind_codes(m);
   bind_copies(m);
-  bind_fetch(m);
+  bind_objects(m);
   m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
   m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
   m.def("public_keys_in", &public_keys_in, py::arg("text"));

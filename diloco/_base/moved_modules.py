@@ -12,7 +12,7 @@ _MOVED = {
     "island": "_model.island",
     "parameters": "_model.parameters",
     "recovery": "_learner.recovery",
-    "recovery.snapshot": "_learner.recovery.snapshot",
+    "recovery.snapshot": "_checkpoint.collect",
     "recovery.state": "_model.state.state",
 }
 

@@ -1,4 +1,4 @@
-"""The head of a safetensors file, without torch. Dtypes go by torch's names."""
+"""The head of a safetensors file, without torch. A dtype is torch's, or its name."""
 
 from __future__ import annotations
 
@@ -34,14 +34,15 @@ DTYPES = {
 
 
 def lay_out(
-    tensors: Mapping[str, tuple[str, Sequence[int]]], metadata: Mapping[str, str]
+    tensors: Mapping[str, tuple[object, Sequence[int]]], metadata: Mapping[str, str]
 ) -> tuple[bytes, dict[str, slice]]:
-    """The head, and which bytes behind it each tensor takes, in their order: widest first, so all are aligned."""
+    """Returns the head, and the bytes behind it that each tensor takes. The widest come first, so all are aligned."""
     header: dict[str, object] = {"__metadata__": {"format": "pt", **metadata}}
     places, end = {}, 0
-    for name, (dtype, shape) in sorted(tensors.items(), key=lambda item: -DTYPES[item[1][0]].itemsize):
-        start, end = end, end + math.prod(shape) * DTYPES[dtype].itemsize
-        header[name] = {"dtype": DTYPES[dtype].code, "shape": list(shape), "data_offsets": [start, end]}
+    typed = [(name, DTYPES[str(dtype).removeprefix("torch.")], shape) for name, (dtype, shape) in tensors.items()]
+    for name, dtype, shape in sorted(typed, key=lambda one: -one[1].itemsize):
+        start, end = end, end + math.prod(shape) * dtype.itemsize
+        header[name] = {"dtype": dtype.code, "shape": list(shape), "data_offsets": [start, end]}
         places[name] = slice(start, end)
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
@@ -49,7 +50,7 @@ def lay_out(
 
 
 def read_head(path: Path) -> tuple[dict[str, Any], int]:
-    """The tensors' entries, which are unchecked, and the byte from which their offsets count."""
+    """Returns the tensors' entries, which are unchecked, and the byte from which their offsets count."""
     size = path.stat().st_size
     if not path.is_file():
         raise ValueError("it is not a regular file")

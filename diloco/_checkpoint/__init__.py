@@ -1,7 +1,9 @@
-"""Checkpoints on a disk: manifests that name immutable, checksummed objects. Nothing here needs torch.
+"""Checkpoints, which are manifests that name immutable, checksummed objects. Importing this needs no torch.
 
     weights ──► store ──► released ─┬► manifest ──► atomic
-                          snapshot ─┘
+    collect ─┬──────────► snapshot ─┘
+             └──────────┬► client ══ syncer
+    export ──► sources ─┘
 
-docs/reference/files.md describes the format.
+docs/reference/files.md describes the formats.
 """

@@ -58,6 +58,11 @@ def write_hashed(draft: Path, chunks: Chunks) -> str:
     return digest.hexdigest()
 
 
-def sha256_of(file: Path) -> str:
-    with file.open("rb") as opened:
-        return hashlib.file_digest(opened, "sha256").hexdigest()
+def sha256_of(content: Path | Chunks) -> str:
+    if isinstance(content, Path):
+        with content.open("rb") as opened:
+            return hashlib.file_digest(opened, "sha256").hexdigest()
+    digest = hashlib.sha256()
+    for chunk in content:
+        digest.update(chunk)
+    return digest.hexdigest()

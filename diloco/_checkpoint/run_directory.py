@@ -12,7 +12,7 @@ from typing import NamedTuple
 from diloco._base import config
 from diloco._checkpoint.atomic import replace_text
 
-RECEIVED = "received"  # While this folder exists, it has the supplements, and learners may send new ones into it.
+RECEIVED = "received"  # While this folder exists, it has the extra files, and learners may send new ones into it.
 _SNAPSHOT = re.compile(r"(\d+)-at-\d+-tokens")
 
 

@@ -4,24 +4,30 @@
                                 SHA256.safetensors
 
 A rank commits its manifest when its objects are on the disk, and a checkpoint is complete once it has all manifests.
-Equal objects are hard links to one file. So the file system counts their references, and no writer needs a lock.
+Equal objects are hard links to one file. So the file system counts their references, and no writer waits for another.
 """
 
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from diloco._base.light import light
 from diloco._checkpoint import released
-from diloco._checkpoint.atomic import Chunks, replace_text, sha256_of, sync, write_hashed
+from diloco._checkpoint.atomic import replace_text, replacing, sha256_of, sync
 from diloco._checkpoint.manifest import Checkpoint, Manifest, Metadata, Object, manifest_text, object_in, read_manifest
 
-_QUIET_S = 3.0
+QUIET_S = 3.0  # The ranks of an island begin to write within this time.
+_STUCK_S, _SLOWEST_BYTES_PER_S = 120.0, 10e6  # A live writer may show nothing while it copies, and during an fsync.
+_URGENT = "urgent"
+
+Content = Path | Sequence[bytes | memoryview]
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
@@ -68,8 +74,8 @@ class Store:
                 one.file.unlink(missing_ok=True)
 
     def await_writers(self) -> None:
-        """Returns when no incomplete checkpoint has grown for a few seconds."""
-        while any(map(_has_just_grown, self.incomplete())):
+        """Returns when no incomplete checkpoint is being written any more."""
+        while any(map(_is_being_written, self.incomplete())):
             time.sleep(0.1)
 
 
@@ -80,10 +86,10 @@ class Writer:
         self.store, self._name, self._incarnation, self._rank, self._ranks = store, name, incarnation, rank, ranks
         self.committed = 0  # the last sequence number
 
-    def commit(self, sequence: int, contents: Mapping[str, Path | Chunks], metadata: Metadata) -> None:
+    def commit(self, sequence: int, contents: Mapping[str, Content], metadata: Metadata) -> None:
         """Stores the objects and then their manifest. The ranks agree on a rising `sequence` for each checkpoint.
 
-        A content that is a file is moved into the store. After an OSError the earlier checkpoints are as they were.
+        A content that is a file may be moved into the store. After an OSError the earlier checkpoints are intact.
         """
         if sequence <= self.committed:
             return
@@ -92,15 +98,15 @@ class Writer:
             self._remove_abandoned()
             # The clock covers a checkpoint that is unreadable for now, and the count a host whose clock is behind.
             generation = max([time.time_ns() // 1000, *(one.generation + 1 for one in self.store.checkpoints())])
-        folder, objects = self.store.path / f"{self._name}@{self._incarnation}@{sequence}", {}
+        folder, objects = self._folder(sequence), {}
         file = _manifest_file(folder, self._rank)
-        folder.mkdir(parents=True, exist_ok=True)
         try:
-            for name, content in contents.items():
-                objects[name] = self._put(folder, content)
-            sync(folder)
-            sync(self.store.path)
-            replace_text(file, manifest_text(Manifest(objects, metadata, self._ranks, generation)))
+            with self.working_on(sequence):
+                for name, content in contents.items():
+                    objects[name] = self._put(folder, content)
+                sync(self.store.path)
+                sync(folder)
+                replace_text(file, manifest_text(Manifest(objects, metadata, self._ranks, generation)))
         except OSError as error:
             if isinstance(error, FileNotFoundError) and self.store.checkpoints():
                 return  # Another writer has removed it in favour of a better one.
@@ -109,15 +115,36 @@ class Writer:
             raise
         self.committed = sequence
 
-    def _put(self, folder: Path, content: Path | Chunks) -> Object:
-        draft = folder / f"draft-{self._rank}"
+    @contextmanager
+    def working_on(self, sequence: int, *, urgent: bool = False) -> Iterator[None]:
+        """Holds a locked file by which others see that this rank is alive. `urgent` asks them for their parts."""
+        (folder := self._folder(sequence)).mkdir(parents=True, exist_ok=True)
+        if urgent:
+            (folder / _URGENT).touch()
+        sign = folder / f"writing-{secrets.token_hex(4)}"
         try:
-            sha256 = sha256_of(content.rename(draft)) if isinstance(content, Path) else write_hashed(draft, content)
-            if not self._link(stored := object_in(folder, sha256)):
-                sync(draft)
-                draft.replace(stored.file)
+            with sign.open("w") as opened:
+                while light.try_lock(opened.fileno()) == "held":  # Somebody is just looking at it.
+                    time.sleep(0.01)
+                yield
         finally:
-            draft.unlink(missing_ok=True)
+            sign.unlink(missing_ok=True)
+
+    def is_urgent(self, sequence: int) -> bool:
+        return os.path.exists(self._folder(sequence) / _URGENT)
+
+    def _folder(self, sequence: int) -> Path:
+        return self.store.path / f"{self._name}@{self._incarnation}@{sequence}"
+
+    def _put(self, folder: Path, content: Content) -> Object:
+        """Stores an object, and writes nothing if the store has an equal one."""
+        if not self._link(stored := object_in(folder, sha256_of(content))):
+            with replacing(stored.file) as draft:
+                if isinstance(content, Path):
+                    content.rename(draft)
+                else:
+                    with draft.open("wb") as file:
+                        file.writelines(content)
         return stored
 
     def _link(self, wanted: Object) -> bool:
@@ -142,7 +169,17 @@ def _manifest_file(folder: Path, rank: int) -> Path:
     return folder / f"manifest-{rank}.json"
 
 
-def _has_just_grown(folder: Path) -> bool:
-    with suppress(OSError):
-        return any(abs(time.time() - one.stat().st_mtime) < _QUIET_S for one in (folder, *folder.iterdir()))
-    return False
+def _is_being_written(folder: Path) -> bool:
+    try:
+        files = [one.lstat() for one in (folder, *folder.iterdir())]
+        has_writer = any(map(_is_locked, folder.glob("writing-*")))
+    except OSError as error:  # A file that has just gone shows progress too.
+        return isinstance(error, FileNotFoundError) and folder.exists()
+    patience_s = _STUCK_S + sum(one.st_size for one in files) / _SLOWEST_BYTES_PER_S if has_writer else QUIET_S
+    return any(abs(time.time() - one.st_mtime) < patience_s for one in files)
+
+
+def _is_locked(file: Path) -> bool:
+    """Returns True also on a file system that has no locks."""
+    with file.open() as opened:
+        return light.try_lock(opened.fileno(), exclusive=False) != "locked"

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-from diloco._checkpoint.atomic import Chunks
 from diloco._checkpoint.manifest import WEIGHTS, Checkpoint, Metadata
-from diloco._checkpoint.store import Store, Writer
+from diloco._checkpoint.store import Content, Store, Writer
 
 _KEPT = 2
 
@@ -22,7 +19,7 @@ def ranked_copies(store: Store) -> list[Checkpoint]:
     return sorted(copies, key=rank)
 
 
-def commit_copy(writer: Writer, sequence: int, weights: Path | Chunks, metadata: Metadata) -> None:
+def commit_copy(writer: Writer, sequence: int, weights: Content, metadata: Metadata) -> None:
     """Stores one rank's part of a copy, and removes the copies that better ones have replaced. Raises OSError."""
     writer.commit(sequence, {WEIGHTS: weights}, metadata)
     for copy in ranked_copies(writer.store)[_KEPT:]:

@@ -123,9 +123,9 @@ class Closing:
                     self.keeper.close()
             if first and context.telemetry.metrics:
                 flush_s = max(min(_GOODBYE_S, flush_s), flush_s - context.telemetry.metrics.close(flush_s))
-            if first and context.courier:  # The exit checkpoint needs the other half of the time.
+            if first and context.uploader:  # The exit checkpoint needs the other half of the time.
                 begun = time.perf_counter()
-                context.courier.close(flush_s / 2)
+                context.uploader.close(flush_s / 2)
                 flush_s -= min(flush_s / 2, time.perf_counter() - begun)
             self._session.native.close(flush_s)
         finally:

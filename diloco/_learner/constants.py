@@ -18,7 +18,7 @@ from torch import Tensor
 from diloco._base.errors import name_list
 from diloco._base.light import light
 from diloco._checkpoint.atomic import replacing
-from diloco._checkpoint.export.courier import Courier
+from diloco._checkpoint.export.uploader import Uploader
 from diloco._learner.parts.session import Session
 from diloco._model.parameters import Parameter
 from diloco._model.values.buffers import Buffer, Buffers
@@ -30,7 +30,7 @@ _ROTARY = re.compile(r"rotary|inv_freq|freqs_cis")  # A run of version 0.2 has n
 
 
 class Constants:
-    """Make it before the learner joins."""
+    """Finds the changed constants, and keeps the script's values. Make it before the learner joins."""
 
     def __init__(self, untrained: Untrained, reshaped: Collection[Buffer]) -> None:
         self._untrained = untrained
@@ -38,7 +38,7 @@ class Constants:
         self._changed = {one.name: one.tensor for one in reshaped}
         self._first: dict[str, str] = {}  # digests of the values with which the run began
         self._dropped: list[str] = []
-        self._untold = False
+        self._report_is_due = False
         self._fragments = 0
 
     def computed(self) -> list[Parameter]:
@@ -49,45 +49,48 @@ class Constants:
         return bool(self._own)
 
     def joined(
-        self, session: Session, buffers: Buffers, courier: Courier | None, fixed: dict[str, str], *, has_weights: bool
+        self, session: Session, buffers: Buffers, uploader: Uploader | None, fixed: dict[str, str], *, has_weights: bool
     ) -> None:
-        """All ranks call it together. `fixed` has this learner's digests."""
-        self._session, self._buffers, self._courier = session, buffers, courier
+        """Compares this learner's digests in `fixed` with the run's. All ranks call it together."""
+        self._session, self._buffers, self._uploader = session, buffers, uploader
         names, self._first, trained, self._fragments = session.ranks.of_leader(lambda: _of_run(session, has_weights))
         masks = [mask for mask in self._untrained.masks if names and self._first.get(mask.name) != fixed[mask.name]]
         self._changed |= {mask.name: mask.tensor for mask in masks if " " in fixed[mask.name]}
         self._dropped = sorted(self._untrained.transient().intersection(names))
         may_differ = {name for name in fixed if self._first.get(name) != fixed[name] or _ROTARY.search(name)}
         self._own = {one: values for one, values in self._own.items() if trained and one.name in may_differ}
-        self._untold = bool(names)
+        self._report_is_due = bool(names)
         self.look(for_the_last_time=has_weights)
 
     def after_adoption(self) -> None:
-        """The first weights come one fragment at a time. Only rank 0 knows which, so the others look for two syncs."""
+        """Looks at the first weights as they come. Only rank 0 knows which have, so the others look for two syncs."""
         is_due = self._session.ranks.rank == 0 or self._session.native.stats()["adoptions"] >= 2 * self._fragments
         self.look(for_the_last_time=is_due and self._session.ever_adopted())
 
     def look(self, *, for_the_last_time: bool) -> None:
-        """Call it when global weights have been adopted. The file of the last start stays until all are known."""
+        """Restores constants that an adoption has replaced. The file of the last start stays until all are known."""
         found = {one: own for one, own in self._own.items() if self._is_replaced(one, own)}
         self._own = {} if for_the_last_time else {one: own for one, own in self._own.items() if one not in found}
         if found:
             self._buffers.keep_local(found)
             self._changed |= {buffer.name: buffer.tensor for buffer in found}
-            self._untold = True
-        if self._untold and not self._own:
-            self._untold = False
-            self._tell()
+            self._report_is_due = True
+        if self._report_is_due and not self._own:
+            self._report_is_due = False
+            self._report()
 
     def _is_replaced(self, buffer: Buffer, own: Tensor) -> bool:
-        """Other devices and dtypes compute slightly different values, most of all near a change of sign."""
+        """Returns whether it now has the run's first values.
+
+        Other devices and dtypes compute slightly different ones.
+        """
         own, now = own.double(), buffer.numbers.cpu().double()
         if torch.allclose(own, now, rtol=0.01, atol=0.01 * float(own.max()) if own.min() < 0 < own.max() else 0.0):
             return False
         is_first = digests([Parameter(buffer.name, buffer.tensor)], [])[buffer.name] == self._first.get(buffer.name)
         return is_first or (bool(_ROTARY.search(buffer.name)) and is_computed(buffer.tensor))
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         stages = self._session.ranks.island.model.stage_of if self._session.ranks.island else [0]
         if stages.index(stages[self._session.ranks.rank]) != self._session.ranks.rank:
             return
@@ -98,19 +101,19 @@ class Constants:
         self._session.described["constants"] = (
             f"changed ({zlib.crc32(str(sorted(sizes)).encode()):08x})" if sizes else "original"
         )
-        why_not = self._store(self._courier, self._session.ranks.rank)
+        why_not = self._store(self._uploader, self._session.ranks.rank)
         if names := [*self._changed, *self._dropped]:
             text = f"the script's constant buffers {name_list(names)} replace those that the run began with"
             remedy = f". The export keeps the old ones, because {why_not}; save learner.global_state_dict()"
             self._session.warn("script-changed", text + remedy * bool(why_not))
 
-    def _store(self, courier: Courier | None, rank: int) -> str:
+    def _store(self, uploader: Uploader | None, rank: int) -> str:
         """Returns why it could not, or ""."""
-        if not courier:
+        if not uploader:
             return "this learner has no directory of a launch"
         tensors = {name: one.detach().cpu().contiguous().clone() for name, one in self._changed.items()}
         try:
-            file = courier.folder() / f"constants-{rank}.safetensors"
+            file = uploader.folder() / f"constants-{rank}.safetensors"
             if tensors or self._dropped:
                 file.parent.mkdir(parents=True, exist_ok=True)
                 with replacing(file) as draft:
@@ -119,12 +122,12 @@ class Constants:
                 file.unlink(missing_ok=True)
         except OSError as error:
             return f"their file cannot be written ({error})"
-        courier.send(file)
+        uploader.send(file)
         return ""
 
 
 def _of_run(session: Session, has_weights: bool) -> tuple[list[str], dict[str, str], bool, int]:
-    """The names of its tensors, its digests, whether training may have changed its buffers, and its fragments."""
+    """Returns the run's tensor names and digests, whether its buffers may be trained, and its fragment count."""
     if not (versions := session.native.stats()["versions"]):
         return [], {}, False, 0
     tensors, fixed, _ = light.model_in(session.native.outline())
@@ -133,7 +136,7 @@ def _of_run(session: Session, has_weights: bool) -> tuple[list[str], dict[str, s
 
 
 def _has_merged(session: Session) -> bool:
-    """For a learner whose first weights are still on their way."""
+    """Asks the syncer whether all fragments are trained, for a learner whose first weights are on their way."""
     try:
         return all(fragment["version"][1] for fragment in session.status()["fragments"])
     except (ConnectionError, ValueError):

@@ -16,7 +16,7 @@ from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.parts.timing import Timing
-from diloco._learner.recovery.giver import Giver
+from diloco._learner.recovery.donor import Donor
 from diloco._learner.rejoining import rejoin
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
@@ -56,8 +56,8 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     replica = Replica(session, model, parameters, untrained)
     session.open(connector.native(island, untrained.buffers, fixed))
     context = LearnerContext(session, replica, timing)
-    giver = Giver(session.native, replica.state, island)
-    runtime = Runtime(context, giver, constants, connector.ring)
+    donor = Donor(session.native, replica.state, island)
+    runtime = Runtime(context, donor, constants, connector.ring)
     try:
         with context.adopting():
             has_weights = _wait_for_weights(
@@ -66,14 +66,14 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         if island:
             island.joined()
         runtime.tokens_to_repeat = session.progress.trained_before = tokens_before_restart(session)
-        constants.joined(session, replica.buffers, context.courier, fixed, has_weights=has_weights)
+        constants.joined(session, replica.buffers, context.uploader, fixed, has_weights=has_weights)
         runtime.loads.accept()
         warn_of_other_names(session, replica, fixed)
     except BaseException:
         session.native.close(0.0)
         raise
     if not options.local_buffers:
-        context.rejoin = partial(rejoin, connector, fixed, giver)
+        context.rejoin = partial(rejoin, connector, fixed, donor)
     return runtime
 
 

@@ -10,12 +10,12 @@ from diloco._learner.connector import Connector
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
-from diloco._learner.recovery.giver import Giver
+from diloco._learner.recovery.donor import Donor
 from diloco._learner.stand_ins import stand_in
 
 
 def rejoin(
-    connector: Connector, fixed: dict[str, str], giver: Giver, context: LearnerContext, refusal: ValueError
+    connector: Connector, fixed: dict[str, str], donor: Donor, context: LearnerContext, refusal: ValueError
 ) -> None:
     """A native learner's tensors are fixed, so one with stand-ins replaces it. All ranks call this together.
 
@@ -36,7 +36,7 @@ def rejoin(
         if added := replica.parameters[len(connector.parameters) :]:
             native.grow([parameter.given() for parameter in added])
     context.use(native, island)
-    giver.use(native, island)
+    donor.use(native, island)
     if island:
         native.join(0.0, session.write_log)  # It starts the exchanges between the ranks.
     steps, tokens = session.progress.crossed.steps, session.progress.crossed.tokens

@@ -23,7 +23,7 @@ from diloco._learner.data import unattached
 from diloco._learner.late_load import LateLoads
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.placement import Placement, RingOptions
-from diloco._learner.recovery.giver import Giver
+from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.keeper import Keeper
 from diloco._learner.recovery.load import Replay, load
 from diloco._learner.recovery.positions import continue_loaders
@@ -31,7 +31,7 @@ from diloco._learner.recovery.recover import check_travels, recover
 from diloco._learner.recovery.save import account_of_rank, save, save_together
 from diloco._learner.script import Script
 from diloco._learner.starting_over import warn_if_starting_over
-from diloco._learner.template.learner import leave_form
+from diloco._learner.template.writer import leave_template
 from diloco._model.claimed import refuse_claimed
 from diloco._model.dtensor import is_sharded
 from diloco._model.optim.traits import Traits
@@ -79,16 +79,16 @@ class Runtime:
     def __init__(
         self,
         context: LearnerContext,
-        giver: Giver | None = None,
+        donor: Donor | None = None,
         constants: Constants | None = None,
         ring: RingOptions | None = None,
     ) -> None:
         session, replica = context.session, context.replica
-        self.context, self.session, self.replica, self.giver = context, session, replica, giver
+        self.context, self.session, self.replica, self.donor = context, session, replica, donor
         self.loads = LateLoads(session, replica)
         self.closing = Closing(context, self.loads)
-        if giver and (run := of_this_learner()) and run.is_of_a_joined_site:
-            self.closing.keeper = Keeper(session, replica, giver, run)
+        if donor and (run := of_this_learner()) and run.is_of_a_joined_site:
+            self.closing.keeper = Keeper(session, replica, donor, run)
         self.completed_sync = False
         self.tokens_to_repeat = 0
         self._script, self._constants = Script(session, replica.state), constants
@@ -131,7 +131,7 @@ class Runtime:
         self._views += [parameter for parameter in parameters if parameter.real is not parameter.tensor]
         self.replica.watch.add(parameters)
         if self.session.progress.steps:
-            leave_form(self.session, self.replica, self.context.courier)
+            leave_template(self.session, self.replica, self.context.uploader)
 
     def step(self, tokens: int, lr: float) -> StepResult:
         """Does the work between two steps. It runs with a cold cache, so each line costs ten times what it seems to."""
@@ -168,7 +168,7 @@ class Runtime:
         report("trains", session)
         if session.syncer and not session.closed:
             self._traits = Traits(tensors, self.replica.state.optimizer)
-            leave_form(session, self.replica, self.context.courier)
+            leave_template(session, self.replica, self.context.uploader)
 
     def _report_step(self) -> None:
         """Tells the syncer and the loaders of the step. Steps that are replayed from a checkpoint have no data."""
@@ -210,8 +210,8 @@ class Runtime:
     def _while_held(self) -> None:
         """Answers requests for state while lockstep holds the step, since the learner that it waits for may ask."""
         self.session.write_log()
-        if self.giver is not None and self.session.native.wanted_parcels():
-            self.giver.answer_while_held(self.session.progress.total_steps())
+        if self.donor is not None and self.session.native.wanted_objects():
+            self.donor.answer_while_held(self.session.progress.total_steps())
 
     def _after_boundary(self, adopted: int, island_tokens: int) -> None:
         self.loads.after_boundary(adopted=adopted > 0)
@@ -223,9 +223,9 @@ class Runtime:
             self._script.after_step()
 
     def _offer_and_store_state(self, has_news: bool) -> None:
-        giver, closing = self.giver, self.closing
-        if giver is not None and (has_news or giver.kept or giver.pool.active):
-            giver.after_step(self.session.progress.total_steps(), partial(account_of_rank, self.session))
+        donor, closing = self.donor, self.closing
+        if donor is not None and (has_news or donor.kept or donor.pool.active):
+            donor.after_step(self.session.progress.total_steps(), partial(account_of_rank, self.session))
         if closing.keeper is not None:
             closing.keeper.after_step(closing.checkpointer)
         if closing.checkpointer is not None:
@@ -256,8 +256,8 @@ class Runtime:
         tensors, self._carried = self._carried, []
         if refused:
             self.loads.put_back()
-            if self.giver is not None:
-                self.giver.note_reset()
+            if self.donor is not None:
+                self.donor.note_reset()
             tensors += [self.replica.parameters[at].tensor for at in self.replica.anchors.parameters_among(refused)]
         return tensors
 

@@ -29,7 +29,7 @@ class Download:
         return all(event.query() for event in self._events)
 
     def get(self) -> list[Tensor]:
-        """The values on the CPU. This waits until they have arrived."""
+        """Returns the values on the CPU. This waits until they have arrived."""
         for event in self._events:
             event.synchronize()
         return self._values

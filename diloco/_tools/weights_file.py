@@ -7,8 +7,8 @@ from pathlib import Path
 
 import torch
 
+from diloco._base.safetensors import lay_out
 from diloco._checkpoint.atomic import replacing
-from diloco._model.state.safetensors_header import lay_out
 from diloco._model.values.forms import Stored, restored
 
 

@@ -18,11 +18,11 @@ from diloco._base.display.command import CommandError, exits, handling, say
 from diloco._base.interruptible import result_of, started
 from diloco._checkpoint.atomic import replacing
 from diloco._checkpoint.export.download import Download, Sink
+from diloco._checkpoint.export.extra_files import download_constants, download_template, extra_files_of, template_of
 from diloco._checkpoint.export.folder import draft_in, fill, is_free
 from diloco._checkpoint.export.from_state import StoredWeights, UnreadableError
 from diloco._checkpoint.export.held import Held
 from diloco._checkpoint.export.model_file import ModelFile
-from diloco._checkpoint.export.supplements import download_constants, download_form, form_of, supplements_of
 from diloco._checkpoint.export.to_file import Draft, drafted
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco.cli.options import KeyFile, SyncerKeyFile
@@ -43,7 +43,9 @@ def run_export(
             metavar="FILE.safetensors|FOLDER/", help="A file, replaced atomically, or a folder, with its slash."
         ),
     ],
-    timeout_s: Annotated[float, typer.Option("--timeout-s", min=1.0, help="Time limit for a running syncer.")] = 3600.0,
+    timeout_s: Annotated[
+        float, typer.Option("--timeout-s", min=1.0, help="How long a running syncer may send nothing.")
+    ] = 3600.0,
     key_file: KeyFile = None,
     syncer_key_file: SyncerKeyFile = None,
     reuse: Annotated[
@@ -69,7 +71,7 @@ def run_export(
             _to_folder(source, reach, output, export)
         else:
             print(f"{output}: {export(output)}")
-            if not output.suffix and _form_in(source):
+            if not output.suffix and _template_in(source):
                 say("export", f"{output} is one file. A name that ends with a slash gives the framework's folder")
     return 0
 
@@ -80,31 +82,31 @@ def _to_folder(source: str, reach: Callable[[], Target], folder: Path, export: C
     if not is_free(folder):
         raise CommandError(f"expected a new or empty folder, or an unchanged export, and {folder} has other contents")
     with _writing(folder), draft_in(folder) as draft:
-        if not (form := _form_in(source) or _form_of_syncer(source, reach, draft)):
+        if not (template := _template_in(source) or _template_of_syncer(source, reach, draft)):
             raise CommandError(
                 f"cannot write {folder}: a folder needs a launch whose learners have trained a framework's model "
                 f"(docs/guides/model.md), and {source} has none. Name a FILE.safetensors instead"
             )
         what = export(exported := draft / "exported.safetensors")
-        print(f"The global weights for {folder}: {what}\n{fill(form, exported, folder, draft)}")
+        print(f"The global weights for {folder}: {what}\n{fill(template, exported, folder, draft)}")
 
 
-def _form_in(source: str) -> Path | None:
-    return form_of(folder) if (folder := _supplements_in(source)) else None
+def _template_in(source: str) -> Path | None:
+    return template_of(folder) if (folder := _extra_files_in(source)) else None
 
 
-def _form_of_syncer(source: str, reach: Callable[[], Target], draft: Path) -> Path | None:
+def _template_of_syncer(source: str, reach: Callable[[], Target], draft: Path) -> Path | None:
     if Path(source).is_dir() and not has_joined(Path(source)):
         return None
     target = reach()
-    download_form(target.address, target.keys, draft)
-    return form_of(draft)
+    download_template(target.address, target.keys, draft)
+    return template_of(draft)
 
 
 @contextmanager
 def _with_constants(source: str, target: Target, model: ModelFile, file: Path) -> Iterator[Draft]:
     """A draft that gets the site's changed constants, or else the syncer's. Those arrive beside the weights."""
-    if (own := _supplements_in(source)) and (supplements_of(own) or not has_joined(Path(source))):
+    if (own := _extra_files_in(source)) and (extra_files_of(own) or not has_joined(Path(source))):
         with drafted(model, file, own) as draft:
             yield draft
         return
@@ -117,7 +119,7 @@ def _with_constants(source: str, target: Target, model: ModelFile, file: Path) -
             wait([arriving], timeout=1.0)
 
 
-def _supplements_in(source: str) -> Path | None:
+def _extra_files_in(source: str) -> Path | None:
     if not Path(source).is_dir():
         return None
     from diloco._launcher.state.site_copy import learners_directory
@@ -149,10 +151,10 @@ def _to_file(source: str, reach: Callable[[], Target], reuse: Path | None, timeo
     return _described(file, model, got.versions)
 
 
-def _convert(folder: Path, supplements: Path, file: Path) -> str:
+def _convert(folder: Path, extra_files: Path, file: Path) -> str:
     weights = StoredWeights(folder)
     with _writing(file):
-        weights.export(file, supplements)
+        weights.export(file, extra_files)
     for text in weights.damage:
         say("export", text)
     return _described(file, weights.model, weights.versions)

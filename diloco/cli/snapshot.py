@@ -18,8 +18,8 @@ from diloco._base.display.command import CommandError, exits, handling, say
 from diloco._base.display.figures import nearest_text
 from diloco._base.errors import counted
 from diloco._base.light import light
-from diloco._base.shard_status import written_off
-from diloco._checkpoint.export.supplements import copy_supplements, download_constants, download_form
+from diloco._checkpoint.collect import snapshot
+from diloco._checkpoint.export.extra_files import copy_extra_files, download_constants, download_template
 from diloco.cli.options import KeyFile, Run, SyncerKeyFile
 from diloco.cli.target import find, has_joined
 
@@ -52,7 +52,7 @@ def run_snapshot(
         target = find(syncer, key_file, syncer_key_file)
         keys = {"key_file": target.key_file, "syncer_key_file": target.syncer_key_file}
         with handling(signal.default_int_handler, signal.SIGTERM):  # like Ctrl-C, it leaves no partial directory
-            index = diloco.snapshot(
+            index = snapshot(
                 target.address, folder, patience_s=patience_s, progress=progress, learners=learners, **keys
             )
     except (OSError, ValueError) as error:
@@ -61,9 +61,9 @@ def run_snapshot(
         raise CommandError("nothing was written: interrupted", 130) from None
     try:
         if Path(syncer).is_dir() and not has_joined(Path(syncer)):
-            copy_supplements(Path(syncer), folder)
+            copy_extra_files(Path(syncer), folder)
         elif download_constants(target.address, target.keys, folder):
-            download_form(target.address, target.keys, folder)
+            download_template(target.address, target.keys, folder)
     except (OSError, ValueError) as error:
         say("snapshot", f"it lacks the model's configuration, frozen weights or changed constants: {error}")
     for name, why in index["missing"].items():
@@ -77,6 +77,6 @@ def run_snapshot(
     )
     with suppress(OSError):  # The run may have ended since.
         status = diloco.status(target.address, key_file=target.key_file, syncer_key_file=target.syncer_key_file)
-        if nearest := nearest_text(status, light.stored_state(folder)[1] - written_off(status)):
+        if nearest := nearest_text(status, light.stored_state(folder)[1]):
             print(f"nearest figures: {nearest}")
     return 3 if index["missing"] else 0

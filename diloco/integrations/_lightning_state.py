@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from diloco._base.errors import log_warning
-from diloco._model.state.parcel import as_bytes, pack, unpack
+from diloco._model.state.serialise import as_bytes, pack, unpack
 from diloco._model.state.state import FrameworkState
 
 

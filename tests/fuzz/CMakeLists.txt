@@ -19,7 +19,7 @@ fuzzed_sources(kernels kernels/cpu bf16 quantise topk adopt fragment_diff invers
 fuzzed_sources(codec codec codec exponents parts)
 fuzzed_sources(codec outer outer)
 fuzzed_sources(merge merge arrival_screen weights mean_merge rda_merge next_state run_merge image init_fragment merge_job iso newton_schulz buffer_merge)
-fuzzed_sources(frame wire fetch header)
+fuzzed_sources(frame wire objects header)
 fuzzed_sources(frame transport frame_check)
 fuzzed_sources(frame core reassembly)
 fuzzed_sources(message wire fields handshake round_messages ctl_messages lease_messages figure_messages msgpack)

@@ -6,7 +6,7 @@
 
 #include "diloco/codec/exponents.h"
 #include "diloco/transport/frame_check.h"
-#include "diloco/wire/fetch.h"
+#include "diloco/wire/objects.h"
 #include "fuzz.h"
 
 using namespace diloco;
@@ -40,8 +40,11 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (header->protocol != kProtocolVersion) return 0;
   require(header->payload_bytes == payload.size() && header->checksum == payload_checksum(payload), "the payload is whole");
   require(std::ranges::equal(encode_header(*header), head), "the header encodes to the same bytes");
-  if (const auto fetch = decode_fetch(*header, &why)) {
-    require(fetch->count <= kFetchPieceElements && decode_fetch(fetch_header(*fetch), &why) == fetch, "a FETCH survives encoding");
+  if (const auto request = decode_object_request(*header, payload, &why)) {
+    const OutFrame again = request_frame(*request);
+    require(decode_object_request(again.header, again.payload(), &why) == request, "an OBJECT_REQUEST survives encoding");
+    require(request->offset + request->count >= request->offset, "its range does not wrap");
+    for (std::string_view name = request->name; !name.empty();) pop_number(name);
   }
   return 0;
 }

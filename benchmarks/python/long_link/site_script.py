@@ -17,7 +17,7 @@ def main(millions: str, step_s: str, steps_file: str, recover: str = "") -> None
     model = torch.nn.ModuleList(torch.nn.Linear(inputs, WIDTH, bias=False) for _ in range(LAYERS))
     optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), lr=1e-5, fused=True), model)
     if recover:
-        optimizer.recover()
+        optimizer.recover(data=diloco.data.ShareLoader(range(8), (0, 1)))  # Without data=, the moments travel whole.
     torch.seed()
     for weight in model.parameters():
         weight.grad = torch.randn_like(weight)

@@ -24,7 +24,7 @@ diloco_layer(core
     lengths.cpp
     memory_budget.cpp
     outbox.cpp
-    parcel_desk.cpp
+    object_desk.cpp
     part_core.cpp
     part_link.cpp
     reassembly.cpp
@@ -37,9 +37,9 @@ diloco_layer(core
     syncer/collector.cpp
     syncer/context.cpp
     syncer/extrapolator.cpp
-    syncer/fetches.cpp
+    syncer/transfers.cpp
     syncer/figures.cpp
-    syncer/supplements.cpp
+    syncer/objects.cpp
     syncer/finishing.cpp
     syncer/fragment_table.cpp
     syncer/growth.cpp
@@ -58,7 +58,7 @@ diloco_layer(core
     syncer/publisher.cpp
     syncer/round_table.cpp
     syncer/session_table.cpp
-    syncer/state_relay.cpp
+    syncer/snapshots.cpp
     syncer/data_record.cpp
     syncer/journal.cpp
     syncer/leases.cpp

@@ -211,12 +211,12 @@ struct Cut {
   std::uint64_t tokens = 0;  // this, `from` and `to` are known to the leader of an island only
   std::vector<Work> fragments;
 };
-struct ParcelAsked {  // a DONOR_REQUEST, for the shell's ParcelDesk; `name` lives as long as the event's payload
+struct ObjectAsked {  // an OBJECT_REQUEST, for the shell's ObjectDesk; `name` lives as long as the event's payload
   Header header;
   std::span<const std::byte> name;
 };
 using LearnerAction = std::variant<ConnectChannel, DropChannel, SendOn, Stage, AdoptFragment, PrepareAdoption, Discard,
-                                   Progress, Rejected, GaveUp, Closed, Cut, ParcelAsked, Log>;
+                                   Progress, Rejected, GaveUp, Closed, Cut, ObjectAsked, Log>;
 
 // Processes that train one copy of the model together.
 struct IslandOptions {
@@ -239,7 +239,7 @@ struct LearnerCoreOptions {
   Digest own_weights = 0;            // as in HELLO
   Source source = Source::kBare;     // likewise
   std::string timeline;              // likewise
-  bool gives_state = false;          // the shell answers ParcelAsked
+  bool gives_state = false;          // the shell answers ObjectAsked
   std::optional<IslandOptions> island;
   std::function<std::uint64_t()> random;  // jitter of the back-off
   // Copies bytes [offset, offset + out.size()) of the anchor payload of `fragment` (called inside handle()).

@@ -126,7 +126,7 @@ class PartCore::Impl {
     };
     switch (header.type) {
       case MessageType::kHeartbeat: break;
-      case MessageType::kDonorRequest: actions.push_back(ParcelAsked{header, frame.payload}); break;
+      case MessageType::kObjectRequest: actions.push_back(ObjectAsked{header, frame.payload}); break;
       case MessageType::kCredit:
         link.bulk().grant(header.offset);
         pump(link);

@@ -24,6 +24,7 @@
 #include "diloco/merge/merge.h"
 #include "diloco/wire/frame.h"
 #include "diloco/wire/messages.h"
+#include "diloco/wire/objects.h"
 
 namespace diloco {
 
@@ -33,7 +34,7 @@ struct FrameEvent {  // a frame from a peer; payload valid during handle() only
   Header header;
   std::span<const std::byte> payload;
   std::string_view admitted_as = {};  // learner ids that the peer's key may use (core/admission.h); "" = no keys
-  bool loopback = false;  // the peer is on this machine; the shell finds that out only for CTL and MARKER
+  bool loopback = false;  // the peer is on this machine; the shell finds that out only for CTL and OBJECT_REQUEST
 };
 struct BytesEvent {  // a part of a frame has come from a peer
   PeerId peer = 0;
@@ -58,12 +59,15 @@ struct Persisted {
   FragmentId fragment = 0;
   Version version;
 };
+struct FileServed {
+  OutFrame reply;
+};
 struct Tick {};
 struct ShutdownEvent {  // finish the open rounds or give up after this long
   Seconds give_up_after_s = 10.0;
 };
 using SyncerEvent =
-    std::variant<FrameEvent, BytesEvent, PeerGoneEvent, ScreenDone, MergeDone, InitDone, Persisted, Tick, ShutdownEvent>;
+    std::variant<FrameEvent, BytesEvent, PeerGoneEvent, ScreenDone, MergeDone, InitDone, Persisted, FileServed, Tick, ShutdownEvent>;
 
 // ---- actions ----
 struct SendTo {
@@ -102,12 +106,10 @@ struct Record {  // one line of the event log, JSON
 struct Stopped {  // shutdown is complete; text says how
   std::string text;
 };
-struct ServeSupplement {  // The shell answers the peer.
-  PeerId peer = 0;
-  Header request;
-  std::string body;
+struct ServeFile {  // answered by FileServed
+  ObjectRequest request;
 };
-using SyncerAction = std::variant<SendTo, CutPeer, RunScreen, RunInit, RunMerge, Persist, Log, Record, Stopped, ServeSupplement>;
+using SyncerAction = std::variant<SendTo, CutPeer, RunScreen, RunInit, RunMerge, Persist, Log, Record, Stopped, ServeFile>;
 
 struct SyncerCoreOptions {
   Settings settings;

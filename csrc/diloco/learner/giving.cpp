@@ -1,4 +1,4 @@
-// What a learner gives of its state: its record at a snapshot's cut, and parcels (core/parcel_desk.h).
+// What a learner gives of its state: its record at a snapshot's cut, and objects (core/object_desk.h).
 #include <utility>
 
 #include "diloco/codec/codec.h"
@@ -18,7 +18,7 @@ void Learner::Impl::route(Cut& action) {
   }
 }
 
-void Learner::Impl::route(ParcelAsked& action) { send_chunks(desk.on_request(action.header, action.name)); }
+void Learner::Impl::route(ObjectAsked& action) { send_chunks(desk.on_request(action.header, action.name)); }
 
 void Learner::Impl::send_chunks(std::vector<OutFrame> chunks) {
   for (OutFrame& chunk : chunks) outbox.emplace_back(SendOn{Channel::kBulk, std::move(chunk)});
@@ -54,18 +54,18 @@ bool Learner::snapshot_goes_on(std::uint32_t colour) const {
   return colour > heard || (colour == heard && impl_->clock.now() < when + impl_->settings().heartbeat_timeout_s);
 }
 
-std::vector<ParcelRequest> Learner::wanted_parcels() const {
+std::vector<WantedObject> Learner::wanted_objects() const {
   const std::lock_guard lock(impl_->mutex);
   return impl_->desk.wanted();
 }
 
-void Learner::give_parcel(std::uint64_t ticket, ConstBufferPtr parcel) {
+void Learner::give_object(std::uint64_t ticket, ConstBufferPtr object) {
   const std::lock_guard lock(impl_->mutex);
-  impl_->send_chunks(impl_->desk.give(ticket, std::move(parcel)));
+  impl_->send_chunks(impl_->desk.give(ticket, std::move(object)));
   impl_->wake_if_needed();
 }
 
-void Learner::decline_parcel(std::uint64_t ticket, const std::string& why) {
+void Learner::decline_object(std::uint64_t ticket, const std::string& why) {
   const std::lock_guard lock(impl_->mutex);
   impl_->send_chunks(impl_->desk.decline(ticket, why));
   impl_->wake_if_needed();

@@ -14,7 +14,7 @@
 #include <vector>
 
 #include "diloco/core/learner_core.h"
-#include "diloco/core/parcel_desk.h"
+#include "diloco/core/object_desk.h"
 #include "diloco/learner/parameter_store.h"
 #include "diloco/learner/phases.h"
 #include "diloco/learner/rank_group.h"
@@ -50,7 +50,7 @@ struct LearnerOptions {
   std::uint32_t staging_threads = 1;  // that stage and adopt at a boundary, the training thread among them
   std::string ledger_dir;            // "" = no ledger file
   Seconds linger_s = 2.0;            // close(): bound on sending what is queued
-  bool gives_state = false;          // the caller looks after take_cut() and wanted_parcels()
+  bool gives_state = false;          // the caller looks after take_cut() and wanted_objects()
   std::optional<IslandMember> island;
   std::function<void(LogLevel, const std::string&)> log;  // called on the training thread only (from boundary() etc.)
   std::shared_ptr<PhaseObserver> phases;                  // may be null
@@ -60,7 +60,7 @@ struct BoundaryResult {
   std::vector<std::uint32_t> reset_inner_state;  // tensors (index in the store's layout) whose inner state must be reset
   std::uint32_t adopted = 0;                     // fragments adopted
   Seconds asked_to_finish = 0.0;                 // an operator or a rank wants finish(), in so much time, and close(); 0: nobody
-  bool state_wanted = false;                     // take_cut() or wanted_parcels() has something
+  bool state_wanted = false;                     // take_cut() or wanted_objects() has something
   std::uint64_t tokens = 0;                      // counted at this boundary: in an island those of all ranks, of the last step
   Seconds step_wait_s = 0.0;                     // of the call, waiting for what the training itself had queued on its device
 };
@@ -130,9 +130,9 @@ class Learner {
   // For snapshots and learners that return (docs/guides/recovery.md). Training thread; none of them waits.
   std::optional<RecordedCut> take_cut();               // once; in an island after the same boundary on all ranks
   bool snapshot_goes_on(std::uint32_t colour) const;  // false: nobody will ask for that record any more
-  std::vector<ParcelRequest> wanted_parcels() const;  // each until it is given or declined, or its reader has gone
-  void give_parcel(std::uint64_t ticket, ConstBufferPtr parcel);
-  void decline_parcel(std::uint64_t ticket, const std::string& why);
+  std::vector<WantedObject> wanted_objects() const;  // each until it is given or declined, or its reader has gone
+  void give_object(std::uint64_t ticket, ConstBufferPtr object);
+  void decline_object(std::uint64_t ticket, const std::string& why);
   std::uint64_t largest_fragment() const;              // elements, unsharded; 0 before the first WELCOME
 
   LearnerStats stats() const;  // ranks behind a leader count steps, tokens, adoptions and bytes only

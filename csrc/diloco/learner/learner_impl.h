@@ -60,7 +60,7 @@ struct Learner::Impl {
   // Sockets belong to the I/O thread; the queue keeps the core's order whichever thread fed it.
   void route(ConnectChannel& action) { outbox.emplace_back(action); }
   void route(DropChannel& action) {
-    if (action.shard == 0) desk.clear();  // parcels go through the first shard
+    if (action.shard == 0) desk.clear();  // objects go through the first shard
     outbox.emplace_back(action);
   }
   void route(SendOn& action) { outbox.emplace_back(std::move(action)); }
@@ -106,10 +106,10 @@ struct Learner::Impl {
   std::uint32_t hold(std::unique_lock<std::mutex>& lock, const std::function<void()>& interrupted);
   void wake_if_needed();
 
-  // ---- snapshots and parcels (giving.cpp) ----
+  // ---- snapshots and objects (giving.cpp) ----
 
   void route(Cut& action);
-  void route(ParcelAsked& action);
+  void route(ObjectAsked& action);
   void send_chunks(std::vector<OutFrame> chunks);
   void record_cut(std::size_t adopted);  // if its place is after so many of `adoptions`
 
@@ -215,7 +215,7 @@ struct Learner::Impl {
   std::unique_ptr<PartCore> part;     // a rank's behind the leader
   std::mt19937_64 random;
   std::unique_ptr<LedgerFile> ledger;
-  ParcelDesk desk;
+  ObjectDesk desk;
   std::pair<std::uint32_t, TimePoint> colour_heard;  // last, and when
   std::deque<Outgoing> outbox;
   std::deque<Log> logs;

@@ -6,6 +6,7 @@
 #include <cstdio>
 #include <deque>
 #include <filesystem>
+#include <nlohmann/json.hpp>
 #include <utility>
 
 #include "diloco/base/errors.h"
@@ -95,6 +96,12 @@ std::vector<Folder> all_folders(const std::string& directory) {
   }
 }
 
+std::uint64_t written_off_in(const std::string& data) {
+  const auto record = nlohmann::json::parse(data, nullptr, false);
+  const auto found = record.find("written_off");
+  return found != record.end() && found->is_number_unsigned() ? found->get<std::uint64_t>() : 0;
+}
+
 StoredState state_of(const std::vector<Folder>& folders) {
   StoredState state;
   std::map<FragmentId, const Folder*> holders;
@@ -112,6 +119,7 @@ StoredState state_of(const std::vector<Folder>& folders) {
     tables.push_back(&read.emplace_back(read_trained(folder->path, folder->manifest.fragments[p].front())));
   }
   state.tokens = join_trained(tables).tokens;
+  state.tokens -= std::min(state.tokens, written_off_in(newest_data(folders, {})));
   return state;
 }
 

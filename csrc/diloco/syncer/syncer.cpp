@@ -30,11 +30,11 @@
 #include "diloco/outer/outer.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
+#include "diloco/syncer/extra_files.h"
 #include "diloco/syncer/line_sum.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/syncer/memory_limit.h"
 #include "diloco/syncer/report.h"
-#include "diloco/syncer/supplement_folder.h"
 #include "diloco/syncer/workers.h"
 #include "diloco/storage/keeper.h"
 #include "diloco/storage/shard_folders.h"
@@ -45,7 +45,6 @@ namespace {
 
 constexpr Seconds kStopSlack = 1.0;       // past the time stop() allows, the loop ends whatever the core says
 constexpr std::uint64_t kControlBytes = 16 << 20;  // unsent beside chunks: a WELCOME is about as long as a HELLO
-constexpr int kMostOpenSupplements = 16;
 
 std::string checked_bind(const SyncerOptions& options) {
   const std::string canonical = parse_endpoint(options.bind);
@@ -287,7 +286,7 @@ struct Syncer::Impl {
 
   void take(TransportEvent& event) {
     if (auto* frame = std::get_if<InFrame>(&event)) {
-      const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kMarker;
+      const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kObjectRequest;
       handle(FrameEvent{frame->peer, frame->header, frame->payload, frame->admitted_as, order && transport->is_local(frame->peer)});
       if (frame->header.type == MessageType::kCtl) store_orders();
     } else if (auto* bytes = std::get_if<Arriving>(&event)) {
@@ -402,18 +401,10 @@ struct Syncer::Impl {
                       options.event_log, event_log.last_error()));
     }
   }
-  void execute(ServeSupplement& action) {
-    if (open_supplements == kMostOpenSupplements) {
-      return static_cast<void>(transport->send(action.peer, supplement_reply(SupplementOutcome::kLater, "the syncer's disk is busy")));
-    }
-    ++open_supplements;
+  void execute(ServeFile& action) {
     if (!file_worker) file_worker.emplace(1);
-    file_worker->submit(Workers::Priority::kMerge, [this, work = std::move(action)] {
-      post([this, peer = work.peer, reply = serve_supplement(options.state_dir, work.request, work.body)]() mutable {
-        --open_supplements;
-        if (!stopped) static_cast<void>(transport->send(peer, std::move(reply)));
-      });
-    });
+    file_worker->submit(Workers::Priority::kMerge,
+                        [this, work = std::move(action)] { answer(FileServed{serve_file(options.state_dir, work.request)}); });
   }
   void execute(Log& action) { log(action.level, action.text); }
   void execute(Stopped&) { finish(); }
@@ -505,7 +496,6 @@ struct Syncer::Impl {
   bool asked_for_restart = false;                                     // I/O thread
   TimePoint force_stop_at = std::numeric_limits<double>::infinity();  // I/O thread
   std::uint64_t warned_of_connections = 0;                            // I/O thread
-  int open_supplements = 0;                                           // I/O thread
   std::optional<Workers> file_worker;                                 // I/O thread
   std::atomic<std::uint64_t> bugs{0};
 

@@ -93,19 +93,14 @@ constexpr MessageInfo kMessages[] = {
     {MessageType::kProbe, "PROBE", kProbeFrameBytes},
     {MessageType::kProbeReply, "PROBE_REPLY", 32 * kMiB},  // may be a WELCOME's body
     {MessageType::kCtlReply, "CTL_REPLY", 64 * kKiB},
-    {MessageType::kFetch, "FETCH", 0},
-    {MessageType::kFetchReply, "FETCH_REPLY", 32 * kMiB},  // may be a WELCOME's body
-    {MessageType::kMarker, "MARKER", kMiB},  // a line per learner
-    {MessageType::kDonorOffer, "DONOR_OFFER", kMiB},  // a line per learner
-    {MessageType::kDonorRequest, "DONOR_REQUEST", kMiB},  // a line per tensor of a fragment
-    {MessageType::kDonorChunk, "DONOR_CHUNK", kParcelChunkBytes},
+    {MessageType::kObjectRequest, "OBJECT_REQUEST", kWrittenPieceBytes + kKiB},  // or a name with a line per tensor of a fragment
+    {MessageType::kObjectReply, "OBJECT_REPLY", kObjectPieceBytes},
     {MessageType::kFinish, "FINISH", 0},
     {MessageType::kFinishAck, "FINISH_ACK", 4 * kKiB},
     {MessageType::kCtl, "CTL", 64 * kKiB},
     {MessageType::kLease, "LEASE", kMiB},
     {MessageType::kLeaseReply, "LEASE_REPLY", 4 * kMiB},  // a line per learner
     {MessageType::kFigures, "FIGURES", 64 * kKiB},
-    {MessageType::kSupplement, "SUPPLEMENT", kMiB + kKiB},
 };
 
 MessageInfo info_of(MessageType type) {

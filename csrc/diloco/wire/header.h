@@ -40,12 +40,8 @@ enum class MessageType : std::uint8_t {
   kProbe = 18,     // monitor -> syncer, control, any bytes: asks for `total` bytes back; needs no HELLO
   kProbeReply = 19,  // syncer -> monitor, control: the bytes; or by its flags something else
   kCtlReply = 20,    // syncer -> operator, control, msgpack CtlReply
-  kFetch = 21,       // monitor -> syncer, control, header only: asks for a piece of the weights (fetch.h); needs no HELLO
-  kFetchReply = 22,  // syncer -> monitor, control: the piece; or by its flags something else
-  kMarker = 32,      // operator -> syncer: take a snapshot; back: JSON, what is in it. Needs no HELLO
-  kDonorOffer = 33,  // learner -> syncer, on a connection of its own: who has state to give to `incarnation`? Back: JSON
-  kDonorRequest = 34,  // reader -> syncer -> `part` of `incarnation`: the name of a parcel, or none; `offset` = credit in bytes
-  kDonorChunk = 35,    // the way back, bulk: bytes from `offset` on of a parcel of `total`; `transfer` is the request's
+  kObjectRequest = 21,  // client -> syncer -> learner: a range of a named object (objects.h); needs no HELLO
+  kObjectReply = 22,    // the way back, from a learner on its bulk connection: a piece of it; or by its flags something else
   kFinish = 36,      // control, header only. learner -> syncer: it makes no more steps, and has the rest of its work ready;
                      // syncer -> learner: do so after the present step, and take at most `offset` ms
   kFinishAck = 37,   // syncer -> learner, control: nothing more will be asked for; with kFinishSettled a text may follow
@@ -53,7 +49,6 @@ enum class MessageType : std::uint8_t {
   kLease = 39,       // learner -> shard 0, on a connection of its own, msgpack Lease: samples for `incarnation` to read
   kLeaseReply = 40,  // the way back, msgpack LeaseGrant
   kFigures = 41,     // learner -> shard 0, on a connection of its own, msgpack FigureReport of `incarnation`; back: kCtlReply
-  kSupplement = 42,  // anybody <-> shard 0, on a connection of its own: wire/supplement.h
 };
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings
@@ -64,10 +59,7 @@ constexpr std::uint8_t kFinishStays = 1;    // from a learner: it waits for its 
 constexpr std::uint8_t kFinishSettled = 1;  // ack: waiting longer is of no use; the body says why work is not merged, if any is not
 constexpr std::uint8_t kFinishRunEnded = 2;  // ack, with kFinishSettled: the learner holds the final weights of the run
 constexpr std::uint8_t kMissIdle = 1;       // lockstep: the steps of this window had no tokens
-// Header::flags of kDonorRequest and kDonorChunk.
-constexpr std::uint8_t kDonorEnd = 1;       // request: the reader has gone; chunk: no more comes, and the body is a text, why
-constexpr std::uint8_t kDonorSnapshot = 2;  // request, set by the syncer alone: for the snapshot of `colour`
-constexpr std::uint64_t kParcelChunkBytes = 256 << 10, kParcelWindowBytes = 4 << 20;
+constexpr std::uint64_t kObjectPieceBytes = 256 << 10, kWrittenPieceBytes = 1 << 20;
 const char* message_name(MessageType type);
 
 struct Header {

@@ -6,16 +6,19 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_EXCEPTION, wait
-from dataclasses import dataclass, field
+from contextlib import closing
 from functools import partial
 from typing import NamedTuple
 
 from diloco._base import shard_status
 from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
+from diloco._base.safetensors import DTYPES
+from diloco._checkpoint.client import Client, Request
 from diloco._checkpoint.export.model_file import Spec
 
 _FLUSH_EVERY_S = 0.5
+PIECE_ELEMENTS = light.PIECE_BYTES // 4
 
 
 class Sink(NamedTuple):
@@ -34,20 +37,32 @@ class Downloaded(NamedTuple):
 
 
 class Download:
-    """Raises ConnectionError if a shard fails, and ValueError if the addresses are not those of one run."""
+    """Downloads the global weights.
 
-    def __init__(self, syncer: str, keys: tuple[str, str], timeout_s: float) -> None:
-        self._lines = _connect(syncer, keys, timeout_s)
-        tensors, self.fixed, _ = self._lines[0].model()
-        self.outline = self._lines[0].outline()
-        self.specs = [Spec(*tensor) for tensor in tensors]
+    Raises ConnectionError if a shard fails or sends nothing for `patience_s`, and ValueError if the addresses are not
+    those of one run.
+    """
+
+    def __init__(self, syncer: str, keys: tuple[str, str], patience_s: float) -> None:
+        addresses = shard_status.addresses(syncer)
+        calls = [started(partial(_Shard, addresses, index, keys, patience_s)) for index in range(len(addresses))]
+        try:
+            shard_status.ask(syncer, patience_s, keys, need_all=True)
+            first, *_ = self._shards = [result_of(call) for call in calls]
+        finally:
+            wait(calls, timeout=1.0)
+        for address, shard in zip(addresses, self._shards, strict=True):
+            if shard.sorted_model() != first.sorted_model():
+                raise ValueError(
+                    f"expected the shards of one run, but {addresses[0]} and {address} have different models or "
+                    "plans; correct the list"
+                )
+        self.specs, self.fixed, self.outline = first.specs, first.fixed, first.outline
 
     def into(self, sink: Sink) -> Downloaded:
-        """It can be called once, and ends the connections. The first error stops all shards."""
-        stop = threading.Event()
-        shards = [_Shard(index, line, sink, stop) for index, line in enumerate(self._lines)]
-        self._lines = []
-        running = {started(shard.fill) for shard in shards}
+        """Fills the sink, and ends the connections. The first error stops all shards."""
+        shards = self._shards
+        running = {started(partial(shard.fill, sink)) for shard in shards}
         try:
             while running:
                 done, running = wait(running, _FLUSH_EVERY_S, FIRST_EXCEPTION)
@@ -55,33 +70,11 @@ class Download:
                     call.result()
                 sink.flush()
         finally:
-            stop.set()
+            for shard in shards:
+                shard.stop.set()
             wait(running, timeout=1.0)
         versions = [version for _, version in sorted(pair for one in shards for pair in one.versions.items())]
         return Downloaded(versions, sum(one.reused for one in shards), sum(one.fetched for one in shards))
-
-
-def _connect(syncer: str, keys: tuple[str, str], timeout_s: float) -> list[light.FetchLine]:
-    addresses = shard_status.addresses(syncer)
-    calls = [started(partial(light.FetchLine, one, len(addresses), timeout_s, keys)) for one in addresses]
-    try:
-        shard_status.ask(syncer, timeout_s, keys, need_all=True)
-        lines = [result_of(call) for call in calls]
-    finally:
-        wait(calls, timeout=1.0)
-    for address, line in zip(addresses[1:], lines[1:], strict=True):
-        if _outline(line) != _outline(lines[0]):
-            raise ValueError(
-                f"expected the shards of one run, but {addresses[0]} and {address} have different models or plans; "
-                "correct the list"
-            )
-    return lines
-
-
-def _outline(line: light.FetchLine) -> object:
-    """Each shard lists the tensors in the order of its first learner."""
-    tensors, _, fragments = line.model()
-    return sorted(tensor[:3] for tensor in tensors), [(shard, sorted(blocks)) for shard, blocks in fragments]
 
 
 class _Piece(NamedTuple):
@@ -100,53 +93,68 @@ class _Piece(NamedTuple):
         return self.numel * self.spec.number_bytes
 
 
-@dataclass
 class _Shard:
-    index: int
-    line: light.FetchLine
-    sink: Sink
-    stop: threading.Event
-    versions: dict[int, tuple[int, int]] = field(default_factory=dict)
-    reused: int = 0
-    fetched: int = 0
+    """Downloads the fragments of one shard."""
 
-    def fill(self) -> None:
-        pieces = self._pieces()
+    def __init__(self, addresses: list[str], index: int, keys: tuple[str, str], patience_s: float) -> None:
+        self.stop, self._index = threading.Event(), index
+        self._client = Client(addresses[index], keys, patience_s, while_waiting=partial(_check, self.stop))
+        if not (run := self._client.read("run")):
+            raise ConnectionError(f"{addresses[index]} has no weights yet: no learner has joined")
+        (tensors, self.fixed, self._fragments), self.outline = light.decode_run(run, len(addresses))
+        self.specs = [Spec(*tensor) for tensor in tensors]
+        self.versions: dict[int, tuple[int, int]] = {}
+        self.reused = self.fetched = 0
+
+    def sorted_model(self) -> object:
+        """Returns what all shards of a run agree on. Each lists the tensors in the order of its first learner."""
+        return sorted(spec[:3] for spec in self.specs), [(shard, sorted(blocks)) for shard, blocks in self._fragments]
+
+    def fill(self, sink: Sink) -> None:
         asked: deque[_Piece] = deque()
-        while not self.stop.is_set():
-            if len(asked) < light.FETCH_OPEN_PIECES and (piece := next(pieces, None)):
-                self._ask(piece)
+        with closing(self._client):
+            for piece in self._pieces(sink):
+                if len(asked) == light.MOST_OPEN_REQUESTS:
+                    self._take(asked.popleft(), sink)
+                self._ask(piece, sink)
                 asked.append(piece)
-            elif asked:
-                self._take(asked.popleft())
-            else:
-                return
+            for piece in asked:
+                self._take(piece, sink)
 
-    def _pieces(self) -> Iterator[_Piece]:
-        for fragment, (shard, blocks) in enumerate(self.line.model()[2]):
-            if shard != self.index:
+    def _pieces(self, sink: Sink) -> Iterator[_Piece]:
+        for fragment, (shard, blocks) in enumerate(self._fragments):
+            if shard != self._index:
                 continue
             before = 0
             for name, first, numel in blocks:
-                for at in range(0, numel, light.FETCH_PIECE_ELEMENTS):
-                    count = min(light.FETCH_PIECE_ELEMENTS, numel - at)
-                    yield _Piece(fragment, before + at, self.sink.specs[name], first + at, count)
+                for at in range(0, numel, PIECE_ELEMENTS):
+                    count = min(PIECE_ELEMENTS, numel - at)
+                    yield _Piece(fragment, before + at, sink.specs[name], first + at, count)
                 before += numel
             if before == 0:  # An empty fragment has a version too.
                 yield _Piece(fragment, 0, Spec("", [0], "float32", [], False), 0, 0)
 
-    def _ask(self, piece: _Piece) -> None:
-        """What is held is written at once, because its file may change before the answer comes."""
-        spec = piece.spec
-        if held := self.sink.held(spec.name, piece.start, piece.size):
+    def _ask(self, piece: _Piece, sink: Sink) -> None:
+        """Requests a piece. What is held is written at once, because its file may change before the answer comes."""
+        _check(self.stop)
+        spec, width = piece.spec, DTYPES[piece.spec.wire_dtype].itemsize
+        if held := sink.held(spec.name, piece.start, piece.size):
             held = spec.from_file(held)
-            self.sink.write(spec.name, piece.start, spec.to_file(held))
-        self.line.ask(piece.fragment, piece.in_fragment, piece.numel, spec.wire_dtype, held)
+            sink.write(spec.name, piece.start, spec.to_file(held))
+        size, stamp = piece.numel * width or light.TO_THE_END, light.checksum(held) if held else 0
+        self._client.ask(Request(f"weights/{piece.fragment}", piece.in_fragment * width, size, stamp, spec.wire_dtype))
 
-    def _take(self, piece: _Piece) -> None:
-        self.versions[piece.fragment], data = self.line.take()
-        if data:
-            self.sink.write(piece.spec.name, piece.start, piece.spec.to_file(data))
+    def _take(self, piece: _Piece, sink: Sink) -> None:
+        (reply,) = self._client.pieces()
+        if (first := self.versions.setdefault(piece.fragment, reply.version)) != reply.version:
+            raise ConnectionError(f"expected version {first} of all of fragment {piece.fragment}, got {reply.version}")
+        if reply.data:
+            sink.write(piece.spec.name, piece.start, piece.spec.to_file(reply.data))
             self.fetched += piece.size
         else:
             self.reused += piece.size
+
+
+def _check(stop: threading.Event) -> None:
+    if stop.is_set():
+        raise ConnectionError("the download has been given up")

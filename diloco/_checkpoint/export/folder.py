@@ -1,4 +1,4 @@
-"""Fills a form with exported weights. Only a piece of a tensor is in memory at a time, or the files are mapped."""
+"""Fills a template with exported weights. Only a piece of a tensor is in memory at a time, or the files are mapped."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ import tempfile
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
+from diloco._base.errors import name_list
 from diloco._checkpoint.atomic import replace_text, sync
-from diloco._checkpoint.export.form import Entry, read_form, untrained_file
 from diloco._checkpoint.export.splice import Stored, metadata_of, splice, tensors_in
+from diloco._checkpoint.export.template import Entry, read_template, untrained_file
 
 _LIST = ".diloco-files"  # It names the files that the next export may replace or remove.
 _DRAFT = ".diloco-draft-"
@@ -30,7 +32,12 @@ def is_free(folder: Path) -> bool:
         return not folder.exists()
     if not is_ours(folder):
         return all(one.name.startswith(_DRAFT) for one in folder.iterdir())
-    return all(one.stat().st_mtime <= (folder / _LIST).stat().st_mtime for one in _listed(folder))
+    return not _edited(folder)
+
+
+def _edited(folder: Path) -> list[Path]:
+    """Lists the exported files that have been changed since."""
+    return [one for one in _listed(folder) if one.stat().st_mtime > (folder / _LIST).stat().st_mtime]
 
 
 def _listed(folder: Path) -> list[Path]:
@@ -40,7 +47,7 @@ def _listed(folder: Path) -> list[Path]:
 
 @contextmanager
 def draft_in(folder: Path) -> Iterator[Path]:
-    """A temporary directory on the folder's disk."""
+    """Yields a temporary directory on the folder's disk."""
     is_new = not folder.exists()
     folder.mkdir(parents=True, exist_ok=True)
     for left in folder.glob(f"{_DRAFT}*"):  # by a process that was killed
@@ -54,21 +61,22 @@ def draft_in(folder: Path) -> Iterator[Path]:
                 folder.rmdir()
 
 
-def fill(form_file: Path, exported: Path, folder: Path, draft: Path) -> str:
-    """Returns a sentence that says how to load the folder. Raises OSError or ValueError."""
+def fill(template_file: Path, exported: Path, folder: Path, draft: Path) -> str:
+    """Writes the folder, and returns how to load it. Raises OSError or ValueError."""
     (made := draft / "made").mkdir()
-    form = read_form(form_file, made)
+    template = read_template(template_file, made)
     held = tensors_in(exported)
     held |= {alias: held[name] for alias, name in metadata_of(exported).items() if name in held}
-    held = (tensors_in(untrained_file(form_file, form)) if form.untrained else {}) | held
-    weights = made / ("adapter_model.safetensors" if form.kind == "peft" else "model.safetensors")
-    splice(weights, {key: _part_of(held.get(entry.source), entry) for key, entry in form.entries.items()}, {})
-    if form.kind in ("lightning", "dcp"):
-        _to_checkpoint(form.kind, weights.rename(draft / "mapped.safetensors"), made)
+    held = (tensors_in(untrained_file(template_file, template)) if template.untrained else {}) | held
+    weights = made / ("adapter_model.safetensors" if template.kind == "peft" else "model.safetensors")
+    splice(weights, {key: _part_of(held.get(entry.source), entry) for key, entry in template.entries.items()}, {})
+    if template.kind in ("lightning", "dcp"):
+        _to_checkpoint(template.kind, weights.rename(draft / "mapped.safetensors"), made)
+    remark = _keep_edits(made, folder)
     _move(made, folder)
-    path = json.dumps(str(folder / "model.ckpt" if form.kind == "lightning" else folder), ensure_ascii=False)
-    path = shlex.quote(str(folder.absolute())) if form.kind == "dcp" else path
-    return f"Load the model with {form.load.replace('PATH', path)}"
+    path = json.dumps(str(folder / "model.ckpt" if template.kind == "lightning" else folder), ensure_ascii=False)
+    path = shlex.quote(str(folder.absolute())) if template.kind == "dcp" else path
+    return f"{remark}Load the model with {template.load.replace('PATH', path)}"
 
 
 def _part_of(stored: Stored | None, entry: Entry) -> Stored:
@@ -112,8 +120,20 @@ def _hyperparameters(file: Path) -> dict[str, object]:
         raise ValueError(f"expected a dictionary of plain values in {file.name} ({type(error).__name__})") from None
 
 
+def _keep_edits(made: Path, folder: Path) -> str:
+    """Sets aside the user's files that the export would replace. Returns a line about them, or ""."""
+    added = {folder / one.name for one in made.iterdir()} - set(_listed(folder))
+    if not (edits := sorted({*_edited(folder), *filter(Path.exists, added)})):
+        return ""
+    aside = next(one for number in count(1) if not (one := folder / f"edited-{number}").exists())
+    aside.mkdir()
+    for one in edits:
+        one.rename(aside / one.name)
+    return f"Your version of {name_list([one.name for one in edits])} is now in {aside}, since the model is new.\n"
+
+
 def _move(made: Path, folder: Path) -> None:
-    """Files that the user has added stay."""
+    """Replaces the folder's exported files. Files that the user has added stay."""
     new = {one.name for one in made.iterdir()}
     for one in made.rglob("*"):
         sync(one)

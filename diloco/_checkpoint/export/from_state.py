@@ -21,9 +21,9 @@ class StoredWeights:
         self.versions: list[tuple[int, int]] = []  # of the last export, by fragment
         self.damage: list[str] = []  # what that had to leave out
 
-    def export(self, file: Path, supplements: Path) -> None:
+    def export(self, file: Path, extra_files: Path) -> None:
         self.versions.clear()
-        with drafted(self.model, file, supplements) as draft:
+        with drafted(self.model, file, extra_files) as draft:
             for index, (_, blocks) in enumerate(self._fragments):
                 values = memoryview(self._read(index))
                 for name, first, numel in blocks:

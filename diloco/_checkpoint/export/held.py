@@ -11,7 +11,7 @@ from diloco._checkpoint.export.model_file import ModelFile
 
 
 class Held:
-    """Calls `say` if the file is of no use."""
+    """Reads pieces of an earlier export. It calls `say` if the file is of no use."""
 
     def __init__(self, path: Path | None, model: ModelFile, say: Callable[[str], None]) -> None:
         self._path = path
@@ -24,7 +24,7 @@ class Held:
             say(f"everything is downloaded, since {path} cannot be reused: {getattr(error, 'strerror', error)}")
 
     def read(self, name: str, start: int, size: int) -> bytes:
-        """These bytes of a tensor, or none if the file does not have them all. Any thread may call it."""
+        """Returns these bytes of a tensor, or none if the file does not have them all. Any thread may call it."""
         if self._path is None or name not in self._starts:
             return b""
         try:
@@ -36,7 +36,7 @@ class Held:
 
 
 def _starts_in(path: Path, model: ModelFile) -> dict[str, int]:
-    """Where the tensors begin that have the model's dtype and shape, under any of their names."""
+    """Returns where the tensors begin that have the model's dtype and shape, under any of their names."""
     (head, begin), size = read_head(path), path.stat().st_size
     starts = {}
     for spec in model.specs.values():

@@ -23,7 +23,7 @@ class Stored(NamedTuple):
 
 
 def metadata_of(file: Path) -> dict[str, str]:
-    """Raises ValueError if the head does not fit the file."""
+    """Returns a file's metadata. Raises ValueError if the head does not fit the file."""
     try:
         with safe_open(file, "numpy") as opened:
             return dict(sorted((opened.metadata() or {}).items()))
@@ -43,7 +43,7 @@ def tensors_in(file: Path) -> dict[str, Stored]:
 
 
 def splice(file: Path, tensors: Mapping[str, Stored], metadata: Mapping[str, str]) -> None:
-    """The file is replaced atomically, so it may be one of the sources."""
+    """Writes the tensors. The file is replaced atomically, so it may be one of the sources."""
     head, places = lay_out({name: (one.dtype, one.shape) for name, one in tensors.items()}, metadata)
     with replacing(file) as draft, draft.open("wb") as out:
         out.write(head)

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from diloco._checkpoint.atomic import replacing, sync
 from diloco._checkpoint.export.constants import apply_constants
+from diloco._checkpoint.export.extra_files import constants_of
 from diloco._checkpoint.export.model_file import ModelFile
-from diloco._checkpoint.export.supplements import constants_of
 
 
 class Draft(NamedTuple):
@@ -21,7 +21,7 @@ class Draft(NamedTuple):
         write_at(self.file, self.model.starts[name] + start, data)
 
     def write_f32(self, name: str, start: int, data: bytes) -> None:
-        """Both the bytes and their place are those of the unrounded tensor."""
+        """Rounds and writes values. Both the bytes and their place are those of the unrounded tensor."""
         from diloco._checkpoint.export import numbers
 
         spec = self.model.specs[name]
@@ -32,19 +32,19 @@ class Draft(NamedTuple):
 
 
 @contextmanager
-def drafted(model: ModelFile, file: Path, supplements: Path | None) -> Iterator[Draft]:
+def drafted(model: ModelFile, file: Path, extra_files: Path | None) -> Iterator[Draft]:
     """Replaces `file` atomically if the block succeeds. It gets the changed constants of that directory."""
     with replacing(file) as draft:
         draft.write_bytes(b"")
         for start, data in model.known:
             write_at(draft, start, data)
         yield Draft(model, draft)
-        if supplements:
-            apply_constants(draft, model, constants_of(supplements))
+        if extra_files:
+            apply_constants(draft, model, constants_of(extra_files))
 
 
 def write_at(file: Path, start: int, data: bytes) -> None:
-    """No descriptor is shared, because a shard's thread may outlive a download that has failed."""
+    """Writes into a file. It shares no descriptor, because a shard's thread may outlive a failed download."""
     with file.open("r+b") as out:
         out.seek(start)
         out.write(data)

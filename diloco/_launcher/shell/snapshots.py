@@ -11,8 +11,8 @@ from diloco._base.display import units
 from diloco._base.display.figures import nearest_text
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
-from diloco._base.shard_status import Status, written_off
-from diloco._checkpoint.export.supplements import copy_supplements, form_of, supplements_of
+from diloco._base.shard_status import Status
+from diloco._checkpoint.export.extra_files import copy_extra_files, extra_files_of, template_of
 from diloco._launcher.core import retention
 from diloco._launcher.core.events import ending_of
 from diloco._launcher.options import LaunchOptions, learner_name
@@ -27,7 +27,7 @@ _MOST_OF_SYNCER, _OF_LEARNER, _OF_CHECKPOINT, _OF_MODEL = 12, 16, 8, 4
 
 
 class Snapshots:
-    """`syncer` are the arguments with which a command reaches the syncer."""
+    """Takes one snapshot at a time. `syncer` are the arguments with which a command reaches the syncer."""
 
     def __init__(self, options: LaunchOptions, syncer: list[str], say: Callable[[str], None]) -> None:
         self._options, self._syncer, self._say = options, syncer, say
@@ -77,7 +77,7 @@ class Snapshots:
         )
 
     def _make_room(self, size: int, reserve: int) -> None:
-        """Older ones give way if that is enough. The newest stays until it has a successor."""
+        """Removes older snapshots if that frees enough. The newest stays until it has a successor."""
         older = self._rotating()[:-1]
         lacking = size + reserve - self._free()
         if lacking > sum(map(_size_of, older)):
@@ -99,9 +99,9 @@ class Snapshots:
             raise OSError("it would have taken the disk space that the run needs")
 
     def _keep(self, status: Status) -> None:
-        copy_supplements(self._directory.path, self._target)
+        copy_extra_files(self._directory.path, self._target)
         self._size = _size_of(self._target)
-        tokens = max(0, light.stored_state(str(self._target))[1] - written_off(status))
+        tokens = light.stored_state(self._target)[1]
         taken = self._target.rename(self._directory.next_snapshot(tokens))
         learners, rotating = _learners_in(taken), self._rotating()
         last_with_learners = list(filter(_learners_in, rotating))[-1:]
@@ -126,9 +126,9 @@ class Snapshots:
         return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, connected))
 
     def _reserve(self, status: Status) -> int:
-        """For new versions in the state directory, the model, its folder and the learners' exit checkpoints."""
-        models = 2 if form_of(self._directory.path) else 1
-        frozen = sum(file.stat().st_size for file in supplements_of(self._directory.path))
+        """Returns the bytes to leave for new versions, the model, its folder and the learners' exit checkpoints."""
+        models = 2 if template_of(self._directory.path) else 1
+        frozen = sum(file.stat().st_size for file in extra_files_of(self._directory.path))
         return frozen + _bytes(status, _OF_MODEL * models + _OF_CHECKPOINT * self._options.learners)
 
 
@@ -142,10 +142,10 @@ def _learners_in(folder: Path) -> int:
 
 
 def _size_of(folder: Path) -> int:
-    """Without the files that it shares with the state directory."""
+    """Returns a snapshot's bytes, without the files that it shares with the state directory."""
     return sum(one.st_size for one in map(Path.stat, folder.iterdir()) if one.st_nlink == 1)
 
 
 def _remove(folder: Path) -> None:
-    """It loses its name first, so that a half-removed one is never taken for a snapshot."""
+    """Deletes a snapshot. It loses its name first, so that a half-removed one is never taken for whole."""
     shutil.rmtree(folder.rename(folder.with_name(f"{_UNFINISHED}-{folder.name}")), ignore_errors=True)

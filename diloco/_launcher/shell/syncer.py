@@ -34,7 +34,7 @@ from diloco._launcher.state.going_back import (
     wanted_snapshot,
 )
 from diloco._launcher.state.model import stored_weights, write_model
-from diloco._launcher.state.model_folder import expect_supplements
+from diloco._launcher.state.model_folder import expect_extra_files
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._launcher.state.roles import take_over_state, with_run_settings
@@ -101,7 +101,7 @@ class Syncer:
             if self._placement.keys:
                 make_keys(self._placement.keys)
             self._about_the_state += clear_untrained(self._options, self._undo)
-            expect_supplements(self._options, in_pod=self._placement.in_pod)
+            expect_extra_files(self._options, in_pod=self._placement.in_pod)
             self.shards = Shards(self._options, self._placement)
             yield from self.shards.start()
             if self._options.listen and not self._placement.in_pod:

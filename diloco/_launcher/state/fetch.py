@@ -21,9 +21,9 @@ from diloco._base.interruptible import result_of, started
 from diloco._base.log_lines import print_lines
 from diloco._base.shard_status import addresses
 from diloco._checkpoint.export.download import Download, Sink
-from diloco._checkpoint.export.form import FORM
+from diloco._checkpoint.export.extra_files import download_constants, download_template, extra_files_of
 from diloco._checkpoint.export.model_file import ModelFile
-from diloco._checkpoint.export.supplements import download_constants, download_form, supplements_of
+from diloco._checkpoint.export.template import TEMPLATE
 from diloco._checkpoint.export.to_file import drafted, write_at
 from diloco._checkpoint.manifest import Metadata
 from diloco._checkpoint.run_directory import RunDirectory
@@ -51,8 +51,8 @@ def main(out: str, address: str, key_file: str) -> int:
         draft.unlink()
     held = _held_in(Store(folder.weights), len(addresses(address)))
     source = address, line.keys, folder.learner_states
-    own = _own_supplements(site, folder)
-    lacks_form = started(lambda: FORM not in own if own else download_constants(*source))
+    own = _own_extra_files(site, folder)
+    lacks_template = started(lambda: TEMPLATE not in own if own else download_constants(*source))
     with closing(_NewCopy(folder, download)) as copy:
         with drafted(ModelFile(download.specs, download.fixed), site.path / "model.safetensors", folder.path) as model:
 
@@ -61,28 +61,28 @@ def main(out: str, address: str, key_file: str) -> int:
                 copy.write(name, start, data)
 
             got = download.into(Sink(copy.layout.specs, held, write, model.flush))
-            needs_form = result_of(lacks_form)
+            needs_template = result_of(lacks_template)
         write_record(folder.fetched_file, as_of=metadata["as_of"])
         print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
         copy.keep(metadata | {"versions": got.versions})
-    if needs_form:
+    if needs_template:
         try:
-            download_form(*source)
+            download_template(*source)
         except (OSError, ValueError) as error:
             write_record(folder.fetched_file, as_of=metadata["as_of"], form_error=str(error))
     return 0
 
 
-def _own_supplements(site: RunDirectory, folder: RunDirectory) -> set[str]:
-    """The names of those that learners of this launch have written. Their form has this site's path of a base model."""
+def _own_extra_files(site: RunDirectory, folder: RunDirectory) -> set[str]:
+    """Names the files that this launch's learners have written. Their template has this site's paths."""
     with suppress(OSError):
         began = site.lock_file.stat().st_mtime
-        return {file.name for file in supplements_of(folder.path) if file.stat().st_mtime >= began}
+        return {file.name for file in extra_files_of(folder.path) if file.stat().st_mtime >= began}
     return set()
 
 
 def _held_in(store: Store, shards: int) -> Callable[[str, int, int], bytes]:
-    """The syncer compares the checksum of each piece, so damage only costs a download."""
+    """Returns a reader of the best copy. The syncer checks each piece, so damage only costs a download."""
     store.await_writers()
     try:
         tensor = lru_cache(shards)(KeptWeights(ranked_copies(store)[0]).tensor)
@@ -99,7 +99,7 @@ def _held_in(store: Store, shards: int) -> Callable[[str, int, int], bytes]:
 
 
 class _NewCopy:
-    """On a full disk it gives its room to the model."""
+    """Writes the downloaded weights as the site's next copy. On a full disk it gives its room to the model."""
 
     def __init__(self, folder: RunDirectory, download: Download) -> None:
         specs = (spec._replace(dtype="float32", aliases=[], buffer=False) for spec in sorted(download.specs))

@@ -14,10 +14,10 @@ from pathlib import Path
 from diloco._base.display.command import CommandError
 from diloco._base.display.figures import snapshot_texts
 from diloco._base.light import light
-from diloco._checkpoint.atomic import sync
-from diloco._checkpoint.export.supplements import copy_supplements
+from diloco._checkpoint.export.extra_files import copy_extra_files
 from diloco._checkpoint.run_directory import Origin
 from diloco._checkpoint.snapshot import read_index, verify
+from diloco._checkpoint.sources import copy_missing, weights_in
 from diloco._launcher.core.view import lacking
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.aside import Aside, entries_of
@@ -27,7 +27,7 @@ _OF_A_STATE = ("manifest", "fragment-", "shard-", "learners", "lock", "timeline"
 
 
 def wanted_snapshot(options: LaunchOptions) -> Origin | None:
-    """None if the run has gone back to it already, or none is given. CommandError if it is no snapshot."""
+    """Returns the snapshot that the run has yet to go back to, if any. Raises CommandError if it is no snapshot."""
     directory = options.directory
     try:
         origin = directory.origin()
@@ -58,7 +58,10 @@ def clear_untrained(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
 
 
 def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
-    """Whether the state had no outer step. One that cannot be read, or has a part elsewhere, is left alone."""
+    """Removes a state without outer steps, and returns whether it has.
+
+    One that cannot be read, or has a part elsewhere, is left alone.
+    """
     directory, begun = options.directory, options.state / "being-removed"
     try:
         trained = any(light.stored_state(options.state)[0].values())
@@ -95,7 +98,7 @@ def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator
     aside.move(directory.learners, {file.parent for file in directory.learners.glob("*learner-*/*")})
     aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *rescue_links(options)])
     aside.move(directory.path, folders_in(directory.path))
-    copy_supplements(wanted.folder, directory.learner_states)
+    copy_extra_files(wanted.folder, directory.learner_states)
     directory.record_origin(wanted)
     kept = f" What it abandons is kept in {aside.folder} until you remove it." if aside.folder.exists() else ""
     yield f"The run goes back to the snapshot {options.from_snapshot}.{kept}"
@@ -120,14 +123,12 @@ def restore_rescued(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
         source, orders, aside = link.resolve(), _lost_orders(options), Aside(options, undo)
         target = options.state / source.name if source.name.startswith("shard-") else options.state
         try:
-            (source / "manifest.json").stat()
+            weights = weights_in(source)
             if not _is_ahead(options.state, source if target == options.state else source.parent):
                 _clear(target, aside, undo, [directory.origin_file, directory.learner_states, directory.timeline_file])
-                for file in [*source.glob("fragment-*"), source / "manifest.json"]:
-                    sync(shutil.copyfile(file, target / file.name))
-                sync(target)
+                copy_missing(weights, target)
             aside.move(directory.path, [link])
-        except OSError as error:
+        except (OSError, ValueError) as error:
             raise CommandError(
                 f"the newest weights were rescued to {source}, and cannot be copied back: {error}. Make room or bring "
                 f"that directory back, or remove the link {link} to continue from older weights",
@@ -138,7 +139,7 @@ def restore_rescued(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
 
 
 def _is_ahead(state: Path, source: Path) -> bool:
-    """Room may have been made, and more have been merged, before the launcher that rescued the weights died."""
+    """Returns whether the state has overtaken rescued weights, because room was made before the launcher died."""
     with suppress(OSError):
         here, there = (light.stored_state(str(one))[0] for one in (state, source))
         return not lacking(here, there) and any(here.get(index, 0) > steps for index, steps in there.items())
@@ -146,7 +147,7 @@ def _is_ahead(state: Path, source: Path) -> bool:
 
 
 def _clear(folder: Path, aside: Aside, undo: ExitStack, but: Sequence[Path]) -> None:
-    """The directory itself stays, since it may be a link to another disk or a mount point."""
+    """Sets a directory's entries aside. It stays itself, since it may be a link or a mount point."""
     if folder.name.startswith("shard-"):
         aside.move(folder.parent, [folder])
         undo.callback(shutil.rmtree, folder, ignore_errors=True)

@@ -19,7 +19,7 @@ Values = NDArray[np.float32]
 
 
 class KeptWeights:
-    """The files are mapped, so it outlasts their removal. ValueError or LookupError if they are damaged."""
+    """Maps a copy's files, and so outlasts their removal. Raises ValueError or LookupError if they are damaged."""
 
     def __init__(self, copy: Checkpoint) -> None:
         self._parts: dict[str, list[tuple[Values, list[list[int]] | None]]] = {}
@@ -28,7 +28,7 @@ class KeptWeights:
                 self._parts.setdefault(name, []).append((values, manifest.metadata.get("places", {}).get(name)))
 
     def tensor(self, name: str) -> Values:
-        """It is flat, and in the form in which it travels."""
+        """Returns a whole tensor, flat and as it travels."""
         whole = None
         for values, place in self._parts[name]:
             if place is None:
@@ -52,7 +52,7 @@ def export(copy: Checkpoint, file: Path) -> None:
 
 
 def _mapped(file: Path) -> Iterator[tuple[str, Values]]:
-    """The safetensors library would copy each tensor for numpy."""
+    """Yields a file's tensors as views. The safetensors library would copy each tensor for numpy."""
     data, (head, begin) = np.memmap(file, mode="r"), read_head(file)
     for name, entry in head.items():
         shape, start = entry["shape"], begin + entry["data_offsets"][0]

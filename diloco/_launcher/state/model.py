@@ -19,7 +19,11 @@ from diloco._launcher.state.rescue import SparePlaces
 
 
 def stored_weights(options: LaunchOptions) -> tuple[Path, Steps]:
-    """A syncer stores the weights of a snapshot only once a learner has joined. OSError or ValueError if unreadable."""
+    """Returns the folder with the run's weights, and their steps.
+
+    Raises OSError or ValueError if it is unreadable. A syncer stores the weights of a snapshot only once a learner has
+    joined.
+    """
     steps = light.stored_state(str(options.state))[0]
     if (origin := options.directory.origin()) and origin.folder.exists():
         of_origin = light.stored_state(str(origin.folder))[0]
@@ -29,7 +33,7 @@ def stored_weights(options: LaunchOptions) -> tuple[Path, Steps]:
 
 
 def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces) -> tuple[str, list[str]]:
-    """A sentence about the file, and what went wrong."""
+    """Exports the stored weights. Returns a sentence about the file, and what went wrong."""
     if not wanted.rescued:  # room was made at the last moment
         places.drop_rescued()
     faults = [_point_to(places.rescued, options)] if places.rescued else []
@@ -40,7 +44,7 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
     try:
         source, stored = (places.rescued, {}) if places.rescued else stored_weights(options)
         weights = StoredWeights(source)
-        write = partial(weights.export, supplements=options.state)
+        write = partial(weights.export, extra_files=options.state)
         # Only reading them shows whether the newest versions are intact.
         file, why = _write_somewhere(write, options.outdated_model, places.new())
         if not wanted.current or lacking({index: steps for index, (_, steps) in enumerate(weights.versions)}, stored):
@@ -66,7 +70,7 @@ def _point_to(rescued: Path, options: LaunchOptions) -> str:
 
 
 def _write_somewhere(write: Callable[[Path], None], wanted: Path, places: list[Path]) -> tuple[Path, str]:
-    """The file, and why it is not in --out. OSError if no place has room."""
+    """Writes to the first place with room, or raises OSError. Returns the file, and why it is not in --out."""
     try:
         write(wanted)
     except UnreadableError:

@@ -10,13 +10,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from diloco._checkpoint.sources import copy_missing, weights_in
 from diloco._launcher.options import LaunchOptions
-
-_NO_WEIGHTS = shutil.ignore_patterns("abandoned-*", "set-aside-*", "shard-*", "learners", "lock", "went-back.json")
 
 
 class SparePlaces:
-    """A pod's own files end with the pod, so it has no `lasting_host`."""
+    """Keeps weights on other disks. A pod's own files end with the pod, so it has no `lasting_host`."""
 
     def __init__(self, options: LaunchOptions, lasting_host: bool) -> None:
         homes = [options.out]
@@ -27,11 +26,11 @@ class SparePlaces:
         self.moved: dict[int, Path] = {}  # by shard, what stands for --out
 
     def new(self) -> list[Path]:
-        """Unused names, on disks that may have room."""
+        """Returns unused names, on disks that may have room."""
         return [home / f"diloco-rescue-{secrets.token_hex(3)}" for home in self._homes if home.is_dir()]
 
     def rescue(self, snapshot: Callable[[Path], object]) -> list[str]:
-        """Why each place has failed, or nothing."""
+        """Writes a snapshot to the first place that has room. If none has, it returns why each has failed."""
         faults = []
         for place in self.new():
             try:
@@ -55,17 +54,20 @@ class SparePlaces:
             _drop(self._options.directory.moved(index), place / "state")
 
     def move_shard(self, index: int) -> Path | None:
-        """A shard that has died cannot start on a full disk, and only a running one gets the newest weights back from
-        the learners. So it continues from a copy of its state. Returns the place if it has just been moved."""
+        """Copies the state of a shard whose disk is full, and returns the place if it has just done so.
+
+        A dead shard cannot start there, and only a running one gets the newest weights back from the learners.
+        """
         folder = self._options.state_folders[index]
-        for place in [] if index in self.moved or _has_room(folder) else self.new():
-            try:
-                copy = shutil.copytree(folder, place / folder.relative_to(self._options.out), ignore=_NO_WEIGHTS)
-            except OSError:
-                shutil.rmtree(place, ignore_errors=True)
-            else:
-                _link(self._options.directory.moved(index), copy)
-                return self.moved.setdefault(index, place)
+        for place in [] if index in self.moved or not folder.is_dir() or _has_room(folder) else self.new():
+            with suppress(OSError, ValueError):
+                (copy := place / folder.relative_to(self._options.out)).mkdir(parents=True)
+                if any(folder.glob("fragment-*")):
+                    copy_missing(weights_in(folder), copy)
+                if _has_room(copy):
+                    _link(self._options.directory.moved(index), copy)
+                    return self.moved.setdefault(index, place)
+            shutil.rmtree(place, ignore_errors=True)
         return None
 
 
@@ -81,7 +83,7 @@ def _drop(link: Path, folder: Path) -> None:
 
 
 def _has_room(folder: Path) -> bool:
-    """For one more version."""
+    """Returns whether the folder's disk can take one more version."""
     with suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
         sizes = [one.stat().st_size for one in folder.iterdir() if one.is_file()]
         os.posix_fallocate(file.fileno(), 0, 2 * max([1, *sizes]))

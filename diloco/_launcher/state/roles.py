@@ -18,7 +18,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.errors import coded
 from diloco._base.light import light
 from diloco._checkpoint.atomic import replace_text
-from diloco._checkpoint.export.supplements import copy_supplements
+from diloco._checkpoint.export.extra_files import copy_extra_files
 from diloco._checkpoint.manifest import Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.events import Found
@@ -135,7 +135,7 @@ def step_down(options: LaunchOptions) -> str:
 
 def _move_learners(source: RunDirectory, target: RunDirectory, site: str) -> None:
     """Their state and their own files. Those of a run's original first site get the site's name."""
-    copy_supplements(source.path, target.learner_states)
+    copy_extra_files(source.path, target.learner_states)
     for old, new in ((source.learner_states, target.learner_states), (source.learners, target.learners)):
         for entry in list(old.glob("*learner-*")):
             new.mkdir(parents=True, exist_ok=True)

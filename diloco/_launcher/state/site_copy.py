@@ -19,7 +19,7 @@ from diloco._launcher.state.presence import read_record
 
 
 def record_of(status: Status) -> Metadata:
-    """What a take-over needs beside the weights. Tokens that are not in them yet are left to be trained again."""
+    """Returns what a take-over needs beside the weights. Tokens that they lack are left to be trained again."""
     pending = {row["id"]: row["pending_tokens"] for row in status["learners"]}
     return {
         "timeline": status.get("sites", {}).get("timeline", ""),
@@ -38,17 +38,17 @@ def present_timeline(site: RunDirectory) -> RunDirectory | None:
 
 
 def learners_directory(site: RunDirectory) -> Path:
-    """The directory that the learners of any site are given."""
+    """Returns the directory that the learners of any site are given."""
     return (present_timeline(site) or site).path
 
 
 def copies_in(site: RunDirectory) -> list[Checkpoint]:
-    """The best comes first. Those that the run has abandoned do not count."""
+    """Lists the site's copies, the best first. Those that the run has abandoned do not count."""
     return ranked_copies(Store(folder.weights)) if (folder := present_timeline(site)) else []
 
 
 def kept_steps(site: RunDirectory) -> dict[str, Steps]:
-    """Those of the best copy, by its timeline."""
+    """Returns the outer steps of the best copy, by its timeline."""
     best = (copy.metadata for copy in copies_in(site)[:1])
     return {one["timeline"]: {index: steps for index, (_, steps) in enumerate(one["versions"])} for one in best}
 
@@ -67,13 +67,13 @@ def described(copy: Checkpoint) -> str:
 
 
 def has_newer_model(site: RunDirectory, copy: Checkpoint) -> bool:
-    """The disk may have had room for a fetched model, and none for its copy."""
+    """Returns whether the model is newer than the copy, as when the disk had room only for the model."""
     fetched_at: float = read_record(site.of_timeline(copy.metadata["timeline"]).fetched_file).get("as_of", 0)
     return (site.path / "model.safetensors").exists() and fetched_at > float(copy.metadata["as_of"])
 
 
 def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
-    """For a site that could not fetch the model. Returns a sentence about the file, or "" if it has no copy."""
+    """Writes the model from the site's copy. Returns a sentence about the file, or "" if there is no copy."""
     if not (copy := best_copy(options.directory, say)):
         return ""
     from diloco._launcher.state.kept_weights import export

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from diloco._model.state.parcel import as_bytes, pack, unpack
+from diloco._model.state.serialise import as_bytes, pack, unpack
 
 _LEAVES = (type(None), bool, int, float, str, bytes, Tensor, np.ndarray)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from diloco._model.state.parcel import as_bytes, pack, unpack
+from diloco._model.state.serialise import as_bytes, pack, unpack
 
 _FIELDS = ("_ex_iterable", "_distributed", "_starting_state_dict")
 _CUTS, _BUFFER = ("SkipExamplesIterable", "TakeExamplesIterable"), "BufferShuffledExamplesIterable"

@@ -10,9 +10,9 @@ from typing import Any
 
 from diloco._base.config import launched
 from diloco._base.errors import code_of
-from diloco._checkpoint.export.courier import Courier
-from diloco._checkpoint.export.line import Line
+from diloco._checkpoint.export.uploader import Uploader
 from diloco._checkpoint.run_directory import of_this_learner
+from diloco._checkpoint.sources import connect_for_files
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.parts.telemetry import Telemetry
@@ -34,10 +34,10 @@ class LearnerContext:
         self.session, self.replica, self.timing = session, replica, timing
         self.telemetry = Telemetry(session, replica.model)
         self.rejoin: Callable[[LearnerContext, ValueError], None] | None = None
-        self.courier: Courier | None = None
+        self.uploader: Uploader | None = None
         if session.syncer and (launched() or of_this_learner()):
-            connect = partial(Line, session.syncer, session.keys, session.native.incarnation())
-            self.courier = Courier(session.learner_id, connect)
+            connect = partial(connect_for_files, session.syncer, session.keys, session.native.incarnation())
+            self.uploader = Uploader(session.learner_id, connect)
 
     def join(self, timeout_s: float) -> bool:
         """Adopts what has arrived, and returns whether that is all of the global weights."""
@@ -100,8 +100,8 @@ class LearnerContext:
         session.native, session.ranks.island = native, island
         self.replica.buffers.replace(self.replica.untrained.buffers)
         self.telemetry.follow_incarnation()
-        if self.courier is not None:
-            self.courier.connect = partial(Line, session.syncer, session.keys, native.incarnation())
+        if self.uploader is not None:
+            self.uploader.connect = partial(connect_for_files, session.syncer, session.keys, native.incarnation())
 
     def stats(self) -> dict[str, Any]:
         """Returns the counters and timings of `Learner.stats()`."""

@@ -3,6 +3,6 @@
 Begin with recover.py. docs/guides/recovery.md describes it for users.
 
     state ─┬► checkpointer ──► the learner's checkpoints ─┬► candidates ──► plan ──► recover ─┬► stored ─────┬► state
-           └► giver ══ syncer ═╦► snapshot ───────────────┘                                   └► from_donor ─┘
+           └► donor ══ syncer ═╦► snapshot ───────────────┘                                   └► from_donor ─┘
                                ╚═══════════════════════════════════════════════════════════════════╝
 """

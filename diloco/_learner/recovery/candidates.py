@@ -15,7 +15,7 @@ from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import learner_checkpoint, read_index
 from diloco._checkpoint.store import Store
 from diloco._learner.recovery.plan import Stored, run_version
-from diloco._model.state.parcel import unpack
+from diloco._model.state.serialise import unpack
 
 
 def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: Warn) -> list[Stored]:

@@ -6,6 +6,7 @@ state with each of its copies. A checkpoint stays until all of its parts have su
 
 from __future__ import annotations
 
+import copy
 import os
 import shutil
 import sys
@@ -21,14 +22,15 @@ from torch.optim import Optimizer
 from diloco._base.config import variable
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Metadata
 from diloco._checkpoint.run_directory import RunDirectory
-from diloco._checkpoint.store import Store, Writer
+from diloco._checkpoint.store import QUIET_S, Store, Writer
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.parts.trained import tokens_of_this_life
 from diloco._learner.recovery.plan import run_version
 from diloco._learner.recovery.positions import KeptPosition
+from diloco._learner.recovery.standby import Standby
 from diloco._model.combined_optimizer import inner_ones
-from diloco._model.state.parcel import as_tensor, pack
+from diloco._model.state.serialise import as_tensor, pack
 from diloco._model.state.state import has_nan
 
 _MOST_STEPS = 16  # between two checkpoints of the own objects
@@ -40,9 +42,10 @@ Contents = dict[str, memoryview]
 
 
 class Checkpointer:
-    """All ranks make it and call it together, except for close(). Failures become warnings.
+    """Decides what to store and when.
 
-    `trained` counts the tokens of the learner's earlier incarnations.
+    All ranks make it and call it together, except for close(). Failures become warnings. `trained` counts the tokens of
+    the learner's earlier incarnations.
     """
 
     def __init__(self, session: Session, replica: Replica, run: RunDirectory, trained: int) -> None:
@@ -62,10 +65,17 @@ class Checkpointer:
         self._thread_of_all: threading.Thread | None = None
         self._saves = self._adoptions = 0
         self._warned: set[str] = set()
+        self._standby = None
+        if session.ranks.size > 1 and replica.parameters:
+            self._standby = Standby(self._save_for_failed_rank, replica.parameters[0].real.device)
 
     def after_step(self) -> None:
         """Saves the own objects if they are due. Steps that no new weights have followed may yet be lost."""
         session, replica = self._session, self._replica
+        if self._standby:
+            self._standby.after_step()
+            for watch in self._watches:
+                watch.has_begun_another = False
         if not self._every or session.progress.steps % self._every or replica.weights.replays:
             return
         adoptions, now = session.native.anchor_changes(), time.monotonic()
@@ -88,25 +98,28 @@ class Checkpointer:
     def save_all(self, after: Callable[[], None]) -> None:
         """Copies the whole state to host memory, and writes it in the background once `after` has returned there."""
         self._saves += 1
-        if contents := self._copy_all():
+        if self._may_replace() and (contents := self._copy_all(self._replica.state.own)):
             self._start(contents, after)
             self._thread_of_all = self._thread
 
     def close(self, *, save: bool) -> None:
         """Writes the exit checkpoint, unless an error has interrupted the optimizer. Other ranks may be gone."""
-        self.wait()
+        if self._standby:
+            self._standby.close()
         self._saves += 1
         has_failed = hasattr(sys, "last_value") or isinstance(sys.exc_info()[1], Exception)
         is_intact = not has_failed or all(watch.is_between_steps for watch in self._watches)
         for watch in self._watches:
             watch.close()
-        if save and is_intact and self._session.progress.steps and (contents := self._copy_all(has_failed)):
-            with self._or_warning("the optimizer state"):
-                self._write(self._sequence(), contents, self._metadata(contents))
-            if (
-                has_failed and self._session.ranks.size > 1
-            ):  # The launcher kills the other ranks when this one has ended.
+        if save and is_intact and self._session.progress.steps and self._may_replace():
+            ends_others = has_failed and self._session.ranks.size > 1  # The launcher kills them when this rank ends.
+            with self._or_warning("the optimizer state"), self._writer.working_on(self._sequence(), urgent=ends_others):
+                self.wait()
+                if contents := self._copy_all(self._replica.state.own, has_failed):
+                    self._write(self._writer, self._sequence(), contents, self._metadata(contents))
+            if ends_others:
                 self._store.await_writers()
+        self.wait()
 
     @property
     def holds_a_copy(self) -> bool:
@@ -124,6 +137,10 @@ class Checkpointer:
             return min(_MOST_STEPS, int(self._session.status()["settings"]["sync_every"]))
         return _MOST_STEPS
 
+    def _may_replace(self) -> bool:
+        """Returns False if the learner has never had the run's weights, to which its stored state belongs."""
+        return bool(self._session.native.anchor_changes()) or not self._store.checkpoints()
+
     def _copy_own(self, names: Iterable[str]) -> Contents:
         contents = {}
         for name in names:
@@ -135,15 +152,13 @@ class Checkpointer:
                     self._due_at[name] = start + pause_s
         return contents
 
-    def _copy_all(self, has_failed: bool = False) -> Contents:
+    def _copy_all(self, own: Iterable[str], has_failed: bool = False) -> Contents:
         session, state = self._session, self._replica.state
         with self._or_warning("the optimizer state"):
-            if not session.native.anchor_changes() and self._store.checkpoints():
-                return {}  # It has never had the run's weights, to which the stored state belongs.
             moments = state.moments() if session.ranks.rank == 0 or self._ranks_differ() else {}
             if has_nan(moments, or_infinity=has_failed):  # The script may have failed because it diverged.
                 raise ValueError("it is not finite")
-            return self._copy_own(state.own) | {
+            return self._copy_own(own) | {
                 OPTIMIZER: _serialised({"outline": state.outline(), "moments": moments}),
                 SCHEDULE: _serialised({"schedule": state.schedule()}),
             }
@@ -173,27 +188,47 @@ class Checkpointer:
             if earlier:
                 earlier.join()
             with self._or_warning("the optimizer state" if OPTIMIZER in contents else "the state of its own objects"):
-                self._write(sequence, contents, metadata)
+                self._write(self._writer, sequence, contents, metadata)
 
         self._thread = threading.Thread(target=write, name="diloco-checkpoint")
         self._thread.start()
 
     # ---- on any thread ----
 
-    def _write(self, sequence: int, contents: Contents, metadata: Metadata) -> None:
+    def _save_for_failed_rank(self, standby: Standby) -> bool:
+        """Stores this rank's part if another has failed after the same step, and returns whether one has.
+
+        Its own objects are left out, because they may be in the middle of the next step.
+        """
+        if not self._writer.is_urgent(sequence := self._sequence() + 1):
+            return False
+        writer = copy.copy(self._writer)  # If this rank fails too, close() replaces the part with a complete one.
+        with self._or_warning("the optimizer state"), writer.working_on(sequence):
+            if not standby.closing.wait(QUIET_S):
+                self.wait()
+                with standby.beside_training():
+                    contents = self._copy_all((), has_failed=True)
+                is_intact = all(one.is_between_steps and not one.has_begun_another for one in self._watches)
+                if contents and is_intact and sequence == self._sequence() + 1:
+                    self._write(writer, sequence, contents, self._metadata({}) | {"lacks_own": True})
+        return True
+
+    def _write(self, writer: Writer, sequence: int, contents: Contents, metadata: Metadata) -> None:
         size = sum(map(len, contents.values()))
         if is_large := size > _SMALL_BYTES or OPTIMIZER in contents:
             self._check_room(size)
-        self._writer.commit(sequence, {name: [content] for name, content in contents.items()}, metadata)
+        writer.commit(sequence, {name: [content] for name, content in contents.items()}, metadata)
         if is_large or self._session.ranks.rank == 0:  # Any rank may be the one that completes it.
             self._remove_replaced()
 
     def _remove_replaced(self) -> None:
         wanted = set(self._parts)
         for checkpoint in self._store.checkpoints():
-            if not wanted & checkpoint.names:
+            lacks_own = any(manifest.metadata.get("lacks_own") for manifest in checkpoint.manifests)
+            names = {OPTIMIZER} if lacks_own else checkpoint.names
+            if not wanted & names:
                 self._store.remove(checkpoint)
-            wanted -= checkpoint.names
+            wanted -= names
 
     def _check_room(self, size: int) -> None:
         """Raises OSError unless all learners can write so much and still leave room for the weights."""
@@ -220,12 +255,13 @@ class _StepWatch:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.is_between_steps = False
+        self.has_begun_another = False  # since the learner's last step
         self._hooks = []
         with suppress(AttributeError):
             self._hooks = [optimizer.register_step_pre_hook(self._begin), optimizer.register_step_post_hook(self._end)]
 
     def _begin(self, *_: object) -> None:
-        self.is_between_steps = False
+        self.is_between_steps, self.has_begun_another = False, True
 
     def _end(self, *_: object) -> None:
         self.is_between_steps = True

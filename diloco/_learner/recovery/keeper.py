@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from diloco._base.safetensors import lay_out
 from diloco._checkpoint.manifest import Metadata
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import Store, Writer
@@ -22,9 +23,8 @@ from diloco._checkpoint.weights import commit_copy
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.recovery.checkpointer import Checkpointer
-from diloco._learner.recovery.giver import Giver
+from diloco._learner.recovery.donor import Donor
 from diloco._model.island import all_come
-from diloco._model.state.safetensors_header import lay_out
 
 AWAY_S = 8.0  # A syncer that only restarts is back sooner.
 _EVERY_S = 4000.0  # if the run takes no snapshots, or rare ones
@@ -35,18 +35,15 @@ Job = Callable[[], None]
 
 
 class Keeper:
-    """All ranks make it and call it together. A step only copies to host memory, and a thread writes.
+    """Decides when a site's copy is due.
 
-    While the syncer is away the weights do not change, so that thread keeps them even if no step comes.
+    All ranks make it and call it together. A step only copies to host memory, and a thread writes. While the syncer is
+    away the weights do not change, so that thread keeps them even if no step comes.
     """
 
-    def __init__(self, session: Session, replica: Replica, giver: Giver, run: RunDirectory) -> None:
-        self._session, self._replica, self._giver, self._weights = (
-            session,
-            replica,
-            giver,
-            _Weights(session, replica, run),
-        )
+    def __init__(self, session: Session, replica: Replica, donor: Donor, run: RunDirectory) -> None:
+        self._session, self._replica, self._donor = session, replica, donor
+        self._weights = _Weights(session, replica, run)
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._writes = self._away = self._kept_away = False
         self._seen_at = time.monotonic()
@@ -54,7 +51,7 @@ class Keeper:
         self._snapshot = 0
         self._alone_with: int | None = None  # the weights at which the state was kept in the present outage
         self._decision: tuple[Any, torch.Tensor] | None = None  # rank 0's decision, on its way to the others
-        arguments = weakref.WeakMethod(self._tend), self._jobs  # a learner that is dropped must close at once
+        arguments = weakref.WeakMethod(self._write_if_due), self._jobs  # a learner that is dropped must close at once
         self._thread = threading.Thread(target=_serve, args=arguments, name="diloco-keeper", daemon=True)
         self._thread.start()
 
@@ -64,7 +61,7 @@ class Keeper:
         return self._alone_with == self._session.native.anchor_changes()
 
     def after_step(self, checkpointer: Checkpointer | None) -> None:
-        colour = self._giver.kept.colour if self._giver.kept else 0
+        colour = self._donor.kept.colour if self._donor.kept else 0
         if self._snapshot not in (0, colour):  # The snapshot has freed its memory.
             self._due_at = 0.0
         self._snapshot = colour
@@ -98,7 +95,7 @@ class Keeper:
         return [due, away]
 
     def _agree(self, is_busy: bool) -> list[bool]:
-        """An island acts on the decision of the call before, so that no rank waits for it."""
+        """Returns rank 0's decision. An island acts on that of the call before, so that no rank waits for it."""
         if (island := self._session.ranks.island) is None:
             return self._decide(is_busy)
         with all_come("step"):
@@ -108,7 +105,7 @@ class Keeper:
             self._decision = island.talk.broadcast([decision]), decision
         return earlier[1].bool().tolist() if earlier else [False, False]
 
-    def _tend(self, job: Job | None) -> None:
+    def _write_if_due(self, job: Job | None) -> None:
         if self._session.native.stats()["state"] == "training":
             self._seen_at = time.monotonic()
         unchanged_s = self._weights.follow()
@@ -124,20 +121,20 @@ def _await(event: threading.Event, setter: threading.Thread) -> None:
         pass
 
 
-def _serve(tend: weakref.WeakMethod[Callable[[Job | None], None]], jobs: SimpleQueue[Job | None]) -> None:
+def _serve(work: weakref.WeakMethod[Callable[[Job | None], None]], jobs: SimpleQueue[Job | None]) -> None:
     while True:
         job = None
         with suppress(Empty):
             if (job := jobs.get(timeout=_LOOK_S)) is None:
                 return
-        if (method := tend()) is None:
+        if (method := work()) is None:
             return
         method(job)
         del method
 
 
 class _Weights:
-    """This rank's part of the global weights. Both threads call it."""
+    """Copies this rank's part of the global weights. Both threads call it."""
 
     def __init__(self, session: Session, replica: Replica, run: RunDirectory) -> None:
         self._session, self._replica, self._record_file = session, replica, run.record_file
@@ -162,7 +159,7 @@ class _Weights:
         return time.monotonic() - self._changed_at
 
     def copied(self, *, again: bool) -> Job | None:
-        """What writes them, or None if there is nothing new to keep. `again` repeats an attempt that has failed."""
+        """Returns a job that writes a copy, or None if nothing is new. `again` repeats an attempt that has failed."""
         self.follow()
         changes, writer = self._changes, self._writer
         if writer is None or changes == (writer.committed if again else self._taken):
@@ -176,7 +173,7 @@ class _Weights:
 
         def write() -> None:
             with self._or_warning():
-                commit_copy(writer, changes, _pieces_of(tensors), metadata)
+                commit_copy(writer, changes, list(_pieces_of(tensors)), metadata)
 
         return write
 
@@ -187,7 +184,7 @@ class _Weights:
         return {name: values.view(island.places[name][0][1]) for name, values in anchors if name in island.places}
 
     def _metadata(self) -> Metadata | None:
-        """None if the weights are untrained."""
+        """Describes the copy, or returns None if the weights are untrained."""
         session = self._session
         places = session.ranks.island.places.items() if session.ranks.island else ()
         metadata = {"places": {name: [offset, whole] for name, ((offset, shape), whole) in places if shape != whole}}

@@ -1,6 +1,6 @@
-"""How a learner's next life takes up what its last one saved (save.py).
+"""Loads what a learner's last incarnation has saved (save.py).
 
-A resumed learner is a new incarnation: the syncer gives it the global weights. What its last life had trained and not
+A resumed learner is a new incarnation: the syncer gives it the global weights. What the last one had trained and not
 had merged is put back on top of them, if it is certain that nothing of it is in them or on its way; work that may be
 there already is dropped, so that nothing counts twice. docs/design/failures.md says what is exact.
 
@@ -18,36 +18,39 @@ import torch
 
 from diloco._base.errors import logger, name_list
 from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.replica import Replica
+from diloco._learner.parts.session import Session
 from diloco._learner.recovery.save import check
 from diloco._model.dist.parallelism import part_of
 from diloco._model.dtensor import local
 
-_SETTLE_S = 3.0  # for what the last life had under way to be merged, and to arrive here
+_SETTLE_S = 3.0  # for what the last incarnation had under way to be merged, and to arrive here
 _ARRIVE_S = 30.0  # for the weights of a syncer that answers
 _POLL_S = 0.005
 
 
 class Replay(NamedTuple):
-    """Steps of an earlier life that count again in this one."""
+    """Steps of an earlier incarnation that count again in this one."""
 
     account: dict[str, Any]  # the totals go on from here
     steps: list[int]  # their token counts
 
 
 def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
-    check(learner.session, learner.replica, state)
+    session, replica = learner.session, learner.replica
+    check(session, replica, state)
     if "weights" in state:
         _await_weights(learner)
-    stats = learner.session.ranks.of_leader(learner.session.native.stats)
+    stats = session.ranks.of_leader(session.native.stats)
     own = ("anchors", "weights", "collective")  # each rank's: tensors. All else is what rank 0 has loaded
-    state = state | learner.session.ranks.of_leader(lambda: {k: v for k, v in state.items() if k not in own})
+    state = state | session.ranks.of_leader(lambda: {k: v for k, v in state.items() if k not in own})
     if "weights" not in state:
         return Replay(state, [])
-    if learner.session.ranks.of_leader(learner.session.has_global_weights):
+    if session.ranks.of_leader(session.has_global_weights):
         return Replay(state, _take_up(learner, state))
-    _restore_masters(learner, state)
+    _restore_masters(replica, state)
     if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
-        learner.session.warn(
+        session.warn(
             "work-dropped",
             f"loaded without a syncer ({stats['state']}): work that was not merged when the state was saved cannot "
             "be put on top of global weights now; training continues from the model's weights",
@@ -56,32 +59,31 @@ def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
 
 
 def _await_weights(learner: LearnerContext) -> None:
-    """The constructor does not wait for a syncer that is still starting, nor for the end of a long transfer."""
-    if learner.session.ranks.of_leader(lambda: not learner.session.has_global_weights() and _syncer_answers(learner)):
+    """Waits for the weights of a syncer that answers. The constructor may have returned before they came."""
+    session = learner.session
+    if session.ranks.of_leader(lambda: not session.has_global_weights() and _syncer_answers(session)):
         wait_for_weights(learner, _ARRIVE_S)
 
 
-def _syncer_answers(learner: LearnerContext) -> bool:
+def _syncer_answers(session: Session) -> bool:
     try:
-        return not learner.session.closed and bool(learner.session.status(_SETTLE_S))
+        return not session.closed and bool(session.status(_SETTLE_S))
     except ConnectionError:
         return False
 
 
 def wait_for_weights(learner: LearnerContext, patience_s: float) -> None:
-    deadline = time.monotonic() + patience_s
-    while not learner.session.ranks.of_leader(
-        lambda: learner.session.has_global_weights() or time.monotonic() >= deadline
-    ):
+    session, deadline = learner.session, time.monotonic() + patience_s
+    while not session.ranks.of_leader(lambda: session.has_global_weights() or time.monotonic() >= deadline):
         time.sleep(_POLL_S)
         if learner.join(0.0):
             learner.replica.anchors.fill_uninitialised()
 
 
 @torch.no_grad()
-def _restore_masters(learner: LearnerContext, state: dict[str, Any]) -> None:
-    """Synchronised masters take the model's weights, with the saved digits where those belong to them."""
-    for parameter in learner.replica.parameters:
+def _restore_masters(replica: Replica, state: dict[str, Any]) -> None:
+    """Gives synchronised masters the model's weights, with the saved digits where those belong to them."""
+    for parameter in replica.parameters:
         if parameter.working is not None:
             saved, model = part_of(state["weights"][parameter.name], parameter), local(parameter.working).cpu()
             near = (saved - model).abs() <= torch.finfo(model.dtype).eps * saved.abs()
@@ -89,7 +91,7 @@ def _restore_masters(learner: LearnerContext, state: dict[str, Any]) -> None:
 
 
 def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) -> list[int]:
-    """Token counts of the steps that the work which was put back stands for."""
+    """Returns the token counts of the steps that the work which was put back stands for."""
     window = [int(tokens) for tokens in state["window"]]
     if mode != "lockstep":
         return window
@@ -99,33 +101,33 @@ def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) 
 
 def _take_up(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
     """Puts unmerged work back. Returns the token counts of the steps that count again."""
+    session, replica = learner.session, learner.replica
     seen, certain = _settle(learner, state)
-    stats = learner.session.ranks.of_leader(learner.session.native.stats)
-    known = _account(seen, learner, state)
+    stats = session.ranks.of_leader(session.native.stats)
+    known = _account(seen, session, state)
     merged, processed = known or (0, 0)
-    learner.session.progress.before.merged = merged - stats["tokens_merged"]
-    learner.session.progress.before.processed = processed - stats["tokens"] * len(stats["versions"])
+    session.progress.before.merged = merged - stats["tokens_merged"]
+    session.progress.before.processed = processed - stats["tokens"] * len(stats["versions"])
     if _is_another_run(state, stats, known):
-        if not _starts_from(learner, state):
-            _roll_back(learner, state, stats)
+        if not _starts_from(session, replica, state):
+            _roll_back(session, replica, state, stats)
         return []
     nothing_merged = known is not None and known[0] == state["merged"]
-    dropped = _put_back(learner, state, certain=certain, nothing_merged=nothing_merged)
+    dropped = _put_back(session, replica, state, certain=certain, nothing_merged=nothing_merged)
     again = steps_again(state, stats, seen.get("mode"))
     if dropped:
-        learner.session.warn(
+        session.warn(
             "work-dropped",
             f"resumed: the checkpoint's unmerged updates are dropped for {len(dropped)} of "
-            f"{len(learner.replica.parameters) + len(learner.replica.state.foreign)} tensors "
-            f"({name_list(dropped)}): they have been "
-            "merged since, or may be",
+            f"{len(replica.parameters) + len(replica.state.foreign)} tensors "
+            f"({name_list(dropped)}): they have been merged since, or may be",
         )
         return [0] * len(again) if seen.get("mode") == "lockstep" else []
     logger.log(
         logging.INFO if again else logging.DEBUG,  # accelerate loads a new optimizer's own state into it
         "[%s] resumed: the checkpoint's unmerged updates of %d steps (%d tokens) were applied on top of the global "
         "weights",
-        learner.session.learner_id,
+        session.learner_id,
         len(again),
         sum(again),
     )
@@ -133,39 +135,40 @@ def _take_up(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
 
 
 def _settle(learner: LearnerContext, state: dict[str, Any]) -> tuple[dict[str, Any], bool]:
-    """The syncer's status, and whether it is certain that nothing of the last life is on its way into the weights:
-    that life sent nothing, or the syncer holds no contribution and all its versions have arrived here.
+    """Returns the syncer's status, and whether the last incarnation certainly has nothing under way.
+
+    That holds if it sent nothing, or if the syncer has no contribution and all its versions have arrived here.
     """
-    deadline = time.monotonic() + _SETTLE_S
+    session, deadline = learner.session, time.monotonic() + _SETTLE_S
     seen: dict[str, Any] = {}
 
     def behind() -> bool:
         # A run that has grown has fragments that a learner may not have.
-        pairs = zip(learner.session.native.stats()["versions"], seen["fragments"], strict=False)
+        pairs = zip(session.native.stats()["versions"], seen["fragments"], strict=False)
         return any(tuple(have) < tuple(fragment["version"]) for have, fragment in pairs)
 
     def look() -> tuple[dict[str, Any], bool] | None:
-        """None: not known yet."""
+        """Returns the result, or None if it is not known yet."""
         nonlocal seen
         if not seen or not behind():
             try:
-                seen = learner.session.status(_SETTLE_S)
+                seen = session.status(_SETTLE_S)
             except ConnectionError:
                 return seen, False
-            if _sent_nothing_since(seen, _account(seen, learner, state), state):
+            if _sent_nothing_since(seen, _account(seen, session, state), state):
                 return seen, True
         if not behind() and seen["ledger"]["in_flight"] == 0:
             return seen, True
         return (seen, False) if time.monotonic() >= deadline else None
 
-    while (found := learner.session.ranks.of_leader(look)) is None:
+    while (found := session.ranks.of_leader(look)) is None:
         learner.join(_POLL_S)
         time.sleep(_POLL_S)
     return found
 
 
 def _sent_nothing_since(seen: dict[str, Any], known: tuple[int, int] | None, state: dict[str, Any]) -> bool:
-    """That the last life made no step after the save is not enough where copies lie ready to be sent at any time."""
+    """Returns whether nothing was sent after the save. A staged copy may be sent even without another step."""
     settings = seen["settings"]
     on_demand = settings["mode"] != "lockstep" or settings["overlap_steps"] != "0"
     if state["under_way"] or (on_demand and not state["closed"]):
@@ -173,31 +176,30 @@ def _sent_nothing_since(seen: dict[str, Any], known: tuple[int, int] | None, sta
     return known is not None and known[1] == state["processed"]
 
 
-def _account(seen: dict[str, Any], learner: LearnerContext, state: dict[str, Any]) -> tuple[int, int] | None:
-    """Tokens merged and processed in all lives of this id, as the syncer counts them. None if it does not know it, or
-    the state was saved under another one."""
+def _account(seen: dict[str, Any], session: Session, state: dict[str, Any]) -> tuple[int, int] | None:
+    """Returns this id's merged and processed tokens, or None if it is unknown or the state is of another id."""
     for row in seen.get("learners", ()):
-        if row["id"] == learner.session.learner_id == state["learner_id"]:
+        if row["id"] == session.learner_id == state["learner_id"]:
             return row["ledger"]["merged"], row["ledger"]["processed"]
     return None
 
 
 def _is_another_run(state: dict[str, Any], stats: dict[str, Any], known: tuple[int, int] | None) -> bool:
-    """The syncer's weights do not come after those that were saved: it was started anew, or went back."""
+    """Returns whether the syncer's weights do not follow the saved ones, as it has begun anew or gone back."""
     saved, now = state["versions"], stats["versions"]
     if len(saved) != len(now) or any(a[0] != b[0] or a[1] > b[1] for a, b in zip(saved, now, strict=True)):
         return True
     return known is not None and known[0] < state["merged"]
 
 
-def _starts_from(learner: LearnerContext, state: dict[str, Any]) -> bool:
-    """The syncer's weights are the ones that were saved: a whole run starts again with this learner."""
+def _starts_from(session: Session, replica: Replica, state: dict[str, Any]) -> bool:
+    """Returns whether the syncer has the saved weights, as when a whole run starts again with this learner."""
     here = all(
-        torch.equal(learner.replica.anchors.of(index).to(parameter.real), parameter.real)
+        torch.equal(replica.anchors.of(index).to(parameter.real), parameter.real)
         and torch.equal(part_of(state["weights"][parameter.name], parameter).to(parameter.real), parameter.real)
-        for index, parameter in enumerate(learner.replica.parameters)
+        for index, parameter in enumerate(replica.parameters)
     )
-    return all(learner.session.ranks.gather(here))
+    return all(session.ranks.gather(here))
 
 
 def _both_versions(state: dict[str, Any], stats: dict[str, Any]) -> str:
@@ -211,22 +213,22 @@ def _both_versions(state: dict[str, Any], stats: dict[str, Any]) -> str:
 
 
 @torch.no_grad()
-def _roll_back(learner: LearnerContext, state: dict[str, Any], stats: dict[str, Any]) -> None:
-    """To the syncer's weights."""
-    anchors = [learner.replica.anchors.of(index) for index in range(len(learner.replica.parameters))]
+def _roll_back(session: Session, replica: Replica, state: dict[str, Any], stats: dict[str, Any]) -> None:
+    """Sets the model to the syncer's weights."""
+    anchors = [replica.anchors.of(index) for index in range(len(replica.parameters))]
     untouched = all(
         torch.equal(anchor.to(parameter.real), parameter.real)
-        for anchor, parameter in zip(anchors, learner.replica.parameters, strict=True)
+        for anchor, parameter in zip(anchors, replica.parameters, strict=True)
     )
-    if not all(learner.session.ranks.gather(untouched)) and stats["steps"] == 0:
+    if not all(session.ranks.gather(untouched)) and stats["steps"] == 0:
         raise ValueError(
             f"{_both_versions(state, stats)}. The model was loaded after this learner had joined, so its weights "
             "would count as work on weights they do not belong to; load the model first, then wrap the optimizer "
             "(or make the Learner), then load its state"
         )
-    for anchor, parameter in zip(anchors, learner.replica.parameters, strict=True):
+    for anchor, parameter in zip(anchors, replica.parameters, strict=True):
         parameter.real.copy_(anchor)
-    learner.session.warn(
+    session.warn(
         "work-dropped",
         f"{_both_versions(state, stats)}; this learner starts from the syncer's weights, and the checkpoint's unmerged "
         "updates are dropped",
@@ -234,20 +236,21 @@ def _roll_back(learner: LearnerContext, state: dict[str, Any], stats: dict[str, 
 
 
 @torch.no_grad()
-def _put_back(learner: LearnerContext, state: dict[str, Any], *, certain: bool, nothing_merged: bool) -> list[str]:
-    """Global weights plus what was not merged. Returns the tensors whose work is dropped."""
-    now = [learner.replica.anchors.of(index) for index in range(len(learner.replica.parameters))]
+def _put_back(
+    session: Session, replica: Replica, state: dict[str, Any], *, certain: bool, nothing_merged: bool
+) -> list[str]:
+    """Sets the model to the global weights plus what was not merged. Returns the tensors whose work is dropped."""
+    now = [replica.anchors.of(index) for index in range(len(replica.parameters))]
     anchors = [
-        part_of(state["anchors"][parameter.name], parameter).to(torch.float32)
-        for parameter in learner.replica.parameters
+        part_of(state["anchors"][parameter.name], parameter).to(torch.float32) for parameter in replica.parameters
     ]
-    weights = [part_of(state["weights"][parameter.name], parameter) for parameter in learner.replica.parameters]
-    names = [parameter.name for parameter in learner.replica.parameters]
-    moved = _on_any_rank(learner, [n for n, a, b in zip(names, now, anchors, strict=True) if not torch.equal(a, b)])
+    weights = [part_of(state["weights"][parameter.name], parameter) for parameter in replica.parameters]
+    names = [parameter.name for parameter in replica.parameters]
+    moved = _on_any_rank(session, [n for n, a, b in zip(names, now, anchors, strict=True) if not torch.equal(a, b)])
     worked = {n for n, a, b in zip(names, anchors, weights, strict=True) if not torch.equal(a.to(b), b)}
     dropped = []
-    own = learner.replica.anchors.local_parameters()  # nobody merges them
-    for index, parameter in enumerate(learner.replica.parameters):
+    own = replica.anchors.local_parameters()  # nobody merges them
+    for index, parameter in enumerate(replica.parameters):
         if index in own or (certain and parameter.name not in moved):
             value = weights[index]  # to the bit
         elif certain and nothing_merged:
@@ -257,9 +260,9 @@ def _put_back(learner: LearnerContext, state: dict[str, Any], *, certain: bool, 
             if parameter.name in worked:
                 dropped.append(parameter.name)
         parameter.real.copy_(value)
-    return list(_on_any_rank(learner, dropped))
+    return list(_on_any_rank(session, dropped))
 
 
-def _on_any_rank(learner: LearnerContext, names: list[str]) -> dict[str, None]:
-    """The names that any rank gives, in order. Collective."""
-    return dict.fromkeys(name for own in learner.session.ranks.gather(names) for name in own)
+def _on_any_rank(session: Session, names: list[str]) -> dict[str, None]:
+    """Returns the names that any rank gives, in order. Collective."""
+    return dict.fromkeys(name for own in session.ranks.gather(names) for name in own)

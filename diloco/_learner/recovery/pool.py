@@ -14,15 +14,18 @@ from torch import Tensor
 
 from diloco._model.island import Island, all_come
 from diloco._model.parameters import has_plain_storage
-from diloco._model.state.parcel import as_tensor, pack, tensors_in, unpack
+from diloco._model.state.serialise import as_tensor, pack, tensors_in, unpack
 from diloco._model.state.state import Moments, State
 
 _TOLERANCE = 1e-2  # replicas may round the same state differently
 
 
 class Pool:
-    """After the first step the ranks compare their state, unless the optimizer is one of torch.optim's. Then they know
-    whether all have the same, each has that of other parameters, or they have different state for one parameter."""
+    """Collects the state of all ranks on rank 0.
+
+    After the first step the ranks compare their state, unless the optimizer is one of torch.optim's. Then they know
+    whether all have the same, each has that of other parameters, or they have different state for one parameter.
+    """
 
     def __init__(self, state: State, island: Island | None) -> None:
         self._state, self._island = state, island
@@ -38,7 +41,7 @@ class Pool:
         return self._undecided or self.divided
 
     def after_step(self) -> None:
-        """Collective while the pool is active."""
+        """Finds out how the state is divided. All ranks call it together while the pool is active."""
         if not self._undecided or self._island is None:
             return
         self._steps += 1
@@ -66,8 +69,7 @@ class Pool:
         self.divided = divided and not self.conflict
 
     def announce(self, request: bytes | None) -> bytes | None:
-        """Rank 0's request, on all ranks, one step after rank 0 first had one, so that no rank waits at other steps.
-        Collective."""
+        """Returns rank 0's request on all ranks, which call it together. It comes a step late, so that none waits."""
         assert self._island is not None
         news, self._news = self._news, None
         with all_come("give its state"):
@@ -81,8 +83,10 @@ class Pool:
         return None
 
     def collect(self, names: set[str] | None, *, values: bool) -> Moments | str:
-        """On rank 0 the state of these parameters (None: of all) from all ranks, or why there is none. Without `values`
-        the tensors have only their shape and dtype. Collective."""
+        """Returns on rank 0 the state of these parameters, or of all, or why there is none.
+
+        All ranks call it together. Without `values` the tensors have only their shape and dtype.
+        """
         assert self._island is not None
         mine = {name: own for name, own in self._state.moments().items() if names is None or name in names}
         fault, data = "", torch.empty(0, dtype=torch.uint8, device="cpu")
@@ -108,7 +112,7 @@ class Pool:
 
 
 def _size(tree: Any) -> float:
-    """A number that differs between different states."""
+    """Returns a number that differs between different states."""
     floats = [one for one in tensors_in(tree) if one.dim() > 0 and one.is_floating_point() and has_plain_storage(one)]
     return (
         sum(float(torch.linalg.vector_norm(one.detach(), 1, dtype=torch.float32)) for one in floats) if floats else 1.0
@@ -116,7 +120,7 @@ def _size(tree: Any) -> float:
 
 
 def _outlines(moments: Moments) -> Moments:
-    """For each entry, its number of bytes and whether it is a list."""
+    """Returns each entry's number of bytes, and whether it is a list."""
     return {
         name: {key: (byte_count(value), isinstance(value, list)) for key, value in own.items()}
         for name, own in moments.items()
@@ -132,5 +136,5 @@ def _placeholders(outlines: Mapping[str, Mapping[str, tuple[int, bool]]]) -> Mom
 
 
 def byte_count(tree: Any) -> int:
-    """Unsharded, and without counters."""
+    """Counts the bytes of the unsharded tensors, without counters."""
     return sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(tree) if tensor.dim() > 0)

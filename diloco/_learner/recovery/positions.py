@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from diloco._learner.parts.session import Session
@@ -20,6 +20,7 @@ class KeptPosition:
     attach: Callable[[Session, Mapping[str, Any]], object]
     load_alone: Callable[[Mapping[str, Any]], None]
     kept: Mapping[str, Any] = field(default_factory=dict)
+    follows_run: bool = False  # whether it was given as `data`
 
     def load_state_dict(self, state: Any) -> None:
         self.kept = state if isinstance(state, Mapping) else {}
@@ -33,7 +34,7 @@ class Loader(ABC):
 
 
 def with_positions(own: Mapping[str, Stateful], data: Loader | Sequence[Loader]) -> dict[str, Stateful]:
-    """The first loader of `data` is stored as "data", the name that scripts commonly give it in `own`."""
+    """Adds the loaders' positions to `own`. The first is stored as "data", which scripts commonly call it."""
     holders: dict[str, Any] = dict(own)
     loaders = data if isinstance(data, list | tuple) else [data]
     for loader in loaders:
@@ -44,14 +45,14 @@ def with_positions(own: Mapping[str, Stateful], data: Loader | Sequence[Loader])
             )
         if not any(loader is holder for holder in holders.values()):
             holders[f"data #{len(holders)}" if "data" in holders else "data"] = loader
-    return {
-        name: one._kept_position(follows_run=one in loaders) if isinstance(one, Loader) else one
-        for name, one in holders.items()
-    }
+    for name, one in holders.items():
+        if isinstance(one, Loader):
+            holders[name] = replace(one._kept_position(follows_run=one in loaders), follows_run=one in loaders)
+    return holders
 
 
 def continue_loaders(session: Session, own: Mapping[str, Stateful]) -> None:
-    """The ranks attach them together. Where only some have one, as stages of a pipeline may, it uses what is kept."""
+    """Attaches the loaders on all ranks. One that only some ranks have continues from its stored position."""
     positions = [one for one in own.values() if isinstance(one, KeptPosition)]
     on_all_ranks = len(set(session.ranks.gather(len(positions)))) == 1
     for position in positions:

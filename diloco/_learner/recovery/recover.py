@@ -10,6 +10,7 @@ from diloco._base.config import launched
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._checkpoint.snapshot import learner_checkpoint, read_index, verify
 from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.session import Session
 from diloco._learner.parts.trained import counted_steps, tokens_of_earlier_lives
 from diloco._learner.recovery import candidates
 from diloco._learner.recovery.checkpointer import Checkpointer
@@ -19,9 +20,9 @@ from diloco._learner.recovery.plan import Live, RestorePlan, Situation, Stored, 
 from diloco._learner.recovery.roll_call import RollCall
 from diloco._learner.recovery.stored import StateLoader, UnusableError, place_of
 from diloco._learner.recovery.unmerged import restore_unmerged
-from diloco._model.state.parcel import pack
 from diloco._model.state.schedules import advance
-from diloco._model.state.state import Recovery
+from diloco._model.state.serialise import pack
+from diloco._model.state.state import Recovery, State
 
 
 class Recovered(NamedTuple):
@@ -43,63 +44,53 @@ class _Snapshots(NamedTuple):
 
 def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> Recovered:
     """Restores the learner's state. All ranks call it together. `named` is the script's `snapshot=`."""
-    _check_stages(learner)
+    session, ranks, state = learner.session, learner.session.ranks, learner.replica.state
+    _check_stages(session, state)
     wait_for_weights(learner, patience_s)
     run = of_this_learner()
-    trained, checkpoints = learner.session.ranks.of_leader(lambda: _find_checkpoints(learner, run))
+    trained, checkpoints = ranks.of_leader(lambda: _find_checkpoints(session, run))
     if any(Stored(*one).is_current for one in checkpoints):
         named = None  # It may stay in a job script when the snapshot is long gone.
-    snapshots = _Snapshots(*learner.session.ranks.of_leader(lambda: _find_snapshots(learner, run, named)))
+    snapshots = _Snapshots(*ranks.of_leader(lambda: _find_snapshots(session, run, named)))
     if snapshots.fault:
         raise ValueError(snapshots.fault)
     stored = [Stored(*one) for one in (*checkpoints, *snapshots.stored)]
     situation = Situation(
-        learner.session.learner_id,
+        session.learner_id,
         stored,
-        run_is_new=learner.session.ranks.of_leader(lambda: _run_is_new(learner)),
-        resumed_at=learner.replica.state.resumed_at,
-        donors_are_far=bool(stored) and learner.session.ranks.of_leader(lambda: all_are_far(learner, patience_s)),
+        run_is_new=ranks.of_leader(lambda: _run_is_new(session)),
+        resumed_at=state.resumed_at,
+        donors_are_far=bool(stored) and ranks.of_leader(lambda: all_are_far(session, patience_s)),
     )
     plan, donated, stored_offset = _load(learner, situation, patience_s)
     source, replay, at_close = plan.optimizer, None, ExitStack()
     if isinstance(source, Stored) and source.is_snapshot and source.is_current:
         checkpoint = learner_checkpoint(Path(source.path), source.learner)
         # Like the outer momentum, the unmerged work was made at the old learning rate.
+        keeps_work = not snapshots.momentum_cleared
         replay = restore_unmerged(
-            learner.session,
-            learner.replica,
-            checkpoint,
-            snapshots.mode,
-            snapshots.written_off,
-            keeps_work=not snapshots.momentum_cleared,
+            session, learner.replica, checkpoint, snapshots.mode, snapshots.written_off, keeps_work=keeps_work
         )
         index = read_index(checkpoint.path)
-        if learner.session.ranks.rank == 0 and (
-            others := sorted({*index["learners"], *index["missing"]} - {source.learner})
-        ):
-            at_close.callback(RollCall(learner.session, others, checkpoint.path, patience_s).close)
-    checkpointer = Checkpointer(learner.session, learner.replica, run, trained) if run else None
-    result = _report(learner, plan, donated)
-    if (counted := learner.session.ranks.of_leader(lambda: counted_steps(learner.session))) is not None:
+        if ranks.rank == 0 and (others := sorted({*index["learners"], *index["missing"]} - {source.learner})):
+            at_close.callback(RollCall(session, others, checkpoint.path, patience_s).close)
+    checkpointer = Checkpointer(session, learner.replica, run, trained) if run else None
+    result = _report(session, state, plan, donated)
+    if (counted := ranks.of_leader(lambda: counted_steps(session))) is not None:
         # A snapshot that the script names gives it the `own` objects of that step too.
         if isinstance(old := plan.schedule, Stored) and not (old.is_current or old.is_named or stored_offset is None):
             step = max(result.step, counted.get(old.learner, 0) + stored_offset)
-            advance(learner.replica.state.shared, result.step, step)
+            advance(state.shared, result.step, step)
             result = result._replace(step=step)
         replayed = len(replay.steps) if replay else 0
-        learner.replica.state.step_offset = result.step - replayed - counted.get(learner.session.learner_id, 0)
+        state.step_offset = result.step - replayed - counted.get(session.learner_id, 0)
     return Recovered(result, replay, at_close, checkpointer)
 
 
 def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> tuple[RestorePlan, Donated, int | None]:
     """Carries out the best plan, and plans again without each source that fails. It adds the stored step offset."""
-    loader = StateLoader(
-        learner.replica.state,
-        learner.session.ranks.rank,
-        learner.session.ranks.size,
-        learner.session.ranks.gather,
-        learner.session.warn,
-    )
+    session, state = learner.session, learner.replica.state
+    loader = StateLoader(state, session.ranks, session.warn)
     donated, schedule = Donated(), {}
     while True:
         plan = plan_restore(situation)
@@ -109,13 +100,14 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
         except UnusableError as error:
             if error.source.is_named:
                 raise
-            candidates.warn_of_unusable(learner.session.warn, error)
+            candidates.warn_of_unusable(session.warn, error)
             situation = situation._replace(stored=[one for one in situation.stored if not error.rules_out(one)])
             continue
         if isinstance(plan.schedule, Stored):
             loader.load_schedule(plan.schedule, schedule)
         elif plan.schedule is Live.DONORS:
-            donated = load_from_donors(learner, patience_s, with_moments=plan.optimizer is Live.DONORS)
+            donated = load_from_donors(session, state, patience_s, with_moments=plan.optimizer is Live.DONORS)
+            learner.join(0.0)  # It adopts the versions that have come meanwhile.
             if donated.step is None:
                 situation = situation._replace(may_have_donors=False)
                 continue
@@ -123,7 +115,7 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
         return plan, donated, schedule.get("step_offset")
 
 
-def _report(learner: LearnerContext, plan: RestorePlan, donated: Donated) -> Recovery:
+def _report(session: Session, state: State, plan: RestorePlan, donated: Donated) -> Recovery:
     """Says where the state has come from, and warns if a donor would have had a better one."""
     source = plan.optimizer
     if donated.step is not None:
@@ -132,67 +124,58 @@ def _report(learner: LearnerContext, plan: RestorePlan, donated: Donated) -> Rec
         )
     if isinstance(source, Stored):
         if not source.is_current:
-            learner.session.warn(
+            session.warn(
                 "no-donor",
                 f"no donor ({donated.trouble}): the optimizer state is that of '{source.learner}' at "
                 f"step {source.step} in {place_of(source)}, and may be outdated",
             )
         return Recovery("snapshot", source.step, (source.learner,))
-    if learner.replica.state.resumed_at:
-        return Recovery("snapshot", learner.replica.state.resumed_at, (learner.session.learner_id,))
+    if state.resumed_at:
+        return Recovery("snapshot", state.resumed_at, (session.learner_id,))
     if donated.trouble:
-        learner.session.warn(
+        session.warn(
             "no-donor",
             f"no donor ({donated.trouble}): the optimizer state of "
-            f"{len(learner.replica.parameters) - donated.parameters} of "
-            f"{len(learner.replica.parameters)} parameters starts fresh, as does a schedule that counts steps"
+            f"{len(state.parameters) - donated.parameters} of "
+            f"{len(state.parameters)} parameters starts fresh, as does a schedule that counts steps"
             + ("" if launched() else ". If this run has a snapshot, pass it as snapshot="),
         )
     return Recovery("fresh", 0, donated.donors)
 
 
-def _find_checkpoints(learner: LearnerContext, run: RunDirectory | None) -> tuple[int, list[Stored]]:
+def _find_checkpoints(session: Session, run: RunDirectory | None) -> tuple[int, list[Stored]]:
     """Returns the tokens of the learner's earlier incarnations, and the checkpoints that it could use."""
     if run is None:
         return 0, []
     trained = None
     with suppress(ConnectionError, ValueError):
-        trained = tokens_of_earlier_lives(learner.session)
-    return trained or 0, candidates.in_checkpoints(run, learner.session.learner_id, trained, learner.session.warn)
+        trained = tokens_of_earlier_lives(session)
+    return trained or 0, candidates.in_checkpoints(run, session.learner_id, trained, session.warn)
 
 
-def _find_snapshots(learner: LearnerContext, run: RunDirectory | None, named: Path | None) -> _Snapshots:
-    folders, is_named = candidates.snapshot_folders(run, named, learner.session.warn)
+def _find_snapshots(session: Session, run: RunDirectory | None, named: Path | None) -> _Snapshots:
+    folders, is_named = candidates.snapshot_folders(run, named, session.warn)
     if not folders:
         return _Snapshots([])
     try:
-        if not learner.session.has_global_weights():
+        if not session.has_global_weights():
             raise ValueError(
                 f"snapshot '{folders[0]}' needs the run's weights, and they have not arrived; start the syncer at "
-                f"{learner.session.syncer} with --from-snapshot, or raise patience_s"
+                f"{session.syncer} with --from-snapshot, or raise patience_s"
             )
-        status = learner.session.status()
+        status = session.status()
         stored = [
-            one._replace(is_named=is_named)
-            for one in candidates.in_snapshots(folders, learner.session.learner_id, status)
+            one._replace(is_named=is_named) for one in candidates.in_snapshots(folders, session.learner_id, status)
         ]
         if is_named:
-            candidates.check_named(
-                folders[0],
-                learner.session.syncer,
-                status,
-                learner.session.native.stats()["versions"],
-                learner.session.warn,
-            )
+            candidates.check_named(folders[0], session.syncer, status, session.native.stats()["versions"], session.warn)
             for one in stored:
                 verify(folders[0], one.learner)
     except (ValueError, ConnectionError) as error:
         if not is_named:
-            candidates.warn_of_unusable(learner.session.warn, error)
+            candidates.warn_of_unusable(session.warn, error)
         return _Snapshots([], str(error) if is_named else "")
-    written_off = status["trained"].get(learner.session.learner_id, 0) - status["counted_tokens"].get(
-        learner.session.learner_id, 0
-    )
+    written_off = status["trained"].get(session.learner_id, 0) - status["counted_tokens"].get(session.learner_id, 0)
     return _Snapshots(stored, "", status["mode"], bool(status["snapshot"].get("momentum_cleared")), written_off)
 
 
@@ -206,10 +189,10 @@ def check_travels(name: str, holder: Any) -> None:
         raise TypeError(f"recover: the state_dict() of '{name}' cannot travel: {error}") from None
 
 
-def _check_stages(learner: LearnerContext) -> None:
-    if learner.session.ranks.island is None or not learner.replica.state.foreign:
+def _check_stages(session: Session, state: State) -> None:
+    if session.ranks.island is None or not state.foreign:
         return
-    first, *others = learner.session.ranks.island.gather(learner.replica.state.alike_in_all_stages())
+    first, *others = session.ranks.island.gather(state.alike_in_all_stages())
     for rank, other in enumerate(others, 1):
         if other != first:
             raise ValueError(
@@ -219,5 +202,5 @@ def _check_stages(learner: LearnerContext) -> None:
             )
 
 
-def _run_is_new(learner: LearnerContext) -> bool:
-    return learner.session.has_global_weights() and not any(n for _, n in learner.session.native.stats()["versions"])
+def _run_is_new(session: Session) -> bool:
+    return session.has_global_weights() and not any(n for _, n in session.native.stats()["versions"])

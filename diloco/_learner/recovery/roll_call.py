@@ -14,7 +14,7 @@ _ANSWER_S = 0.5
 
 
 class RollCall:
-    """Learners start at different times, so the syncer is asked once after `patience_s`, or at close() if earlier."""
+    """Asks the syncer who is there. Learners start at different times, so it waits for `patience_s` or close()."""
 
     def __init__(self, session: Session, expected: list[str], snapshot: Path, patience_s: float) -> None:
         self._learner_id, self._expected, self._snapshot = session.learner_id, expected, snapshot

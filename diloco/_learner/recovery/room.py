@@ -1,4 +1,4 @@
-"""Memory for a donor's parcels. The page faults of a fresh buffer take five times as long as the copy into it, so
+"""Memory for a donor's objects. The page faults of a fresh buffer take five times as long as the copy into it, so
 buffers are used again, and a fresh one is touched by another thread than the one that trains."""
 
 from __future__ import annotations
@@ -7,7 +7,7 @@ import mmap
 from threading import Thread
 
 from diloco._model.native import _C
-from diloco._model.state.parcel import as_tensor
+from diloco._model.state.serialise import as_tensor
 
 
 class Room:

@@ -26,7 +26,7 @@ _TENSORS = ("anchors", "weights")
 
 
 def save(session: Session, replica: Replica) -> dict[str, Any]:
-    """This rank's."""
+    """Returns this rank's state."""
     own = {"format": FORMAT, "rank": session.ranks.rank, "ranks": session.ranks.size}
     return (
         own
@@ -37,12 +37,12 @@ def save(session: Session, replica: Replica) -> dict[str, Any]:
 
 
 def account_of_rank(session: Session, settled: Sequence[int] = ()) -> dict[str, Any]:
-    """`settled`: by fragment, where the unmerged tokens began at a snapshot's cut. An adoption may have followed it."""
+    """Returns this rank's counters. `settled` says where each fragment's unmerged tokens began at a snapshot."""
     return _account(session, settled) if session.ranks.rank == 0 else _counters(session)
 
 
 def save_together(session: Session, replica: Replica, pending_tokens: int, *, full: bool) -> dict[str, Any]:
-    """The same on all ranks, which call this together; `full`: with whole tensors on the CPU. Tensors are copies."""
+    """Returns a copy of the state that is alike on all ranks, which call it together. `full` gathers tensors."""
     account = session.ranks.of_leader(lambda: _account(session))
     pending = session.ranks.island.tokens_of(pending_tokens) if session.ranks.island else pending_tokens
     own = {"format": FORMAT, "rank": None, "ranks": session.ranks.size, "pending_tokens": pending}
@@ -57,7 +57,7 @@ def save_together(session: Session, replica: Replica, pending_tokens: int, *, fu
 
 
 def _work(session: Session, replica: Replica, *, together: bool) -> dict[str, Any]:
-    """The trained weights. Where the user has swapped them out, the global weights and no steps to count again."""
+    """Returns the trained weights. If the user has swapped them out, it returns the global ones and no steps."""
     with replica.weights.trained():
         usable = replica.weights.may_use(NOT_SAVED)
         if all(session.ranks.gather(usable)) if together else usable:
@@ -67,7 +67,7 @@ def _work(session: Session, replica: Replica, *, together: bool) -> dict[str, An
 
 
 def counters_only(steps: int, tokens: int) -> dict[str, Any]:
-    """The state of a copy that takes no part in a run."""
+    """Returns the state of a copy that takes no part in a run."""
     return {"format": FORMAT, "steps": steps, "tokens": tokens}
 
 
@@ -99,7 +99,7 @@ def _account(session: Session, settled: Sequence[int] = ()) -> dict[str, Any]:
 
 
 def _window(recent: list[int], tokens: int) -> list[int]:
-    """The token counts of the last steps, as many as it takes to have so many tokens."""
+    """Returns the token counts of the last steps, as many as it takes to have so many tokens."""
     first = len(recent)
     while first > 0 and tokens > 0:
         first -= 1
@@ -109,7 +109,7 @@ def _window(recent: list[int], tokens: int) -> list[int]:
 
 @torch.no_grad()
 def _anchors(replica: Replica, *, short: bool) -> dict[str, Tensor]:
-    """`short`: in the parameter's own dtype where that loses nothing; a DTensor has one dtype on all ranks."""
+    """Returns the anchors. With `short`, unsharded ones have their parameter's dtype where that loses nothing."""
     out = {}
     for index, parameter in enumerate(replica.parameters):
         anchor, dtype = replica.anchors.of(index), parameter.real.dtype
@@ -123,7 +123,7 @@ def _anchors(replica: Replica, *, short: bool) -> dict[str, Tensor]:
 
 
 def trained_weights(replica: Replica) -> dict[str, Tensor]:
-    """Call inside Weights.trained(). They are copied only if the parameters get other values afterwards."""
+    """Returns the weights, inside Weights.trained(). They are copied only if the parameters change afterwards."""
     weights = {parameter.name: parameter.tensor.detach() for parameter in replica.parameters}
     return {name: tensor.clone() for name, tensor in weights.items()} if replica.weights.borrowed else weights
 
@@ -141,8 +141,10 @@ def check_format(state: Any) -> None:
 
 
 def check(session: Session, replica: Replica, state: dict[str, Any] | None) -> None:
-    """ValueError for a state of another format, another model or another rank, naming the first difference; in an
-    island, whose ranks call this together, on all of them. None: there is none, which must be so on all ranks."""
+    """Raises ValueError for a state of another format, model or rank, and names the first difference.
+
+    All ranks call it and raise together. If one has no state, none may have one.
+    """
     fault = ""
     try:
         if state is not None:
@@ -193,7 +195,7 @@ def _check_own(session: Session, replica: Replica, state: dict[str, Any]) -> Non
 def _check_part(
     session: Session, replica: Replica, parameter: Parameter, saved: Tensor, saver: int | None, savers: int
 ) -> None:
-    """Of a DTensor every rank has its own part, which no other one can use."""
+    """Raises ValueError unless the saved part of a DTensor is this rank's."""
     if not is_sharded(saved):
         return
     here, place = parameter.tensor, f"parameter '{parameter.name}'"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -12,17 +12,18 @@ from diloco._checkpoint import released
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Checkpoint, Object
 from diloco._checkpoint.snapshot import learner_checkpoint
 from diloco._checkpoint.store import read_checkpoint
+from diloco._learner.parts.ranks import Ranks
 from diloco._learner.recovery.candidates import warn_of_unusable
 from diloco._learner.recovery.plan import Stored
 from diloco._learner.recovery.positions import KeptPosition
-from diloco._model.state.parcel import joined, unpack
 from diloco._model.state.placing import placed_like
 from diloco._model.state.schedules import step_counter
+from diloco._model.state.serialise import joined, unpack
 from diloco._model.state.state import FrameworkState, Moments, State, has_nan
 
 
 class UnusableError(ValueError):
-    """All ranks raise it together, before they have loaded anything from the source."""
+    """A source cannot be used. All ranks raise it together, before they have loaded anything from it."""
 
     def __init__(self, text: str, source: Stored, is_intact: bool) -> None:
         super().__init__(text)
@@ -38,10 +39,11 @@ def place_of(source: Stored) -> str:
 
 
 class StateLoader:
-    """`gather` returns the values that all ranks give it."""
+    """Verifies the objects of stored sources, and loads them into a state."""
 
-    def __init__(self, state: State, rank: int, ranks: int, gather: Callable[[Any], list[Any]], warn: Warn) -> None:
-        self._state, self._rank, self._ranks, self._gather, self._warn = state, rank, ranks, gather, warn
+    def __init__(self, state: State, ranks: Ranks, warn: Warn) -> None:
+        self._state, self._warn = state, warn
+        self._rank, self._ranks, self._gather = ranks.rank, ranks.size, ranks.gather
         self._verified: set[Object] = set()
 
     def load_optimizer(self, source: Stored) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.recovery.load import Replay, steps_again
 from diloco._model.dist.parallelism import part_of
-from diloco._model.state.parcel import Shard, joined, unpack
+from diloco._model.state.serialise import Shard, joined, unpack
 
 
 def restore_unmerged(
@@ -41,13 +41,13 @@ def _with_total(steps: list[int], tokens: int) -> list[int]:
 
 
 def _by_fragment(work: dict[str, Any]) -> dict[int, dict[int | None, Any]]:
-    """The copies of a parameter by fragment and step. One that is split into row ranges is in several fragments."""
+    """Returns a parameter's copies by fragment and step. One with row ranges is in several fragments."""
     ranges: dict[int, dict[int | None, Any]] = work.get("ranges") or {work["fragment"]: work["copies"]}
     return ranges
 
 
 def _difference(u: Any, d: Any = None) -> Any:
-    """Of two tensors, or of two Shards of the same place."""
+    """Subtracts two tensors, or two Shards of the same place."""
     if d is None:
         return u
     return replace(u, values=u.values - d.values) if isinstance(u, Shard) else u - d
@@ -55,8 +55,11 @@ def _difference(u: Any, d: Any = None) -> Any:
 
 @torch.no_grad()
 def _put_back(session: Session, replica: Replica, parts: list[dict[str, Any]], merged_to: list[int]) -> None:
-    """local = Θ - (u - d): u the displacement at the cut, d the sent copy of it that the snapshot's weights contain, if
-    any. So what was on its way up is kept, and what was on its way down does not count twice."""
+    """Sets the parameters to Θ - (u - d).
+
+    Here u is the displacement at the cut, and d its sent copy that the snapshot's weights contain, if any. So what was
+    on its way up is kept, and what was on its way down does not count twice.
+    """
     dropped = []
     for index, parameter in enumerate(replica.parameters):
         works = [_by_fragment(part["work"][parameter.name]) for part in parts if parameter.name in part["work"]]

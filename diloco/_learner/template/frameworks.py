@@ -1,4 +1,4 @@
-"""Finds the framework of a model, and the form in which that stores it."""
+"""Finds the framework of a model, and describes how that stores it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from diloco._checkpoint.export.form import Form
+from diloco._checkpoint.export.template import Template
 from diloco._learner.template import hugging_face
 from diloco._learner.template.hints import hints_of
 from diloco._learner.template.subject import Describe, Subject, saved_tensors
@@ -17,7 +17,7 @@ from diloco._model.parameters import without_wrappers
 
 
 def framework_of(model: nn.Module) -> tuple[nn.Module, Describe] | None:
-    """The outermost module that a framework saves and that has all trainable parameters."""
+    """Finds the outermost module that a framework saves and that has all trainable parameters."""
     if given := hints_of(model).describe:
         return model, given
     known: list[tuple[str, str, Describe]] = [
@@ -32,7 +32,7 @@ def framework_of(model: nn.Module) -> tuple[nn.Module, Describe] | None:
     return next((pair for pair in found if trained <= set(pair[0].parameters())), None)
 
 
-def _lightning(subject: Subject, others: Path) -> Form:
+def _lightning(subject: Subject, others: Path) -> Template:
     module = subject.module
     library = sys.modules.get("lightning.pytorch") or sys.modules["pytorch_lightning"]
     kept = {name: value for name, value in module.hparams.items() if _loads_safely(value)}
@@ -44,7 +44,7 @@ def _lightning(subject: Subject, others: Path) -> Form:
     names = (name.replace("_checkpoint_wrapped_module.", "") for name, _ in saved_tensors(module))
     entries = {name: subject.entries[without_wrappers(name)] for name in names}
     more = "".join(f", {name}=..." for name in module.hparams if name not in kept)
-    return Form("lightning", entries, f"{subject.class_name}.load_from_checkpoint(PATH{more})")
+    return Template("lightning", entries, f"{subject.class_name}.load_from_checkpoint(PATH{more})")
 
 
 def _loads_safely(value: object) -> bool:

@@ -1,4 +1,4 @@
-"""The forms of a transformers model and of a PEFT adapter."""
+"""The templates of a transformers model and of a PEFT adapter."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from typing import Any
 import torch
 
 from diloco._base.errors import log_warning, name_list
-from diloco._checkpoint.export.form import Form
+from diloco._checkpoint.export.template import Template
 from diloco._learner.template.subject import Subject
 from diloco._model.parameters import dtype_name
 
 _AUTO_CLASSES = {"CAUSAL_LM": "AutoPeftModelForCausalLM", "SEQ_2_SEQ_LM": "AutoPeftModelForSeq2SeqLM"}
 
 
-def describe(subject: Subject, others: Path) -> Form:
-    form = (_adapter if getattr(subject.module, "peft_config", None) else _whole)(subject, others)
+def describe(subject: Subject, others: Path) -> Template:
+    template = (_adapter if getattr(subject.module, "peft_config", None) else _whole)(subject, others)
     tokenizer = _only_tokenizer(subject.module) if subject.tokenizer is None else subject.tokenizer
     if tokenizer is not None:
         tokenizer.save_pretrained(others)
-    return form
+    return template
 
 
-def _whole(subject: Subject, others: Path) -> Form:
+def _whole(subject: Subject, others: Path) -> Template:
     model = subject.module
     if getattr(model, "hf_quantizer", None):
         raise ValueError("expected an adapter or unquantised weights, got a quantised model")
@@ -44,13 +44,13 @@ def _whole(subject: Subject, others: Path) -> Form:
     tied = getattr(model, "all_tied_weights_keys", {})
     entries = {key: entry for key, entry in subject.entries.items() if subject.entries.get(tied.get(key, "")) != entry}
     if model._auto_class:
-        return Form("transformers", entries, f"transformers.{model._auto_class}.from_pretrained(PATH)")
+        return Template("transformers", entries, f"transformers.{model._auto_class}.from_pretrained(PATH)")
     library = "transformers." * subject.own_class.__module__.startswith("transformers.")
-    return Form("transformers", entries, f"{library}{subject.class_name}.from_pretrained(PATH)")
+    return Template("transformers", entries, f"{library}{subject.class_name}.from_pretrained(PATH)")
 
 
-def _adapter(subject: Subject, others: Path) -> Form:
-    """PEFT selects and renames stand-ins for the tensors."""
+def _adapter(subject: Subject, others: Path) -> Template:
+    """Describes an adapter. PEFT selects and renames stand-ins for the tensors."""
     model, peft = subject.module, sys.modules["peft"]
     is_wrapped = isinstance(model, peft.PeftModel)
     trained = {key: entry for key, entry in subject.entries.items() if entry.source in subject.trained}
@@ -76,11 +76,13 @@ def _adapter(subject: Subject, others: Path) -> Form:
     config.save_pretrained(others)
     auto = _AUTO_CLASSES.get(config.task_type) if base else None
     load = f"peft.{auto}.from_pretrained(PATH)" if auto else "peft.PeftModel.from_pretrained(base_model, PATH)"
-    return Form("peft", {"base_model.model." * (not is_wrapped) + key: entry for key, entry in entries.items()}, load)
+    return Template(
+        "peft", {"base_model.model." * (not is_wrapped) + key: entry for key, entry in entries.items()}, load
+    )
 
 
 def _only_tokenizer(model: Any) -> Any:
-    """A loop of one's own never names its tokenizer. It is known if the process has just one, and that one fits."""
+    """Returns the process's tokenizer if it has just one, and that fits. A loop of one's own never names it."""
     kind = getattr(sys.modules.get("transformers.tokenization_utils_base"), "PreTrainedTokenizerBase", None)
     found = [one for one in gc.get_objects() if kind in type(one).__mro__] if kind else []
     size = getattr(getattr(model, "config", None), "vocab_size", 0)

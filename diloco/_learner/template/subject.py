@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from diloco._checkpoint.export.form import Entry, Form
+from diloco._checkpoint.export.template import Entry, Template
 
 
 class Subject(NamedTuple):
@@ -27,11 +27,11 @@ class Subject(NamedTuple):
         return self.own_class.__name__
 
 
-Describe = Callable[[Subject, Path], Form]  # It writes the framework's small files into the folder.
+Describe = Callable[[Subject, Path], Template]  # It writes the framework's small files into the folder.
 
 
 def saved_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """The parameters and persistent buffers. `state_dict()` would run hooks that all ranks must run together."""
+    """Yields the parameters and persistent buffers. `state_dict()` would run hooks that need all ranks."""
     yield from model.named_parameters(remove_duplicate=False)
     for path, module in model.named_modules(remove_duplicate=False):
         for key, tensor in module._buffers.items():

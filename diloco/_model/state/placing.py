@@ -10,11 +10,11 @@ from torch import Tensor
 from diloco._model.dist.parallelism import box_of
 from diloco._model.dtensor import is_sharded, like, local
 from diloco._model.parameters import Parameter, has_plain_storage
-from diloco._model.state.parcel import Shard
+from diloco._model.state.serialise import Shard
 
 
 def strided_like(values: Tensor, tensor: Tensor, device: torch.device | None = None) -> Tensor:
-    """A copy. Fused optimizers walk through the memory of a parameter and of its moments side by side."""
+    """Copies values into a tensor's layout. Fused optimizers walk through a parameter and its moments together."""
     device = device or values.device
     if values.shape != tensor.shape or not has_plain_storage(tensor):
         return values.to(device, copy=True)
@@ -22,7 +22,7 @@ def strided_like(values: Tensor, tensor: Tensor, device: torch.device | None = N
 
 
 def placed_like(saved: Any, present: Any) -> Any:
-    """A saved state, with each tensor placed like the one that its object has there now."""
+    """Returns a saved state, with each tensor placed like the one that its object has there now."""
     if type(saved) is dict and isinstance(present, dict):
         return {key: placed_like(value, present.get(key)) for key, value in saved.items()}
     if type(saved) in (list, tuple) and isinstance(present, list | tuple) and len(saved) == len(present):

@@ -22,7 +22,7 @@ _UNKNOWN = "#unknown"
 
 
 def plain(value: Any) -> Any:
-    """A copy for comparing, without large or unusual values."""
+    """Returns a copy for comparing, without large or unusual values."""
     if isinstance(value, Mapping):
         return {key: plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -33,19 +33,19 @@ def plain(value: Any) -> Any:
 
 
 def has_stepped(optimizer: Optimizer) -> bool:
-    """Some optimizers make their state before the first step."""
+    """Returns whether it has made a step. Some optimizers make their state before the first step."""
     steps = (state.get("step") if isinstance(state, dict) else None for state in optimizer.state.values())
     return any(plain(step) != 0 for step in steps)
 
 
 def step_counter(holder: Any) -> LRScheduler | None:
-    """The scheduler, if its rate follows from the number of its steps."""
+    """Returns the scheduler, if its rate follows from the number of its steps."""
     scheduler = getattr(holder, "scheduler", holder)  # accelerate wraps it
     return scheduler if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau) else None
 
 
 def restore(shared: Mapping[str, Any], groups: list[Group], schedule: dict[str, Any], *, is_fresh: bool) -> None:
-    """`is_fresh` says that no checkpoint has replaced this script's values."""
+    """Loads a stored schedule. `is_fresh` says that no checkpoint has replaced this script's values."""
     given, theirs = schedule.get("given") or {}, schedule["shared"]
     states = {
         name: _merged(holder.state_dict(), theirs[name], given.get("shared", {}).get(name, _UNKNOWN), _rates(holder))
@@ -83,7 +83,10 @@ def _rates(holder: Any) -> bool:
 
 
 def _merged(ours: Any, theirs: Any, given: Any, is_scheduler: bool) -> Any:
-    """Of other objects only floats can be settings, since all learners may need the first one's seed or name."""
+    """Combines their progress with our settings.
+
+    Outside schedulers only floats can be settings, since all learners may need the first one's seed or name.
+    """
     is_setting = (is_scheduler or isinstance(theirs, float)) and _UNKNOWN not in repr(given)
     if is_setting and plain(theirs) == given:
         return ours
@@ -98,7 +101,7 @@ def _merged(ours: Any, theirs: Any, given: Any, is_scheduler: bool) -> Any:
 
 
 def _replay(schedulers: dict[str, Any], theirs: dict[str, Any]) -> bool:
-    """Most of torch's schedulers derive a rate from the last one, so changed ones make their steps again."""
+    """Repeats the steps of changed schedulers if it can, because most derive a rate from the last one."""
     if any(getattr(one, "last_epoch", None) != 0 or hasattr(one, "_follows_the_run") for one in schedulers.values()):
         return False
     _step_together([(one, theirs[name].get("last_epoch", 0)) for name, one in schedulers.items()])
@@ -106,7 +109,10 @@ def _replay(schedulers: dict[str, Any], theirs: dict[str, Any]) -> bool:
 
 
 def _restore_group(group: Group, saved: Group, first: Group, *, is_fresh: bool) -> None:
-    """A state of version 0.2 has no `first` values. None of torch's schedulers changes the weight decay."""
+    """Restores the scheduled values of a parameter group.
+
+    A state of version 0.2 has no `first` values. None of torch's schedulers changes the weight decay.
+    """
     constant = first or {"weight_decay": plain(saved.get("weight_decay"))}
     values = {key: saved[key] for key in saved.keys() & SCHEDULED if plain(saved[key]) != constant.get(key)}
     ours: Any = group.get("initial_lr", group.get("lr") if is_fresh else None)

@@ -19,9 +19,9 @@ from diloco._model.nested_optimizers import all_ones, is_torchs, local_ones, ten
 from diloco._model.optim.inner_checkpoint import load_keeping_precision
 from diloco._model.parameters import Parameter, has_plain_storage
 from diloco._model.span import Span
-from diloco._model.state.parcel import Wrapped, tensors_in
 from diloco._model.state.placing import strided_like
 from diloco._model.state.schedules import SCHEDULED, has_stepped, plain, restore
+from diloco._model.state.serialise import Wrapped, tensors_in
 from diloco._model.values.copies import Copies
 
 Moments = dict[str, dict[str, Any]]  # optimizer.state by parameter name; keys like "base/step" are of a nested one
@@ -106,7 +106,7 @@ class State:
         return " + ".join(kinds) or "no optimizer"
 
     def moments(self) -> Moments:
-        """Not copied."""
+        """Returns the optimizer's state by parameter name, without copying it."""
         found: Moments = {}
         for prefix, one, names in self._holders():
             for tensor, name in names.items():
@@ -118,7 +118,7 @@ class State:
         return {tensor: p.name for p in self.parameters for tensor in (p.tensor, p.in_model, *self.copies.of(p))}
 
     def _holders(self) -> Iterator[tuple[str, Optimizer, dict[Tensor, str]]]:
-        """Each optimizer that has a state of its own, with its prefix and the names of the tensors that it trains."""
+        """Yields each optimizer that has its own state, with its prefix and the names of its tensors."""
         names, seen = self._names(), set()
         for prefix, one in reversed(all_ones(self.optimizer)):  # a wrapper may expose the state of its inner one
             if id(one.state) not in seen:
@@ -132,7 +132,7 @@ class State:
         return all(is_torchs(one) for one in inner_ones(self.optimizer))
 
     def fitted(self, moments: Moments) -> Moments:
-        """Of whole tensors what this rank holds, without the parameters that it does not have."""
+        """Cuts this rank's part out of whole tensors, and leaves out the parameters that it lacks."""
         return {
             p.name: {key: _held(value, p) for key, value in moments[p.name].items()}
             for p in self.parameters
@@ -140,7 +140,7 @@ class State:
         }
 
     def check(self, moments: Moments) -> None:
-        """ValueError for whole tensors that a step must not be made with."""
+        """Raises ValueError for whole tensors that a step must not be made with."""
         shapes = {p.name: p.tensor.shape for p in self.parameters}
         known = all(is_torchs(one) for one in local_ones(self.optimizer))
         for name, values in moments.items():
@@ -153,7 +153,7 @@ class State:
                     raise ValueError(f"its {key} of '{name}' is not finite")
 
     def load_moments(self, moments: Moments) -> None:
-        """Through load_state_dict(), which knows on which device and in which dtype the optimizer wants each."""
+        """Loads them through load_state_dict(), which knows the device and dtype that each should have."""
         if self.optimizer is None or not moments:
             return
         prefixes = set()
@@ -174,7 +174,7 @@ class State:
         load_keeping_precision(optimizer, saved, self.parameters, same_model=True)
 
     def load_waiting(self, warn: Warn) -> None:
-        """Call after a step, by which the nested optimizers have been made."""
+        """Loads the state of nested optimizers. Call it after a step, by which they have been made."""
         self.load_moments(self.waiting)
         if self.waiting:
             places = sorted({_prefix(key).rstrip("/") for own in self.waiting.values() for key in own})
@@ -186,7 +186,7 @@ class State:
         self.waiting = {}
 
     def shortfall(self, moments: Moments) -> str:
-        """A warning if these moments of a trained learner may be incomplete, else ""."""
+        """Returns a warning if these moments of a trained learner may be incomplete, else ""."""
         missing = [p.name for p in self.parameters if p.name not in moments]
         if not missing or self.is_known() or (not moments and self._is_stateless()):
             return ""
@@ -199,7 +199,7 @@ class State:
         return all(type(one) is torch.optim.SGD and not one.defaults["momentum"] for one in local_ones(self.optimizer))
 
     def schedule(self) -> dict[str, Any]:
-        """Read inside a step, before the schedulers have followed it: the state with which to make that step."""
+        """Returns the shared state. Inside a step, that is the state with which to make this step."""
         return {
             "shared": states_of(self.shared),
             "groups": [{key: group[key] for key in SCHEDULED if key in group} for group in self._groups],
@@ -209,7 +209,7 @@ class State:
         }
 
     def _counters(self) -> dict[str, dict[str, Any]]:
-        """State that an optimizer outside torch.optim keeps in its groups, like a step count, by the group's label."""
+        """Returns what optimizers outside torch.optim keep in their groups, such as step counts, by group label."""
         found, names = {}, self._names()
         for one in inner_ones(self.optimizer):
             for group in [] if is_torchs(local_ones(one)[0]) else one.param_groups:
@@ -221,7 +221,7 @@ class State:
         return found
 
     def outline(self) -> dict[str, Any]:
-        """What must be alike in two learners for the state of one to fit the other."""
+        """Returns what must be alike in two learners for the state of one to fit the other."""
         names = self._names()
         return {
             "optimizer": self._kind(local_ones(self.optimizer)),
@@ -232,7 +232,7 @@ class State:
         }
 
     def check_outline(self, theirs: dict[str, Any]) -> None:
-        """ValueError naming the first difference that matters to this learner."""
+        """Raises ValueError for the first difference that matters to this learner."""
         ours = self.outline()
         if self.optimizer and theirs["optimizer"] not in (ours["optimizer"], self._kind(inner_ones(self.optimizer))):
             raise ValueError(f"it trains with {theirs['optimizer']}, this learner with {ours['optimizer']}")
@@ -243,7 +243,7 @@ class State:
             raise ValueError(f"its parameter groups are those of {theirs['groups']}, this learner's {ours['groups']}")
 
     def _groups_fit(self, theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
-        """A pipeline stage has only some of the names. Those that both have must be in the same group."""
+        """Compares the groups. A pipeline stage has only some names, and those that both have must be in one group."""
         if not (ours["pipeline"] or theirs.get("pipeline")):
             return bool(theirs["groups"] == ours["groups"])
         names, groups = self._names(), self._groups
@@ -253,13 +253,13 @@ class State:
         )
 
     def alike_in_all_stages(self) -> list[Any]:
-        """What recovery takes from the first stage of a pipeline for all of them."""
+        """Returns what recovery takes from the first stage of a pipeline for all of them."""
         groups = self._groups if self.shared else []
         options = [{key: str(group[key]) for key in SCHEDULED if key in group} for group in groups]
         return [self.outline()["optimizer"], options]
 
     def load_schedule(self, schedule: dict[str, Any]) -> None:
-        """Who shares nothing keeps its own learning rates."""
+        """Loads the shared state. A learner that shares nothing keeps its own learning rates."""
         counters, names = schedule.get("counters", {}), self._names()
         for group in self._groups:
             theirs = counters.get(label := _label(group, names), {})

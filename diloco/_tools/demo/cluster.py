@@ -7,7 +7,6 @@ with the demo. None gets the user's DILOCO_* settings: the demo is a fixed exper
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from contextlib import suppress
@@ -15,6 +14,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from diloco._checkpoint.atomic import replace_text
 from diloco._tools.demo.plan import PRESET, REFERENCE, SLOWDOWN
 from diloco._tools.demo.record import DataParallelConfig, LearnerConfig, Life
 from diloco._tools.workload.syncer import start_syncer
@@ -136,9 +136,7 @@ class Cluster:
 
     def tell_pace(self, seconds: float) -> None:
         """To the learners that are slower on purpose. Replaced in one piece: they may read at any time."""
-        part = self.pace_file.with_suffix(".part")
-        part.write_text(repr(seconds))
-        os.replace(part, self.pace_file)
+        replace_text(self.pace_file, repr(seconds), durable=False)
 
     def kill(self, life: Life) -> int:
         """SIGKILL; returns the wait status."""

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 import diloco
+from diloco._checkpoint.atomic import replacing
 from diloco._tools.demo.plan import LEARNING_RATE, SLOWDOWN, WEIGHTS_EVERY
 from diloco._tools.demo.record import LearnerConfig
 from diloco._tools.workload import data
@@ -35,10 +36,8 @@ class Progress:
 
 def save_weights(weights: dict[str, Any], folder: str, step: int, tokens: int) -> None:
     """Written under another name first, so that the reader never sees half a file."""
-
-    path = Path(folder) / f"{step:08d}.pt"
-    torch.save({"step": step, "tokens": tokens, "t": time.monotonic(), "weights": weights}, path.with_suffix(".part"))
-    os.replace(path.with_suffix(".part"), path)
+    with replacing(Path(folder) / f"{step:08d}.pt", durable=False) as draft:
+        torch.save({"step": step, "tokens": tokens, "t": time.monotonic(), "weights": weights}, draft)
 
 
 def train(config: LearnerConfig) -> None:

@@ -19,9 +19,9 @@ from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import finish
 from diloco.integrations._titan.checkpoints import load_newest
 from diloco.integrations._titan.data import data_ranks
-from diloco.integrations._titan.form import describe
 from diloco.integrations._titan.leased import LeasedData
 from diloco.integrations._titan.position import Position, dataset_of
+from diloco.integrations._titan.template import describe
 from diloco.learner import runtime_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer

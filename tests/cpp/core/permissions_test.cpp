@@ -1,7 +1,6 @@
 // Every kind of caller tries everything, and the core's answers must be the table of SECURITY.md.
 #include "core/keyed_shard.h"
 #include "diloco/wire/figure_messages.h"
-#include "diloco/wire/supplement.h"
 
 namespace diloco {
 namespace {
@@ -13,13 +12,19 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
   const auto answers = [&](MessageType asked, MessageType answer) {
     return shard.say(caller, {.type = asked, .incarnation = 2}).header.type == answer;
   };
+  // A permitted request for a file goes to the shell, and has no answer yet.
+  const auto refusal = [&](const ObjectRequest& request) {
+    shard.say(caller, request_frame({.verb = ObjectVerb::kCancel, .caller = request.caller}).header);
+    const OutFrame answer = shard.say(caller, request_frame(request).header, request.name);
+    return ObjectOutcome{answer.header.flags} == ObjectOutcome::kRefused ? answer.body : "";
+  };
   shard.join({"far.learner-*"}, 1, shard.hello_of("far.learner-0"));
   shard.lease({"far.learner-*"}, 1, KeyedShard::lease_of(10));
 
   note("status", answers(MessageType::kStatus, MessageType::kStatusReply));
   note("probe", answers(MessageType::kProbe, MessageType::kProbeReply));
   note("join", shard.join(caller, 2, shard.hello_of(own)).empty());
-  note("donors", answers(MessageType::kDonorOffer, MessageType::kDonorOffer));
+  note("donors", refusal({.caller = 2, .name = "donors"}).empty());
   Lease second = KeyedShard::lease_of(10);
   second.name = "second";
   note("lease", !shard.lease(caller, 2, second).granted.empty());
@@ -27,11 +32,11 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
     const OutFrame answer = shard.say(caller, {.type = MessageType::kFigures, .incarnation = learner}, encode(FigureReport{}));
     const bool done = decode_ctl_reply(answer.payload(), nullptr).value_or(CtlReply{}).done;
     learner == 2 ? note("report", done) : note("report-for-another", done && !caller.key.empty());
-    for (const auto verb : {SupplementVerb::kList, SupplementVerb::kGet, SupplementVerb::kPut, SupplementVerb::kRemove}) {
-      const Header request{.type = MessageType::kSupplement, .flags = static_cast<std::uint8_t>(verb), .incarnation = learner};
-      const bool left_to_the_shell = shard.say(caller, request).header.type != MessageType::kSupplement;
-      EXPECT_EQ(left_to_the_shell, done || verb <= SupplementVerb::kGet);
+    for (const auto verb : {ObjectVerb::kRead, ObjectVerb::kWrite, ObjectVerb::kRemove}) {
+      EXPECT_EQ(refusal({.verb = verb, .caller = learner, .name = "files/form.zip"}).empty(), done || verb == ObjectVerb::kRead);
+      EXPECT_EQ(refusal({.verb = verb, .caller = learner, .name = "run"}).empty(), verb == ObjectVerb::kRead);
     }
+    EXPECT_EQ(refusal({.caller = learner, .name = "donors/1/0/index"}) == "it is not connected", done);
   }
   note("define", !shard.lease(caller, 2, KeyedShard::lease_of(20)).granted.empty());
   note("drain-own", shard.give(caller, {"own", Order::kDrain, {}, own, 1.0}).done);
@@ -41,7 +46,7 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
     const CtlReply reply = shard.give(caller, order);
     note(order_name(order.order), reply.done || reply.text.find("is locked out") != std::string::npos);
   }
-  note("snapshot", shard.say(caller, {.type = MessageType::kMarker}).body.find("no weights yet") != std::string::npos);
+  note("snapshot", refusal({.name = "snapshot/index/0"}).find("no weights yet") != std::string::npos);
   return deeds;
 }
 

@@ -30,6 +30,7 @@ struct BareSyncer : ::testing::Test {
     for (auto& action : actions) {
       if (auto* send = std::get_if<SendTo>(&action)) sent.push_back(*send);
       if (auto* cut = std::get_if<CutPeer>(&action)) cuts.push_back(*cut);
+      if (auto* file = std::get_if<ServeFile>(&action)) files.push_back(file->request);
       if (auto* init = std::get_if<RunInit>(&action)) handle(InitDone{init->job, run_init(init->init)});
     }
     return actions;
@@ -37,6 +38,7 @@ struct BareSyncer : ::testing::Test {
   void frame(PeerId peer, Header header, const std::string& body = {}) {
     handle(FrameEvent{peer, header, std::as_bytes(std::span(body.data(), body.size()))});
   }
+  void request(PeerId peer, const ObjectRequest& asked) { frame(peer, request_frame(asked).header, request_frame(asked).body); }
   static Header header_of(MessageType type, Incarnation incarnation, SessionId session = 0) {
     Header header;
     header.type = type;
@@ -112,6 +114,7 @@ struct BareSyncer : ::testing::Test {
   TimePoint now = 0.0;
   std::vector<SendTo> sent;
   std::vector<CutPeer> cuts;
+  std::vector<ObjectRequest> files;
 };
 
 }  // namespace diloco::sim

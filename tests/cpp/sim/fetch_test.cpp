@@ -1,20 +1,18 @@
-// FETCH, told to the bare core. Its weights are zeros, and each fragment is larger than the window.
-#include "diloco/wire/fetch.h"
-
+// Requests for weights and files, told to the bare core. Its weights are zeros, and each fragment is larger than the window.
 #include "sim/bare_syncer.h"
 
 namespace diloco::sim {
 namespace {
 
 struct Fetching : BareSyncer {
-  static constexpr std::uint64_t kPieces = 50, kPieceBytes = 4 * kFetchPieceElements, kInWindow = kFetchWindowBytes / kPieceBytes;
-  static constexpr std::uint64_t kPackedBytes = 1 + kPieceBytes * 7 / 8;
+  static constexpr std::uint64_t kPieceBytes = kObjectPieceBytes, kPackedBytes = 1 + kPieceBytes * 7 / 8;
+  static constexpr std::uint64_t kInWindow = kObjectWindowBytes / kPackedBytes, kPieces = kInWindow + 2, kBytes = kPieces * kPieceBytes;
 
   Fetching() {
     settings.heartbeat_timeout_s = 600.0;
     settings.credit_window_bytes = 64 << 20;
     settings.max_full_transfers = 2;
-    layout.tensors = {{"a", {kPieces * kFetchPieceElements}, Dtype::kF32, {}}, {"b", {kPieces * kFetchPieceElements}, Dtype::kF32, {}}};
+    layout.tensors = {{"a", {kBytes / 4}, Dtype::kF32, {}}, {"b", {kBytes / 4}, Dtype::kF32, {}}};
   }
   // Only fragment 0 gets its weights.
   void begin() {
@@ -22,15 +20,13 @@ struct Fetching : BareSyncer {
     session = join(1, 1, 0, "learner");
     upload(2, 1, session, 0, 1, {});
   }
-  void ask(PeerId peer, std::uint64_t pieces, Fetch fetch = {}) {
-    fetch.count = kFetchPieceElements;
-    for (; pieces > 0; --pieces, fetch.first += fetch.count) frame(peer, fetch_header(fetch));
+  void ask(PeerId peer, std::uint64_t pieces, ObjectRequest piece = {.name = "weights/0"}) {
+    piece.count = kPieceBytes;
+    for (; pieces > 0; --pieces, piece.offset += piece.count) request(peer, piece);
   }
-  void receipts(PeerId peer, int pieces) {
-    for (; pieces > 0; --pieces) frame(peer, fetch_header({.kind = FetchKind::kReceipt}));
-  }
-  std::size_t answers(PeerId peer) const { return count(peer, MessageType::kFetchReply); }
-  const OutFrame& answer(PeerId peer) const { return *last(peer, MessageType::kFetchReply); }
+  void receipts(PeerId peer, std::uint64_t pieces) { request(peer, {.verb = ObjectVerb::kCredit, .offset = pieces * kPackedBytes}); }
+  std::size_t answers(PeerId peer) const { return count(peer, MessageType::kObjectReply); }
+  const OutFrame& answer(PeerId peer) const { return *last(peer, MessageType::kObjectReply); }
   bool refused(PeerId peer, const std::string& text) const {
     return !cuts.empty() && cuts.back().peer == peer && answer(peer).body.find(text) != std::string::npos;
   }
@@ -82,7 +78,7 @@ TEST_F(Fetching, OnlyASilentReaderMakesRoomAndOnlyForOneThatWaits) {
   begin();
   ask(11, 1);
   wait_until(100.0);
-  ask(10, 1, {.fragment = 1});
+  ask(10, 1, {.name = "weights/1"});
   receipts(11, 1);
   ask(12, 1);
   wait_until(150.0);
@@ -98,10 +94,10 @@ TEST_F(Fetching, OnlyASilentReaderMakesRoomAndOnlyForOneThatWaits) {
 TEST_F(Fetching, WhatIsHeldTakesNeitherBytesNorTheWindow) {
   begin();
   const std::uint64_t zeros = checksum(Buffer::make(kPieceBytes)->bytes());
-  ask(10, kPieces, {.kind = FetchKind::kHeld, .held = zeros});
+  ask(10, kPieces, {.name = "weights/0", .stamp = zeros});
   EXPECT_EQ(answers(10), kPieces);
   EXPECT_TRUE(answer(10).payload().empty());
-  ask(10, 1, {.kind = FetchKind::kHeld, .held = zeros + 1});
+  ask(10, 1, {.name = "weights/0", .stamp = zeros + 1});
   EXPECT_EQ(answer(10).payload().size(), kPackedBytes);
 }
 
@@ -115,7 +111,7 @@ TEST_F(Fetching, ReadersShareHalfOfTheBandwidthCap) {
 
 TEST_F(Fetching, AReaderOfARunThatBeginsAnewIsTold) {
   begin();
-  ask(10, 1, {.fragment = 1});
+  ask(10, 1, {.name = "weights/1"});
   handle(PeerGoneEvent{1, "killed"});
   layout = small_layout();
   ASSERT_NE(join(3, 2, 0, "of-another-model"), 0U);
@@ -125,19 +121,53 @@ TEST_F(Fetching, AReaderOfARunThatBeginsAnewIsTold) {
 TEST_F(Fetching, RequestsOutOfRangeAreRefusedWithTheirReason) {
   begin();
   PeerId peer = 10;
-  const auto expect_refusal = [&](const Fetch& fetch, const char* text, std::size_t times = 1) {
-    for (++peer; times > 0; --times) frame(peer, fetch_header(fetch));
+  const auto expect_cut = [&](const ObjectRequest& asked, const char* text, std::size_t times = 1) {
+    for (++peer; times > 0; --times) request(peer, asked);
     EXPECT_TRUE(refused(peer, text)) << text;
   };
-  expect_refusal({.kind = FetchKind::kRefused}, "a kind of at most 3, got 4");
-  expect_refusal({.dtype = Dtype::kF64}, "a dtype of at most 2, got 3");
-  expect_refusal({.count = kFetchPieceElements + 1}, "got 65537");
-  expect_refusal({.fragment = 2}, "got fragment 2");
-  expect_refusal({.first = kPieces * kFetchPieceElements - 1, .count = 2}, "got 2 from");
-  expect_refusal({.first = UINT64_MAX, .count = 2}, "got 2 from");
-  expect_refusal({.kind = FetchKind::kReceipt}, "a receipt for each piece");
-  expect_refusal({.kind = FetchKind::kRun}, "got a second", 2);
-  expect_refusal({.count = 1}, "open requests", kFetchOpenPieces + 1);
+  expect_cut({.verb = ObjectVerb{5}}, "a verb of 0 to 4, got 5");
+  expect_cut({.dtype = Dtype::kF64}, "a dtype of 0 to 2, got 3");
+  expect_cut({.count = 0}, "a count of 1 to");
+  expect_cut({.offset = UINT64_MAX, .count = 8}, "an offset of 0 to");
+  expect_cut({.name = "weights/1"}, "open requests", kMostOpenRequests + 1);
+  expect_cut({.name = "weights/1", .data = std::string(kWrittenPieceBytes, 'x')}, "open requests", 4);
+  const auto expect_refusal = [&](const ObjectRequest& asked, const char* text) {
+    request(++peer, asked);
+    EXPECT_EQ(ObjectOutcome{answer(peer).header.flags}, ObjectOutcome::kRefused);
+    EXPECT_NE(answer(peer).body.find(text), std::string::npos) << answer(peer).body;
+  };
+  for (const char* name : {"weights/2", "weights/4294967296", "weights/0x", "weights"}) expect_refusal({.name = name}, "got fragment");
+  expect_refusal({.name = "weights/0", .offset = kBytes - 4, .count = 8}, "got 8 from");
+  expect_refusal({.name = "weights/0", .offset = 2, .count = 8}, "whole elements");
+  expect_refusal({.name = "weights/0", .count = 7}, "whole elements");
+  expect_refusal({.name = "other"}, "no object of that name");
+}
+
+TEST_F(Fetching, AWholeObjectComesInPiecesAndCreditCannotBeGivenInAdvance) {
+  begin();
+  receipts(10, 1000);
+  request(10, {.name = "weights/0"});
+  EXPECT_EQ(answers(10), kInWindow);
+  receipts(10, 1000);
+  EXPECT_EQ(answers(10), kPieces);
+  EXPECT_EQ(answer(10).header.offset, kBytes - kPieceBytes);
+  EXPECT_EQ(answer(10).header.total, kBytes);
+}
+
+TEST_F(Fetching, ASlowDiskHasABoundedQueueAlsoIfClientsComeAndGo) {
+  begin();
+  for (PeerId peer = 100; peer < 200; ++peer) {
+    request(peer, {.name = "files/form.zip"});
+    handle(PeerGoneEvent{peer, "killed"});
+  }
+  request(10, {.id = 7, .name = "files/form.zip"});
+  ASSERT_EQ(files.size(), 16U);
+  handle(FileServed{reply_frame(files.front(), ObjectOutcome::kDone, "old", 3)});
+  ASSERT_EQ(files.size(), 17U);
+  handle(FileServed{reply_frame(files.back(), ObjectOutcome::kDone, "new", 3)});
+  ASSERT_EQ(answers(10), 1U);
+  EXPECT_EQ(answer(10).body, "new");
+  EXPECT_EQ(answer(10).header.transfer, 7U);
 }
 
 }  // namespace

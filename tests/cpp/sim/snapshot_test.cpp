@@ -10,17 +10,11 @@ namespace diloco::sim {
 namespace {
 
 OutFrame marker(Cluster& cluster, std::uint32_t shard, std::uint32_t colour) {
-  OutFrame frame;
-  frame.header.type = MessageType::kMarker;
-  frame.header.colour = colour;
-  return ask_syncer(cluster, frame, shard).at(0);
+  return ask_syncer(cluster, request_frame({.name = "snapshot/index/" + std::to_string(colour)}), shard).at(0);
 }
 
 OutFrame parcel_of(Cluster& cluster, const std::string& kind, FragmentId p) {
-  OutFrame frame;
-  frame.header.type = MessageType::kDonorRequest;
-  frame.header.offset = kParcelWindowBytes;
-  frame.body = kind + " " + std::to_string(p);
+  const OutFrame frame = request_frame({.name = "snapshot/" + kind + "/" + std::to_string(p)});
   return ask_syncer(cluster, frame, cluster.syncer()->plan().fragments[p].shard).at(0);
 }
 
@@ -53,7 +47,7 @@ void snapshot_at(Cluster& cluster, TimePoint when, std::uint32_t first, const st
   cluster.run_until(when + 40.0);
   EXPECT_GT(cluster.merges().size(), merges + 5);
   for (const std::uint32_t other : {(first + 1) % 3, (first + 2) % 3}) {
-    ASSERT_EQ(marker(cluster, other, 1).header.type, MessageType::kMarker);
+    ASSERT_EQ(ObjectOutcome{marker(cluster, other, 1).header.flags}, ObjectOutcome::kDone);
   }
 }
 

@@ -90,9 +90,9 @@ TEST_P(Transport, UnknownTypeIsCutAndKnownTypesAreDelivered) {
   ServerNode server(world);
   ClientNode client(world, server.endpoint);
   join(server, client, Channel::kControl, 1);
-  ASSERT_TRUE(client->send(Channel::kControl, frame(MessageType::kMarker, "m")));
+  ASSERT_TRUE(client->send(Channel::kControl, frame(MessageType::kObjectRequest, "m")));
   ASSERT_TRUE(run_until({&server, &client}, [&] { return server.frames.size() == 2; }));
-  EXPECT_EQ(server.frames[1].header.type, MessageType::kMarker);
+  EXPECT_EQ(server.frames[1].header.type, MessageType::kObjectRequest);
   ASSERT_TRUE(client->send(Channel::kControl, frame(static_cast<MessageType>(99))));
   ASSERT_TRUE(run_until({&server, &client}, [&] { return !client.disconnected.empty() && !server.gone.empty(); }));
   EXPECT_NE(server.gone[0].why.find("unknown message type 99"), std::string::npos) << server.gone[0].why;

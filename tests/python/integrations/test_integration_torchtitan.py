@@ -245,7 +245,7 @@ from unittest import mock
 from streams import Remembering
 from torchtitan.components.dataloader import ParallelAwareDataloader
 from diloco.integrations._titan.position import Position
-from diloco._model.state.parcel import as_bytes, pack, unpack
+from diloco._model.state.serialise import as_bytes, pack, unpack
 
 def trainer(step, rank=0):
     loader = ParallelAwareDataloader(Remembering(9), dp_rank=rank, dp_world_size=2, batch_size=2)

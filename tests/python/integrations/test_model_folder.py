@@ -144,7 +144,7 @@ def test_a_form_that_cannot_be_written_again_leaves_the_earlier_one_in_use_only_
     assert train(model).returncode == 0
     with monkeypatch.context() as full_disk:
         full_disk.setattr(
-            "diloco._learner.template.learner.write_form", lambda *_: Path("/dev/full").write_text("form")
+            "diloco._learner.template.writer.write_template", lambda *_: Path("/dev/full").write_text("form")
         )
         assert train(model).returncode == 0 and "of an earlier start" in caplog.text
     model.config.not_for_json = object()
@@ -289,7 +289,8 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
     assert 'from_pretrained("run/model")' in run_diloco("stop", "run", cwd=tmp_path).stdout
     assert [first.wait(200), second.wait(200)] == [0, 0], logs(tmp_path / "run")
     expected = weights_in("run/model") | load_file("run/model.safetensors")
-    torch.testing.assert_close(weights_in("lyon/model-2"), expected, rtol=0, atol=0)
+    torch.testing.assert_close(weights_in("lyon/model"), expected, rtol=0, atol=0)
+    assert Path("lyon/model/edited-1/config.json").read_text() == "mine"
     assert_alike(loaded(first.stdout_lines[-1]), loaded(second.stdout_lines[-1]))
     assert "was restarted" not in "".join(first.stdout_lines)
     seen = Path("seen").read_text().split()

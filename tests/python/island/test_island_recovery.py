@@ -50,7 +50,7 @@ def test_moments_pass_between_islands_of_any_sharding_and_islands_are_drained(sy
 def test_a_donor_is_killed_in_mid_transfer_and_another_goes_on_from_there(syncer, island):
     live = syncer(**SETTINGS)
     diloco.ctl(live.endpoint, "pause")  # both begin in a new run
-    a = island(live, "a", "alone", 1, steps=100, dies_after=3)  # the index, and the first parameter in two parcels
+    a = island(live, "a", "alone", 1, steps=100, dies_after=3)  # the index, and the first parameter in two chunks
     first = a.wait("trained")["moments"]
     second = island(live, "b", "alone", 1, steps=5).wait("trained")["moments"]
     diloco.ctl(live.endpoint, "resume")
@@ -83,6 +83,18 @@ def test_an_island_begins_from_a_snapshot_in_another_shape(syncer, island, tmp_p
     new.wait_merges("a", 3, start=0)
 
 
+@pytest.mark.parametrize(("how", "fails"), [("fsdp", 0), ("ddp", 1)])
+def test_an_island_keeps_its_state_if_one_rank_fails_and_the_other_is_stuck(syncer, island, tmp_path, how, fails):
+    live = syncer(**SETTINGS, mode="lockstep")
+    job = island(live, "a", how, 2, steps=10, out=str(tmp_path), fails=fails)
+    moments = job.wait("trained")["moments"]
+    job.wait("failed", fails)
+    job.end()
+    first, second = island(live, "a", how, 2, out=str(tmp_path)).every("recovered")
+    assert (first["step"], first["moments"], second["moments"]) == (10, moments, moments)
+    assert first["at"] == second["at"] - 100 in (4, 8)  # The own objects are those of a sync.
+
+
 @pytest.fixture
 def joined(ranks, cleanup, tmp_path):
     def start(live, how, size, **options):
@@ -110,7 +122,7 @@ def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, j
     assert len(copy.manifests) == parts
 
 
-def test_brief_moments_pass_between_sharded_islands(syncer, joined):
+def test_quantised_moments_pass_between_sharded_islands(syncer, joined):
     live = syncer(**SETTINGS)
     given = joined(live, "fsdp", 2).wait("trained")["moments"]
     live.wait_merges("lyon.learner-0", 3, start=0)

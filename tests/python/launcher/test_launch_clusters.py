@@ -25,7 +25,7 @@ from diloco._launcher.clusters.placement import Placement, dialled_as
 from diloco._launcher.clusters.slurm import job_script
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import keys
-from diloco._model.state.parcel import unpack
+from diloco._model.state.serialise import unpack
 
 RECOVERS = SUPPORT / "recovering_script.py"
 RELEASED = Path(__file__).parents[2] / "released/clusters"

@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import shutil
 import zipfile
 from pathlib import Path
@@ -17,7 +18,7 @@ from diloco._checkpoint.export.from_state import StoredWeights
 RELEASED = Path(__file__).parents[2] / "released"
 
 
-@pytest.mark.parametrize("harm", ["none", "damaged form", "lost form", "unfinished upload"])
+@pytest.mark.parametrize("harm", ["none", "edit", "damaged form", "lost form", "unfinished upload"])
 def test_a_launch_succeeds_only_with_a_current_folder(tmp_path, harm):
     """The budget is spent, so the launch only writes the model."""
     out = shutil.copytree(RELEASED / "c6fbc99/t", tmp_path / "run")
@@ -26,6 +27,9 @@ def test_a_launch_succeeds_only_with_a_current_folder(tmp_path, harm):
     form = out / "state/learners/form.zip"
     if harm == "damaged form":
         form.write_text("half")
+    elif harm == "edit":
+        (out / "model/config.json").write_text("mine")
+        os.utime(out / "model/config.json", (0, (out / "model/.diloco-files").stat().st_mtime + 1))
     elif harm == "lost form":
         form.unlink()
     elif harm == "unfinished upload":
@@ -33,9 +37,11 @@ def test_a_launch_succeeds_only_with_a_current_folder(tmp_path, harm):
         (form.with_name("received") / "part-form.zip.1.2").touch()
     words = ["--preset", "pretrain", "--setting", "num_fragments=2", "--max-tokens", 1, "--out", out]
     done = run_diloco("launch", *words, SUPPORT / "recovering_script.py")
-    result, fails = json.loads((out / "result.json").read_text()), harm != "none"
+    result, fails = json.loads((out / "result.json").read_text()), harm not in ("none", "edit")
     assert (done.returncode, result["status"], result["codes"]) == (fails, fails, ["no-model-folder"] * fails)
     assert load_file(out / "model.safetensors") and (fails or load_file(weights))
+    assert [one.read_text() for one in out.glob("model/edited-*/*")] == ["mine"] * (harm == "edit")
+    assert ("edited-1" in done.stdout) == (harm == "edit")
     assert ("still arriving" in done.stderr) == (harm == "unfinished upload")
 
 

@@ -25,7 +25,7 @@ from diloco._launcher.core import retention
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.state.going_back import clear_untrained, go_back, wanted_snapshot
-from diloco._model.state.parcel import unpack
+from diloco._model.state.serialise import unpack
 from diloco.testing import Process
 
 SCRIPT = SUPPORT / "recovering_script.py"

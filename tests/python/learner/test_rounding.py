@@ -15,7 +15,7 @@ from recovering import Trainer, meanwhile
 from torch import Tensor, nn
 
 import diloco
-from diloco._model.state.parcel import tensors_in, unpack
+from diloco._model.state.serialise import tensors_in, unpack
 from diloco.sim import LearnerSpec, VirtualCluster
 
 OPS = torch.ops.diloco

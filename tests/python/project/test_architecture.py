@@ -65,7 +65,7 @@ def test_imports_run_one_way(package):
 
 def test_few_modules_know_all_parts_of_a_learner():
     users = {module.rpartition(".")[2] for module in FILES if "diloco._learner.parts.context" in imports(module)}
-    assert users <= {"closing", "collective", "from_donor", "joining", "load", "recover", "rejoining", "runtime"}
+    assert users <= {"closing", "collective", "joining", "load", "recover", "rejoining", "runtime"}
 
 
 def test_the_core_of_the_launcher_imports_nothing_that_touches_the_world():

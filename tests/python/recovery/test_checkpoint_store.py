@@ -5,13 +5,16 @@ import errno
 import itertools
 import json
 import os
+import threading
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from diloco._checkpoint import store as storing
 from diloco._checkpoint.manifest import WEIGHTS
 from diloco._checkpoint.store import Store, Writer
 from diloco._checkpoint.weights import commit_copy, ranked_copies
@@ -96,6 +99,32 @@ def test_equal_objects_are_stored_once_unless_the_first_is_damaged(tmp_path):
     assert len(first) == len(stored) == 1
     stored.popitem()[1].write_bytes(b"sane")
     assert len(files(3)) == 2
+
+
+def test_an_object_that_the_store_has_is_not_written_again(tmp_path, monkeypatch):
+    (writer := Writer(Store(tmp_path), "a", "one")).commit(1, {"one": [b"same"]}, {})
+    monkeypatch.setattr(storing, "replacing", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    writer.commit(2, {"one": [b"same"]}, {})
+    with pytest.raises(OSError, match="full"):
+        writer.commit(3, {"one": [b"other"]}, {})
+    assert [one.fault() for one in Store(tmp_path).checkpoints()] == ["", ""]
+
+
+def test_a_writer_in_a_long_fsync_is_waited_for_and_a_dead_one_is_not(tmp_path, monkeypatch):
+    (tmp_path / "dead@one@1").mkdir()
+    (tmp_path / "dead@one@1/writing-0").touch()
+    syncs, is_awaited = threading.Event(), threading.Event()
+    monkeypatch.setattr(storing, "QUIET_S", 0.0)
+    monkeypatch.setattr(storing, "_STUCK_S", float("inf"))
+    monkeypatch.setattr(storing.time, "sleep", lambda _: is_awaited.set())
+    monkeypatch.setattr(os, "fsync", lambda _: syncs.set() or is_awaited.wait())
+    with ThreadPoolExecutor() as beside:
+        beside.submit(Writer(Store(tmp_path), "a", "one").commit, 1, {"one": [b"slow"]}, {})
+        syncs.wait()
+        Store(tmp_path).await_writers()
+        found = Store(tmp_path).checkpoints()
+        is_awaited.set()
+    assert len(found) == 1
 
 
 def test_a_checkpoint_that_cannot_be_read_is_named_and_not_removed(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,9 +14,9 @@ from torch import nn
 from toys import LOCKSTEP, small_model
 
 import diloco
-from diloco._learner.recovery import brief, giver
-from diloco._learner.recovery.line import chunks
-from diloco._model.native import _C
+from diloco._checkpoint.client import Client
+from diloco._learner.recovery import donor as serving
+from diloco._learner.recovery import quantised
 from diloco.testing import Keys
 
 
@@ -68,13 +69,13 @@ def test_a_donor_copies_one_fragments_worth_at_a_step_however_many_ask(syncer, d
     live = syncer(sync_every=4, num_fragments=2)
     a = donor(live, "a", model=wide())
     b, c = trainer(live, "b", model=wide()), trainer(live, "c", model=wide())
-    copied, pack = [0], giver.pack
+    copied, pack = [0], serving.pack
 
     def counting(*what):
-        copied[-1] += len(parcel := pack(*what))
-        return parcel
+        copied[-1] += len(chunk := pack(*what))
+        return chunk
 
-    monkeypatch.setattr(giver, "pack", counting)
+    monkeypatch.setattr(serving, "pack", counting)
     meanwhile(lambda: meanwhile(b.recover, c.recover), a.idle, lambda: copied.append(0))
     fragment = 4 * 1100 * 1100  # more than a window of credit
     assert fragment <= max(copied) <= fragment + 4096
@@ -106,7 +107,7 @@ def settle(live, pair):
 
 def test_a_silent_donor_is_replaced_after_the_deadline(live, trainer, caplog, monkeypatch):
     a, b = two_donors(live, trainer)
-    monkeypatch.setattr(a.opt.learner._runtime.giver, "answer", lambda _: None)
+    monkeypatch.setattr(a.opt.learner._runtime.donor, "answer", lambda _: None)
     c = trainer(live, "c")
     assert meanwhile(lambda: c.recover(patience_s=2.0), a.idle, b.idle).learners == ("b",)
     assert "donor 'a' failed with 4 parameters left: it has sent nothing for 2 s" in caplog.text
@@ -127,8 +128,8 @@ def test_moments_are_verified(live, trainer, caplog, poison, text):
 
 def test_moments_from_before_and_after_a_reset_are_not_paired(live, donor, trainer, caplog, monkeypatch):
     a, b = donor(live, "a"), trainer(live, "b")
-    given, pack = [], giver.pack
-    monkeypatch.setattr(giver, "pack", lambda tree, *more: given.append(tree) or pack(tree, *more))
+    given, pack = [], serving.pack
+    monkeypatch.setattr(serving, "pack", lambda tree, *more: given.append(tree) or pack(tree, *more))
 
     def step():
         a.idle()
@@ -139,7 +140,7 @@ def test_moments_from_before_and_after_a_reset_are_not_paired(live, donor, train
             and "exp_avg_sq" not in batch[-1]
         ):
             with monkeypatch.context() as silent:
-                silent.setattr(a.opt.learner._runtime.giver, "answer", lambda _: None)
+                silent.setattr(a.opt.learner._runtime.donor, "answer", lambda _: None)
                 a.model[0].weight.data[0, 0] = torch.nan
                 while a.moments()["0.weight"]["step"] > 0:
                     a.idle()
@@ -180,15 +181,15 @@ def test_the_syncer_is_killed_in_mid_transfer(run, donor, trainer, monkeypatch):
     old = run.syncer()
     a = donor(old, "a")
     b = trainer(old, "b")
-    parcels, pack = itertools.count(), giver.pack
+    chunks, pack = itertools.count(), serving.pack
 
     def killing(*what):
-        if next(parcels) == 2:
+        if next(chunks) == 2:
             old.kill()
             run.restart(old)
         return pack(*what)
 
-    monkeypatch.setattr(giver, "pack", killing)
+    monkeypatch.setattr(serving, "pack", killing)
     assert meanwhile(b.recover, a.idle).source == "donor"
     assert b.opt.stats()["epoch"] > 1
     assert_equal(b.moments(), a.moments())
@@ -218,12 +219,14 @@ def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, train
     b = trainer(live, "b", **keys.files("b"))
     assert meanwhile(b.recover, a.idle).source == "donor"
     assert len(b.opt.learner._runtime.session.status()["learners"]) == 2  # as load_state_dict() asks
-    with closing(_C.ParcelLine(live.endpoint, 30.0, tuple(keys.files().values()))) as line:
-        with pytest.raises(ConnectionError, match="with its own key"):
-            line.donors_for(b.opt.learner._runtime.session.native.incarnation())
-        line.ask(a.opt.learner._runtime.session.native.incarnation(), 0, "index")
-        with pytest.raises(ConnectionError, match="expected DONOR_OFFER or MARKER before"):
-            list(chunks(line, 30.0))
+    with closing(Client(live.endpoint, tuple(keys.files().values()), 30.0, incarnation_of(b))) as client:
+        for name in ("donors", f"donors/{incarnation_of(a)}/0/index"):
+            with pytest.raises(ConnectionError, match="with its own key"):
+                client.read(name)
+
+
+def incarnation_of(trainer):
+    return int(trainer.opt.learner.incarnation, 16)
 
 
 @pytest.mark.parametrize(
@@ -231,12 +234,23 @@ def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, train
 )
 def test_no_request_harms_the_donor(live, donor, trainer, name):
     a, b = donor(live, "a"), trainer(live, "b")
-    with closing(_C.ParcelLine(live.endpoint, 30.0, ("", ""))) as line:
-        line.donors_for(b.opt.learner._runtime.session.native.incarnation())
-        line.ask(a.opt.learner._runtime.session.native.incarnation(), 0, name)
-        with pytest.raises(ConnectionError, match="Error: "):
-            meanwhile(lambda: list(chunks(line, 30.0)), a.step)
+    client = Client(live.endpoint, ("", ""), 30.0, incarnation_of(b))
+    with closing(client), pytest.raises(ConnectionError, match="Error: "):
+        meanwhile(lambda: client.read(f"donors/{incarnation_of(a)}/0/{name}"), a.step)
     assert meanwhile(b.recover, a.step).source == "donor"
+
+
+def test_a_donor_is_waited_for_by_its_own_pace(live, donor, trainer, monkeypatch):
+    """Each look at the client's clock takes ten seconds."""
+    a, b = donor(live, "a"), trainer(live, "b")
+    with closing(Client(live.endpoint, ("", ""), 30.0, incarnation_of(b))) as client:
+        assert json.loads(client.read("donors"))[0]["step_s"] > 0
+        monkeypatch.setattr(
+            "diloco._checkpoint.client.time", SimpleNamespace(monotonic=itertools.count(0, 10).__next__)
+        )
+        for step_s, waited_s in ((1, 30), (90, 360)):
+            with pytest.raises(ConnectionError, match=f"sent nothing for {waited_s} s"):
+                next(client.stream(f"donors/{incarnation_of(a)}/0/index", step_s))
 
 
 def test_bad_calls(nobody, caplog):
@@ -259,10 +273,11 @@ def test_a_donor_at_another_site_sends_a_tenth_and_one_at_this_site_is_preferred
         return nn.Sequential(nn.Linear(6, 301), nn.Linear(301, 301), nn.Linear(301, 2))
 
     monkeypatch.setenv("DILOCO_SITE", "lyon")
-    far, sent, pack = donor(live, "learner-0", model=wide()), [], giver.pack
-    monkeypatch.setattr(giver, "pack", lambda *what: sent.append(pack(*what)) or sent[-1])
+    far, sent, pack = donor(live, "learner-0", model=wide()), [], serving.pack
+    monkeypatch.setattr(serving, "pack", lambda *what: sent.append(pack(*what)) or sent[-1])
     near = trainer(live, "lyon.learner-0", model=wide())
-    assert meanwhile(near.recover, far.idle).learners == ("learner-0",)
+    loader = diloco.data.ShareLoader(range(99), batch_size=1, share=(0, 1))
+    assert meanwhile(lambda: near.recover(data=loader), far.idle).learners == ("learner-0",)
     assert len(sent) == 3 and sum(map(len, sent)) < 8 * 301 * 301 / 10
     given, got = (one.opt.state[one.model[1].weight] for one in (far, near))
     ratio = got["exp_avg_sq"] / given["exp_avg_sq"]
@@ -278,8 +293,16 @@ def test_a_donor_at_another_site_sends_a_tenth_and_one_at_this_site_is_preferred
     assert_equal(second.moments(), near.moments())
 
 
-def test_brief_moments_hide_no_fault_and_claim_no_memory():
+def test_a_program_of_version_0_2_gets_exact_moments_from_another_site(live, donor, trainer, monkeypatch):
+    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    monkeypatch.setattr(quantised, "_FEWEST", 1)
+    far, near = donor(live, "learner-0"), trainer(live, "lyon.learner-0")
+    assert meanwhile(near.recover, far.idle).learners == ("learner-0",)
+    assert_equal(near.moments(), far.moments())
+
+
+def test_quantised_moments_hide_no_fault_and_claim_no_memory():
     values = torch.ones(2000).index_fill(0, torch.tensor(7), torch.nan)
-    assert not brief.restored(brief.shortened("exp_avg_sq", values), 2000).isfinite().all()
+    assert not quantised.dequantise(quantised.quantise("exp_avg_sq", values), 2000).isfinite().all()
     with pytest.raises(ValueError, match="expected at most 1999"):
-        brief.restored(brief.shortened("exp_avg", values), 1999)
+        quantised.dequantise(quantised.quantise("exp_avg", values), 1999)

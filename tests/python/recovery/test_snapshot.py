@@ -18,8 +18,8 @@ from toys import LOCKSTEP, snapshot
 from typer.testing import CliRunner
 
 import diloco
-from diloco._model.native import _C
-from diloco._model.state.parcel import unpack
+from diloco._checkpoint.client import Client
+from diloco._model.state.serialise import unpack
 from diloco.cli import app
 from diloco.cli.export import run_export
 from diloco.cli.replay import run_replay as replay
@@ -101,7 +101,7 @@ def test_work_in_a_channel_at_the_cut_counts_exactly_once(syncer, tap, trainer, 
     frozen = [meanwhile(relay.hold(direction, "chunk").wait, step)]
 
     def release_after_the_cut():
-        if frozen and a.opt.learner._runtime.giver.kept:
+        if frozen and a.opt.learner._runtime.donor.kept:
             frozen.pop().release()
 
     entry = take(live, tmp_path / "s", step, release_after_the_cut)["learners"]["a"]
@@ -207,7 +207,7 @@ def test_a_learner_that_does_not_answer_is_named_and_the_copies_are_given_back(r
     said = capsys.readouterr()
     assert "learner 'still' is not in it (it has sent nothing for 2 s)" in said.err
     assert "4 fragments and 1 learner," in said.out
-    while a.opt.learner._runtime.giver.kept or live.status()["snapshot"]["held"]:
+    while a.opt.learner._runtime.donor.kept or live.status()["snapshot"]["held"]:
         a.step()
     assert meanwhile(lambda: run_snapshot(live.endpoint, tmp_path / "t", 30.0, None, None), a.step, still.step) == 0
 
@@ -218,8 +218,8 @@ def test_what_fails_leaves_no_folder(syncer, trainer, nobody, tmp_path):
     with pytest.raises(ConnectionError, match="has given out no weights yet"):
         diloco.snapshot(live.endpoint, target)
     trainer(live, "a")
-    with closing(_C.ParcelLine(live.endpoint, 30.0, ("", ""))) as other:
-        other.begin_snapshot()
+    with closing(Client(live.endpoint, ("", ""), 30.0)) as other:
+        other.read("snapshot/index/0")
         with pytest.raises(ConnectionError, match="is still being collected"):
             diloco.snapshot(live.endpoint, target)
     while live.status()["snapshot"]["held"]:

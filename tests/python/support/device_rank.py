@@ -23,7 +23,7 @@ from torch import distributed, nn
 
 import diloco
 from diloco._learner.device_defaults import device_defaults
-from diloco._model.state.parcel import tensors_in
+from diloco._model.state.serialise import tensors_in
 
 PATIENCE_S = 120
 

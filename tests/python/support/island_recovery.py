@@ -7,21 +7,31 @@ import os
 import signal
 import time
 import zlib
+from contextlib import suppress
 from typing import Any
 
 from island_task import Here, backward, full, make_model, program, say, shard, wrap
 from recovering import Position
 
 import diloco
-from diloco._learner.recovery import giver
+from diloco._learner.recovery import donor
 
 
 @program
 def recovering(
-    how: str, syncer: str, steps: int = 0, snapshot: str | None = None, dies_after: int = 0, **options: Any
+    how: str,
+    syncer: str,
+    steps: int = 0,
+    snapshot: str | None = None,
+    dies_after: int = 0,
+    out: str = "",
+    fails: int | None = None,
+    **options: Any,
 ) -> None:
     """Recovers, trains so many steps, then steps without gradients, which leaves the state as it is, until it is
-    drained. `dies_after`: parcels that it gives before SIGKILL."""
+    drained. `dies_after`: objects that it gives before SIGKILL. The rank `fails` raises after the training."""
+    if out:
+        os.environ["DILOCO_RUN_DIR"] = out
     model = shard(make_model(how), how)
     opt = wrap(model, how, "adamw", syncer, **options)
     data = Position(100 * Here.rank)
@@ -34,15 +44,22 @@ def recovering(
         return {"moments": moments, "at": data.at, "weights": [full(p).sum().item() for p in model.parameters()]}
 
     say("recovered", **opt.recover(own={"data": data}, snapshot=snapshot)._asdict(), **state())
-    parcels, pack = itertools.count(), giver.pack
+    objects, pack = itertools.count(), donor.pack
     if dies_after:
-        giver.pack = lambda *what: pack(*what) if next(parcels) < dies_after else os.kill(os.getpid(), signal.SIGKILL)
+        donor.pack = lambda *what: pack(*what) if next(objects) < dies_after else os.kill(os.getpid(), signal.SIGKILL)
     try:
         for step in itertools.count():
             if step < steps:
                 backward(model, data.take(), how)
             if step == steps:
                 say("trained", **state())
+                if Here.rank == fails:
+                    with suppress(ZeroDivisionError), opt:
+                        raise ZeroDivisionError
+                    say("failed")
+                    signal.pause()
+                elif fails is not None:
+                    backward(model, data.take(), how)
             opt.step()
             opt.zero_grad()
             time.sleep(0.01)  # the pace of a step

@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 
 import diloco
-from diloco._learner.recovery import brief
+from diloco._learner.recovery import quantised
 
 
 class Pipeline:
@@ -259,7 +259,7 @@ def warms_up(how, syncer, state_by):
 def at_a_joined_site(how, syncer, out, name="lyon.learner-0"):
     """Trains until it is drained. It says what it has recovered, and the global weights with which it has left."""
     os.environ.update(DILOCO_SITE="lyon", DILOCO_RUN_ID="a", DILOCO_RUN_DIR=f"{out}/timeline-a")
-    brief._FEWEST = 1
+    quantised._FEWEST = 1
     pipeline = Pipeline() if how == "pipeline" else None
     model = pipeline.module if pipeline else shard(make_model(how), how)
     inner = torch.optim.AdamW(model.parameters())
@@ -268,7 +268,11 @@ def at_a_joined_site(how, syncer, out, name="lyon.learner-0"):
     def second_moments():
         return [full(state["exp_avg_sq"]).flatten().tolist() for state in opt.state.values()][-4:]
 
-    say("recovered", source=opt.recover().source, moments=second_moments())
+    say(
+        "recovered",
+        source=opt.recover(data=diloco.data.ShareLoader(range(99), batch_size=1, share=(0, 1))).source,
+        moments=second_moments(),
+    )
     with suppress(diloco.Drained):
         for step in count():
             if step < 8 and pipeline:

@@ -96,7 +96,7 @@ def while_it_stands(donor: diloco.DiLoCoOptimizer, call: Callable[[], T]) -> T:
 
     def answer() -> None:
         donor.learner._runtime.session.native.boundary(1, 0.0, lambda: None)
-        donor.learner._runtime.giver.answer(step)
+        donor.learner._runtime.donor.answer(step)
         time.sleep(0.002)  # the pace of a step
 
     while donor.stats()["contributions_merged"] < 4:

@@ -99,7 +99,7 @@ def is_held(trainer):
     if held and trainer._session.progress.steps > 0:  # a stalled learner is not asked
         rows = {row["id"]: row for row in trainer._session.status()["learners"] if row["state"] != "gone"}
         held = rows[trainer._session.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
-    votes = torch.tensor(int(held and not trainer._session.native.wanted_parcels()))
+    votes = torch.tensor(int(held and not trainer._session.native.wanted_objects()))
     torch.distributed.all_reduce(votes, torch.distributed.ReduceOp.MIN)
     return bool(votes)
 

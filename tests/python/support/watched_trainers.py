@@ -23,7 +23,7 @@ def is_held(session):
     if held and session.progress.steps:  # a stalled learner is not asked
         rows = {row["id"]: row for row in session.status()["learners"] if row["state"] != "gone"}
         held = rows[session.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
-    return held and not session.native.wanted_parcels()
+    return held and not session.native.wanted_objects()
 
 
 def watched(self, model, inputs, *more, step=Trainer.training_step):

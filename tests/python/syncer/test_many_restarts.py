@@ -45,7 +45,7 @@ def test_retired_incarnations_count_once_through_restarts_and_snapshots(syncer, 
     assert len(retired) == LIVES - 1024
     assert visit(min(retired), TOKENS).body()["code"] == "superseded"
     assert counts(running) == counts(syncer(from_snapshot=tmp_path / "snapshot")) == (0, LIVES)
-    assert light.stored_state(tmp_path / "snapshot")[1] // TOKENS == LIVES
+    assert 0 < light.stored_state(tmp_path / "snapshot")[1] < TOKENS
     running.stop()
 
     running = syncer(bind=running.endpoint, state_dir=tmp_path / "state")

@@ -179,8 +179,8 @@ void Machine::on_message(ShardLink& link, const ChannelFrame& frame) {
     case MessageType::kVerdict:
       if (const auto verdict = decode_verdict(frame.payload, &why); usable(verdict)) return uploads_.on_verdict(*verdict);
       break;
-    case MessageType::kDonorRequest:
-      return emit(ParcelAsked{header, frame.payload});
+    case MessageType::kObjectRequest:
+      return emit(ObjectAsked{header, frame.payload});
     case MessageType::kFinish:
       return context().ask_to_finish(static_cast<double>(std::max<std::uint64_t>(header.offset, 1)) / 1000.0);
     case MessageType::kFinishAck:

@@ -26,7 +26,7 @@ struct Tables {
 class Evictions {
  public:
   // `cut`: its connections are closed, too. The Session stays valid until the end of the event.
-  // StateRelay, Bootstrap and Admission react before this returns, even if one of them is the caller, and a waiting learner may be
+  // Transfers, Bootstrap and Admission react before this returns, even if one of them is the caller, and a waiting learner may be
   // admitted. So finish your own changes first. The same holds for violation() and for Verdicts, which end sessions through this.
   virtual void end_session(SessionId id, const std::string& why, bool cut) = 0;
 

@@ -8,7 +8,6 @@
 #include "diloco/base/amounts.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/core/syncer/event_line.h"
-#include "diloco/core/syncer/permissions.h"
 
 namespace diloco::syncer_core {
 
@@ -22,12 +21,11 @@ bool changes_nothing(MessageType type) {
     case MessageType::kCredit:
     case MessageType::kHeartbeat:
     case MessageType::kStatus:
-    case MessageType::kDonorRequest:
     case MessageType::kLease:
     case MessageType::kFigures:
-    case MessageType::kSupplement:
     case MessageType::kProbe:
-    case MessageType::kFetch:
+    case MessageType::kObjectRequest:
+    case MessageType::kObjectReply:
       return true;
     default:
       return false;
@@ -60,7 +58,7 @@ std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint ti
     ledger_.retire_oldest(rounds_.incarnations_in_use());
     write_offs_.retire();
   }
-  return context().take_actions(relay_.held_colour());
+  return context().take_actions(snapshots_.held_colour());
 }
 
 TimePoint Machine::next_deadline() const {
@@ -71,7 +69,7 @@ TimePoint Machine::next_deadline() const {
     // One that has passed was looked at: the round waits for something else (lockstep, a member that went).
     if (round.phase == RoundPhase::kCollecting && round.deadline && *round.deadline > now()) at = std::min(at, *round.deadline);
   }
-  at = std::min({at, pacer_.busy_until().value_or(kNever), fetches_.next_look()});
+  at = std::min({at, pacer_.busy_until().value_or(kNever), transfers_.next_look()});
   if (const TimePoint until = budget_.awaited_until(); until > now()) at = std::min(at, until);
   for (const TokenBucket* cap : {&context().up_cap(), &context().down_cap()}) {
     if (!cap->open(now())) at = std::min(at, cap->opens_at());
@@ -90,6 +88,10 @@ bool Machine::dispatch(const SyncerEvent& event) {
   }
   if (const auto* bytes = std::get_if<BytesEvent>(&event)) {
     presence_.on_bytes(bytes->peer);
+    return false;
+  }
+  if (const auto* served = std::get_if<FileServed>(&event)) {
+    transfers_.on_file_served(*served);
     return false;
   }
   if (const auto* gone = std::get_if<PeerGoneEvent>(&event)) on_peer_gone(gone->peer, gone->why);
@@ -111,21 +113,15 @@ bool Machine::dispatch(const SyncerEvent& event) {
 
 void Machine::on_frame(const FrameEvent& frame) {
   const Header& header = frame.header;
-  if (const Party party = party_of(frame, options()); !may(party, right_for(header.type))) {
-    return emit(SendTo{frame.peer, no_parcel(header, refusal_of(party, right_for(header.type)))});
-  }
   if (header.type == MessageType::kStatus) {
     sites_.asked_by(frame.admitted_as);
     send(frame.peer, MessageType::kStatusReply, nullptr, status_.json_text());
     return;
   }
   if (header.type == MessageType::kProbe) return probes_.on_probe(frame);
-  if (header.type == MessageType::kFetch) return fetches_.on_fetch(frame);
+  if (header.type == MessageType::kObjectRequest) return transfers_.on_request(frame);
   if (header.type == MessageType::kCtl) return orders_.on_ctl(frame);
-  if (header.type == MessageType::kMarker) return relay_.on_marker(frame);
-  if (header.type == MessageType::kDonorOffer) return relay_.on_donor_offer(frame);
   if (header.type == MessageType::kLease) return leases_.on_request(frame);
-  if (header.type == MessageType::kDonorRequest) return relay_.on_donor_request(frame);
   if (header.type == MessageType::kHello) return admission_.on_hello(frame);
   if (header.shard != options().shard) {
     const std::string text = fmt::format("{} for syncer shard {}; this is shard {} of {}", message_name(header.type), header.shard,
@@ -134,7 +130,6 @@ void Machine::on_frame(const FrameEvent& frame) {
     return reject(frame.peer, "shard", text);
   }
   if (header.type == MessageType::kFigures) return figures_.on_report(frame);
-  if (header.type == MessageType::kSupplement) return supplements_.on_request(frame);
   if (header.type == MessageType::kLane) return admission_.on_lane(frame);
   Session* session = sessions_.of_peer(frame.peer);
   if (!session || header.session != session->id) {
@@ -147,7 +142,7 @@ void Machine::on_frame(const FrameEvent& frame) {
 
 void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
   const Header& header = frame.header;
-  relay_.meet_colour(header.colour);
+  snapshots_.meet_colour(header.colour);
   if (frame.peer == session.control) session.liveness.heard(now());
   // Of the first part CREDIT and MISS come on the control connection, of the others on their own.
   BulkLane* own = session.lane_of(frame.peer);
@@ -183,8 +178,8 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
     case MessageType::kChunk:
       mid_transfer_ = !uploads_.on_chunk(session, lane, header, frame.payload);
       return;
-    case MessageType::kDonorChunk:
-      return relay_.on_donor_chunk(session, frame);
+    case MessageType::kObjectReply:
+      return transfers_.on_reply(session, frame);
     case MessageType::kMiss:
       return uploads_.on_miss(session, lane, header.fragment, (header.flags & kMissIdle) != 0);
     case MessageType::kFinish:
@@ -199,8 +194,7 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
 
 void Machine::on_peer_gone(PeerId peer, const std::string& why) {
   probes_.on_peer_gone(peer);
-  fetches_.on_peer_gone(peer);
-  relay_.on_reader_gone(peer);
+  transfers_.on_peer_gone(peer);
   admission_.newcomer_gone(peer);
   if (Session* session = sessions_.of_peer(peer)) end_session(session->id, std::string(kConnectionLost) + why, true);
 }
@@ -211,7 +205,7 @@ void Machine::end_session(SessionId id, const std::string& why, bool cut) {
   Session& session = *found;
   sessions_.close(session, why, cut);
   write_offs_.on_left(*session.account);
-  relay_.on_donor_gone(id, why);
+  transfers_.on_holder_gone(id, why);
   for (auto& [number, round] : rounds_.all()) {
     // What was not delivered is gone with the connection; if the learner returns in time it is asked again.
     if (round.waiting.erase(id) > 0) round.pulled.erase(session.account->learner);
@@ -233,8 +227,7 @@ void Machine::on_tick() {
   admission_.expire_probes();
   if (settings().bandwidth_cap_bytes_per_s > 0) serve_cap();
   publisher_.give_turns();
-  relay_.serve();
-  fetches_.serve();
+  transfers_.serve();
   growth_.grow_if_agreed(0);
   finishing_.count_claims();
   if (write_offs_.review()) leases_.settle();  // Silence may have ended sessions, and claims may have spent the budget.

@@ -8,13 +8,12 @@
 #include <vector>
 
 #include "diloco/core/syncer/admission.h"
-#include "diloco/core/syncer/fetches.h"
 #include "diloco/core/syncer/finishing.h"
 #include "diloco/core/syncer/leases.h"
 #include "diloco/core/syncer/presence.h"
 #include "diloco/core/syncer/probes.h"
 #include "diloco/core/syncer/status.h"
-#include "diloco/core/syncer/supplements.h"
+#include "diloco/core/syncer/transfers.h"
 #include "diloco/core/syncer/uploads.h"
 
 namespace diloco::syncer_core {
@@ -54,14 +53,13 @@ class Machine final : Evictions, public Component {
   Fitter fitter_{*this, pacer_, rate_};
   Verdicts verdicts_{*this};
   Leases leases_{*this};
-  StateRelay relay_{*this, leases_};
+  Snapshots snapshots_{*this, leases_};
+  Transfers transfers_{*this, snapshots_};
   Sites sites_{*this};
   Lineage lineage_{*this};
   BufferCheck buffers_{*this};
   Probes probes_{*this};
-  Fetches fetches_{*this};
   Figures figures_{*this};
-  Supplements supplements_{*this};
   Overshoot overshoot_{*this};
   Guard guard_{*this, verdicts_};
   Publisher publisher_{*this, pacer_};
@@ -74,8 +72,8 @@ class Machine final : Evictions, public Component {
   Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, fitter_, rate_, memory_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
   Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
-  Status status_{*this,  sites_, lineage_, merging_, bootstrap_, relay_,  publisher_, verdicts_,
-                 pacer_, rate_,  memory_,  uploads_, guard_,     fitter_, leases_,    figures_};
+  Status status_{*this,  sites_, lineage_, merging_, bootstrap_, snapshots_, publisher_, verdicts_,
+                 pacer_, rate_,  memory_,  uploads_, guard_,     fitter_,    leases_,    figures_};
 
   bool mid_transfer_ = false;  // the present frame is a chunk that ends nothing
   TimePoint next_tick_ = 0.0;  // when time alone changes something

@@ -46,12 +46,6 @@ Party party_of(const FrameEvent& frame, const SyncerCoreOptions& syncer) {
   return frame.loopback ? Party::kOperator : Party::kLocalLearner;
 }
 
-Right right_for(MessageType type) {
-  if (type == MessageType::kMarker) return Right::kSnapshot;
-  const bool reads = type == MessageType::kStatus || type == MessageType::kProbe || type == MessageType::kFetch;
-  return reads || type == MessageType::kCtl ? Right::kRead : Right::kTrain;
-}
-
 Right right_for(const Ctl& order, std::string_view ids) {
   if (order.order == Order::kConfirm) return Right::kConfirm;
   if (order.order == Order::kStop || order.order == Order::kFinalise) return Right::kEndRun;

@@ -14,8 +14,6 @@ enum class Party : std::uint8_t { kOperator, kLocalLearner, kInvitedSite };
 enum class Right : std::uint8_t { kRead, kTrain, kDrainOwn, kConfirm, kDefineData, kSteer, kEndRun, kSnapshot };
 
 Party party_of(const FrameEvent& frame, const SyncerCoreOptions& syncer);
-// Of a CTL this is only the right to be answered, since its order needs a right of its own.
-Right right_for(MessageType type);
 // `ids` are those of the sender's key.
 Right right_for(const Ctl& order, std::string_view ids);
 bool may(Party party, Right right);

@@ -45,7 +45,7 @@ std::string Status::json_text() const {
   write_offs_.add_to(out);
   out["ended"] = budget_.ended();
   out["paused"] = context().paused();
-  out["snapshot"] = {{"began_from", bootstrap_.from_snapshot()}, {"held", relay_.held_colour()}};
+  out["snapshot"] = {{"began_from", bootstrap_.from_snapshot()}, {"held", snapshots_.held_colour()}};
   if (options().momentum_cleared) out["snapshot"]["momentum_cleared"] = true;
   out["refused"] = verdicts_.refusals();
   out["last_refused"] = verdicts_.last_refused();

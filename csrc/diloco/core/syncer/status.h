@@ -9,14 +9,14 @@
 #include "diloco/core/syncer/figures.h"
 #include "diloco/core/syncer/merging.h"
 #include "diloco/core/syncer/sites.h"
-#include "diloco/core/syncer/state_relay.h"
+#include "diloco/core/syncer/snapshots.h"
 #include "diloco/core/syncer/uploads.h"
 
 namespace diloco::syncer_core {
 
 class Status : Component {
  public:
-  Status(const Component& base, const Sites& sites, const Lineage& lineage, Merging& merging, Bootstrap& bootstrap, StateRelay& relay,
+  Status(const Component& base, const Sites& sites, const Lineage& lineage, Merging& merging, Bootstrap& bootstrap, Snapshots& snapshots,
          Publisher& publisher, Verdicts& verdicts, Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads,
          const Guard& guard, const Fitter& fitter, const Leases& leases, const Figures& figures)
       : Component(base),
@@ -24,7 +24,7 @@ class Status : Component {
         lineage_(lineage),
         merging_(merging),
         bootstrap_(bootstrap),
-        relay_(relay),
+        snapshots_(snapshots),
         publisher_(publisher),
         verdicts_(verdicts),
         pacer_(pacer),
@@ -50,7 +50,7 @@ class Status : Component {
   const Lineage& lineage_;
   Merging& merging_;
   Bootstrap& bootstrap_;
-  StateRelay& relay_;
+  Snapshots& snapshots_;
   Publisher& publisher_;
   Verdicts& verdicts_;
   Pacer& pacer_;

@@ -1,5 +1,7 @@
-"""The giving side, on the training thread at a step boundary: answers to learners that return, and this process's part
-of a snapshot. It only copies; the I/O thread sends."""
+"""Serves a learner's state to learners that return, and to snapshots.
+
+It only copies, on the training thread at a step boundary. The I/O thread sends.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,8 @@ from typing import Any
 import torch
 
 from diloco._base.errors import log_warning
-from diloco._learner.recovery.brief import BRIEF, chunk_budget, shortened
 from diloco._learner.recovery.pool import Pool, byte_count
+from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, quantise
 from diloco._learner.recovery.room import Room
 from diloco._model.dist.island_model import Box
 from diloco._model.dist.parallelism import real_box_of
@@ -22,22 +24,22 @@ from diloco._model.dtensor import is_sharded
 from diloco._model.island import Island
 from diloco._model.native import _C
 from diloco._model.parameters import Parameter, travels
-from diloco._model.state.parcel import Shard, as_bytes, as_tensor, pack
+from diloco._model.state.serialise import Shard, as_bytes, as_tensor, pack
 from diloco._model.state.state import RESETS, Moments, State, states_of
 
-_HEAD_BYTES = 1 << 20  # of a parcel, beside its moments
-_SMALL = (b"index", b"schedule")  # parcels of a donation that hold no moments
+_HEAD_BYTES = 1 << 20  # of an object, beside its moments
+_SMALL = (b"index", b"schedule")  # objects of a donation that hold no moments
 
 
 @dataclass
 class _Kept:
-    """For a snapshot, until it is collected."""
+    """The objects of a snapshot, until they are collected."""
 
     colour: int
-    parcels: dict[bytes, _C.Buffer | str]  # text: why there is none
+    objects: dict[bytes, _C.Buffer | str]  # text: why there is none
 
 
-class Giver:
+class Donor:
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
         self._state = state
         self.use(native, island)
@@ -50,14 +52,17 @@ class Giver:
         self._c, self._island, self._split = native, island, island.split if island else None
 
     def note_reset(self) -> None:
-        """The optimizer's state is about to start afresh."""
+        """Notes that the optimizer's state is about to start afresh."""
         self._resets += 1
 
     def after_step(self, step: int, account: Callable[[list[int]], dict[str, Any]]) -> None:
-        """`step`: number of the one that is ending, from 1. `account`: what a snapshot keeps of the counters."""
+        """Records a snapshot's cut, and answers requests.
+
+        `step` counts from 1. `account` returns what a snapshot keeps of the counters.
+        """
         self.pool.after_step()
-        if self.kept and b"schedule" not in self.kept.parcels:  # a step after the cut: schedulers have followed it
-            self.kept.parcels[b"schedule"] = _packed(self._state.schedule)
+        if self.kept and b"schedule" not in self.kept.objects:  # a step after the cut: schedulers have followed it
+            self.kept.objects[b"schedule"] = _packed(self._state.schedule)
         if self.kept and not self._c.snapshot_goes_on(self.kept.colour):
             self.kept = None
         if cut := self._c.take_cut():
@@ -67,52 +72,53 @@ class Giver:
         self.answer(step)
 
     def answer_while_held(self, step: int) -> None:
-        """The ranks cannot collect divided state while a boundary is blocked."""
-        for ticket, _, colour in self._c.wanted_parcels() if self.pool.divided else ():
+        """Answers while a boundary is blocked. The ranks cannot collect divided state then."""
+        for ticket, _, colour in self._c.wanted_objects() if self.pool.divided else ():
             if colour == 0:
                 self._give(ticket, "its optimizer state is divided among ranks, which cannot collect it in lockstep")
         self.answer(step)
 
     def answer(self, step: int) -> None:
-        """Moments for one request at most: their copy is all that a step pays."""
-        for ticket, name, colour in self._c.wanted_parcels():
+        """Answers the open requests. It copies moments for one at most, which is all that a step pays."""
+        for ticket, name, colour in self._c.wanted_objects():
             if colour == 0 and self.pool.conflict:
                 self._give(ticket, self.pool.conflict)
             elif colour == 0 and not self.pool.divided and self._ready_for(name):
                 allocate = self._room.take if self._room and name.startswith(b"[") else _C.Buffer
                 return self._give(ticket, _packed(partial(self._donation, name, step), allocate))
-            if self.kept and self.kept.colour == colour and name in self.kept.parcels:
-                self._give(ticket, self.kept.parcels[name])
+            if self.kept and self.kept.colour == colour and name in self.kept.objects:
+                self._give(ticket, self.kept.objects[name])
         return None
 
-    def _give(self, ticket: int, parcel: _C.Buffer | str) -> None:
-        if isinstance(parcel, str):
+    def _give(self, ticket: int, content: _C.Buffer | str) -> None:
+        if isinstance(content, str):
             log_warning(
-                "donor-failed", "[%s] cannot give the state that it is asked for: %s", self._c.learner_id(), parcel
+                "donor-failed", "[%s] cannot give the state that it is asked for: %s", self._c.learner_id(), content
             )
-            self._c.decline_parcel(ticket, parcel)
+            self._c.decline_object(ticket, content)
         else:
-            self._c.give_parcel(ticket, parcel)
+            self._c.give_object(ticket, content)
 
     # ---- to a learner that returns ----
 
     def _answer_together(self, step: int) -> None:
-        """Only rank 0 hears of requests, and the other ranks have most of the state."""
-        wanted = [(ticket, name) for ticket, name, colour in self._c.wanted_parcels() if colour == 0]
+        """Answers with divided state. Only rank 0 hears of requests, and the other ranks have most of the state."""
+        wanted = [(ticket, name) for ticket, name, colour in self._c.wanted_objects() if colour == 0]
         name = self.pool.announce(wanted[0][1] if wanted else None)
         if name is None:
             return
         moments = self.pool.collect(_asked_for(name), values=name not in _SMALL)
         if wanted:
-            parcel = moments if isinstance(moments, str) else _packed(partial(self._donation, name, step, moments))
-            self._give(wanted[0][0], parcel)
+            content = moments if isinstance(moments, str) else _packed(partial(self._donation, name, step, moments))
+            self._give(wanted[0][0], content)
 
     def _donation(self, name: bytes, step: int, pooled: Moments | None = None) -> Any:
         if name == b"schedule":  # asked for last
             self._room = None
             return self._state.schedule() | {"step": step - 1}
-        moments, brief = self._state.moments() if pooled is None else pooled, name.startswith(BRIEF.encode())
-        budget = chunk_budget(self._c.largest_fragment(), brief=brief)
+        moments = self._state.moments() if pooled is None else pooled
+        quantised = name.startswith(QUANTISED.encode())
+        budget = chunk_budget(self._c.largest_fragment(), quantised=quantised)
         if name == b"index":
             items = [
                 (parameter, keys, byte_count([values[key] for key in keys]))
@@ -122,19 +128,19 @@ class Giver:
             return {"outline": self._state.outline(), "items": items, "whole": self._split is not None}
         batch = [
             None if parameter in self._state.foreign else {key: moments[parameter][key] for key in keys}
-            for parameter, keys in json.loads(name.removeprefix(BRIEF.encode()))
+            for parameter, keys in json.loads(name.removeprefix(QUANTISED.encode()))
         ]
         if len(batch) > 1 and byte_count(batch) > budget:
             raise ValueError(f"{byte_count(batch)} bytes are asked for at once, at most {budget} may be")
-        if brief:
-            batch = [values and {key: shortened(key, value) for key, value in values.items()} for values in batch]
+        if quantised:
+            batch = [values and {key: quantise(key, value) for key, value in values.items()} for values in batch]
         return [values and values | {RESETS: self._resets} for values in batch]
 
     def _ready_for(self, name: bytes) -> bool:
-        """The index is asked for a step before the first moments: their room is made meanwhile."""
+        """Returns whether the answer has a buffer. That is made after the index, a step before the first moments."""
         if name == b"schedule":
             return True
-        if self._room is None:  # a tensor that is split among fragments is still one parcel
+        if self._room is None:  # a tensor that is split among fragments is still one object
             largest = max([self._c.largest_fragment(), *(one.real.numel() for one in self._state.parameters)])
             self._room = Room(4 * largest + _HEAD_BYTES)
         return self._room.ready() or name == b"index"
@@ -185,7 +191,7 @@ class Giver:
         return work
 
     def _own_of_all_ranks(self) -> list[bytes] | str:
-        """Replicas have no connection, so these go with the leader's part. All ranks are here at the same step."""
+        """Gathers the ranks' own objects, or returns why it cannot. Replicas have no connection to send theirs."""
         mine = _packed(partial(states_of, self._state.own))
         told = (mine, "") if isinstance(mine, str) else ("", base64.b64encode(as_bytes(mine)).decode())
         ranks = self._island.gather(told) if self._island else [told]
@@ -194,8 +200,10 @@ class Giver:
 
 
 def _placed(values: torch.Tensor, parameter: Parameter, box: Box, rows: tuple[int, int] | None) -> torch.Tensor | Shard:
-    """Flat values of a box of a parameter, or of some of its rows (first, count), in their shape. Unless they are the
-    whole tensor they say where in it they lie."""
+    """Gives flat values the shape of a parameter's box, or of some of its rows (first, count).
+
+    The result is a Shard unless it is the whole tensor.
+    """
     offset, shape = list(box[0]), list(box[1])
     if rows is None and not is_sharded(parameter.tensor) and box[1] == parameter.real.shape:
         return values.view(shape)
@@ -205,17 +213,17 @@ def _placed(values: torch.Tensor, parameter: Parameter, box: Box, rows: tuple[in
 
 
 def _asked_for(name: bytes) -> set[str] | None:
-    """The parameters that a request is about; None stands for all. A malformed one is refused when it is answered."""
+    """Returns the parameters of a request, or None for all. A malformed one is refused when it is answered."""
     if name == b"index":
         return None
     try:
-        return {parameter for parameter, _ in json.loads(name.removeprefix(BRIEF.encode()))}
+        return {parameter for parameter, _ in json.loads(name.removeprefix(QUANTISED.encode()))}
     except (ValueError, TypeError, RecursionError):
         return set()
 
 
 def _packed(make: Callable[[], Any], allocate: Callable[[int], _C.Buffer] = _C.Buffer) -> _C.Buffer | str:
-    """Or why not: neither what a peer asks for nor a state_dict() that fails may end the training."""
+    """Serialises a state, or returns why it cannot. Neither a request nor a state_dict() may end the training."""
     try:
         return pack(make(), allocate)
     except Exception as error:
@@ -223,7 +231,7 @@ def _packed(make: Callable[[], Any], allocate: Callable[[int], _C.Buffer] = _C.B
 
 
 def _together(values: dict[str, Any], budget: int) -> list[list[str]]:
-    """Keys that are copied at one step: all of a parameter if they fit, or are histories that refer to each other."""
+    """Groups the keys that are copied at one step. All stay together if they fit, or if they are histories."""
     if byte_count(values) <= budget or any(isinstance(value, list) for value in values.values()):
         return [list(values)]
     return [[key] for key in values]

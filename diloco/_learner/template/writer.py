@@ -1,4 +1,4 @@
-"""A launched learner leaves the form of its model in the run's directory."""
+"""A launched learner leaves the template of its model in the run's directory."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from torch import Tensor, nn
 
 from diloco._base.errors import name_list
 from diloco._base.light import light
+from diloco._base.safetensors import lay_out
 from diloco._checkpoint.atomic import replacing, sha256_of, write_hashed
-from diloco._checkpoint.export.courier import Courier
-from diloco._checkpoint.export.form import FORM, Entry, Form, read_form, write_form
+from diloco._checkpoint.export.template import TEMPLATE, Entry, Template, read_template, write_template
+from diloco._checkpoint.export.uploader import Uploader
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.template.frameworks import framework_of
@@ -25,55 +26,56 @@ from diloco._learner.template.hints import given_tokenizer, hints_of
 from diloco._learner.template.subject import Describe, Subject, saved_tensors
 from diloco._model.dtensor import is_sharded, whole
 from diloco._model.parameters import Parameter, cleanly_named, without_wrappers
-from diloco._model.state.safetensors_header import lay_out
 from diloco._model.values.digests import digests
 from diloco._model.values.untrained import is_readable
 
 
-def leave_form(session: Session, replica: Replica, courier: Courier | None) -> None:
-    """All ranks call it together. A failure is a warning, because the training matters more."""
+def leave_template(session: Session, replica: Replica, uploader: Uploader | None) -> None:
+    """Writes the export template. All ranks call it together, and a failure is only a warning."""
     model = replica.model
-    if not courier:
+    if not uploader:
         return
     if isinstance(model, nn.Module) and not (session.ranks.island and session.ranks.island.model.stages > 1):
         original = hints_of(model).original or model
         if found := framework_of(original):
             with ExitStack() as held:
-                _Writer(session, replica, model, courier, held).write(original, *found)
+                _Writer(session, replica, model, uploader, held).write(original, *found)
     if session.ranks.rank == 0:
-        courier.discard_received()
+        uploader.discard_received()
 
 
 class _Writer:
-    """Rank 0 writes, and the other ranks help it to gather sharded tensors."""
+    """Writes the files on rank 0. The other ranks help it to gather sharded tensors."""
 
-    def __init__(self, session: Session, replica: Replica, model: nn.Module, courier: Courier, held: ExitStack) -> None:
-        self._session, self._replica, self._courier, self._held = session, replica, courier, held
+    def __init__(
+        self, session: Session, replica: Replica, model: nn.Module, uploader: Uploader, held: ExitStack
+    ) -> None:
+        self._session, self._replica, self._uploader, self._held = session, replica, uploader, held
         self._folder = Path()  # of the rank that writes
         self._tensors = dict(cleanly_named(list(saved_tensors(model))))
         self._failed = self._writes = self._is_alone = False
         self._written_sha256 = ""
 
     def write(self, original: nn.Module, module: nn.Module, describe: Describe) -> None:
-        session, form, lacking = self._session, None, []
+        session, template, lacking = self._session, None, []
         with self._or_warning():
             if session.ranks.rank == 0 and self._lock():
                 others = Path(self._held.enter_context(tempfile.TemporaryDirectory()))
-                form = describe(self._subject(original, module), others)
-                lacking = self._lacking(form)
+                template = describe(self._subject(original, module), others)
+                lacking = self._lacking(template)
         untrained = self._store(session.ranks.of_leader(lambda: lacking))
-        if form and not self._failed:
+        if template and not self._failed:
             with self._or_warning():
                 sha256 = (self._written_sha256 or _stored_sha256(self._folder / untrained)) if untrained else None
-                write_form(self._folder / FORM, form._replace(untrained=untrained, sha256=sha256), others)
-                for file in [*self._folder.glob("form-*"), *self._folder.glob(f"{FORM}.*")]:
+                write_template(self._folder / TEMPLATE, template._replace(untrained=untrained, sha256=sha256), others)
+                for file in [*self._folder.glob("form-*"), *self._folder.glob(f"{TEMPLATE}.*")]:
                     if file.name != untrained and self._is_alone:
                         file.unlink()
-                self._courier.send(*(self._folder / name for name in (untrained, FORM) if name))
+                self._uploader.send(*(self._folder / name for name in (untrained, TEMPLATE) if name))
 
     def _lock(self) -> bool:
-        """False if another learner is writing the same."""
-        self._folder = self._courier.folder()
+        """Locks the template. Returns False if another learner is writing the same."""
+        self._folder = self._uploader.folder()
         self._folder.mkdir(parents=True, exist_ok=True)
         answer = light.try_lock(self._held.enter_context((self._folder / "form.lock").open("a")).fileno())
         self._writes, self._is_alone = answer != "held", answer == "locked"
@@ -86,9 +88,9 @@ class _Writer:
         entries = {without_wrappers(name): of[tensor] for name, tensor in saved_tensors(module)}
         return Subject(module, entries, {one.name for one in self._replica.parameters}, given_tokenizer(original))
 
-    def _lacking(self, form: Form) -> list[str]:
-        """The sources that the syncer does not have, in the order of their file."""
-        sources = {entry.source for entry in form.entries.values()}
+    def _lacking(self, template: Template) -> list[str]:
+        """Lists the sources that the syncer does not have, in the order of their file."""
+        sources = {entry.source for entry in template.entries.values()}
         trained = {one.name for one in self._replica.parameters}
         if absent := sorted(trained - sources):
             raise ValueError(f"its framework does not save the trained parameters {name_list(absent)}")
@@ -121,7 +123,7 @@ class _Writer:
         except Exception as error:  # of the disk, or of the framework
             self._failed = True
             advice = "Let the script save its model after close(finish=True), or use model.safetensors"
-            earlier = self._folder / FORM
+            earlier = self._folder / TEMPLATE
             if self._writes and os.path.exists(earlier):
                 if isinstance(error, OSError):  # A restart on a full disk must not cost the folder.
                     advice = "The folder gets the configuration and the tokenizer of an earlier start"
@@ -145,6 +147,6 @@ def _write_tensors(file: Path, tensors: dict[str, Tensor], values: Iterator[Tens
 def _stored_sha256(file: Path) -> str:
     """Returns the checksum of frozen weights from an earlier start. A new one would hide any damage since then."""
     with suppress(OSError, ValueError):
-        if (earlier := read_form(file.with_name(FORM))).untrained == file.name and earlier.sha256:
+        if (earlier := read_template(file.with_name(TEMPLATE))).untrained == file.name and earlier.sha256:
             return earlier.sha256
     return sha256_of(file)

@@ -1,4 +1,4 @@
-"""The form of a torchtitan model, whose checkpoints have other tensors than its modules."""
+"""The template of a torchtitan model, whose checkpoints have other tensors than its modules."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from diloco._checkpoint.export.form import Entry, Form
+from diloco._checkpoint.export.template import Entry, Template
 from diloco._learner.template.subject import Subject
 from diloco._model.parameters import without_wrappers
 
 
-def describe(subject: Subject, _: Path) -> Form:
+def describe(subject: Subject, _: Path) -> Template:
     entries = dict(subject.entries)
     for path, module in subject.module.named_modules():
         prefix = without_wrappers(f"{path}.")
@@ -22,7 +22,7 @@ def describe(subject: Subject, _: Path) -> Form:
             if getattr(hook, "__module__", "").startswith("torchtitan."):
                 for name in [name for name in entries if name.startswith(prefix)]:
                     entries |= _split_by(hook, module, prefix, name, entries.pop(name))
-    return Form("dcp", entries, "torchtitan's --checkpoint.enable --checkpoint.initial-load-path PATH")
+    return Template("dcp", entries, "torchtitan's --checkpoint.enable --checkpoint.initial-load-path PATH")
 
 
 def _split_by(hook: Any, module: nn.Module, prefix: str, name: str, whole: Entry) -> Mapping[str, Entry]:

@@ -17,41 +17,41 @@ from torch import Tensor
 from diloco._model.dist.parallelism import box_of
 from diloco._model.dtensor import is_sharded, local
 from diloco._model.parameters import Parameter, has_plain_storage
-from diloco._model.state.parcel import Shard
+from diloco._model.state.serialise import Shard
 
 _FIRST = ("exp_avg", "momentum_buffer")
 _SECOND = ("exp_avg_sq", "max_exp_avg_sq", "square_avg")
 _FEWEST = 1024  # elements
 _BLOCK = 64
-_MARK = "#brief"
-BRIEF = "brief "  # before a request
+_MARK = "#quantised"
+QUANTISED = "quantised/"  # before a request
 
 
-def chunk_budget(largest_fragment: int, *, brief: bool) -> int:
-    """The most bytes of moments for one request. Each takes a step and a round trip, so a small model makes few."""
+def chunk_budget(largest_fragment: int, *, quantised: bool) -> int:
+    """Returns the most bytes for one request. Each takes a step and a round trip, so a small model makes few."""
     usual = 4 * largest_fragment
-    return max(usual, min(32 * usual, 256 << 20)) if brief else usual
+    return max(usual, min(32 * usual, 256 << 20)) if quantised else usual
 
 
-def shortened(key: str, value: Any) -> Any:
+def quantise(key: str, value: Any) -> Any:
     kind = key.rpartition("/")[2]
     is_large = kind in _FIRST + _SECOND and isinstance(value, Tensor) and value.numel() >= _FEWEST
     if not (is_large and value.dtype in (torch.float32, torch.bfloat16) and has_plain_storage(own := local(value))):
         return value
-    brief: Any = {_MARK: _exponents(own) if kind in _SECOND else None, "shape": list(own.shape), "dtype": own.dtype}
-    return Shard(brief, box_of(Parameter(key, value))[0], value.shape) if is_sharded(value) else brief
+    quantised: Any = {_MARK: _exponents(own) if kind in _SECOND else None, "shape": list(own.shape), "dtype": own.dtype}
+    return Shard(quantised, box_of(Parameter(key, value))[0], value.shape) if is_sharded(value) else quantised
 
 
-def restored(tree: Any, most: int) -> Any:
-    """With a tensor for each brief one. ValueError if that would have more than `most` elements."""
+def dequantise(tree: Any, most: int) -> Any:
+    """Restores the quantised tensors in a tree. Raises ValueError for one with more than `most` elements."""
     if isinstance(tree, Shard):
-        return replace(tree, values=restored(tree.values, most))
+        return replace(tree, values=dequantise(tree.values, most))
     if type(tree) is list:
-        return [restored(one, most) for one in tree]
+        return [dequantise(one, most) for one in tree]
     if type(tree) is not dict:
         return tree
     if _MARK not in tree:
-        return {key: restored(value, most) for key, value in tree.items()}
+        return {key: dequantise(value, most) for key, value in tree.items()}
     if (count := math.prod(tree["shape"])) > most:
         raise ValueError(f"one of its moments has {count} elements, expected at most {most}")
     values = torch.zeros(count, device="cpu") if tree[_MARK] is None else _powers(*tree[_MARK])[:count]
@@ -59,7 +59,7 @@ def restored(tree: Any, most: int) -> Any:
 
 
 def _exponents(values: Tensor) -> tuple[Tensor, Tensor]:
-    """The exponent of what is not finite is 255, so the recipient notices it."""
+    """Encodes the values in blocks. What is not finite gets the exponent 255, so the recipient notices it."""
     bits = (values.reshape(-1).float() * math.sqrt(2)).view(torch.int32)
     exponents = bits.bitwise_right_shift_(23).to(torch.uint8)
     blocks = torch.nn.functional.pad(exponents, (0, -len(exponents) % _BLOCK)).view(-1, _BLOCK)

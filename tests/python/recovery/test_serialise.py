@@ -11,8 +11,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from diloco._model.state.parcel import Shard, as_bytes, joined, pack, unpack
-from diloco._model.state.safetensors_header import DTYPES
+from diloco._model.state.serialise import TORCH_DTYPES, Shard, as_bytes, joined, pack, unpack
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.binary()
 TREES = st.recursive(
@@ -30,7 +29,7 @@ def test_plain_data_comes_back_with_its_types(tree):
     assert repr(again(tree)) == repr(tree)
 
 
-@pytest.mark.parametrize("dtype", [*DTYPES, torch.complex64], ids=str)
+@pytest.mark.parametrize("dtype", [*TORCH_DTYPES, torch.complex64], ids=str)
 def test_tensors_come_back_whatever_their_strides(dtype, device):
     base = torch.arange(15.0, device=device).view(3, 5).to(dtype)
     tensors = [base, base.T, base[1, 1], base[:0], base[:, ::2]]
@@ -52,7 +51,7 @@ def test_code_objects_and_sparse_tensors_do_not_travel(value):
         pack({"x": value})
 
 
-def test_any_changed_or_cut_parcel_is_data_or_a_value_error():
+def test_any_changed_or_cut_state_is_data_or_a_value_error():
     whole = as_bytes(pack({"a": [torch.ones(2), b"x", np.ones(2)]}))
     for at in range(len(whole)):
         with pytest.raises(ValueError, match="cannot be read"):

@@ -1,8 +1,9 @@
-"""Brings a learner's supplements to the first site, unless a learner there has written its own."""
+"""Brings a learner's extra files to the first site, unless a learner there has written its own."""
 
 from __future__ import annotations
 
 import math
+import os
 import shutil
 import tempfile
 import threading
@@ -13,16 +14,41 @@ from contextlib import suppress
 from pathlib import Path
 
 from diloco._base.errors import log_warning
-from diloco._checkpoint.export.line import Line, NotWantedError
+from diloco._base.light import light
+from diloco._checkpoint.client import Client, Request
 from diloco._checkpoint.run_directory import of_this_learner
 
 _PAUSE_S = 1.0  # between two tries
+_LONGEST_PAUSE_S, _SLICE_S = 120.0, 0.2
 
 
-class Courier:
-    """A thread sends the files in their order, and runs only while some are waiting."""
+def upload(client: Client, file: Path, while_waiting: Callable[[], None] = lambda: None) -> None:
+    """Sends what the syncer lacks of a file, and only watches while another learner sends the same.
 
-    def __init__(self, learner_id: str, connect: Callable[[Callable[[], bool]], Line]) -> None:
+    One piece is under way at a time, which leaves most of a long link to the rounds.
+    """
+    with file.open("rb") as source:
+        request = Request(f"files/{file.name}", size=file.stat().st_size, stamp=light.file_stamp(file))
+        if not os.path.samestat(os.fstat(source.fileno()), file.stat()):
+            raise ConnectionError(f"another learner has replaced {file}")
+        pause_s = _PAUSE_S
+        while (reply := client.write(request)).size < request.size:
+            piece = b""
+            if reply.outcome is light.Outcome.DONE:
+                piece = os.pread(source.fileno(), light.WRITTEN_PIECE_BYTES, reply.size)
+            else:
+                if request.data:  # The other learner's pieces take longer than the pause.
+                    pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+                for _ in range(round(pause_s / _SLICE_S)):
+                    while_waiting()
+                    time.sleep(_SLICE_S)
+            request = request._replace(offset=reply.size, data=piece)
+
+
+class Uploader:
+    """Sends files in their order, on a thread that runs only while some are waiting."""
+
+    def __init__(self, learner_id: str, connect: Callable[[Callable[[], None]], Client]) -> None:
         self._learner_id, self._run = learner_id, of_this_learner()
         self.connect = connect  # A learner that joins again replaces it.
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
@@ -32,24 +58,24 @@ class Courier:
         self._thread: threading.Thread | None = None
 
     def folder(self) -> Path:
-        """Where the learner writes them. A pod may lack the run's directory. Raises OSError."""
+        """Returns where the learner writes them. A pod may lack the run's directory. Raises OSError."""
         if self._run:
             return self._run.learner_states
         self._temporary = self._temporary or tempfile.TemporaryDirectory(prefix="diloco-", ignore_cleanup_errors=True)
         return Path(self._temporary.name)
 
     def send(self, *files: Path) -> None:
-        """A file that does not exist is removed at the first site too."""
+        """Queues the files. One that does not exist is removed at the first site too."""
         if self._run and not self._run.is_of_a_joined_site:
             return
         with self._lock:
             self._waiting += files
             if self._thread is None:
-                self._thread = threading.Thread(target=self._deliver_all, name="diloco-courier", daemon=False)
+                self._thread = threading.Thread(target=self._deliver_all, name="diloco-uploader", daemon=False)
                 self._thread.start()
 
     def discard_received(self) -> None:
-        """At the first site, the files of its own learners count from now on, and the syncer takes no others."""
+        """Removes the files that others have sent. The site's own count from now on, and the syncer takes no more."""
         if self._run:
             with suppress(OSError):
                 shutil.rmtree(self._run.received.rename(self._run.received.with_suffix(".tmp")))
@@ -79,8 +105,6 @@ class Courier:
             try:
                 self._deliver(file)
                 is_done = True
-            except NotWantedError:
-                self._drop("")
             except ConnectionError as error:
                 if is_last_try:
                     self._drop(str(error))
@@ -90,11 +114,15 @@ class Courier:
 
     def _deliver(self, file: Path) -> None:
         connect = self.connect
-        line = connect(lambda: self._gives_up() or self.connect is not connect)
+
+        def check() -> None:
+            if self._gives_up() or self.connect is not connect:
+                raise ConnectionError("the learner has left first. Its next start sends the rest")
+
         if file.exists():
-            line.put(file)
+            upload(connect(check), file, check)
         else:
-            line.remove(file)
+            connect(check).remove(f"files/{file.name}")
 
     def _next(self, is_done: bool) -> Path | None:
         with self._lock:
@@ -106,9 +134,9 @@ class Courier:
             return None
 
     def _drop(self, why: str) -> None:
-        """All go, because a form is of no use without its frozen weights."""
+        """Gives up all waiting files, because a template is of no use without its frozen weights."""
         with self._lock:
-            if why and self._has_files():
+            if self._has_files():
                 text = "[%s] the model's configuration, frozen weights or constants have not reached the first site: %s"
                 log_warning("no-model-folder", text, self._learner_id, why)
             self._waiting.clear()

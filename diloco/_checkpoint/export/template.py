@@ -1,4 +1,4 @@
-"""The file `form.zip`, as docs/reference/files.md describes it."""
+"""The export template `form.zip`, as docs/reference/files.md describes it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 from diloco._checkpoint.atomic import replacing
 from diloco._checkpoint.manifest import Object
 
-FORM = "form.zip"
+TEMPLATE = "form.zip"
 _INDEX, _FORMAT = "form.json", 2
 
 
@@ -23,7 +23,7 @@ class Entry(NamedTuple):
     part: list[int] | None = None  # the range's first element, its length, and the length of a block
 
 
-class Form(NamedTuple):
+class Template(NamedTuple):
     kind: str  # "transformers", "peft", "lightning" or "dcp" for torch.distributed.checkpoint
     entries: dict[str, Entry]
     load: str  # how to load it, with PATH in place of the path
@@ -31,11 +31,13 @@ class Form(NamedTuple):
     sha256: str | None = None  # of that file, since format 2
 
 
-def write_form(file: Path, form: Form, others: Path) -> None:
-    """The folder `others` has the framework's small files. Equal forms have equal bytes, so a restart needs neither
-    room on the disk nor an upload."""
+def write_template(file: Path, template: Template, others: Path) -> None:
+    """Writes the archive, with the framework's small files from the folder `others`.
+
+    Equal templates have equal bytes, so a restart needs neither room on the disk nor an upload.
+    """
     with zipfile.ZipFile(made := io.BytesIO(), "w") as archive:
-        archive.writestr(zipfile.ZipInfo(_INDEX), json.dumps({"format": _FORMAT} | form._asdict()))
+        archive.writestr(zipfile.ZipInfo(_INDEX), json.dumps({"format": _FORMAT} | template._asdict()))
         for one in sorted(filter(Path.is_file, others.rglob("*"))):
             archive.writestr(zipfile.ZipInfo(str(one.relative_to(others))), one.read_bytes())
     if file.exists() and file.read_bytes() == made.getvalue():
@@ -45,7 +47,7 @@ def write_form(file: Path, form: Form, others: Path) -> None:
         draft.write_bytes(made.getvalue())
 
 
-def read_form(file: Path, others: Path | None = None) -> Form:
+def read_template(file: Path, others: Path | None = None) -> Template:
     """Puts the small files into the folder `others`. Raises ValueError if it is damaged or of a later version."""
     try:
         with zipfile.ZipFile(file) as archive:
@@ -59,14 +61,16 @@ def read_form(file: Path, others: Path | None = None) -> Form:
             raise TypeError("expected its entries by name, and the name of a file")
         if not str.isprintable(index["load"]):
             raise TypeError("its advice is no line of text")
-        return Form(**index | {"entries": {key: _checked(Entry(*entry)) for key, entry in index["entries"].items()}})
+        return Template(
+            **index | {"entries": {key: _checked(Entry(*entry)) for key, entry in index["entries"].items()}}
+        )
     except (zipfile.BadZipFile, EOFError, KeyError, TypeError, AttributeError, RuntimeError) as error:
         raise ValueError(f"{file} is damaged ({error}); a learner writes it again at its first step") from None
 
 
-def untrained_file(file: Path, form: Form) -> Path:
-    """Returns the file of frozen weights that the form names. Raises ValueError unless that is as it was written."""
-    untrained = Object(file.with_name(form.untrained), form.sha256)
+def untrained_file(file: Path, template: Template) -> Path:
+    """Returns the template's file of frozen weights. Raises ValueError unless that is as it was written."""
+    untrained = Object(file.with_name(template.untrained), template.sha256)
     if fault := untrained.fault():
         raise ValueError(f"{fault}; remove it, and the next training writes it again")
     return untrained.file

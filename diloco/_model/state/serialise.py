@@ -16,11 +16,13 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from diloco._base.safetensors import DTYPES, lay_out
 from diloco._model.dist.parallelism import box_of
 from diloco._model.dtensor import is_sharded, local
 from diloco._model.native import _C
 from diloco._model.parameters import Parameter, has_plain_storage
-from diloco._model.state.safetensors_header import DTYPES, lay_out
+
+TORCH_DTYPES = [getattr(torch, name) for name in DTYPES]
 
 
 @dataclass(frozen=True)
@@ -43,7 +45,7 @@ class Wrapped:
     stride: Sequence[int]
 
     def rebuilt(self) -> Tensor:
-        """Only a tensor subclass that this process has already imported is used. ValueError if there is none."""
+        """Makes the tensor again. Raises ValueError unless this process has already imported its class."""
         kinds: list[Any] = [Tensor]
         for kind in kinds:
             kinds += kind.__subclasses__()
@@ -66,26 +68,26 @@ def pack(tree: Any, allocate: Callable[[int], _C.Buffer] = _C.Buffer) -> _C.Buff
     text = json.dumps(_encode(tree, tensors)).encode()
     tensors["tree"] = as_tensor(bytearray(text))
     head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}, {})
-    parcel = allocate(len(head) + max(place.stop for place in places.values()))
-    room = as_tensor(parcel)
+    packed = allocate(len(head) + max(place.stop for place in places.values()))
+    room = as_tensor(packed)
     room[: len(head)] = as_tensor(bytearray(head))
     room = room[len(head) :]
     for name, tensor in tensors.items():
         room[places[name]].view(tensor.dtype).view(tensor.shape).copy_(tensor)
-    return parcel
+    return packed
 
 
-def unpack(parcel: bytes | Path) -> Any:
-    """What was packed, on the CPU; a file is mapped, not read. ValueError if it is no parcel."""
+def unpack(packed: bytes | Path) -> Any:
+    """Returns what was packed, on the CPU. A file is mapped. Raises ValueError if it is no serialised state."""
     try:
-        tensors = safetensors.torch.load_file(parcel) if isinstance(parcel, Path) else safetensors.torch.load(parcel)
+        tensors = safetensors.torch.load_file(packed) if isinstance(packed, Path) else safetensors.torch.load(packed)
         return _decode(json.loads(tensors["tree"].numpy().tobytes()), tensors)
     except Exception as error:  # of three libraries, about bytes from anywhere
         raise ValueError(f"its state cannot be read ({type(error).__name__}: {error})") from error
 
 
 def as_tensor(buffer: _C.Buffer | bytearray, dtype: torch.dtype = torch.uint8) -> Tensor:
-    """The same memory, flat."""
+    """Views the buffer as a flat tensor."""
     return torch.frombuffer(buffer, dtype=dtype) if len(buffer) else torch.empty(0, dtype=dtype, device="cpu")
 
 
@@ -94,8 +96,7 @@ def as_bytes(buffer: _C.Buffer) -> bytes:
 
 
 def joined(parts: Sequence[Any]) -> Any:
-    """The same tree of every part of an island as one, with whole tensors for Shards. A part has None for what
-    belongs to another pipeline stage."""
+    """Joins the trees of an island's parts, and their Shards. A part has None for another pipeline stage's values."""
     parts = [part for part in parts if part is not None] or [None]
     first = parts[0]
     if isinstance(first, dict):
@@ -124,7 +125,7 @@ def tensors_in(tree: Any) -> Iterator[Tensor]:
 
 
 def _encode(value: Any, tensors: dict[str, Tensor]) -> Any:
-    """JSON's scalars as they are, all else as [kind, content...]."""
+    """Keeps JSON's scalars as they are, and turns all else into [kind, content...]."""
 
     def node(kind: str, *content: Any) -> list[Any]:
         return [kind, *(_encode(one, tensors) for one in content)]
@@ -146,7 +147,7 @@ def _encode(value: Any, tensors: dict[str, Tensor]) -> Any:
             return node("dtype", str(value))
         case Tensor() if value.is_complex():
             return node("complex", torch.view_as_real(value))
-        case Tensor() if has_plain_storage(value) and value.dtype in DTYPES:
+        case Tensor() if has_plain_storage(value) and value.dtype in TORCH_DTYPES:
             tensors[name := str(len(tensors))] = value
             return node("tensor", name)
         case Shard():
@@ -177,7 +178,7 @@ def _decode(node: Any, tensors: dict[str, Tensor]) -> Any:
         case ["wrapped", kind, inner, context, shape, stride]:
             return Wrapped(kind, inner, context, shape, stride)
         case ["dtype", name]:
-            return {str(dtype): dtype for dtype in DTYPES}[name]
+            return {str(dtype): dtype for dtype in TORCH_DTYPES}[name]
         case ["complex", values]:
             return torch.view_as_complex(values.clone())
         case ["bytes", values]:

@@ -1,0 +1,145 @@
+"""Reads and writes named objects through a syncer. docs/reference/protocol.md has their names."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from diloco._base.errors import with_code
+from diloco._base.light import light
+from diloco._base.safetensors import DTYPES
+
+_SLICE_S = 0.2  # between two looks at Ctrl-C, and between two signs of life
+_STEPS_TO_ANSWER = 4  # A learner answers at its steps, and needs up to three for an object.
+
+
+class Request(NamedTuple):
+    """Names a range of bytes. `stamp` is the checksum of the weights that are held, or the stamp of a written file."""
+
+    name: str = ""
+    offset: int = 0
+    size: int = light.TO_THE_END
+    stamp: int = 0
+    dtype: str = "float32"
+    data: bytes = b""
+
+
+class Reply(NamedTuple):
+    outcome: light.Outcome
+    id: int
+    offset: int
+    size: int  # of the whole object
+    version: tuple[int, int]  # of weights
+    data: bytes
+
+
+class Client:
+    """A connection to one shard, for one thread at a time.
+
+    Its methods raise ConnectionError if a request is refused, or if nothing arrives for `patience_s`. They raise
+    ValueError if the syncer cannot use a file. Such an error gives up all open requests.
+
+    Args:
+        incarnation: That of the learner which asks.
+        while_waiting: It is called several times a second, and may raise.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        keys: tuple[str, str],
+        patience_s: float,
+        incarnation: int = 0,
+        while_waiting: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._connection = light.Connection(address, patience_s, keys)
+        self.address, self._patience_s, self._incarnation = address, patience_s, incarnation
+        self._while_waiting = while_waiting
+        self._open: deque[tuple[int, Request]] = deque()
+        self._last_id = self._received = 0
+        self._sent_at = time.monotonic()
+
+    def close(self) -> None:
+        del self._connection
+
+    def ask(self, request: Request) -> None:
+        """Requests a range without waiting. Up to `light.MOST_OPEN_REQUESTS` may be open."""
+        self._open.append((self._send(light.Verb.READ, request), request))
+
+    def pieces(self, step_s: float | None = None) -> Iterator[Reply]:
+        """Yields the pieces of the oldest open request. For a learner's object, give the time of its steps."""
+        number, request = self._open.popleft()
+        offset, end = request.offset, request.offset + request.size
+        while offset < end:
+            piece = self._reply_to(number, step_s)
+            end = min(end, max(offset, piece.size))
+            size, is_held = min(light.PIECE_BYTES, end - offset), piece.outcome is light.Outcome.SKIPPED
+            if len(piece.data) < size and request.name.startswith("weights/"):
+                width = DTYPES[request.dtype].itemsize
+                piece = piece._replace(data=light.unpack_weights(piece.data, width, size // width))
+            if (piece.offset, len(piece.data)) != (offset, 0 if is_held and request.stamp else size):
+                raise self._give_up(f"expected {size} bytes at {offset}, got {len(piece.data)} at {piece.offset}")
+            offset += size
+            yield piece
+
+    def stream(self, name: str, step_s: float | None = None) -> Iterator[bytes]:
+        """Yields a whole object piece by piece."""
+        self.ask(Request(name))
+        return (piece.data for piece in self.pieces(step_s))
+
+    def read(self, name: str) -> bytes:
+        return b"".join(self.stream(name))
+
+    def write(self, request: Request) -> Reply:
+        """Writes one piece of a file. The reply's size says how many bytes the syncer has."""
+        return self._reply_to(self._send(light.Verb.WRITE, request))
+
+    def remove(self, name: str) -> None:
+        self._reply_to(self._send(light.Verb.REMOVE, Request(name)))
+
+    def keep_alive(self) -> None:
+        """Shows the syncer that its snapshot is still wanted."""
+        if time.monotonic() >= self._sent_at + _SLICE_S:
+            self._give_credit()
+
+    def _give_credit(self) -> None:
+        self._send(light.Verb.CREDIT, Request(offset=self._received))
+
+    def _send(self, verb: light.Verb, request: Request) -> int:
+        self._last_id, self._sent_at = self._last_id + 1, time.monotonic()
+        self._connection.send(verb, self._last_id, self._incarnation, *request)
+        return self._last_id
+
+    def _reply_to(self, number: int, step_s: float | None = None) -> Reply:
+        patience_s, heard_at = max(self._patience_s, _STEPS_TO_ANSWER * (step_s or 0.0)), time.monotonic()
+        while time.monotonic() < heard_at + patience_s:
+            self._while_waiting()
+            if not (received := self._connection.receive(min(_SLICE_S, patience_s))):
+                self.keep_alive()
+                continue
+            reply, heard_at = Reply(*received), time.monotonic()
+            if reply.data:
+                self._received += len(reply.data)
+                self._give_credit()
+            if 0 < reply.id < number:  # Its request was given up.
+                continue
+            if reply.outcome is light.Outcome.FAILED:
+                raise self._give_up(f"at the syncer, {_printable(reply.data)}", ValueError)
+            if reply.outcome is light.Outcome.REFUSED:
+                raise self._give_up(_printable(reply.data))
+            return reply
+        if step_s is None:
+            raise self._give_up(f"no answer within {patience_s:g} s from the syncer at {self.address}")
+        raise self._give_up(f"it has sent nothing for {patience_s:g} s")
+
+    def _give_up(self, why: str, kind: type[Exception] = ConnectionError) -> Exception:
+        """Cancels the open requests, and returns the error to raise."""
+        self._open.clear()
+        self._send(light.Verb.CANCEL, Request())
+        return with_code("no-answer", kind(why)) if kind is ConnectionError else kind(why)
+
+
+def _printable(text: bytes) -> str:
+    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text.decode(errors="replace"))
