@@ -121,28 +121,28 @@ def read_ledger(path: Path) -> Ledger:
 
 
 def was_begun(path: Path) -> bool:
-    """False for what a learner leaves that is killed while it makes the file: no magic yet, and no tokens."""
+    """Returns False for the file of a learner that was killed while making it, which has no magic and no tokens."""
     with path.open("rb") as file:
         magic, _, tokens, *_ = HEADER.unpack(file.read(HEADER.size).ljust(HEADER.size, b"\0"))
     return any(magic) or bool(tokens)
 
 
 def read_ledgers(directory: Path) -> list[Ledger]:
-    """All ledger files of a folder, sorted by name, without those that were never begun."""
+    """Reads all ledger files of a folder, sorted by name, without those that were never begun."""
     if not directory.is_dir():
         raise AuditError(f"{directory}: no such directory; give the learners' ledger_dir")
     return [read_ledger(p) for p in sorted(directory.glob("*.ledger")) if was_begun(p)]
 
 
 def earlier_pieces(path: Path) -> dict[int, Path]:
-    """By number, what a launch has split off its event log: PATH.part1.gz and so on, or not yet compressed."""
+    """Returns the pieces that a launch has split off its event log by number, such as PATH.part1.gz."""
     name = re.compile(re.escape(path.name) + r"\.part(\d+)(\.gz)?")
     files = sorted(path.parent.glob("*.part*"), reverse=True)
     return {int(found[1]): file for file in files if (found := name.fullmatch(file.name))}
 
 
 def read_lines(path: Path) -> Iterator[bytes]:
-    """The lines of an event log and its earlier pieces, with their ends. AuditError if they cannot be a log."""
+    """Yields the lines of an event log and its earlier pieces. Raises AuditError if they cannot be a log."""
     for number in count(1):
         pieces = earlier_pieces(path)  # A launch may split off another one while these are read.
         if number > len(pieces):
@@ -186,13 +186,16 @@ class EventFile:
         self._piped = list(read_lines(path)) if path.is_fifo() else None
 
     def outline(self) -> Iterator[Event]:
-        """The few events that a History needs. The other lines are not parsed."""
+        """Yields the few events that a History needs. The other lines are not parsed."""
         for where, line in self._lines():
             if OF_HISTORY.search(line) and (event := event_in(line, where) or event_behind_tear(line, where)):
                 yield event
 
     def events(self, notes: list[str]) -> Iterator[Event]:
-        """A torn line is noted if it is a syncer's last. Any other bad line or a wrong checksum is an AuditError."""
+        """Yields all events.
+
+        A torn line is noted if it is a syncer's last. Any other bad line or a wrong checksum is an AuditError.
+        """
         torn = ""
         for where, line in self._lines():
             if torn and b'"start"' not in line:
@@ -216,13 +219,13 @@ class EventFile:
 
 
 def read_events(paths: Iterable[Path]) -> tuple[list[Event], list[str]]:
-    """The events of all files in order, and notes about torn lines."""
+    """Returns the events of all files in order, and notes about torn lines."""
     notes: list[str] = []
     return [event for path in paths for event in EventFile(path).events(notes)], notes
 
 
 def missing_shards(events: Iterable[Event]) -> list[str]:
-    """One sentence for each shard of the syncer whose log is not among these events."""
+    """Returns one sentence for each shard of the syncer whose log is not among these events."""
     seen = {tuple(event["shard"]) for event in events if event["event"] == "start" and "shard" in event}
     counts = sorted({count for _, count in seen if count <= MOST_SHARDS})
     missing = [(index, count) for count in counts for index in range(count) if (index, count) not in seen]
@@ -243,13 +246,16 @@ def event_in(line: bytes, where: str) -> Event | None:
 
 
 def event_behind_tear(line: bytes, where: str) -> Event | None:
-    """A killed syncer leaves half a line, and the next one goes on behind it."""
+    """Parses the event that a syncer has appended to the half line of a killed one."""
     return event_in(line[max(line.rfind(b'{"event"'), 0) :], where)
 
 
 def has_form(value: Any, form: Any) -> bool:
-    """A form is int (a count), float (finite), str, a tuple of forms, [form] for any number of them, or a dictionary
-    of forms, whose fields may be missing."""
+    """Returns whether a value has this form.
+
+    A form is int (a count), float (finite), str, a tuple of forms, [form] for any number of them, or a dictionary of
+    forms, whose fields may be missing.
+    """
     if form is int or form is float:
         return 0 <= value < 2**64 if type(value) is int else type(value) is form and math.isfinite(value)
     if form is str:
@@ -263,7 +269,10 @@ def has_form(value: Any, form: Any) -> bool:
 
 @contextmanager
 def fields_required() -> Iterator[None]:
-    """Around code that reads events. Older logs have fewer fields, so one is missed only where it is needed."""
+    """Turns a missing field of an event into an AuditError.
+
+    Older logs have fewer fields, so one is missed only where it is needed.
+    """
     try:
         yield
     except KeyError as error:
@@ -271,7 +280,7 @@ def fields_required() -> Iterator[None]:
 
 
 def sum_holds(line: bytes) -> bool:
-    """Whether the CRC-32 at the end of a whole line is that of what stands before it. Older logs have none."""
+    """Returns whether the CRC-32 at the end of a whole line is that of what stands before it. Older logs have none."""
     before, found, rest = line.rpartition(b',"crc":"')
     return not found or rest.rstrip() == b'%08x"}' % zlib.crc32(before)
 
@@ -298,7 +307,7 @@ def version_of(event: Event, key: str = "version") -> Version:
 
 @dataclass
 class SyncerLife:
-    """What one process of a shard began with, and which incarnations joined it."""
+    """Records what one process of a shard began with, and which incarnations joined it."""
 
     recoveries: dict[int, Event] = field(default_factory=dict)  # by fragment
     joined: set[str] = field(default_factory=set)
@@ -311,10 +320,13 @@ class SyncerLife:
 
 
 class Lineage:
-    """The versions of one fragment form a tree, in which each life of the syncer begins a branch at some version."""
+    """Tells the fate of each version of one fragment.
+
+    The versions form a tree, in which each incarnation of the syncer begins a branch at some version.
+    """
 
     def __init__(self, origins: dict[int, tuple[Version, SyncerLife]], snapshots: set[tuple[int, Version]]) -> None:
-        """`origins` are by epoch. Branch 0 has the merges before the first of them."""
+        """Builds the tree from the `origins` by epoch. Branch 0 has the merges before the first of them."""
         self._epochs = sorted(origins)
         self._origins = [origins[epoch][0] for epoch in self._epochs]
         self._kept = dict(self._ancestry(len(origins)))
@@ -337,7 +349,8 @@ class Lineage:
         return "abandoned" if version <= self._abandoned.get(branch, (0, 0)) else "void"
 
     def _ancestry(self, branch: int) -> Iterator[tuple[int, Version]]:
-        """The branches that the end of this one descends from, each with its last version that is an ancestor."""
+        """Yields the branches that the end of this one descends from, each with its last version that is an ancestor.
+        """
         yield branch, (2**64, 0)
         while branch:
             origin = self._origins[branch - 1]
@@ -346,7 +359,7 @@ class Lineage:
 
 
 class History:
-    """What must be known before the merges are counted: which of them the weights contain, and who is dead."""
+    """Knows which merges the weights contain and who is dead, as is needed before the merges are counted."""
 
     def __init__(self, events: Iterable[Event]) -> None:
         self.fragments = 0
@@ -383,12 +396,12 @@ class History:
             self.joined[incarnation], self._newest[learner] = len(self.joined), incarnation
 
     def fate(self, merge: Event) -> str:
-        """It is "merged" into the newest weights, "abandoned" by going back, or "void" after a crash."""
+        """Returns "merged" if the newest weights have it, "abandoned" after going back, or "void" after a crash."""
         lineage = self._lineages.get(merge["fragment"])
         return lineage.fate(version_of(merge)) if lineage else "merged"
 
     def state(self, ledger: Ledger) -> str:
-        """One that is not closed is lost if the syncer saw it leave, or saw a later life of the same learner join."""
+        """Returns "closed", "running", or "lost" if the syncer saw it leave unclosed or saw its successor join."""
         own = ledger.incarnation
         replaced = own in self.joined and self._newest.get(ledger.learner, own) != own
         return "closed" if ledger.closed else "lost" if replaced or own in self._left else "running"
@@ -444,7 +457,10 @@ class Track:
 
 
 class Account:
-    """One incarnation. Its ledger file is read in step with its merges, since discards fill the holes between them."""
+    """Books the tokens of one incarnation.
+
+    Its ledger file is read in step with its merges, since discards fill the holes between them.
+    """
 
     def __init__(self, ledger: Ledger, errors: Errors) -> None:
         self._ledger, self._errors = ledger, errors
@@ -464,7 +480,7 @@ class Account:
                 self._book_entry(number, *discard)
 
     def close(self, history: History) -> dict[str, Any]:
-        """Its part of the report, summed over fragments."""
+        """Books the rest, and returns this incarnation's part of the report, summed over fragments."""
         ledger, sums = self._ledger, self._sums
         fragments, state = ledger.fragments or history.fragments, history.state(ledger)
         for number, discard in enumerate(ledger.discards()):
@@ -597,13 +613,13 @@ def report_of(events: Iterable[Event], history: History, ledgers: list[Ledger], 
 
 @fields_required()
 def audit(events: list[Event], ledgers: list[Ledger], notes: Iterable[str] = ()) -> dict[str, Any]:
-    """The whole audit as a report: ok, errors, ledger (summed over fragments), learners, rounds."""
+    """Audits a run, and returns a report with ok, errors, ledger (summed over fragments), learners and rounds."""
     return report_of(events, History(events), ledgers, list(notes))
 
 
 @fields_required()
 def audit_files(given: list[Path], ledger_dir: Path | None = None) -> dict[str, Any]:
-    """The same report for the arguments of the command, without holding the events in memory."""
+    """Returns the report of audit() for the command's arguments, without holding the events in memory."""
     logs, folders = inputs_of(given, ledger_dir)
     files = [EventFile(log) for log in logs]
     history = History(event for file in files for event in file.outline())
@@ -614,7 +630,7 @@ def audit_files(given: list[Path], ledger_dir: Path | None = None) -> dict[str, 
 
 
 def render(report: dict[str, Any]) -> str:
-    """The report as text for a terminal."""
+    """Formats the report as text for a terminal."""
     ledger = report["ledger"]
     lines = [f"ERROR {error}" for error in report["errors"]] + [f"note: {note}" for note in report["notes"]]
     for name, one in sorted(report["learners"].items()):
@@ -634,7 +650,10 @@ def render(report: dict[str, Any]) -> str:
 
 
 def inputs_of(given: list[Path], ledger_dir: Path | None) -> tuple[list[Path], list[Path]]:
-    """The event logs, and where the ledgers are. A directory is the --out of a launch, or a copy of its `ledgers`."""
+    """Returns the event logs, and where the ledgers are.
+
+    A directory is the --out of a launch, or a copy of its `ledgers`.
+    """
     logs: list[Path] = []
     folders = [ledger_dir] if ledger_dir else []
     for path in given:

@@ -185,7 +185,7 @@ class Learner:
         return runtime.recover(shared or {}, with_positions(own or {}, data), folder, patience_s)
 
     def step(self, tokens: int = 1, *, lr: float = 0.0) -> StepResult:
-        """Call this after each optimizer step, with the number of tokens or samples that the step trained on.
+        """Counts a step and the tokens or samples that it trained on. Call it after each optimizer step.
 
         It stages due pseudo-gradients and adopts new weights, and blocks only in lockstep mode. The update of a step
         with 0 tokens is sent with the tokens of the next. If you pass the learning rate as `lr`, the syncer warns when
@@ -346,12 +346,12 @@ class Learner:
 
 
 def runtime_of(learner: Learner) -> Runtime:
-    """For the other modules of this package."""
+    """Returns a learner's internals, for the other modules of this package."""
     return learner._runtime
 
 
 def disconnected_stats(steps: int, tokens: int) -> dict[str, Any]:
-    """What stats() gives for a copy that takes no part in a run: every key, nothing done."""
+    """Returns the stats() of a copy that takes no part in a run, which has every key and no work."""
     texts = dict.fromkeys(("learner_id", "incarnation", "syncer", "trouble"), "")
     counts = dict.fromkeys(
         [

@@ -21,7 +21,7 @@ _GOODPUT = ("wall_s", "compute_s", "lost_s", "staging_s", "waiting_s", "catching
 
 
 def flatten(stats: Mapping[str, Any], status: Mapping[str, Any] | None = None, **train: float) -> Metrics:
-    """`optimizer.stats()` as numbers under `train/`, `outer/`, `sync/` and `goodput/`.
+    """Returns `optimizer.stats()` as numbers under `train/`, `outer/`, `sync/` and `goodput/`.
 
     Args:
         stats: of DiLoCoOptimizer or Learner.

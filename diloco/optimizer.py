@@ -152,7 +152,7 @@ class DiLoCoOptimizer(Optimizer):
         return self._inner
 
     def __getattr__(self, name: str) -> Any:
-        """Only methods are forwarded: frameworks take attributes like `optimizer` as the sign of their own wrappers."""
+        """Forwards only methods, since frameworks take attributes like `optimizer` as a sign of their own wrappers."""
         inner = None if name.startswith("_") else self.__dict__.get("_inner")
         method = getattr(inner, name, None) if inner is not None else None
         if not callable(method):
@@ -174,7 +174,7 @@ class DiLoCoOptimizer(Optimizer):
             self._take_in(self._inner.param_groups[-1]["params"])
 
     def _take_in(self, tensors: list[torch.Tensor]) -> None:
-        """Those of them that are trained from now on. A warning tells, once, how many cannot be synchronised."""
+        """Synchronises the tensors that are newly trained. A warning tells, once, how many cannot be synchronised."""
         new = [p for p in tensors if p.requires_grad and id(p) not in self._names and id(p) not in self._alone]
         if not new:
             return
@@ -223,7 +223,10 @@ class DiLoCoOptimizer(Optimizer):
     step.hooked = True  # type: ignore[attr-defined]
 
     def _begin_step(self, closure: Callable[[], Any] | None) -> tuple[Callable[[], Any] | None, bool]:
-        """The closure to use, and whether the step only creates state. A step that is refused here changes nothing."""
+        """Returns the closure to use, and whether the step only creates state.
+
+        A step that is refused here changes nothing.
+        """
         runtime = None if self._learner is None else self._runtime
         if runtime is not None and runtime.session.closed:
             runtime.session.check_process()
@@ -270,7 +273,7 @@ class DiLoCoOptimizer(Optimizer):
             )
 
     def _look_at_groups(self) -> None:
-        """What is synchronised must be what is trained. Not at every step: it walks over all parameters."""
+        """Checks that the synchronised parameters are the trained ones. That is too slow for every step."""
         tensors = tensors_of(self._inner)
         trained = {id(p) for p in tensors}
         lost = [name for key, name in self._names.items() if key not in trained]
@@ -282,8 +285,7 @@ class DiLoCoOptimizer(Optimizer):
         self._take_in(tensors)
 
     def _lr(self) -> float:
-        """Of the first group, for the syncer to compare; 0 where an optimizer has none, or keeps it in a tensor on a
-        device, which to read would wait for it."""
+        """Returns the first group's rate for the syncer to compare, or 0 if it has none that is on the host."""
         lr = self._rated.param_groups[0].get("lr", 0.0)
         if isinstance(lr, torch.Tensor):
             return float(lr) if lr.device.type == "cpu" else 0.0
@@ -501,7 +503,7 @@ class DiLoCoOptimizer(Optimizer):
 
 
 def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
-    """A post hook of every inner optimizer."""
+    """Counts a step of an inner optimizer that has bypassed its wrapper, and warns of the first."""
     opt = wrapper()
     if opt is None or opt._stepping or opt._learner is None or opt._learner.closed:
         return
@@ -517,7 +519,7 @@ def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
 
 
 def in_a_step() -> bool:
-    """Whether an inner optimizer is changing weights at this moment."""
+    """Returns whether an inner optimizer is changing weights at this moment."""
     return any(opt is not None and opt._stepping for opt in [wrapper() for wrapper in list(_wrapped.values())])
 
 

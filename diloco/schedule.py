@@ -80,7 +80,7 @@ class ProgressLR(LRScheduler):
         super().__init__(target)
 
     def factor(self, progress: float) -> float:
-        """The learning rate at this progress, as a share of the optimizer's own."""
+        """Returns the learning rate at this progress, as a share of the optimizer's own."""
         if progress < self._warmup:
             return progress / self._warmup
         if progress <= self._decay_from:
@@ -110,7 +110,7 @@ class ProgressLR(LRScheduler):
             )
 
     def state_dict(self) -> dict[str, Any]:
-        """The optimizer's own rates. The place in the schedule is the run's, so it is not saved."""
+        """Returns the optimizer's own rates. The place in the schedule is the run's, so it is not saved."""
         return {"base_lrs": list(self.base_lrs), "last_epoch": self.last_epoch}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

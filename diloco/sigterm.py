@@ -75,7 +75,10 @@ class _Leave:
             self._leave()
 
     def _wait_for_a_step(self) -> None:
-        """After a step the parameters are trained weights again. If none comes in time, the signal is repeated."""
+        """Puts off leaving until the next step.
+
+        After a step the parameters are trained weights again. If none comes in time, the signal is repeated.
+        """
         self._deadline = time.monotonic() + self._flush_s
         exit.after_step = exit.after_close = self._leave
         self._again.start()
@@ -108,7 +111,10 @@ class _Leave:
 
 
 def _after_fork() -> None:
-    """Python's handlers wait for a native call to return, so a child such as a pool's worker might never end."""
+    """Restores the default handler in a forked child.
+
+    Python's handlers wait for a native call to return, so a child such as a pool's worker might never end.
+    """
     if isinstance(handler := signal.getsignal(signal.SIGTERM), _Leave):
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         exit.after_open = partial(_handle_again, handler)
@@ -118,7 +124,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 def sigterm_is_free() -> bool:
-    """Whether this thread can set a handler without replacing one."""
+    """Returns whether this thread can set a handler without replacing one."""
     return threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 
 

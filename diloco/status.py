@@ -16,7 +16,7 @@ def status(
     key_file: str | os.PathLike[str] | None = None,
     syncer_key_file: str | os.PathLike[str] | None = None,
 ) -> dict[str, Any]:
-    """What `diloco status` shows, as a dictionary: learners, fragments, open rounds, ledger, bytes, memory.
+    """Returns what `diloco status` shows, as a dictionary: learners, fragments, open rounds, ledger, bytes, memory.
 
     `key_file` and `syncer_key_file` as for a learner: any key on the syncer's allow-list may ask.
 

@@ -11,7 +11,7 @@ _LONGEST_S = 2e6  # about 23 days; an infinite wait becomes this, which still fi
 
 
 def seconds(name: str, value: Any, *, zero: bool = True) -> float:
-    """A duration of at least 0 s, or of more than 0 s without `zero`."""
+    """Checks and returns a duration of at least 0 s, or of more than 0 s without `zero`."""
     expected = f"{name}: expected {'at least' if zero else 'more than'} 0 s, got {value!r}"
     if isinstance(value, bool):
         raise TypeError(expected)
@@ -50,7 +50,7 @@ def address(name: str, value: Any) -> str:
 
 
 def path(name: str, value: Any, default: str = "") -> str:
-    """`default` stands for None."""
+    """Checks a path and returns it as text, or returns `default` for None."""
     if value is None:
         return default
     if not isinstance(value, str | bytes | os.PathLike):

@@ -51,7 +51,7 @@ def setting_names() -> tuple[str, ...]:
 
 
 def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: tuple[str, ...]) -> dict[str, str]:
-    """Checked settings as canonical text. An unknown name is a TypeError, as for any keyword, with the nearest one."""
+    """Checks settings and returns them as canonical text. An unknown name raises TypeError, as for any keyword."""
     for name in given:
         if name not in setting_names():
             near = light.suggest(name, [*setting_names(), *arguments])
@@ -61,12 +61,12 @@ def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: t
 
 
 def variable(name: str, default: str = "") -> str:
-    """The value of a variable without the white space around it. An empty variable counts as unset."""
+    """Returns the value of a variable without the white space around it. An empty variable counts as unset."""
     return os.environ.get(name, "").strip() or default
 
 
 def document(file: str | os.PathLike[str], kind: str, most_mebibytes: int = 1) -> str:
-    """The text of a TOML or JSON file. ValueError if it cannot be read, is too large, or is nested too deeply."""
+    """Reads a TOML or JSON file as text. Raises ValueError if it is unreadable, too large or nested too deeply."""
     try:
         return light.read_document(os.fsencode(file), kind, most_mebibytes).decode()
     except UnicodeDecodeError as error:
@@ -74,7 +74,7 @@ def document(file: str | os.PathLike[str], kind: str, most_mebibytes: int = 1) -
 
 
 def environment_settings() -> dict[str, str]:
-    """Settings named by DILOCO_* variables. ValueError for an unknown variable, with the nearest known one."""
+    """Returns the settings in DILOCO_* variables. Raises ValueError for an unknown one, and names the nearest."""
     return light.settings_from_environment(
         {name: value for name, value in os.environ.items() if name.startswith("DILOCO_")}, list(_OTHER_VARIABLES)
     )
@@ -86,19 +86,22 @@ def take_own_settings(texts: dict[str, str]) -> dict[str, int]:
 
 
 def torchrun_hint(port: int) -> str:
-    """For the end of a message about a port that another program has."""
+    """Returns advice to append to a message about a busy port, if torchrun may be what uses it."""
     if not DEFAULT_SYNCER.endswith(f":{port}"):
         return ""
     return f". Port {port} is also the default of torchrun's c10d rendezvous; give one of the two another port"
 
 
 def launched() -> bool:
-    """Whether `diloco launch` has started this process."""
+    """Returns whether `diloco launch` has started this process."""
     return variable("DILOCO_LAUNCHED") == "1"
 
 
 def argument(value: str | None, name: str, default: str) -> str:
-    """Under `diloco launch` the variable wins, so that a script with a fixed address or id runs unchanged."""
+    """Returns the given value, or else the variable `name`, or else the default.
+
+    Under `diloco launch` the variable wins, so that a script with a fixed address or id runs unchanged.
+    """
     if value is not None and launched() and (imposed := variable(name, value)) != value:
         log_warning("argument-replaced", "diloco launch replaces the script's %r by %s=%s", value, name, imposed)
         return imposed
@@ -108,7 +111,7 @@ def argument(value: str | None, name: str, default: str) -> str:
 def key_files(
     key_file: str | os.PathLike[str] | None, syncer_key_file: str | os.PathLike[str] | None
 ) -> tuple[str, str]:
-    """The .secret file of whoever connects and the syncer's .public file, "" for none."""
+    """Returns the client's .secret file and the syncer's .public file, with "" for one that is not given."""
     return (
         light.link_target(path("key_file", key_file, variable("DILOCO_KEY_FILE"))),
         light.link_target(path("syncer_key_file", syncer_key_file, variable("DILOCO_SYNCER_KEY_FILE"))),

@@ -19,7 +19,7 @@ def log_warning(code: str, text: str, *values: object, exc_info: BaseException |
 
 
 def code_of(error: BaseException) -> str:
-    """The code of a refusal or of a failed request, or "" if the error has none."""
+    """Returns the code of a refusal or of a failed request, or "" if the error has none."""
     return str(getattr(error, "code", ""))
 
 
@@ -29,12 +29,15 @@ def with_code(code: str, error: Exception) -> Exception:
 
 
 def counted(count: int, one: str, several: str = "") -> str:
-    """Such as "1 round" and "2 rounds". Give `several` where adding an "s" is not enough, as with a verb."""
+    """Formats a count, as in "1 round" and "2 rounds".
+
+    Give `several` where adding an "s" is not enough, as with a verb.
+    """
     return f"{count:,} {one if count == 1 else several or one + 's'}"
 
 
 def name_list(names: Iterable[str], most: int = 5) -> str:
-    """The first few names, quoted, and how many more there are."""
+    """Returns the first few names, quoted, and how many more there are."""
     every = list(names)
     text = ", ".join(f"'{name}'" for name in every[:most])
     return text if len(every) <= most else f"{text} and {len(every) - most} more"

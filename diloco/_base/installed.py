@@ -9,7 +9,7 @@ from typing import Any
 
 
 def torch_versions() -> dict[str, Any]:
-    """The names of `torch.version`, or none without torch. The package's metadata lacks the kind of build."""
+    """Returns the names of `torch.version`, or none without torch. The package's metadata lacks the kind of build."""
     torch = importlib.util.find_spec("torch")
     if torch is None or torch.origin is None:
         return {}

@@ -32,5 +32,8 @@ def result_of(future: Future[_T]) -> _T:
 
 
 def interruptible(call: Callable[[], _T]) -> _T:
-    """The result of `call`. After an interrupt the call runs on to its own timeout, and its result is dropped."""
+    """Runs `call` so that Ctrl-C can end the wait.
+
+    After an interrupt the call runs on to its own timeout, and its result is dropped.
+    """
     return result_of(started(call))

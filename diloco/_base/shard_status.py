@@ -23,13 +23,16 @@ class Answer(NamedTuple):
 
 
 def addresses(syncer: str) -> list[str]:
-    """As "host:port", by shard. ValueError for one that is malformed or named twice."""
+    """Returns each shard's "host:port". Raises ValueError for one that is malformed or named twice."""
     return [one.removeprefix("tcp://") for one in light.parse_endpoints(syncer)]
 
 
 def ask(syncer: str, timeout_s: float, keys: tuple[str, str], *, need_all: bool) -> list[Answer]:
-    """ValueError if the list is not that of one run. ConnectionError if no shard answers, or with `need_all` if one
-    does not. A shard that refuses the caller tells more than a silent one, so its code is preferred."""
+    """Asks all shards for their status at once.
+
+    Raises ValueError if the list is not that of one run, and ConnectionError if no shard answers, or with `need_all` if
+    one does not. A shard that refuses the caller tells more than a silent one, so its code is preferred.
+    """
     calls = {one: started(partial(light.query_status, one, timeout_s, keys)) for one in addresses(syncer)}
     answers = [_answer(address, call) for address, call in calls.items()]
     check(answers)
@@ -48,7 +51,7 @@ def _answer(address: str, call: Future[str]) -> Answer:
 
 
 def check(answers: Sequence[Answer]) -> None:
-    """ValueError that names the first shard which is out of place or of another run."""
+    """Raises ValueError for the first shard that is out of place or of another run."""
     here = [(index, answer) for index, answer in enumerate(answers) if answer.status]
     for index, (address, status, *_) in here:
         own, count = status["shard"]
@@ -78,7 +81,7 @@ def _why_foreign(one: Status, other: Status) -> str:
 
 
 def joined(answers: Sequence[Answer]) -> Status:
-    """The status of the whole run, by the rules of csrc/diloco/watch/joined_status.cpp."""
+    """Returns the status of the whole run, by the rules of csrc/diloco/watch/joined_status.cpp."""
     rows = [{"index": index, **answer._asdict()} for index, answer in enumerate(answers)]
     return dict(json.loads(light.joined_status(json.dumps(rows))))
 

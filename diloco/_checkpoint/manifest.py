@@ -39,7 +39,7 @@ class Object(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """What one of a checkpoint's `ranks` has committed."""
+    """Names the objects that one of a checkpoint's `ranks` has committed."""
 
     objects: Mapping[str, Object]
     metadata: Metadata

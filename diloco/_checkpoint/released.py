@@ -32,7 +32,10 @@ def is_released(path: Path) -> bool:
 
 
 def read(path: Path) -> Checkpoint:
-    """Raises FileNotFoundError if the checkpoint is incomplete, and ValueError if it is damaged."""
+    """Reads a checkpoint of a released format.
+
+    Raises FileNotFoundError if the checkpoint is incomplete, and ValueError if it is damaged.
+    """
     try:
         if path.name.endswith(_RECENT):  # It names no step, and was removed when a later state was stored.
             return Checkpoint(path, [Manifest({OWN: Object(path, None)}, {"step": sys.maxsize}, 1)])

@@ -45,7 +45,7 @@ class RunDirectory:
 
     @property
     def timeline_file(self) -> Path:
-        """It names the history of the weights, so it goes wherever the state goes."""
+        """The file that names the history of the weights. It goes wherever the state goes."""
         return self.path / "state" / "timeline"
 
     @property
@@ -59,22 +59,22 @@ class RunDirectory:
 
     @property
     def is_of_a_joined_site(self) -> bool:
-        """Of the directory that a learner is given."""
+        """Whether this directory, which a learner was given, belongs to a joined site."""
         return self == RunDirectory(self.path.parent).of_timeline(config.variable("DILOCO_RUN_ID"))
 
     @property
     def weights(self) -> Path:
-        """In a joined site's directory of a timeline, the store with its copies of the global weights."""
+        """The store with a joined site's copies of the global weights, in its directory of a timeline."""
         return self.path / "weights"
 
     @property
     def record_file(self) -> Path:
-        """In the same directory, the run's settings and counts as the syncer last told them."""
+        """The file in which a joined site keeps the run's settings and counts, as the syncer last told them."""
         return self.path / "run.json"
 
     @property
     def fetched_file(self) -> Path:
-        """In the same directory, when the site last fetched the model."""
+        """The file in which a joined site notes when it last fetched the model."""
         return self.path / "fetched.json"
 
     @property
@@ -83,7 +83,7 @@ class RunDirectory:
 
     @property
     def learners(self) -> Path:
-        """It has a directory for each learner, which belongs to the script."""
+        """The folder with a directory for each learner, which belongs to the script."""
         return self.path / "learners"
 
     @property
@@ -92,7 +92,7 @@ class RunDirectory:
         return self.path / "rescued"
 
     def moved(self, shard: int | str) -> Path:
-        """A symbolic link to the state of a shard that had to leave a full disk."""
+        """Returns a symbolic link to the state of a shard that had to leave a full disk."""
         return self.path / f"moved-{shard}"
 
     @property
@@ -105,7 +105,7 @@ class RunDirectory:
 
     @property
     def lock_file(self) -> Path:
-        """Its time is the start of the last launch, by the clock of the file system."""
+        """The launcher's lock. Its time is the start of the last launch, by the clock of the file system."""
         return self.path / ".lock"
 
     @property
@@ -125,22 +125,25 @@ class RunDirectory:
         return os.path.exists(self.stop_file)
 
     def of_timeline(self, timeline: str) -> RunDirectory:
-        """Where the learners of a joined site keep their state, so that none of it survives when the run goes back.
-        It stays when the run is taken over."""
+        """Returns where the learners of a joined site keep their state, so that none of it survives when the run goes
+        back.
+
+        It stays when the run is taken over.
+        """
         return RunDirectory(self.path / f"timeline-{re.sub('[.].*|[^0-9a-z]', '', timeline)}")
 
     def timelines(self) -> list[RunDirectory]:
         return [RunDirectory(folder) for folder in self.path.glob("timeline-*")]
 
     def taken(self) -> list[Path]:
-        """The snapshots that the launcher took, the oldest first."""
+        """Returns the snapshots that the launcher took, the oldest first."""
         return [folder for _, folder in self._numbered("snapshots/*")]
 
     def abandoned(self) -> list[Path]:
         return [folder for _, folder in self._numbered("abandoned-*/snapshots/*")]
 
     def has_abandoned(self) -> bool:
-        """False if a snapshot only begins a run in a new directory."""
+        """Returns whether going back has set a state aside, which a start in a new directory does not."""
         return any(self.path.glob("abandoned-*"))
 
     def next_snapshot(self, tokens: int) -> Path:
@@ -148,7 +151,7 @@ class RunDirectory:
         return self.snapshots / f"{max((number for number, _ in used), default=0) + 1:04}-at-{tokens}-tokens"
 
     def origin(self) -> Origin | None:
-        """ValueError if the record is damaged."""
+        """Returns the snapshot that the run last went back to. Raises ValueError if the record is damaged."""
         if not self.origin_file.exists():
             return None
         try:
@@ -161,7 +164,7 @@ class RunDirectory:
             ) from None
 
     def record_origin(self, origin: Origin) -> None:
-        """A path inside the directory is stored as a relative one, so that the directory can be moved."""
+        """Stores the origin. A path inside the directory is stored as a relative one, so that it can be moved."""
         root = self.path.resolve()
         folder = origin.folder.relative_to(root) if origin.folder.is_relative_to(root) else origin.folder
         replace_text(self.origin_file, json.dumps({"id": origin.id, "snapshot": str(folder)}) + "\n")
@@ -171,6 +174,6 @@ class RunDirectory:
 
 
 def of_this_learner() -> RunDirectory | None:
-    """None unless `diloco launch` has started this process, with access to its directory."""
+    """Returns the run's directory, if `diloco launch` has started this process with access to it."""
     given = config.variable("DILOCO_RUN_DIR")
     return RunDirectory(Path(given)) if given else None

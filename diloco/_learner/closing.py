@@ -50,8 +50,11 @@ class Closing:
                     checkpointer.close(save=not (self.keeper and self.keeper.is_alone))
 
     def close_as_asked(self, flush_s: float, finish: bool) -> None:
-        """By the script. It has finished training, unless an error or a signal makes it leave. Before the end of a
-        budget only `finish` shows that, since a script may also close its learner in order to be restarted."""
+        """Closes the learner at the script's request, and tells the launcher whether the script has finished.
+
+        It has finished training, unless an error or a signal makes it leave. Before the end of a budget only `finish`
+        shows that, since a script may also close its learner in order to be restarted.
+        """
         freely = not (self._session.closed or sys.exc_info()[1] or self._leave_within_s is not None)
         tells = freely and launched()
         if (
@@ -71,19 +74,19 @@ class Closing:
             raise with_code("refused-tokens", ValueError(refusal))
 
     def sees_the_end(self) -> bool:
-        """Whether the budget is spent. What a script does once it knows that is no hang."""
+        """Returns whether the budget is spent. What a script does once it knows that is no hang."""
         tokens, budget = self._session.budget()
         if spent := 0 < budget <= tokens:
             report("spent")
         return spent
 
     def leave(self, within_s: float) -> None:
-        """A learner that is sent away delivers its work, and does not wait for the merge."""
+        """Closes a learner that is sent away. It delivers its work, and does not wait for the merge."""
         self._leave_within_s = self._leave_within_s or within_s
         self.close(within_s, finish=True)
 
     def ask_ranks_to_finish(self, within_s: float) -> bool:
-        """Whether there is work that only the ranks together can deliver. Then a later step closes this learner."""
+        """Asks the island to close at a later step. Returns False if it has no work to deliver together."""
         if self._session.ranks.island is None or self._session.closed or self._session.progress.steps == 0:
             return False
         self._leave_within_s = within_s
@@ -199,7 +202,7 @@ class Closing:
 
 
 def _on_all_ranks(island: Island, holds: bool, within_s: float) -> bool:
-    """False if a rank is gone or does not answer in time."""
+    """Returns whether a condition holds on all ranks, or False if one is gone or does not answer in time."""
     options = AllgatherOptions()
     options.timeout = timedelta(seconds=within_s)
     votes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in range(island.ranks)]

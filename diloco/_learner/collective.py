@@ -26,7 +26,10 @@ from diloco._model.values.untrained import LocalBuffers, Untrained
 
 
 def kernels_run(device: torch.device, control: ProcessGroup) -> bool:
-    """Whether our kernels run on the devices of all ranks, which call this together. If not, a warning says why."""
+    """Returns whether our kernels run on the devices of all ranks, which call this together.
+
+    If not, a warning says why.
+    """
     why = ""
     try:
         torch.ops.diloco.fragment_norms(torch.zeros(64, dtype=torch.uint8, device=device), [0], [16], [0]).cpu()
@@ -72,7 +75,7 @@ class CollectiveSession(Session):
 
 class CollectiveContext(LearnerContext):
     def deliver(self, within_s: float, stays: bool) -> bool:
-        """It delivers nothing: the other ranks would have to take part."""
+        """Warns of unmerged steps and delivers nothing, because the other ranks would have to take part."""
         if stays and self.session.native.stats()["tokens_outstanding"] > 0:
             self.session.warn(
                 "weights-not-final",
@@ -138,7 +141,10 @@ class CollectiveRuntime(Runtime):
             )
 
     def _load_native(self, state: dict[str, Any]) -> bool:
-        """A run that began without buffers continues without them."""
+        """Loads the native state, and returns whether it continues exactly.
+
+        A run that began without buffers continues without them.
+        """
         buffers = self.replica.untrained.buffers
         saved = {name for names in state["plan"] for name in names}
         with all_come("load their state"):

@@ -16,7 +16,10 @@ _claims: dict[tuple[str, str], tuple[str, socket.socket]] = {}
 
 
 def default_learner_id(syncer: str) -> str:
-    """Under torchrun an id that no other live process has, and that a restarted job gets again. Else "" (random)."""
+    """Returns an id that no other live process has, and that a restarted torchrun job gets again.
+
+    Without torchrun it returns "", which stands for a random id.
+    """
     job = os.environ.get("TORCHELASTIC_RUN_ID")
     if job is None:
         return ""
@@ -41,7 +44,10 @@ def _place() -> str:
 
 
 def _claim(port: str, name: str) -> tuple[str, socket.socket]:
-    """The first free one of NAME, NAME.2, NAME.3. An abstract socket holds it, which the kernel frees at any exit."""
+    """Claims the first free one of NAME, NAME.2, NAME.3.
+
+    An abstract socket holds it, which the kernel frees at any exit.
+    """
     holder = socket.socket(socket.AF_UNIX)
     for number in itertools.count(1):
         candidate = (name if number == 1 else f"{name}.{number}")[-64:]
@@ -59,7 +65,10 @@ def _digest(*parts: str) -> str:
 
 
 def _release_in_child() -> None:
-    """A DataLoader's workers outlive a killed rank by some seconds, and must not hold its id."""
+    """Releases the claimed ids in a forked child.
+
+    A DataLoader's workers outlive a killed rank by some seconds, and must not hold its id.
+    """
     for _, holder in _claims.values():
         holder.close()
     _claims.clear()

@@ -15,7 +15,7 @@ _MOST_THREADS = 8  # they are bound by memory
 
 
 def device_defaults(tensors: Iterable[Tensor]) -> dict[str, str]:
-    """For a rank that holds these tensors."""
+    """Returns the default settings of a rank that holds these tensors."""
     numel = sum(tensor.numel() for tensor in tensors if not tensor.is_cpu)
     if numel == 0:
         return {}

@@ -18,7 +18,7 @@ _call_disabled: Callable[..., Any] = torch._disable_dynamo(_call)  # type: ignor
 
 
 def eager() -> Callable[..., Any]:
-    """`eager()(function, *arguments)` makes a call that Dynamo neither traces nor compiles.
+    """Returns a function that calls `function(*arguments)` so that Dynamo neither traces nor compiles it.
 
     Disabling Dynamo costs 0.1 ms with a cold cache, so that is done only below a compiled function: while it is traced,
     and while it runs the code between two graphs.

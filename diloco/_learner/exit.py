@@ -59,7 +59,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 @contextmanager
 def closing() -> Iterator[None]:
-    """Around a learner's close(), which a signal must not cut short."""
+    """Marks a learner's close() as under way, so that a signal does not cut it short."""
     _closing.append(None)
     try:
         yield
@@ -74,12 +74,12 @@ def one_is_closing() -> bool:
 
 
 def one_holds_other_values() -> bool:
-    """Whether a learner's parameters have changed since its last step boundary."""
+    """Returns whether a learner's parameters have changed since its last step boundary."""
     return any(learner.holds_other_values() for learner in list(_learners))
 
 
 def ask_islands_to_finish(within_s: float) -> int:
-    """The number of learners that will close at one of their next steps, together with their other ranks."""
+    """Asks each island to close at one of its next steps, and returns how many will."""
     return sum(learner.ask_ranks_to_finish(within_s) for learner in list(_learners))
 
 

@@ -37,7 +37,7 @@ def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) 
 
 
 def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool, refusal: ValueError | None) -> Runtime:
-    """After a `refusal` of its model, it tries with stand-ins for the run's buffers."""
+    """Makes one attempt to join. After a `refusal` of its model, it uses stand-ins for the run's buffers."""
     timing = Timing()
     join_timeout_s = seconds("join_timeout_s", options.join_timeout_s)
     connector = Connector(selection, options, has_optimizer=has_optimizer)

@@ -31,7 +31,7 @@ class LateLoads:
                 self._handles.append(module.register_load_state_dict_post_hook(LateLoad(self)))  # type: ignore[no-untyped-call]
 
     def accept(self) -> None:
-        """The learner itself has written the parameters. All ranks of an island call this together."""
+        """Accepts parameters that the learner itself has written. All ranks of an island call this together."""
         session, replica = self._session, self._replica
         self._merged_before = session.ranks.of_leader(lambda: any(n for _, n in session.native.stats()["versions"]))
         if self._unjoined and session.ever_adopted():
@@ -54,8 +54,11 @@ class LateLoads:
         self.loaded = self.due = True
 
     def settle(self) -> None:
-        """Call while the parameters should be as the last step or the learner left them. Before the first step this
-        also finds loads that bypass load_state_dict()."""
+        """Looks for loaded weights, and undoes a load that would set the run back.
+
+        Call while the parameters should be as the last step or the learner left them. Before the first step this also
+        finds loads that bypass load_state_dict().
+        """
         weights, loaded = self._replica.weights, self.loaded
         self.loaded = self.due = False
         then, now = self._right.by_parameter(), weights.sample().by_parameter()
@@ -65,7 +68,7 @@ class LateLoads:
             self._undo()
 
     def before_boundary(self) -> None:
-        """For a loop without an optimizer object, where the step has been made, perhaps by that very load."""
+        """Undoes a load in a loop without an optimizer object, unless that load was the step itself."""
         loaded, self.loaded, self.due = self.loaded, False, False
         if not loaded:
             return
@@ -74,7 +77,7 @@ class LateLoads:
             self._undo()
 
     def stepped(self) -> None:
-        """Call when Weights has seen the step, before the adoptions."""
+        """Warns if the weights have jumped back. Call it when Weights has seen the step, before the adoptions."""
         weights = self._replica.weights
         if self._jumps.stepped(self._right, weights.newest(), now=weights.has_read):
             self._say_jump()
@@ -85,7 +88,7 @@ class LateLoads:
             self._meet_run()
 
     def put_back(self) -> None:
-        """The syncer has refused the last steps, so a jump among them is no news."""
+        """Forgets the last steps. The syncer has refused them, so a jump among them is no news."""
         self._jumps = JumpWatch()
 
     def close(self) -> None:
@@ -104,7 +107,10 @@ class LateLoads:
         self._right = replica.weights.sample()
 
     def _meet_run(self) -> None:
-        """The first adoptions have put the loaded weights' difference on top of the run's."""
+        """Undoes a load from before the global weights came, if the run is trained.
+
+        The first adoptions have put the loaded weights' difference on top of the run's.
+        """
         session, replica = self._session, self._replica
         stats = session.native.stats()
         self._unjoined = False

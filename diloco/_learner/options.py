@@ -65,7 +65,7 @@ class Selection(NamedTuple):
 
 
 def select(model: Named | Selection, masters: Masters) -> Selection:
-    """All trainable parameters, unless they are selected already."""
+    """Returns all trainable parameters, unless they are selected already."""
     if isinstance(model, Selection):
         return model
     model = repeatable(model)

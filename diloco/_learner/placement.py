@@ -15,14 +15,17 @@ from diloco._learner.parts.session import Session
 
 
 class RingOptions(NamedTuple):
-    """What the user has given, without the defaults that depend on the device."""
+    """Holds the ring's options as the user has given them, without the defaults that depend on the device."""
 
     settings: dict[str, str]
     with_kernels: bool
 
 
 class Placement:
-    """A learner gets one ring in its life. In collective mode, which has no `options`, it gets none later."""
+    """Makes the staging ring when the model reaches its device.
+
+    A learner gets only one ring. In collective mode, which has no `options`, it gets none after the start.
+    """
 
     def __init__(self, session: Session, replica: Replica, options: RingOptions | None) -> None:
         self._session, self._replica, self._options = session, replica, options
@@ -39,7 +42,7 @@ class Placement:
             )
 
     def follow(self) -> None:
-        """Call before each boundary, when Weights has seen the step."""
+        """Follows parameters that have moved. Call it before each boundary, when Weights has seen the step."""
         session, replica, devices = self._session, self._replica, self._replica.weights.devices
         if devices == self._devices or session.closed:
             return

@@ -17,7 +17,7 @@ from diloco._learner.stand_ins import stand_in
 def rejoin(
     connector: Connector, fixed: dict[str, str], donor: Donor, context: LearnerContext, refusal: ValueError
 ) -> None:
-    """A native learner's tensors are fixed, so one with stand-ins replaces it. All ranks call this together.
+    """Replaces the native learner, whose tensors are fixed, by one with stand-ins. All ranks call this together.
 
     The new one gets the old one's anchors, steps and tokens, so that its work counts as any late learner's does.
     """
@@ -45,7 +45,10 @@ def rejoin(
 
 
 def _has_trained_apart(session: Session) -> bool:
-    """The core drops such work too, but the global weights may reach it before it has heard of all the steps."""
+    """Returns whether the learner has trained alone for more than a sync, beside a run that has merged.
+
+    The core drops such work too, but the global weights may reach it before it has heard of all the steps.
+    """
     try:
         status = session.status()
     except ConnectionError:
@@ -56,7 +59,7 @@ def _has_trained_apart(session: Session) -> bool:
 
 @contextmanager
 def _at_the_anchors(replica: Replica) -> Iterator[None]:
-    """The trained values wait in host memory."""
+    """Sets the parameters to their anchors within the block. The trained values wait in host memory."""
     tensors = [parameter.real.data for parameter in replica.parameters]
     trained = [tensor.to("cpu", copy=True) for tensor in tensors]
     try:

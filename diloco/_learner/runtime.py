@@ -114,7 +114,7 @@ class Runtime:
         return self._scheduled_tokens, budget
 
     def resumed(self, step: int) -> None:
-        """A framework has loaded the optimizer's state from its own checkpoint of that step."""
+        """Notes that a framework has loaded the optimizer's state from its own checkpoint of that step."""
         self.replica.state.resumed_at = step
         self.session.progress.before.steps = step - self.session.progress.steps
         if step:
@@ -265,7 +265,7 @@ class Runtime:
         return save(self.session, self.replica) | self._saved_buffers()
 
     def _saved_buffers(self) -> dict[str, Any]:
-        """Those that this rank has whole."""
+        """Returns the checkpoint's entry with the synchronised buffers that are not sharded."""
         shared = {buffer for buffer, _ in self.replica.anchors.of_buffers() if not is_sharded(buffer.tensor)}
         if not shared:
             return {}
@@ -275,7 +275,7 @@ class Runtime:
             }
 
     def _load_buffers(self, saved: Mapping[str, Tensor]) -> None:
-        """Those that are not `saved` get their global values."""
+        """Loads the saved buffers, and gives the others their global values."""
         values = [
             (buffer, saved.get(buffer.name, anchor), anchor) for buffer, anchor in self.replica.anchors.of_buffers()
         ]

@@ -17,7 +17,7 @@ from diloco._model.parameters import Named, named_tensors, storage_key, without_
 
 
 def copy_of_state(model: Named, island: Island | None) -> dict[str, Any]:
-    """Whole tensors on the CPU, of all pipeline stages. Tied ones stay tied within a stage."""
+    """Copies the state_dict() of all pipeline stages to the CPU, unsharded. Tied ones stay tied within a stage."""
     state = model.state_dict() if isinstance(model, nn.Module) else dict(named_tensors(model))
     tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
     once = {storage_key(tensor): tensor for tensor in tensors.values()}
@@ -28,7 +28,10 @@ def copy_of_state(model: Named, island: Island | None) -> dict[str, Any]:
 
 
 def warn_of_other_names(session: Session, replica: Replica, fixed: dict[str, str]) -> None:
-    """Hooks may rename the entries of a state_dict(), and modules may add some that are no parameters or buffers."""
+    """Warns if the export will not have the keys of the model's state_dict().
+
+    Hooks may rename the entries of a state_dict(), and modules may add some that are no parameters or buffers.
+    """
     model = replica.model
     fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
     if not isinstance(model, nn.Module) or any(isinstance(module, fsdp1) for module in model.modules()):

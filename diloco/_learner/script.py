@@ -21,7 +21,7 @@ _MOST, _LONGEST = 16, 200  # The protocol limits the number of texts and their l
 
 
 class Script:
-    """Only rank 0 of a learner with a syncer tells."""
+    """Reports the script's settings after its first steps. Only rank 0 of a learner with a syncer does."""
 
     def __init__(self, session: Session, state: State) -> None:
         self._session, self._state = session, state
@@ -30,7 +30,7 @@ class Script:
         self._steps = 0
 
     def attach(self, optimizer: Optimizer) -> None:
-        """The rate of an optimizer that has made steps may be any point of a schedule."""
+        """Notes the optimizer's first options. After any step its rate is left out, since a schedule may move it."""
         self._first = {
             key: _of_groups(optimizer, key) for key in (*_OPTIONS, *(() if has_stepped(optimizer) else ("lr",)))
         }
@@ -81,7 +81,10 @@ class Script:
 
 
 def _of_groups(optimizer: Optimizer, key: str) -> str:
-    """A value on a device is left out, because reading it would wait for that."""
+    """Formats an option of all parameter groups.
+
+    A value on a device is left out, because reading it would wait for that.
+    """
     values: list[Any] = [group[key] for group in optimizer.param_groups if key in group]
     texts = (
         f"{one:.6g}" if isinstance(one, float) else str(one)

@@ -19,7 +19,9 @@ _TIMEOUT_S = 30.0
 def stand_in(
     untrained: Untrained, refusal: ValueError, syncer: str, keys: tuple[str, str], learner: str, device: torch.device
 ) -> list[Buffer]:
-    """They adopt the global values and send them back. That slows a running mean, and does not bias it.
+    """Adds stand-ins for the run's buffers that the model lacks.
+
+    They adopt the global values and send them back. That slows a running mean, and does not bias it.
 
     It returns the computed buffers that have another shape than the run's, and raises `refusal` if it is of no help.
     """
@@ -50,5 +52,6 @@ def stand_in(
 
 
 def _blank(shape: list[int], dtype: torch.dtype) -> torch.Tensor:
-    """Only a buffer that begins with an infinity may hold one, as the run's might."""
+    """Returns a stand-in's first values. Only a buffer that begins with an infinity may hold one, as the run's might.
+    """
     return from_numbers(torch.full(shape, 0.0 if dtype in INTEGERS else torch.inf), dtype)

@@ -12,7 +12,7 @@ from diloco._learner.parts.trained import tokens_of_earlier_lives
 
 
 def tokens_before_restart(session: Session) -> int:
-    """It asks the syncer, so it belongs to joining and not to a step."""
+    """Asks the syncer for a launched learner's earlier tokens. That waits, so it must not be part of a step."""
     if launched() and session.ranks.rank == 0 and not _is_new_or_away(session):
         with suppress(ConnectionError, ValueError):
             return tokens_of_earlier_lives(session)
@@ -26,7 +26,10 @@ def _is_new_or_away(session: Session) -> bool:
 
 
 def warn_if_starting_over(session: Session, optimizer: torch.optim.Optimizer | None, earlier_tokens: int) -> None:
-    """In the first step. The script may have loaded its optimizer's state before it wrapped it."""
+    """Warns in the first step if a restarted script repeats its schedule.
+
+    The script may have loaded its optimizer's state before it wrapped it.
+    """
     groups = optimizer.param_groups if optimizer else []
     if session.readers.attached and not any("initial_lr" in group for group in groups):
         return  # Its data continue, and it has no scheduler.

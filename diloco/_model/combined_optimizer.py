@@ -46,8 +46,10 @@ class _States(MutableMapping[Tensor, Any]):
 
 
 class Several(Optimizer):
-    """`param_groups` are those of all, one after the other, the same dictionaries; so is the state_dict, which reads
-    like that of one optimizer with all groups. One step() steps each once, in order; a closure is called once, before.
+    """Steps several optimizers as one.
+
+    `param_groups` has the very dictionaries of all of them in order, and the state_dict reads like that of one
+    optimizer with all groups. step() calls a closure once, and then steps each optimizer.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
@@ -68,7 +70,7 @@ class Several(Optimizer):
         return self._optimizers[0].defaults
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        """A public method that some of the optimizers have is called on each of those; it returns a list of results."""
+        """Forwards a public method to each optimizer that has it. The call returns a list of their results."""
         ones = [] if name.startswith("_") else self.__dict__.get("_optimizers", [])
         methods = [method for one in ones if callable(method := getattr(one, name, None))]
         if not methods:
@@ -95,7 +97,7 @@ class Several(Optimizer):
     step.hooked = True  # type: ignore[attr-defined]  # torch's global hooks run for each optimizer, not once more
 
     def state_dict(self) -> dict[str, Any]:
-        """Of one optimizer with all groups: parameters are numbered through."""
+        """Returns the state as that of one optimizer with all groups, whose parameters are numbered through."""
         state: dict[int, Any] = {}
         groups: list[dict[str, Any]] = []
         first = 0
@@ -129,7 +131,7 @@ class Several(Optimizer):
 
 
 def inner_ones(optimizer: Optimizer | None) -> list[Optimizer]:
-    """The optimizers that a user made."""
+    """Returns the optimizers that a user made."""
     if optimizer is None:
         return []
     return optimizer._optimizers if isinstance(optimizer, Several) else [optimizer]
@@ -152,7 +154,8 @@ def _check(optimizers: Sequence[Optimizer]) -> None:
 
 
 def clear_gradients(optimizer: Optimizer, set_to_none: bool) -> None:
-    """Some fused optimizers, such as Apex's, take no argument, and decide by an option of their own."""
+    """Calls zero_grad(). Some fused optimizers, such as Apex's, take no argument, and decide by an option of their own.
+    """
     try:
         optimizer.zero_grad(set_to_none=set_to_none)
     except TypeError:

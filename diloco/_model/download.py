@@ -7,7 +7,7 @@ from torch import Tensor
 
 
 class Download:
-    """The values that the tensors have at this point of their devices' current streams."""
+    """Copies to the host the values that the tensors have at this point of their devices' current streams."""
 
     def __init__(self, tensors: list[Tensor]) -> None:
         self._values: list[Tensor] = []

@@ -14,14 +14,14 @@ def is_sharded(tensor: Tensor) -> bool:
 
 
 def local(tensor: Tensor) -> Tensor:
-    """What this process holds: the tensor whose memory the optimizer changes."""
+    """Returns what this process holds: the tensor whose memory the optimizer changes."""
     if type(tensor) is Span:
         return tensor.own
     return tensor._local_tensor if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
 
 
 def whole(tensor: Tensor) -> Tensor:
-    """A copy of all of it, on the CPU. The ranks that hold parts of a DTensor call this together."""
+    """Returns a copy of all of it, on the CPU. The ranks that hold parts of a DTensor call this together."""
     if mesh := getattr(tensor, "device_mesh", None):  # NCCL cannot gather shards that are offloaded to the CPU.
         tensor = tensor.to(mesh.device_type)
     full: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
@@ -29,7 +29,7 @@ def whole(tensor: Tensor) -> Tensor:
 
 
 def like(values: Tensor, tensor: Tensor) -> Tensor:
-    """`values`, of the shape of local(tensor), as a DTensor laid out as `tensor`; as they are if that is none."""
+    """Wraps local values in the sharding of `tensor`, or returns them as they are if that is not sharded."""
     if not is_sharded(tensor):
         return values
     if isinstance(tensor, Span):
@@ -45,7 +45,7 @@ def like(values: Tensor, tensor: Tensor) -> Tensor:
 
 
 def reshard(model: nn.Module) -> None:
-    """After an evaluation FSDP2 keeps gathered copies of some parameters, which would hide changes to the shards."""
+    """Drops the gathered parameters that FSDP2 keeps after an evaluation, which would hide changes to the shards."""
     from torch.distributed.fsdp import FSDPModule
 
     for module in model.modules():

@@ -39,7 +39,7 @@ Ranks: TypeAlias = Group | Literal[False] | None
 
 @dataclass(frozen=True)
 class Island:
-    """What this process is in its island."""
+    """Describes this rank's place in its island. All ranks call the methods that communicate together."""
 
     rank: int
     ranks: int
@@ -56,7 +56,7 @@ class Island:
     places: dict[str, tuple[Box, tuple[int, ...]]]  # what this rank has of each tensor, and its whole shape
 
     def placeholders(self) -> list[Given]:
-        """Empty tensors for those of other stages: the native learner is given them behind this rank's own."""
+        """Returns empty tensors for those of other stages. The native learner gets them after this rank's own."""
         return [
             (spec.name, torch.empty(0, dtype=getattr(torch, spec.dtype), device="cpu"), list(spec.aliases), "")
             for spec in self.foreign
@@ -66,7 +66,7 @@ class Island:
         ]
 
     def joined(self) -> None:
-        """The ranks have the weights that they begin with. Collective."""
+        """Takes the present weights as the start from which the replicas' drift is measured."""
         with all_come("make their learner"):
             self.replicas.differing()
 
@@ -74,28 +74,28 @@ class Island:
         self.replicas.before_boundary()
 
     def after_boundary(self) -> None:
-        """ValueError, on all ranks at the same step, if replicas have drifted apart."""
+        """Raises ValueError, on all ranks at the same step, if replicas have drifted apart."""
         with all_come("step"):
             self.replicas.after_boundary()
 
     def from_leader(self, value: Any) -> Any:
-        """Rank 0's value, on all ranks, as gather() gives it. Collective."""
+        """Returns rank 0's value on all ranks, as gather() gives it."""
         return self.gather(value if self.rank == 0 else None)[0]
 
     def gather(self, value: Any) -> list[Any]:
-        """Every rank's value, by rank, on all ranks: what JSON can say, tuples as lists. Collective."""
+        """Returns the values of all ranks. They travel as JSON, so tuples arrive as lists."""
         with all_come("save and load its state"):
             return gather(self.talk, value)
 
     def tokens_of(self, own: int) -> int:
-        """The island's tokens from each rank's. Pipeline stages see the same batch. Collective."""
+        """Adds up the tokens of all ranks. Pipeline stages see the same batch, and count once."""
         by_stage: Counter[int] = Counter()
         for stage, tokens in zip(self.model.stage_of, self.gather(own), strict=True):
             by_stage[stage] += tokens
         return max(by_stage.values())
 
     def of_all_stages(self, own: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """Whole tensors on the CPU: those of this rank's stage, together with those of the others. Collective."""
+        """Gathers the unsharded CPU tensors of all pipeline stages."""
         if self.model.stages == 1:
             return own
         told = self.gather([(name, t.shape, dtype_name(t.dtype)) for name, t in own.items()])
@@ -113,7 +113,7 @@ class Island:
         return found
 
     def broadcast(self, data: torch.Tensor | None) -> torch.Tensor:
-        """Rank 0's bytes (uint8, flat, on the CPU), on all ranks. Collective."""
+        """Returns rank 0's flat CPU tensor of bytes on all ranks."""
         size = self.from_leader(None if data is None else len(data))
         data = torch.empty(size, dtype=torch.uint8, device="cpu") if data is None else data
         with all_come("recover"):
@@ -123,7 +123,7 @@ class Island:
 
 @contextmanager
 def all_come(what: str) -> Iterator[None]:
-    """ConnectionError in place of what torch says when a rank has ended, or does not come in the group's timeout."""
+    """Turns torch's error about a rank that has ended or is late into a ConnectionError."""
     try:
         yield
     except RuntimeError as error:
@@ -136,7 +136,7 @@ def all_come(what: str) -> Iterator[None]:
 
 
 def _group(ranks: Ranks) -> ProcessGroup | None:
-    """None if this process is a learner by itself."""
+    """Returns the island's process group, or None if this process is a learner by itself."""
     if ranks is False or (ranks is None and not dist.is_initialized()):
         return None
     group = group_of("island", ranks, "None or False")
@@ -154,8 +154,11 @@ def make_island(
     split_replicas: bool,
     device_buffer_bytes: int,
 ) -> Island | None:
-    """Collective over the island's ranks. ValueError on all of them, naming the first difference, if they disagree on
-    the model or the settings, or if a parameter cannot be taken apart; ConnectionError if they do not all come."""
+    """Forms the island, or returns None for a single process.
+
+    All ranks call it together. They raise ValueError with the first difference if they disagree on the model or the
+    settings, or if a parameter cannot be taken apart. They raise ConnectionError if one does not come.
+    """
     group = _group(ranks)
     if group is None:
         for parameter in parameters:
@@ -213,7 +216,7 @@ def make_island(
 
 
 def _describe(model: Named, parameters: list[Parameter], buffers: list[Buffer]) -> dict[str, Any]:
-    """What a rank tells the others of itself. A fault is told, too, or they would wait for this rank."""
+    """Returns what a rank tells the others of itself. A fault is told, too, or they would wait for this rank."""
     try:
         refuse_fsdp1(model, parameters)
         boxes = [real_box_of(parameter) for parameter in parameters]
@@ -252,7 +255,10 @@ def _check_agreement(everybody: list[dict[str, Any]]) -> None:
 
 
 def _say_differences(copies: list[Copy], whole: IslandModel, learner_id: str) -> None:
-    """Two stages may share a name if the tensor is tied. One that differs between them is two tensors."""
+    """Warns of replicas that differ, and raises ValueError if they are in different stages.
+
+    Two stages may share a name if the tensor is tied. One that differs between them is two tensors.
+    """
     if between := [copy for copy in copies if whole.spans_stages(copy)]:
         ranks = between[0].ranks
         other = next(rank for rank in ranks if whole.stage_of[rank] != whole.stage_of[ranks[0]])
@@ -283,7 +289,7 @@ def _native(
     names: list[str],
     split: Split | None,
 ) -> _C.Island:
-    """`names`: of the tensors that this rank's native learner is given."""
+    """Makes the native island. `names` are those of the tensors that this rank's native learner is given."""
     kinds = list(dict.fromkeys(held))  # in rank order
     part_of = list(range(meeting.size)) if split else [kinds.index(boxes) for boxes in held]
     part, parts = part_of[meeting.rank], len(set(part_of))

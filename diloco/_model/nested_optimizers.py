@@ -15,12 +15,12 @@ def tensors_of(optimizer: Optimizer) -> list[Tensor]:
 
 
 def is_torchs(optimizer: Optimizer) -> bool:
-    """Whether it is one of torch.optim's classes, whose state is known."""
+    """Returns whether it is one of torch.optim's classes, whose state is known."""
     return type(optimizer).__module__.startswith("torch.optim")
 
 
 def local_ones(optimizer: Optimizer | None) -> list[Optimizer]:
-    """The optimizers that the user made, with this rank's own in place of a ZeroRedundancyOptimizer."""
+    """Returns the optimizers that the user made, with this rank's own in place of a ZeroRedundancyOptimizer."""
     found = []
     for one in inner_ones(optimizer):
         own = getattr(one, "optim", None) if hasattr(one, "consolidate_state_dict") else None
@@ -29,7 +29,7 @@ def local_ones(optimizer: Optimizer | None) -> list[Optimizer]:
 
 
 def all_ones(optimizer: Optimizer | None) -> list[tuple[str, Optimizer]]:
-    """local_ones() with the prefix "", and the optimizers in their attributes with prefixes like "base/"."""
+    """Returns the local optimizers with the prefix "", and those in their attributes with prefixes like "base/"."""
     found = [("", one) for one in local_ones(optimizer)]
     for prefix, one in found:  # the list grows, so that deeper levels are visited too
         for name, value in vars(one).items():
@@ -40,7 +40,7 @@ def all_ones(optimizer: Optimizer | None) -> list[tuple[str, Optimizer]]:
 
 
 def rated(optimizer: Optimizer) -> list[Optimizer]:
-    """The optimizers whose groups have the learning rates: itself, or for a container those in it."""
+    """Returns the optimizers whose groups have the learning rates: itself, or for a container those in it."""
 
     def has_rates(one: Optimizer) -> bool:
         return all("lr" in group for group in one.param_groups)
@@ -62,7 +62,7 @@ def _members(value: Any) -> list[Any]:
 
 
 def groups_with_modes(optimizer: Optimizer | None) -> list[dict[str, Any]]:
-    """The groups of schedule-free optimizers, whose eval() puts averaged weights into the parameters."""
+    """Returns the groups of schedule-free optimizers, whose eval() puts averaged weights into the parameters."""
     return [group for one in _with_modes(optimizer) for group in one.param_groups]
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 
 def refuse_overlap(tensors: list[tuple[str, Tensor]]) -> None:
-    """ValueError naming two tensors that have an element in common. Disjoint views of one buffer are accepted."""
+    """Raises ValueError if two tensors have an element in common. Disjoint views of one buffer are accepted."""
     spans = sorted((str(t.device), *_span(t), at) for at, (_, t) in enumerate(tensors) if t.numel() > 0)
     reaching: list[tuple[str, int, int]] = []  # device, end and index of the tensors that may reach the next one
     for device, start, end, at in spans:
@@ -26,13 +26,16 @@ def refuse_overlap(tensors: list[tuple[str, Tensor]]) -> None:
 
 
 def _span(tensor: Tensor) -> tuple[int, int]:
-    """The address of the first byte, and of the one after the last."""
+    """Returns the address of the first byte, and of the one after the last."""
     last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
     return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size()
 
 
 def _share_memory(first: Tensor, second: Tensor) -> bool:
-    """`second` starts inside the span of `first`. They may still interleave, like the column blocks of a matrix."""
+    """Returns whether two tensors have a byte in common.
+
+    `second` starts inside the span of `first`. They may still interleave, like the column blocks of a matrix.
+    """
     (start, first_end), (second_start, second_end) = _span(first), _span(second)
     unit = math.gcd(first.element_size(), second.element_size(), second_start - start)
     marks = torch.zeros((max(first_end, second_end) - start) // unit, dtype=torch.bool, device="cpu")

@@ -45,7 +45,7 @@ class Parameter:
         return self.name, self.real, self.aliases, ""
 
     def follow(self) -> None:
-        """Memory that was replaced (`p.data = ...`)."""
+        """Points `real` at the tensor's memory again, after `p.data = ...` has replaced that."""
         held = local(self.tensor)
         if self.real.data_ptr() != held.data_ptr():
             self.real.data = torch.view_as_real(held.detach()) if held.is_complex() else held.detach()
@@ -55,7 +55,7 @@ class Parameter:
         return anchor.to(self.real.dtype).float()
 
     def as_parameter(self, values: Tensor) -> Tensor:
-        """f32 values of `real` in the parameter's own shape, dtype and sharding."""
+        """Converts float32 values of `real` to the parameter's own shape, dtype and sharding."""
         own = (torch.view_as_complex(values) if self.tensor.is_complex() else values).to(self.tensor.dtype)
         return like(own, self.tensor)
 
@@ -65,7 +65,7 @@ def dtype_name(dtype: torch.dtype) -> str:
 
 
 def describe_tensor(tensor: Tensor) -> str:
-    """For example ``float32 (10, 64)``."""
+    """Formats a tensor's dtype and shape, as in `float32 (10, 64)`."""
     dtype = dtype_name(tensor.dtype)
     if isinstance(tensor, nn.parameter.UninitializedParameter):
         return f"uninitialised {dtype}"
@@ -73,14 +73,14 @@ def describe_tensor(tensor: Tensor) -> str:
 
 
 def travels(tensor: Tensor) -> tuple[list[int], str]:
-    """Shape and dtype that a tensor has on the wire's side."""
+    """Returns the shape and dtype that the syncer sees of a tensor."""
     if tensor.is_complex():
         return [*tensor.shape, 2], dtype_name(tensor.dtype.to_real())
     return list(tensor.shape), dtype_name(tensor.dtype)
 
 
 def repeatable(model: Named) -> nn.Module | list[tuple[str, Tensor]]:
-    """The same, able to be looked at more than once."""
+    """Returns the model or its named tensors in a form that can be iterated more than once."""
     if isinstance(model, nn.Module):
         return model
     if not isinstance(model, Iterable):
@@ -89,7 +89,7 @@ def repeatable(model: Named) -> nn.Module | list[tuple[str, Tensor]]:
 
 
 def named_tensors(model: Named) -> list[tuple[str, Tensor]]:
-    """Every name with its tensor; a tied tensor appears once per name."""
+    """Lists every name with its tensor. A tied tensor appears once per name."""
     model = repeatable(model)
     if isinstance(model, nn.Module):
         return list(model.named_parameters(remove_duplicate=False))
@@ -111,7 +111,7 @@ def without_wrappers(name: str) -> str:
 
 
 def clean_names(names: list[str]) -> list[str]:
-    """Names without the prefixes that compiling or wrapping a module adds, so that all learners agree."""
+    """Removes the prefixes that compiling or wrapping a module adds to names, so that all learners agree."""
     cleaned = [without_wrappers(name) for name in names]
     # DDP and DataParallel put everything below "module."; a sub-module that happens to be called so keeps its name.
     while cleaned and all(name.startswith("module.") for name in cleaned):
@@ -125,8 +125,10 @@ def cleanly_named(pairs: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
 
 
 def collect(model: Named, masters: Mapping[Tensor, Tensor] | None = None) -> list[Parameter]:
-    """The trainable tensors of `model` in order, tied ones once, and `masters` in place of those that have one.
-    ValueError names what cannot be synchronised."""
+    """Lists the trainable tensors in order, with tied ones once, and `masters` in place of those that have one.
+
+    Raises ValueError for one that cannot be synchronised.
+    """
     found: dict[object, Parameter] = {}
     for name, tensor in cleanly_named(named_tensors(model)):
         if not tensor.requires_grad:
@@ -145,7 +147,10 @@ Spec = tuple[str, list[int], str, list[str]]  # name, shape, dtype, other names 
 
 
 def specs(model: Named) -> list[Spec]:
-    """The trainable tensors as the syncer sees them, tied ones once. Values do not matter: the meta device will do."""
+    """Returns the trainable tensors as the syncer sees them, tied ones once.
+
+    Values do not matter: the meta device will do.
+    """
     pairs = [(name, tensor) for name, tensor in named_tensors(model) if tensor.requires_grad]
     named: dict[object, tuple[Tensor, list[str]]] = {}
     for name, tensor in cleanly_named(pairs):
@@ -155,7 +160,7 @@ def specs(model: Named) -> list[Spec]:
 
 
 def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mapping[Tensor, Tensor]) -> list[Parameter]:
-    """The trainable parameters of `model` that belong to `optimizer`, themselves or through their `masters`."""
+    """Returns the trainable parameters of `model` that belong to `optimizer`, themselves or through their `masters`."""
     pairs = named_tensors(model)
     names = {id(one): name for name, tensor in pairs for one in (tensor, masters.get(tensor, tensor))}
     ours: set[int] = set()
@@ -192,8 +197,11 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mappin
 
 
 def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], known: list[Parameter]) -> list[Parameter]:
-    """Those of the trainable `tensors` that can be synchronised from now on: not tied to a known one, and named, in the
-    model as it is now or (by id) in `given`. A warning says which of them cannot travel."""
+    """Returns those of the trainable `tensors` that can be synchronised from now on.
+
+    They must not be tied to a known one, and need a name in the model or, by their id, in `given`. A warning says which
+    of them cannot travel.
+    """
     names: dict[object, list[str]] = {}
     for name, tensor in cleanly_named(named_tensors(model)):
         names.setdefault(storage_key(tensor), []).append(name)
@@ -226,7 +234,7 @@ def shard_seed(learner_id: str, seed: int = 0) -> int:
 
 
 def has_plain_storage(tensor: Tensor) -> bool:
-    """Whether the tensor's elements lie in memory of its own. Those of a wrapper subclass do not."""
+    """Returns whether the tensor's elements lie in memory of its own. Those of a wrapper subclass do not."""
     if tensor.layout != torch.strided or tensor.is_nested:
         return False
     try:

@@ -39,19 +39,19 @@ class Span(Tensor):
         return Span(values, self.start, self.shape, self.state_range)
 
     def offset(self) -> tuple[int, ...]:
-        """In the dimensions of the values."""
+        """Returns where this rank's values begin, in their own dimensions."""
         shape = self.own.shape
         if not shape or 0 in shape:
             return (0,) * len(shape)
         return (self.start // shape[1:].numel(), *(0 for _ in shape[1:]))
 
     def state_from(self, whole: Tensor) -> Span:
-        """A copy of this rank's part of a moment."""
+        """Returns a copy of this rank's part of a moment."""
         start, stop = self.state_range.start, self.state_range.stop
         return Span(whole.reshape(-1)[start:stop].clone(), start, self.shape)
 
     def full_tensor(self) -> Tensor:
-        """Collective. Every rank holds a scalar."""
+        """Gathers the tensor from all ranks, which call it together. A scalar is on every rank already."""
         values = self.own
         if self.dim() == 0:
             return values

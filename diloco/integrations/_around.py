@@ -8,12 +8,12 @@ from typing import Any
 
 
 def around(owner: Any, method: str, function: Callable[..., Any]) -> None:
-    """From now on `owner.method(...)` is `function(the former method, ...)`. Other objects of its class stay as is."""
+    """Makes `owner.method(...)` call `function(the former method, ...)`, for this object only."""
     former = getattr(owner, method)
     setattr(owner, method, functools.update_wrapper(functools.partial(function, former), former))
 
 
 def around_all(kind: type, method: str, function: Callable[..., Any]) -> None:
-    """The same for every object of a class, which becomes the second argument of `function`."""
+    """Does what around() does for every object of a class, which becomes the second argument of `function`."""
     former = getattr(kind, method)
     setattr(kind, method, functools.wraps(former)(lambda *given, **named: function(former, *given, **named)))

@@ -12,7 +12,7 @@ from diloco.integrations._share import LoaderShare, options_of, share_of
 
 
 class Batches:
-    """It replaces `plain`, the Trainer's own DataLoader, which gives `dataset` in the order of `sampler`.
+    """Replaces `plain`, the Trainer's own DataLoader, which gives `dataset` in the order of `sampler`.
 
     The RepeatSampler of TRL's GRPO and RLOO takes a few prompts, lays the copies of each side by side across the ranks,
     and gives that batch several times. There all ranks load the same prompts, and each cuts out its part of the copies.
@@ -47,7 +47,10 @@ class Batches:
         return len(self.loader) * self.repeats
 
     def __iter__(self) -> Iterator[Any]:
-        """The Trainer expects len() batches in every epoch, so one that starts in mid-share continues into the next."""
+        """Yields the batches of one epoch.
+
+        The Trainer expects len() batches in every epoch, so one that starts in mid-share continues into the next.
+        """
         endless = chain.from_iterable(map(Batches.rest_of_epoch, repeat(self)))
         if self.loader.leases:
             return endless

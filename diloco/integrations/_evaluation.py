@@ -13,7 +13,7 @@ from diloco.optimizer import DiLoCoOptimizer
 
 @contextmanager
 def on_global_weights(optimizer: DiLoCoOptimizer, model: nn.Module) -> Iterator[None]:
-    """A learner that has finished has them in its model already."""
+    """Swaps the global weights in within the block. A learner that has finished has them in its model already."""
     if optimizer.learner.closed:
         yield
         return

@@ -11,7 +11,7 @@ from diloco._model.state.state import FrameworkState
 
 
 class CallbackStates(FrameworkState):
-    """The states of the callbacks for early stopping and for checkpoints."""
+    """Keeps the states of the callbacks for early stopping and for checkpoints."""
 
     def __init__(self, trainer: Any) -> None:
         callbacks = (*trainer.early_stopping_callbacks, *trainer.checkpoint_callbacks)

@@ -7,7 +7,7 @@ from importlib import metadata
 
 
 def missing(library: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
-    """The error to raise instead of `error`; `error` itself if it was another module that is missing."""
+    """Returns an error that says how to install the library, or `error` itself if another module is missing."""
     if (error.name or "").split(".")[0] != library:
         return error
     return ModuleNotFoundError(
@@ -17,7 +17,7 @@ def missing(library: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
 
 
 def release_of(library: str) -> tuple[int, ...]:
-    """Its major and minor version, or () if it is not installed."""
+    """Returns a library's major and minor version, or () if it is not installed."""
     try:
         return tuple(map(int, re.findall(r"\d+", metadata.version(library))[:2]))
     except metadata.PackageNotFoundError:
@@ -25,7 +25,10 @@ def release_of(library: str) -> tuple[int, ...]:
 
 
 def require_series(library: str, series: str) -> None:
-    """For integrations that rely on a library's internals. It imports nothing, since another version may fail to."""
+    """Raises ImportError unless the library has the version whose internals an integration relies on.
+
+    It imports nothing, since another version may fail to.
+    """
     remedy = f"run: pip install '{library}=={series}.*'"
     try:
         found = metadata.version(library)

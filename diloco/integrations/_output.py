@@ -15,7 +15,9 @@ _MARK = ".diloco-learner-"
 
 
 def warn_if_shared(learner: Learner, directory: str | os.PathLike[str] | None, argument: str) -> None:
-    """Each learner leaves an empty file there, since only that tells whether two hosts see the same directory.
+    """Warns if another learner saves into this directory.
+
+    Each learner leaves an empty file there, since only that tells whether two hosts see the same directory.
 
     The directory is not replaced, because the script and its user look for the checkpoints where they put them.
     """

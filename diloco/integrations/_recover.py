@@ -20,7 +20,10 @@ def scheduled_values(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def recover_unasked(
     optimizer: DiLoCoOptimizer, schedulers: Sequence[Stateful], data: Sequence[ShareLoader], patience_s: float
 ) -> None:
-    """The default under the launcher. The script keeps its steps and rates, since it may be a new stage of the run."""
+    """Recovers only the optimizer state and the data, which is the default under the launcher.
+
+    The script keeps its steps and rates, since it may be a new stage of the run.
+    """
     session, values = runtime_of(optimizer.learner).session, scheduled_values(optimizer.param_groups)
     if session.progress.steps:
         return
@@ -50,7 +53,10 @@ def first_step(
     resumed_at: int,
     patience_s: float,
 ) -> int:
-    """Where training goes on. A learner that has resumed from a checkpoint takes nothing, and is a donor as any."""
+    """Recovers the learner, and returns the step at which training goes on.
+
+    One that has resumed from its Trainer's checkpoint keeps all of that state, and serves as a donor like any other.
+    """
     shared = {f"scheduler {number}": scheduler for number, scheduler in enumerate(schedulers)}
     if resumed_at == 0:
         return optimizer.recover(data=data, shared=shared, own=framework, patience_s=patience_s).step

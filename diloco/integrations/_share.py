@@ -34,7 +34,7 @@ def checked(share: Share) -> Share:
 
 
 def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int]) -> ShareLoader:
-    """A loader of this rank's part of the share, with the dataset and the options of `loader`."""
+    """Makes a loader of this rank's part of the share, with the dataset and the options of `loader`."""
     if isinstance(loader, ShareLoader):
         raise ValueError("the loader is a ShareLoader and share= was given too; expected the share in one of the two")
     if why := _not_plain(loader):
@@ -54,7 +54,10 @@ def options_of(loader: Any) -> dict[str, Any]:
 
 
 def _plain_type(one: object) -> type:
-    """torchdata's stateful classes count as torch's, since a ShareLoader keeps their state itself."""
+    """Returns the object's class.
+
+    torchdata's stateful classes count as torch's, since a ShareLoader keeps their state itself.
+    """
     kind = type(one)
     if kind.__module__.startswith("torchdata.stateful_dataloader."):
         return getattr(torch.utils.data, kind.__name__.removeprefix("Stateful"), kind)
@@ -62,7 +65,7 @@ def _plain_type(one: object) -> type:
 
 
 def _not_plain(loader: Any) -> str:
-    """What a ShareLoader could not imitate, or ""."""
+    """Returns what a ShareLoader could not imitate, or ""."""
     if _plain_type(loader) is not DataLoader:
         return f"a {type(loader).__name__}"
     if loader.batch_size is None or _plain_type(loader.batch_sampler) is not BatchSampler:

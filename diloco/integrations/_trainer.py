@@ -49,12 +49,12 @@ def refuse_unsupported(trainer: Any) -> None:
 
 
 def ranks_per_batch(trainer: Any) -> int:
-    """How many ranks compute on the same batch. They are neighbours in the order of ranks."""
+    """Returns how many ranks compute on the same batch. They are neighbours in the order of ranks."""
     return int(trainer.get_tp_size())
 
 
 def unwrapped(optimizer: Any) -> Any:
-    """Without accelerate's AcceleratedOptimizer around it."""
+    """Returns the optimizer inside accelerate's AcceleratedOptimizer."""
     return _innermost(optimizer).optimizer if _is_accelerated(optimizer) else optimizer
 
 
@@ -82,7 +82,10 @@ class JoinedTrainer:
         recover: bool | None,
         patience_s: float,
     ) -> None:
-        """`wrap(optimizer, model)` makes the learner, and `wrap(None, engine)` does under DeepSpeed."""
+        """Hooks into the Trainer.
+
+        `wrap(optimizer, model)` makes the learner, and `wrap(None, engine)` does under DeepSpeed.
+        """
         self.trainer, self._wrap, self._schedule = trainer, wrap, schedule
         self._share, self._recover, self._patience_s = share, recover, patience_s
         # A script that has made the learner itself may also have recovered it.
@@ -103,7 +106,7 @@ class JoinedTrainer:
             trainer.args.ignore_data_skip = True  # the loader starts at its position without reading up to it
 
     def begin(self, state: Any) -> DiLoCoOptimizer:
-        """Everything that must happen before the first step."""
+        """Joins the run, recovers and attaches the data, before the first step."""
         trainer, optimizer = self.trainer, self.wrapper()
         data = [] if self._loader is None else [self._loader]
         if self._recovers_unasked and not state.global_step:
@@ -156,7 +159,7 @@ class JoinedTrainer:
             raise
 
     def _count_and_step(self, step: Callable[..., Any], /, model: Any, inputs: Any, *more: Any, **options: Any) -> Any:
-        """DeepSpeed steps at the end of the backward pass, before the Trainer has counted the batch."""
+        """Counts a batch and trains on it. DeepSpeed steps in the backward pass, before the Trainer has counted."""
         assert self._optimizer is not None
         self._optimizer.add_tokens(0 if self.generates_every else self.tokens_of(inputs))
         return step(model, inputs, *more, **options)
@@ -227,7 +230,7 @@ class JoinedTrainer:
         return batches
 
     def tokens_of(self, batch: Any) -> int:
-        """As DiLoCoCallback counts them."""
+        """Counts the tokens of a batch as DiLoCoCallback does."""
         trainer = self.trainer
         name = getattr(trainer.model, "main_input_name", "input_ids")
         if name not in batch:

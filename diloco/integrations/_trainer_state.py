@@ -14,7 +14,7 @@ PROGRESS = "trainer progress"
 
 
 class TrainerProgress(FrameworkState):
-    """The best evaluation with its checkpoint, the counters, and the attributes that callbacks export."""
+    """Keeps the best evaluation with its checkpoint, the counters, and the attributes that callbacks export."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -60,7 +60,7 @@ class TrainerProgress(FrameworkState):
 
 
 class TrainerLog(FrameworkState):
-    """The `log_history`. It is an object of its own, because a large one is stored less often."""
+    """Keeps the `log_history`. It is an object of its own, because a large one is stored less often."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer

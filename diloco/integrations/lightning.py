@@ -278,7 +278,7 @@ class DiLoCoCallback(Callback):
             finish(self.optimizer, pl_module, within_s, is_interrupted=trainer.received_sigterm)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """A fit() that has no step left to make does not call on_train_end()."""
+        """Closes the learner, because a fit() that has no step left to make does not call on_train_end()."""
         if self._optimizer is not None:
             self._optimizer.close()
 
@@ -289,7 +289,10 @@ class DiLoCoCallback(Callback):
 
 @contextmanager
 def _ended_by_sigterm() -> Iterator[None]:
-    """Lightning's own handler only sets a flag for its next batch, which would not end a long wait."""
+    """Lets SIGTERM interrupt the block.
+
+    Lightning's own handler only sets a flag for its next batch, which would not end a long wait.
+    """
     former = signal.getsignal(signal.SIGTERM)
     if not callable(former) or threading.current_thread() is not threading.main_thread():
         yield
@@ -353,7 +356,10 @@ def _take_back_read_ahead(trainer: Trainer, loaders: list[ShareLoader]) -> None:
 
 
 def _take_back_prefetched(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
-    """Lightning reads one batch ahead from loaders without a length. A resumed run must still train on that batch."""
+    """Moves the checkpoint's data positions back by the prefetched batch.
+
+    Lightning reads one batch ahead from loaders without a length. A resumed run must still train on that batch.
+    """
     states = _loader_states(checkpoint)
     if not states or not getattr(trainer.fit_loop._data_fetcher, "batches", None):
         return

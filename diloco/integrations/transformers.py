@@ -170,7 +170,10 @@ class DiLoCoCallback(TrainerCallback):
                 around(other, "on_log", self._print)
 
     def _count(self, args: TrainingArguments, state: TrainerState) -> None:
-        """The Trainer has the sum over all ranks, and an island adds up what its ranks count."""
+        """Adds this rank's share of the new tokens.
+
+        The Trainer has the sum over all ranks, and an island adds up what its ranks count.
+        """
         new = state.num_input_tokens_seen - self._counted
         if self._generates_every:  # The tokens of one generation are spread over the batches that train on them.
             new //= self._generates_every - self._batches % self._generates_every
@@ -252,7 +255,10 @@ class DiLoCoCallback(TrainerCallback):
         return figures
 
     def _save_global(self, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
-        """The best checkpoint must have the weights that were evaluated. The optimizer's state keeps the local ones."""
+        """Saves a checkpoint with the global weights.
+
+        The best checkpoint must have the weights that were evaluated. The optimizer's state keeps the local ones.
+        """
         with on_global_weights(self.optimizer, self._model):
             save(*arguments, **options)
 

@@ -81,7 +81,7 @@ class Progress:
 
 @contextmanager
 def handling(handler: Any, *numbers: signal.Signals) -> Iterator[None]:
-    """These signals have this handler within the block. Only the main thread can set one."""
+    """Gives these signals this handler within the block. Only the main thread can set one."""
     in_main = threading.current_thread() is threading.main_thread()
     before = {number: signal.signal(number, handler) for number in numbers if in_main}
     try:

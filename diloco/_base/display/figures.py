@@ -12,7 +12,7 @@ Figures = Mapping[str, Mapping[str, Any]]  # by name, the `tokens` and the `valu
 
 
 def figures_text(figures: Figures, most: int = 3) -> str:
-    """Losses come first, as on the page."""
+    """Formats the first few metrics. Losses come first, as on the page."""
     names, parts = sorted(figures, key=lambda name: (not name.endswith("loss"), name)), []
     for name in names[:most]:
         value, tokens = figures[name]["value"], figures[name]["tokens"]
@@ -21,7 +21,7 @@ def figures_text(figures: Figures, most: int = 3) -> str:
 
 
 def nearest_text(status: Mapping[str, Any], tokens: int) -> str:
-    """For a snapshot that was just taken at these tokens."""
+    """Formats the value of each metric that is nearest to these tokens, at which a snapshot was just taken."""
     nearest = {}
     for name, figure in status.get("figures", {}).items():
         points = [*figure["recent"], (figure["tokens"], figure["value"])]
@@ -31,7 +31,7 @@ def nearest_text(status: Mapping[str, Any], tokens: int) -> str:
 
 
 def snapshot_texts(run: Path, folders: list[Path]) -> list[str]:
-    """Each path, with the nearest figures that the run's history has for it."""
+    """Returns each path, with the nearest figures that the run's history has for it."""
     known: dict[Path, str] = {}
     with suppress(OSError, ValueError, KeyError, TypeError):  # The syncer warns of a damaged history.
         rows = json.loads((run / "history.json").read_bytes())["curves"]["snapshots"]

@@ -28,7 +28,7 @@ def size(count: float) -> str:
 
 
 def bit_rate(bytes_per_s: float) -> str:
-    """As networks are sold: decimal bits."""
+    """Formats a rate in decimal bits, as networks are sold."""
     bits = 8 * bytes_per_s
     for unit in ("bit/s", "kbit/s", "Mbit/s"):
         if bits < 999.5:  # 1000 when rounded
@@ -42,13 +42,13 @@ def tokens_of_budget(tokens: int, budget: int) -> str:
 
 
 def ledger_shares(ledger: dict[str, Any]) -> str:
-    """As shares, because a ledger counts each token once for every fragment."""
+    """Formats a ledger as shares, because it counts each token once for every fragment."""
     parts = {"merged": ledger["merged"], "in flight": ledger["in_flight"], "not merged yet": ledger["outstanding"]}
     parts |= {why if why == "lost" else f"discarded ({why})": count for why, count in ledger["discarded"].items()}
     return ", ".join(f"{count / max(1, ledger['processed']):.1%} {name}" for name, count in parts.items() if count)
 
 
 def device_merges(device: dict[str, Any]) -> str:
-    """Of a status's `merge_device`."""
+    """Formats the `merge_device` entry of a status."""
     reason = f" ({device['reason']})" if device["fallbacks"] else ""
     return f"{device['merges']:,} on {device['name']}, and {device['fallbacks']:,} fell back to the host{reason}"

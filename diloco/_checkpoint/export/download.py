@@ -22,7 +22,8 @@ PIECE_ELEMENTS = light.PIECE_BYTES // 4
 
 
 class Sink(NamedTuple):
-    """Where the tensors go. Each shard's thread calls `held` and `write` with a tensor's name and a byte in it."""
+    """Receives downloaded tensors. Each shard's thread calls `held` and `write` with a tensor's name and a byte in it.
+    """
 
     specs: Mapping[str, Spec]
     held: Callable[[str, int, int], bytes]  # so many bytes that may be right already, or none

@@ -27,7 +27,7 @@ def is_ours(folder: Path) -> bool:
 
 
 def is_free(folder: Path) -> bool:
-    """Whether writing there replaces nothing that the user has put there or changed."""
+    """Returns whether writing there replaces nothing that the user has put there or changed."""
     if not folder.is_dir():
         return not folder.exists()
     if not is_ours(folder):

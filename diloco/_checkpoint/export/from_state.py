@@ -10,7 +10,7 @@ from diloco._checkpoint.export.to_file import drafted
 
 
 class UnreadableError(OSError):
-    """The fault is the state's, and not that of the file that is being written."""
+    """Says that the stored state cannot be read, as opposed to a failure of the file that is being written."""
 
 
 class StoredWeights:

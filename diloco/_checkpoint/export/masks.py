@@ -35,7 +35,7 @@ def pack(mask: Mask) -> str:
 
 
 def unpack(text: str) -> Mask:
-    """Raises ValueError for a text that pack() has not made."""
+    """Decodes a mask. Raises ValueError for a text that pack() has not made."""
     try:
         dtype, shape, aliases, packed = json.loads(text)
         data, itemsize = base64.b64decode(packed), DTYPES[dtype].itemsize

@@ -56,7 +56,7 @@ class Spec(NamedTuple):
 
 
 class ModelFile:
-    """The same file as `write_safetensors` makes. Raises ValueError for a buffer in an unknown form."""
+    """Lays out the same file as `write_safetensors` makes. Raises ValueError for a buffer in an unknown form."""
 
     def __init__(self, specs: Iterable[Spec], fixed: Mapping[str, str]) -> None:
         self.specs = {spec.name: spec for spec in specs}

@@ -26,7 +26,10 @@ _calls_of: dict[int, list[list[object]]] = {}
 
 
 class FirstInputs:
-    """It sets its hooks only after the first step. Code that was compiled by then neither runs nor notices them."""
+    """Computes a digest of the model's first inputs.
+
+    It sets its hooks only after the first step. Code that was compiled by then neither runs nor notices them.
+    """
 
     def __init__(self, model: Named) -> None:
         self._watched = [model] if isinstance(model, nn.Module) else []
@@ -67,7 +70,10 @@ class FirstInputs:
             self._hooks.close()
 
     def _watch_next_level(self) -> None:
-        """A script may call a compiled wrapper of the model, or only its parts, as a LightningModule does."""
+        """Moves the hooks on to the next modules that may be called.
+
+        A script may call a compiled wrapper of the model, or only its parts, as a LightningModule does.
+        """
         self._hooks.close()
         if self._level == _LEVELS:
             return self.close()
@@ -82,7 +88,10 @@ class FirstInputs:
 
 
 def _note(module: nn.Module, *inputs: Any) -> None:
-    """It runs no tensor operation, which graph capture or activation checkpointing would record."""
+    """Records the inputs of a call.
+
+    It runs no tensor operation, which graph capture or activation checkpointing would record.
+    """
     if torch.compiler.is_compiling() or not torch.is_grad_enabled():
         return
     calls = _calls_of.get(id(module))
@@ -91,7 +100,7 @@ def _note(module: nn.Module, *inputs: Any) -> None:
 
 
 def _leaves(values: Iterable[object]) -> Iterator[object]:
-    """Without flags, and without activations, which depend on the weights."""
+    """Yields the nested inputs, except for flags and for activations, which depend on the weights."""
     for value in values:
         if isinstance(value, Mapping | list | tuple):
             yield from _leaves(value.values() if isinstance(value, Mapping) else value)
@@ -109,7 +118,7 @@ def _spread(tensor: Tensor) -> Tensor:
 
 
 def _compiled_around(modules: list[nn.Module]) -> list[nn.Module]:
-    """A module has no reference to the wrapper that torch.compile() has made of it."""
+    """Searches for the wrappers that torch.compile() has made of these modules, which do not refer to them."""
     kind = getattr(sys.modules.get("torch._dynamo"), "OptimizedModule", None)
     wrappers = [one for one in gc.get_referrers(kind) if type(one) is kind] if kind else []
     watched = set(map(id, modules))

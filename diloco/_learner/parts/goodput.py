@@ -7,8 +7,11 @@ from typing import Any
 
 
 def lost_share(stats: Mapping[str, Any]) -> float:
-    """The part of a learner's tokens that was discarded, 0 to 1. A token counts once on each fragment that was in the
-    model; `in_flight` is not a discard: the syncer can still merge it."""
+    """Returns the part of a learner's tokens that was discarded, 0 to 1.
+
+    A token counts once on each fragment that was in the model; `in_flight` is not a discard: the syncer can still merge
+    it.
+    """
     absent = stats.get("tokens_absent", 0)  # a model that cannot grow has none
     processed = stats["tokens"] * len(stats["versions"]) - absent
     discarded = sum(tokens for reason, tokens in stats["discarded"].items() if reason != "in_flight")
@@ -18,7 +21,7 @@ def lost_share(stats: Mapping[str, Any]) -> float:
 def goodput(
     wall_s: float, catching_up_s: float, boundaries_s: float, hold_s: float, closing_s: float, lost: float
 ) -> dict[str, float]:
-    """The terms, in seconds of the training thread; each moment is in exactly one of them.
+    """Divides the training thread's seconds into these terms, so that each moment is in exactly one.
 
     wall_s         from the making of the learner to now, or to the end of close(): the sum of all others
     compute_s      the script's own time, outside this package: data, forward, backward, the inner step, evaluation,
@@ -41,7 +44,7 @@ def goodput(
 
 
 def describe(terms: Mapping[str, float]) -> str:
-    """For the log: `12.3 s: 97.1 % compute, 0.0 % lost, 0.3 % staging, 0.5 % waiting, 2.1 % catching up`."""
+    """Formats the terms, as in `12.3 s: 97.1 % compute, 0.0 % lost, 0.3 % staging, 0.5 % waiting, ...`."""
     wall_s = terms["wall_s"]
     shares = (
         f"{100 * value / wall_s:.1f} % {name.removesuffix('_s').replace('_', ' ')}"

@@ -48,7 +48,7 @@ class LossMean:
         self._reading: Download | None = None
 
     def add(self, loss: float | Tensor) -> float | None:
-        """The next mean, or None if it is not due or has not arrived yet."""
+        """Returns the next mean, or None if it is not due or has not arrived yet."""
         check_number("loss", loss, "the mean loss of the batch")
         self._sum = self._sum + (scalar(loss).float() if isinstance(loss, Tensor) else float(loss))
         self._count += 1

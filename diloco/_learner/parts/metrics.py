@@ -25,8 +25,11 @@ def send_metrics(syncer: str, incarnation: int, keys: tuple[str, str], metrics: 
 
 
 class Metrics:
-    """A thread delivers them, and runs only while some are waiting. Once the learner or the script has ended, it gives
-    up after one more try. `send` returns why metrics were left out, and raises ConnectionError if none arrived."""
+    """Delivers metrics on a thread that runs only while some are waiting.
+
+    Once the learner or the script has ended, it gives up after one more try. `send` returns why metrics were left out,
+    and raises ConnectionError if none arrived.
+    """
 
     def __init__(self, learner_id: str, send: Callable[[list[Metric]], str]) -> None:
         self.tokens = 0  # of the run, when the weights last changed. Other learners train on during an evaluation.

@@ -20,7 +20,7 @@ def tokens_of_earlier_lives(session: Session, key: str = "trained") -> int:
 
 
 def tokens_of_this_life(session: Session) -> int:
-    """Call it on rank 0. The syncer may not have heard of all of them yet."""
+    """Returns this process's tokens, including those that the syncer has not heard of yet. Call it on rank 0."""
     return int(session.native.tokens_under_way(session.write_log) + session.native.stats()["tokens"])
 
 

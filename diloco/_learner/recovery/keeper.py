@@ -57,7 +57,10 @@ class Keeper:
 
     @property
     def is_alone(self) -> bool:
-        """Steps without the syncer are lost with the process, so the state from before them is the one to keep."""
+        """Whether the state has been stored in the present outage.
+
+        Steps without the syncer are lost with the process, so the state from before them is the one to keep.
+        """
         return self._alone_with == self._session.native.anchor_changes()
 
     def after_step(self, checkpointer: Checkpointer | None) -> None:
@@ -85,7 +88,7 @@ class Keeper:
             job()
 
     def _decide(self, is_busy: bool) -> list[bool]:
-        """Whether a copy is due, and whether the syncer is away."""
+        """Returns whether a copy is due, and whether the syncer is away."""
         away, now = self._away, time.monotonic()
         is_busy = is_busy or self._writes or not self._jobs.empty()
         due = (now >= self._due_at or (away and not self._kept_away)) and not is_busy

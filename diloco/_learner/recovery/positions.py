@@ -14,7 +14,7 @@ from diloco._model.state.state import Stateful
 
 @dataclass
 class KeptPosition:
-    """It stands for a loader among the `own` objects."""
+    """Stands for a loader among the `own` objects."""
 
     state_dict: Callable[[], dict[str, Any]]
     attach: Callable[[Session, Mapping[str, Any]], object]

@@ -16,7 +16,7 @@ class Room:
         self._touching: Thread | None = None
 
     def ready(self) -> bool:
-        """Whether take() costs nothing now; if not, it soon will."""
+        """Returns whether take() costs nothing now. If not, it prepares a buffer in the background."""
         if self._pool.idle_bytes() > 0:
             return True
         if not (self._touching and self._touching.is_alive()):

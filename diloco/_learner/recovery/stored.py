@@ -30,7 +30,10 @@ class UnusableError(ValueError):
         self.source, self._is_intact = source, is_intact
 
     def rules_out(self, other: Stored) -> bool:
-        """Whether to skip that source. If a better one does not suit the script, snapshots are of an earlier stage."""
+        """Returns whether to skip that source.
+
+        If a better one does not suit the script, snapshots are of an earlier stage.
+        """
         return other == self.source or (self._is_intact and other.is_snapshot and not other.is_named)
 
 

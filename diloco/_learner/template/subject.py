@@ -19,7 +19,7 @@ class Subject(NamedTuple):
 
     @property
     def own_class(self) -> type:
-        """FSDP2 derives another class from the module's."""
+        """The module's class, without the one that FSDP2 derives from it."""
         return next(one for one in type(self.module).__mro__ if not one.__name__.startswith("FSDP"))
 
     @property

@@ -14,8 +14,10 @@ Group = distributed.ProcessGroup | DeviceMesh
 
 
 def group_of(argument: str, meant: Group | None, otherwise: str = "or None") -> distributed.ProcessGroup:
-    """The process group that `argument` means: a group, that of a device mesh of one dimension, or (None) all ranks of
-    the job. ValueError and TypeError say what was expected; `otherwise`: what may be passed that is no group."""
+    """Returns the process group of a group, of a device mesh with one dimension, or for None of the whole job.
+
+    Its errors name the `argument`, and say with `otherwise` what else may be passed.
+    """
     if meant is None:
         meant = distributed.group.WORLD
     if isinstance(meant, DeviceMesh):
@@ -37,7 +39,7 @@ def group_of(argument: str, meant: Group | None, otherwise: str = "or None") -> 
 
 
 def of_learners(group: Group | None, backend: str | None) -> distributed.ProcessGroup:
-    """The group whose ranks are the learners of a job; with `backend`, a new one of all ranks that uses it."""
+    """Returns the group whose ranks are the learners. With `backend` it makes a new one of all ranks."""
     if not distributed.is_initialized():
         raise ValueError(
             "torch.distributed is not initialised: start the script with torchrun and call "
@@ -61,14 +63,16 @@ def _new_group(group: object, backend: str) -> distributed.ProcessGroup:
 
 
 def control_of(group: distributed.ProcessGroup) -> distributed.ProcessGroup:
-    """A Gloo group of the same ranks, with the same timeout. Only they need to call this."""
+    """Makes a Gloo group of the same ranks, with the same timeout. Only they need to call this."""
     meeting = Meeting(group)
     return meeting.group("control", range(meeting.size))
 
 
 def merges_on_device(group: distributed.ProcessGroup, tensors: Iterable[Tensor]) -> bool:
-    """True if the group moves the tensors on their device by itself (NCCL), so that they are merged there; false if
-    everything goes through host memory. ValueError if it can do neither."""
+    """Returns whether the group moves the tensors on their device, as NCCL does, so that they are merged there.
+
+    Otherwise they go through host memory. Raises ValueError if the group can do neither.
+    """
     devices = {tensor.device.type for tensor in tensors}
     names = {device.type: group._get_backend(device).name() for device in group._device_types}
     if len(devices) == 1 and names.get(*devices) not in (None, "gloo"):

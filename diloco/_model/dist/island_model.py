@@ -35,7 +35,7 @@ class Spec(NamedTuple):
 
 @dataclass(frozen=True)
 class Holding:
-    """What one rank holds."""
+    """Describes the tensors that one rank holds, and its part of each."""
 
     specs: tuple[Spec, ...]
     boxes: tuple[Box, ...]
@@ -61,7 +61,7 @@ class Copy(NamedTuple):
 
 
 class IslandModel:
-    """ValueError, naming the first difference, if the ranks' holdings are not one model."""
+    """Combines the ranks' holdings. Raises ValueError with the first difference if they are not one model."""
 
     def __init__(self, holdings: list[Holding]) -> None:
         names = [holding.names() for holding in holdings]

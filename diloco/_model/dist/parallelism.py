@@ -18,7 +18,7 @@ from diloco._model.parameters import Named, Parameter
 
 
 def box_of(parameter: Parameter) -> Box:
-    """Offset and shape of what this process holds of a parameter."""
+    """Returns the offset and shape of what this process holds of a parameter."""
     tensor: Any = parameter.tensor
     if not is_sharded(tensor):
         return (0,) * tensor.dim(), tuple(tensor.shape)
@@ -47,13 +47,16 @@ def box_of(parameter: Parameter) -> Box:
 
 
 def real_box_of(parameter: Parameter) -> Box:
-    """The same in the real view, as which a complex tensor travels, with one more dimension."""
+    """Returns the box in the real view, in which a complex tensor has one more dimension."""
     offset, shape = box_of(parameter)
     return ((*offset, 0), (*shape, 2)) if parameter.tensor.is_complex() else (offset, shape)
 
 
 def refuse_fsdp1(model: Named, parameters: list[Parameter]) -> None:
-    """FSDP1 hands out plain tensors that are slices of flattened modules, so nothing says which elements they are."""
+    """Raises ValueError for parameters that FSDP1 has sharded.
+
+    FSDP1 hands out plain tensors that are slices of flattened modules, so nothing says which elements they are.
+    """
     flat = [p for p in parameters if hasattr(p.in_model, "_fsdp_flattened") or hasattr(p.in_model, "_is_flat_param")]
     if flat and (not isinstance(model, nn.Module) or not _fsdp1_wrappers(model) or _sharding_wrappers(model)):
         raise ValueError(
@@ -63,7 +66,7 @@ def refuse_fsdp1(model: Named, parameters: list[Parameter]) -> None:
 
 
 def refuse_parts_as_learners(model: Named, parameters: list[Parameter], learners: ProcessGroup) -> None:
-    """ValueError if ranks that are to be averaged hold different parts of one model."""
+    """Raises ValueError if ranks that are to be averaged hold different parts of one model."""
     spread = [("are stages of one pipeline", stage.group) for stage in _stages(parameters)]
     spread += [("hold shards of one model (FSDP1)", wrapper.process_group) for wrapper in _sharding_wrappers(model)]
     for how, group in spread:
@@ -90,8 +93,11 @@ def _sharding_wrappers(model: Named) -> list[Any]:
 
 
 def _stages(parameters: list[Parameter]) -> list[Any]:
-    """The stages of torch.distributed.pipelining that compute with these parameters. Stages with equal names and shapes
-    look like replicas in every other way, and a module does not know its stage, so the stages are searched for."""
+    """Finds the stages of torch.distributed.pipelining that compute with these parameters.
+
+    Stages with equal names and shapes look like replicas in every other way, and a module does not know its stage, so
+    the stages are searched for.
+    """
     base = getattr(sys.modules.get("torch.distributed.pipelining.stage"), "_PipelineStageBase", None)
     if base is None:
         return []
@@ -104,7 +110,7 @@ def _stages(parameters: list[Parameter]) -> list[Any]:
 
 
 def part_of(saved: Tensor, parameter: Parameter) -> Tensor:
-    """What this process holds of a saved tensor, on the CPU, complex numbers as their real view."""
+    """Returns this process's part of a saved tensor on the CPU, with complex numbers as their real view."""
     if is_sharded(saved):
         saved = local(saved)
     elif is_sharded(parameter.tensor):

@@ -23,8 +23,10 @@ _PATIENCE_S = 10.0  # then it is said who is missing
 
 
 class Meeting:
-    """The ranks of `group`, met in the job's store, each in this call and no earlier one. Collective. RuntimeError if
-    one does not come in the group's timeout."""
+    """Lets the ranks of `group` meet in the job's store, apart from any earlier meeting.
+
+    All ranks make it together. Raises RuntimeError if one does not come within the group's timeout.
+    """
 
     def __init__(self, group: ProcessGroup) -> None:
         self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
@@ -47,7 +49,10 @@ class Meeting:
         return name
 
     def _answer(self) -> str:
-        """What lies in the store may be of an earlier call: the leader repeats in its own what it was answered."""
+        """Answers rank 0's call, and returns the meeting's name.
+
+        The store may still hold an earlier call, so this waits until rank 0 has repeated the answer.
+        """
         mine, patience = uuid.uuid4().hex, _Patience(self._timeout)
         while True:
             name = self._store.get("call").decode() if self._store.check(["call"]) else ""
@@ -60,7 +65,7 @@ class Meeting:
             patience.wait(0)
 
     def group(self, name: str, members: Sequence[int]) -> ProcessGroup:
-        """Of those of the ranks, which alone call this, with the timeout of the group they met for."""
+        """Makes a Gloo group of these ranks, which alone call this. It has the timeout of the meeting's group."""
         return gloo_group(PrefixStore(name, self._store), list(members).index(self.rank), len(members), self._timeout)
 
 
@@ -77,7 +82,7 @@ class _Patience:
         self._begun, self._timeout_s, self._said = time.monotonic(), timeout.total_seconds(), False
 
     def wait(self, rank: int) -> None:
-        """A moment; RuntimeError if it has been too long."""
+        """Sleeps for a moment. Raises RuntimeError once the timeout has passed."""
         waited = time.monotonic() - self._begun
         if waited >= self._timeout_s:
             raise RuntimeError(f"rank {rank} was not there after {self._timeout_s:g} s")
@@ -90,8 +95,10 @@ class _Patience:
 
 
 def gather(group: ProcessGroup, value: Any) -> list[Any]:
-    """Every rank's value, by rank: what JSON can say, in which there is no code. Tuples arrive as lists. Collective;
-    RuntimeError if a rank is gone."""
+    """Returns the values of all ranks, which call it together.
+
+    They travel as JSON, which cannot carry code, so tuples arrive as lists. Raises RuntimeError if a rank is gone.
+    """
     return [json.loads(text) for text in gather_bytes(group, json.dumps(value).encode())]
 
 

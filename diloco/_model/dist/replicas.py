@@ -37,7 +37,7 @@ _REMEDY = (
 
 
 class ReplicaCheck:
-    """All ranks of `group` make the same calls in the same order."""
+    """Compares the sketches of replicas. All ranks of `group` make the same calls in the same order."""
 
     def __init__(self, group: ProcessGroup, copies: list[Copy], parameters: list[Parameter]) -> None:
         self._group, self._copies = group, copies
@@ -57,7 +57,7 @@ class ReplicaCheck:
         self._pending: list[tuple[int, list[int], Tensor, dist.Work]] = []
 
     def differing(self) -> list[Copy]:
-        """The copies that are not equal now. Drift is measured from here on. It waits for all ranks."""
+        """Returns the copies that are not equal now. Drift is measured from here on. It waits for all ranks."""
         if not self._copies:
             return []
         rows = list(range(len(self._copies)))
@@ -99,7 +99,10 @@ class ReplicaCheck:
         return Download([_column_sums(self._own[row].real) for row in rows if row in self._own])
 
     def _compare(self, rows: list[int], sums: Download) -> tuple[Tensor, dist.Work]:
-        """Values that are not finite are left out: the syncer refuses those, and all ranks then start anew."""
+        """Starts the all-reduce of the sketches.
+
+        Values that are not finite are left out: the syncer refuses those, and all ranks then start anew.
+        """
         extremes = self._projection.new_full((len(rows), 2, _PROJECTIONS), -math.inf)
         held = [place for place, row in enumerate(rows) if row in self._own]
         if held:

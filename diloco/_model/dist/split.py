@@ -19,7 +19,7 @@ _ALIGNMENT = 64
 
 @dataclass(frozen=True)
 class Split:
-    """What one rank does of the work."""
+    """Describes one rank's share of the work."""
 
     native: _C.Split
     boxes: list[Box | None]  # by parameter, then by buffer; None for another rank's scalar
@@ -28,7 +28,8 @@ class Split:
     exchange_bytes: int
 
     def ring_bytes(self, buffer_bytes: int) -> int:
-        """A fragment that is a row range of one tensor may lie on one rank alone."""
+        """Returns the size of this rank's ring. A fragment that is a row range of one tensor may lie on one rank alone.
+        """
         return min(buffer_bytes - self.exchange_bytes, max(buffer_bytes // self.group.size(), 2 * self.largest_bytes))
 
     def move(self, learner: _C.Learner, device: torch.device) -> bool:
@@ -40,8 +41,11 @@ class Split:
         return True
 
     def outlive_group(self, learner: _C.Learner, talk: ProcessGroup) -> None:
-        """A learner may finish after destroy_process_group(), as it does at exit. NCCL's communicator is gone by then,
-        so the last rows go through host memory, over the island's own group."""
+        """Reroutes the rows if their process group has been destroyed.
+
+        A learner may finish after destroy_process_group(), as it does at exit. NCCL's communicator is gone by then, so
+        the last rows go through host memory, over the island's own group.
+        """
         try:
             torch.distributed.get_backend(self.group)
         except ValueError:
@@ -57,7 +61,7 @@ def split_work(
     mirrors: list[torch.Tensor],
     buffer_bytes: int,
 ) -> Split | str:
-    """This rank's share, or on all ranks why the work cannot be split. `group` moves the rows. Collective."""
+    """Returns this rank's share, or on all ranks why the work cannot be split. `group` moves the rows. Collective."""
     if model.stages > 1 or model.has_shards():
         return "they hold different parts of the model"
     rank, ranks, tensors = talk.rank(), talk.size(), [parameter.real for parameter in parameters]
@@ -85,7 +89,7 @@ def split_work(
 
 
 def _cuts(rows: int, ranks: int) -> list[int]:
-    """Where the rows of each rank begin, and where the last one's end. Rank 0 has as many as any other."""
+    """Returns where the rows of each rank begin, and where the last one's end. Rank 0 has as many as any other."""
     return [-(-rows * rank // ranks) for rank in range(ranks + 1)]
 
 
@@ -96,7 +100,7 @@ def _box(shape: tuple[int, ...], first: int, end: int) -> Box | None:
 
 
 def _share(tensors: list[tuple[int, int]], talk: ProcessGroup, timeout_s: float) -> _C.SharedAnchors | str:
-    """The memory that rank 0 creates and the others open, or on all ranks why one of them cannot."""
+    """Maps the memory that rank 0 creates and the others open, or returns on all ranks why one cannot."""
 
     def mapped(address: str) -> _C.SharedAnchors | str:
         try:

@@ -17,12 +17,15 @@ from diloco._model.parameters import Parameter, has_plain_storage
 
 
 def without_numpy(state_dict: dict[str, Any]) -> dict[str, Any]:
-    """Python's numbers in place of numpy's, which torch.load(weights_only=True) refuses."""
+    """Replaces numpy's numbers, which torch.load(weights_only=True) refuses, by Python's."""
     return {key: _plain(value, arrays=key == "param_groups") for key, value in state_dict.items()}
 
 
 def _plain(value: Any, *, arrays: bool) -> Any:
-    """Arrays of hyperparameters become lists. Those in the state stay, because the optimizer computes with them."""
+    """Converts numpy's values.
+
+    Arrays of hyperparameters become lists. Those in the state stay, because the optimizer computes with them.
+    """
     if isinstance(value, np.generic) or (isinstance(value, np.ndarray) and (arrays or value.ndim == 0)):
         return value.tolist()
     if type(value) is dict:
@@ -33,7 +36,7 @@ def _plain(value: Any, *, arrays: bool) -> Any:
 
 
 def names_in_order(optimizer: Optimizer, names: Mapping[int, str]) -> list[list[str]]:
-    """The names of each group's parameters, with "" for those that are not synchronised."""
+    """Returns the names of each group's parameters, with "" for those that are not synchronised."""
     return [[names.get(id(tensor), "") for tensor in group["params"]] for group in optimizer.param_groups]
 
 
@@ -44,8 +47,10 @@ def in_our_order(
     names: Mapping[int, str],
     warn: Warn,
 ) -> dict[str, Any]:
-    """torch pairs saved state with parameters by position. This moves each state to the position that its parameter has
-    now. `own` is the checkpoint's "diloco" entry. ValueError if a parameter has changed its group."""
+    """Moves each saved state to its parameter's present position, by which torch pairs them.
+
+    `own` is the checkpoint's "diloco" entry. Raises ValueError if a parameter has changed its group.
+    """
     ours, theirs = names_in_order(optimizer, names), own.get("names")
     if theirs is None:
         saved = [name for name in own.get("weights", ()) if name in set(names.values())]
@@ -87,7 +92,7 @@ def in_our_order(
 def load_keeping_precision(
     optimizer: Optimizer, state_dict: dict[str, Any], parameters: list[Parameter], *, same_model: bool
 ) -> None:
-    """optimizer.load_state_dict(), which rounds all state to its parameter's dtype and puts it into new tensors.
+    """Loads an optimizer's state, which torch alone would round to the parameters' dtypes and put into new tensors.
 
     The float32 state of 16-bit parameters gets its digits back, and stays in the tensors that it was in, to which the
     optimizer may have other references. Synchronised masters keep their values. `same_model`: the state was saved for

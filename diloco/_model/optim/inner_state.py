@@ -22,7 +22,7 @@ _NOT_ZERO_AT_FIRST = {"step_size", "mu_product", "eta"}  # in the state of Rprop
 
 
 def is_initialising_call(groups: list[dict[str, Any]], island: Island | None) -> bool:
-    """True for a step that only creates optimizer state: learning rate 0 everywhere and no gradient but zeros.
+    """Returns whether a step only creates optimizer state, with all learning rates and gradients at zero.
 
     torch.distributed.checkpoint makes such a call by itself, whenever an optimizer has no state yet. A warm-up that
     starts from learning rate 0 is a real step: its gradients are not zero. Those of one shard or pipeline stage may be,
@@ -106,7 +106,7 @@ def reset_inner_state(
 
 
 def _is_fresh(state: Any) -> bool:
-    """Whether no step has touched this state: its counters are zero and each of its tensors is constant."""
+    """Returns whether no step has touched this state: its counters are zero and each of its tensors is constant."""
     if not isinstance(state, dict):
         return False
     for value in state.values():
@@ -120,7 +120,9 @@ def _is_fresh(state: Any) -> bool:
 
 
 def _not_finite(optimizer: Optimizer) -> list[str]:
-    """The names of attributes and group entries that hold NaN, as an adaptive step size does after a NaN gradient."""
+    """Returns the names of attributes and group entries that hold NaN, as an adaptive step size does after a NaN
+    gradient.
+    """
     holders = [vars(optimizer), *optimizer.param_groups]
     return sorted({str(key) for holder in holders for key, value in holder.items() if _is_nan(value)})
 

@@ -7,8 +7,10 @@ from typing import Any
 
 
 class OuterState:
-    """dcp.save({"outer": opt.outer_state(), ...}) and dcp.load of the same. Never part of the optimizer's own state:
-    loading that casts it to the parameters' dtypes."""
+    """Lets torch.distributed.checkpoint save and load a learner, as in dcp.save({"outer": opt.outer_state()}).
+
+    It is no part of the optimizer's own state, because loading casts that to the parameters' dtypes.
+    """
 
     def __init__(self, save: Callable[[], dict[str, Any]], load: Callable[[dict[str, Any]], None]) -> None:
         self._save, self._load = save, load

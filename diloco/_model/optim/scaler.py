@@ -14,7 +14,7 @@ _UNSCALES = getattr(getattr(GradScaler, "_unscale_grads_", None), "__code__", No
 
 
 def refuse_second_division(frame: Any, inner: Iterable[Optimizer]) -> None:
-    """RuntimeError if `frame` is a scaler about to divide gradients that it has divided for an inner optimizer."""
+    """Raises RuntimeError if `frame` is a scaler about to unscale an inner optimizer's gradients a second time."""
     if frame.f_code is not _UNSCALES:
         return
     states = frame.f_locals["self"]._per_optimizer_states

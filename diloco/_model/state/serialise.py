@@ -27,7 +27,7 @@ TORCH_DTYPES = [getattr(torch, name) for name in DTYPES]
 
 @dataclass(frozen=True)
 class Shard:
-    """What one rank holds of a tensor of `shape`: the elements from `offset` on. Flat values have a flat offset."""
+    """Holds one rank's part of a tensor of `shape`, from `offset` on. Flat values have a flat offset."""
 
     values: Tensor
     offset: Sequence[int]

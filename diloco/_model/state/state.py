@@ -128,7 +128,7 @@ class State:
                 yield "" if shared else prefix, one, {t: name for t, name in names.items() if t in own}
 
     def is_known(self) -> bool:
-        """Whether all state is where torch.optim keeps it."""
+        """Returns whether all state is where torch.optim keeps it."""
         return all(is_torchs(one) for one in inner_ones(self.optimizer))
 
     def fitted(self, moments: Moments) -> Moments:

@@ -58,7 +58,7 @@ class Buffer:
         return ""
 
     def make_writable(self) -> bool:
-        """Whether it had to be copied for that."""
+        """Copies the buffer if a write could reach other tensors, and returns whether it did."""
         if not self._replaced:
             return False
         shared, self._replaced = self.tensor, False
@@ -74,14 +74,17 @@ class Buffer:
 
 
 class Buffers:
-    """Call read() before the native learner may stage or adopt, and write() when it has adopted."""
+    """Copies between a model's buffers and their mirrors.
+
+    Call read() before the native learner may stage or adopt, and write() when it has adopted.
+    """
 
     def __init__(self, buffers: list[Buffer], warn: Warn) -> None:
         self.all, self.active, self._warn = buffers, list(buffers), warn
         self._group()
 
     def _group(self) -> None:
-        """A device copies each group with one kernel."""
+        """Groups the buffers by device and dtype, so that one kernel copies each group."""
         groups: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
         self._single = []
         for buffer in self.active:
@@ -112,7 +115,10 @@ class Buffers:
             self._group()
 
     def move_mirrors(self, device: torch.device) -> None:
-        """The model has moved there. Each mirror stays the same object, because the native learner holds it."""
+        """Moves the mirrors to the model's new device.
+
+        Each mirror stays the same object, because the native learner holds it.
+        """
         active = set(self.active)
         with torch.inference_mode(False):
             for buffer in self.all:
@@ -123,7 +129,7 @@ class Buffers:
         self._group()
 
     def replace(self, buffers: list[Buffer]) -> None:
-        """Those that have become local stay so."""
+        """Replaces the list of buffers. Those that have become local stay so."""
         inactive = set(self.all) - set(self.active)
         self.all[:], self.active[:] = buffers, [buffer for buffer in buffers if buffer not in inactive]
         self._group()
@@ -151,13 +157,13 @@ class Buffers:
             own.copy_(torch.where(own.float() == new, own, new))  # a float64 constant keeps its digits
 
     def keep_local(self, values: dict[Buffer, Tensor]) -> None:
-        """The model gets these numbers for good. The mirrors keep the global ones, and send those back."""
+        """Gives the model these values for good. The mirrors keep the global ones, and send those back."""
         self.put(values.items())
         self.active[:] = [buffer for buffer in self.active if buffer not in values]
         self._group()
 
     def copies(self) -> list[tuple[Buffer, Tensor]]:
-        """The numbers of each, on the CPU."""
+        """Copies the values of each synchronised buffer to the CPU."""
         self._follow()
         return [(buffer, buffer.numbers.to("cpu", copy=True)) for buffer in self.active]
 

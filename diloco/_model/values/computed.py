@@ -15,7 +15,7 @@ _SHORTEST_LINE, _LINES = 8, 256
 
 
 def is_computed(tensor: Tensor) -> bool:
-    """Whether it has a few short decimals, or smooth curves along one dimension, as frequencies and positions do."""
+    """Returns whether it has a few short decimals, or smooth curves along a dimension, as frequencies do."""
     if is_sharded(tensor) or not tensor.numel() or not tensor.isfinite().all():
         return False
     values = tensor.detach().real
@@ -26,7 +26,7 @@ def is_computed(tensor: Tensor) -> bool:
 
 
 def _is_smooth(values: Tensor) -> bool:
-    """A line is smooth if it bends far less than it rises, on a linear or on a logarithmic scale."""
+    """Returns whether enough lines bend far less than they rise, on a linear or on a logarithmic scale."""
     lines = values.reshape(-1, values.shape[-1])
     lines = lines[:: len(lines) // _LINES | 1].cpu().double()
     bends = [one.diff(n=2).abs().sum(1) / one.diff().abs().sum(1) for one in (lines, lines.log())]

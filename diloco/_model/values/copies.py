@@ -27,7 +27,10 @@ _FIRST_STEPS = 4  # each of them is followed by a search; later only the steps w
 
 
 class Copies:
-    """A place holds masters if everything in it rounds to its parameter."""
+    """Finds and updates an optimizer's master weights.
+
+    A place holds masters if everything in it rounds to its parameter.
+    """
 
     def __init__(self, parameters: list[Parameter]) -> None:
         self._parameters = parameters
@@ -38,7 +41,7 @@ class Copies:
         self._undecided = False
 
     def expect(self, names: Iterable[str]) -> None:
-        """Places that held masters when the state that is being loaded was saved."""
+        """Notes the places that held masters when the state that is being loaded was saved."""
         self._expected.update(names)
 
     def search_between_steps(self, samples: list[Sample]) -> None:
@@ -79,7 +82,7 @@ class Copies:
                 self._undecided |= not finer and not _is_called_master(name)
 
     def of(self, parameter: Parameter) -> list[Tensor]:
-        """The masters of a parameter, as the optimizer holds them."""
+        """Returns the masters of a parameter, as the optimizer holds them."""
         found = (place(parameter.tensor) for place in self.places.values())
         return list({id(master): master for master in found if _fits(master, parameter)}.values())
 
@@ -105,7 +108,7 @@ class Copies:
                 yield index, _shaped(master, parameter)
 
     def _matching(self, place: Place, values: dict[int, Tensor], *, wider: bool) -> dict[int, Tensor] | None:
-        """The windows of what is in a place, or None if one of them does not round to `values`."""
+        """Returns the windows of what is in a place, or None if one of them does not round to `values`."""
         windows = {}
         for index, master in self._held(place, wider=wider):
             like = self._parameters[index].real
@@ -144,7 +147,7 @@ class Copies:
 
 
 def _places_of(optimizer: Optimizer) -> Iterator[tuple[str, Place]]:
-    """Entries of the state, attributes and group entries that have one tensor for each parameter."""
+    """Yields the entries of the state, attributes and group entries that have one tensor for each parameter."""
     for key in {key: None for state in optimizer.state.values() if isinstance(state, dict) for key in state}:
         yield f"state.{key}", partial(_entry, optimizer, key)
     holders = [
@@ -209,5 +212,5 @@ def _is_called_master(name: str) -> bool:
 
 
 def _is_telling(windows: dict[int, Tensor] | None) -> bool:
-    """Constant values prove nothing: a bias of zeros also equals its fresh moments."""
+    """Returns whether the values vary. Constant values prove nothing: a bias of zeros also equals its fresh moments."""
     return any(len(values.unique()) > 1 for values in (windows or {}).values())  # type: ignore[no-untyped-call]

@@ -24,7 +24,10 @@ _CHUNK = 1 << 22  # elements, which are widened to 64 bits at once
 def digests(
     frozen: list[Parameter], masks: list[Parameter], gather: Callable[[Any], list[Any]] = lambda own: [own]
 ) -> dict[str, str]:
-    """FixedTensors of csrc/diloco/fragment/layout.h. With an island's `gather`, all its ranks call this together."""
+    """Returns the digests by name, as FixedTensors of csrc/diloco/fragment/layout.h has them.
+
+    With an island's `gather`, all its ranks call this together.
+    """
     own = {one.name: (describe_tensor(one.tensor), str(real_box_of(one)), _sum_of(one)) for one in (*frozen, *masks)}
     packed: dict[object, str] = {}  # every layer has the same mask
     texts = {}
@@ -45,7 +48,7 @@ def digests(
 
 
 def _sum_of(one: Parameter) -> int:
-    """Of each element's bits, times a factor for each of its indices."""
+    """Sums each element's bits, times a factor for each of its indices."""
     values = one.real.detach()
     if values.numel() == 0:
         return 0

@@ -20,7 +20,10 @@ DTYPES = {dtype_name(dtype): dtype for dtype in (*_FLOATS, *INTEGERS)}
 
 
 def numbers_of(values: Tensor) -> Tensor:
-    """A view with the numbers that travel. A last dimension has an integer's bytes, or a complex number's parts."""
+    """Returns a view with the numbers that travel.
+
+    A last dimension has an integer's bytes, or a complex number's parts.
+    """
     if values.is_floating_point():
         return values
     if values.is_complex():
@@ -54,7 +57,7 @@ def _unpack_mask(text: str) -> tuple[Tensor, list[str]]:
 
 
 def restored(weights: Iterable[Stored]) -> Iterator[Stored]:
-    """The native weights with buffers and masks as the model has them. Parameters stay in float32."""
+    """Yields the native weights with buffers and masks as the model has them. Parameters stay in float32."""
     for name, values, aliases, form in weights:
         kind, _, rest = form.partition(" ")
         if not rest:

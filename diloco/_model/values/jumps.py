@@ -19,7 +19,10 @@ class JumpWatch:
         self._length = 0.0  # of the last step that was evaluated
 
     def stepped(self, before: Sample, after: Sample, *, now: bool = False) -> bool:
-        """Whether one of the last steps went back. It looks `now`, or else rarely, and never waits for a device."""
+        """Returns whether one of the last steps went back.
+
+        It looks `now`, or else rarely, and never waits for a device.
+        """
         if before.layout != after.layout or (self._steps and self._steps[0][0].layout != after.layout):
             self._steps, self._earlier = [], []
             return False
@@ -45,5 +48,8 @@ class JumpWatch:
 
 
 def _is_nearer(values: Tensor, earlier: list[Tensor], length: float) -> bool:
-    """A jump at the first step has nothing to be compared with, and counts."""
+    """Returns whether the values are nearer than `length` to earlier ones.
+
+    A jump at the first step has nothing to be compared with, and counts.
+    """
     return not earlier or any(float(torch.dist(values, one)) < length for one in earlier)

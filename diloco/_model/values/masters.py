@@ -20,7 +20,9 @@ Masters: TypeAlias = Mapping[Any, Tensor] | Callable[[Tensor], Tensor | None] | 
 
 
 def paired(model: Named, masters: Masters, optimizer: Optimizer | None = None) -> dict[Tensor, Tensor]:
-    """The masters by the model's parameter: those of a mapping, or else the copies that `optimizer` was made over."""
+    """Returns the masters by the model's parameter: those of a mapping, or else the copies that `optimizer` was made
+    over.
+    """
     pairs = named_tensors(model)
     if isinstance(masters, Mapping):
         return _given(pairs, masters)
@@ -94,7 +96,7 @@ def _rounds_to(copy: Tensor, tensor: Tensor) -> bool:
 
 @torch.no_grad()
 def check_agreement(parameters: list[Parameter], when: str) -> None:
-    """ValueError if a parameter of the model is further from its master than any rounding explains."""
+    """Raises ValueError if a parameter of the model is further from its master than any rounding explains."""
     apart = []
     for parameter in parameters:
         if parameter.working is not None and has_plain_storage(values := local(parameter.working)):
@@ -112,7 +114,7 @@ def check_agreement(parameters: list[Parameter], when: str) -> None:
 
 
 def check_gradients(parameters: list[Parameter], optimizer: Optimizer) -> None:
-    """ValueError if the optimizer was made over copies that receive no gradients, so that nothing would be trained."""
+    """Raises ValueError if the optimizer was made over copies that get no gradients, so that it trains nothing."""
     ours = set(tensors_of(optimizer))
     pairs = [(p.tensor, p.working) for p in parameters if p.working is not None and p.tensor in ours]
     if any(working.grad is not None for _, working in pairs) and all(master.grad is None for master, _ in pairs):

@@ -15,7 +15,7 @@ _ELEMENTS = 32
 
 
 def window(values: Tensor, like: Tensor) -> Tensor:
-    """The elements of `values` at the indices where `like` has a run of adjacent memory near its middle."""
+    """Returns the elements of `values` at the indices where `like` has a run of adjacent memory near its middle."""
     if like.data_ptr() == 0:  # empty, or its memory was released
         return torch.empty(0, dtype=values.dtype, device=values.device)
     order = sorted(range(like.dim()), key=like.stride().__getitem__, reverse=True)
@@ -33,7 +33,7 @@ class Sample(NamedTuple):
     layout: list[tuple[int, int]]  # the index of the parameter and the length of each window, in the order of `parts`
 
     def flat(self) -> Tensor:
-        """All elements as float32 on the CPU. This waits for the device."""
+        """Returns all elements as float32 on the CPU. This waits for the device."""
         parts = [part.float() for part in self.parts.get()]
         return parts[0] if len(parts) == 1 else torch.cat(parts)
 

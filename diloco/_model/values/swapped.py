@@ -21,14 +21,17 @@ class SwapGuard:
         self._edited: set[int] = set()
 
     def observe_gap(self) -> None:
-        """Call before a step. A loop that clips or normalises weights after every step does so as part of training."""
+        """Notes which parameters the loop has edited since the last step.
+
+        Call it before a step. A loop that clips or normalises weights after every step does so as part of training.
+        """
         if self.trained is not None:
             changed = self._changed(lossy=False)
             self._edited = changed if self.gaps_left == _GAPS else self._edited & changed
             self.gaps_left -= 1
 
     def swapped(self, *, lossy: bool) -> list[str]:
-        """The names of the parameters that changed. `lossy`: allow for rounding in 16-bit parameters too."""
+        """Returns the names of the changed parameters. `lossy` allows for rounding in 16-bit parameters too."""
         changed = self._changed(lossy) - (set() if self.gaps_left else self._edited)
         return [self._parameters[index].name for index in sorted(changed)]
 

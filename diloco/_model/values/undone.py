@@ -18,7 +18,7 @@ _FAR = 0.1  # of the squared norm of the weights; no single step covers such a d
 
 
 class _Outcome(NamedTuple):
-    """Of one parameter, at the step after an adoption. All but `moved` are squared distances."""
+    """Says where one parameter is at the step after an adoption. All but `moved` are squared distances."""
 
     moved: float  # the number of sampled elements that the adoption changed
     to_old: float
@@ -44,15 +44,15 @@ class UndoWatch:
         self._elements: Counter[int] = Counter()
 
     def adopted(self, earlier: Sample, before: Sample, after: Sample) -> None:
-        """`earlier` is one step before `before`."""
+        """Notes the samples around an adoption. `earlier` is one step before `before`."""
         self._adoption = earlier, before, after
 
     def forget(self) -> None:
-        """The weights were replaced since the last adoption."""
+        """Forgets the last adoption, because the weights have been replaced since."""
         self._adoption = None
 
     def stepped(self, now: Sample) -> list[int]:
-        """The indices of the parameters whose adoptions are known to be undone."""
+        """Notes a step, and returns the indices of the parameters whose adoptions are known to be undone."""
         self.evaluated = False
         if self._adoption is not None:
             self._collected.append((*self._adoption, now))
@@ -67,7 +67,10 @@ class UndoWatch:
         return self.evaluate(leave_newest=self._collected[-1][-1] is now and now.parts.queued)
 
     def evaluate(self, *, leave_newest: bool = False) -> list[int]:
-        """With `leave_newest` it does not wait for the samples that a device is still taking."""
+        """Returns the indices of the parameters whose collected adoptions were undone.
+
+        With `leave_newest` it does not wait for the samples that a device is still taking.
+        """
         count = len(self._collected) - leave_newest
         collected, self._collected = self._collected[:count], self._collected[count:]
         found: set[int] = set()
@@ -86,8 +89,10 @@ class UndoWatch:
 
 
 def join_undone(initial: Sample, joined: Sample, stepped: Sample) -> list[int]:
-    """The indices of the parameters that the first step took back to their initial values, if that cannot be training:
-    the global weights must be trained ones, and far from the initial values."""
+    """Returns the indices of the parameters that the first step took back to their initial values.
+
+    To rule out training as the cause, the global weights must be trained ones, and far from the initial values.
+    """
     undone = _undone_at_once(_outcomes(initial, initial, joined, stepped))
     old, new = (sample.by_parameter() if undone else {} for sample in (initial, joined))
     far = [i for i in undone if (new[i] - old[i]).square().sum() > _FAR * old[i].square().sum()]
@@ -101,7 +106,7 @@ def _undone_at_once(outcomes: dict[int, _Outcome]) -> list[int]:
 
 
 def _outcomes(earlier: Sample, before: Sample, after: Sample, stepped: Sample) -> dict[int, _Outcome]:
-    """By index, for the parameters that the adoption changed."""
+    """Returns the outcome of each parameter that the adoption changed, by its index."""
     if not earlier.layout == before.layout == after.layout == stepped.layout:
         return {}
     distances = _C.adoption_distances(before.layout, earlier.flat(), before.flat(), after.flat(), stepped.flat())

@@ -58,7 +58,7 @@ class Untrained:
                 yield _Found(name, module, key, tensor)
 
     def transient(self) -> set[str]:
-        """The names of the buffers that the model leaves out of its state_dict()."""
+        """Returns the names of the buffers that the model leaves out of its state_dict()."""
         return {name for name, module, key in _registered(self._model) if key in module._non_persistent_buffers_set}
 
     def _sort(self, tied: Iterable[list[_Found]], parameters: list[Parameter]) -> None:
@@ -90,7 +90,7 @@ class Untrained:
             )
 
     def after_sync(self, warn: Warn) -> None:
-        """Looks ever more rarely, and without waiting for a device."""
+        """Looks for changed buffers ever more rarely, and without waiting for a device."""
         self._rounds += 1
         if self._rounds.bit_count() == 1:
             self.look(warn, at_values=False)
@@ -117,7 +117,7 @@ class Untrained:
 
 
 def _registered(model: Named) -> list[tuple[str, nn.Module, str]]:
-    """The name, the module and the key of every buffer."""
+    """Returns the name, the module and the key of every buffer."""
     if not isinstance(model, nn.Module):
         return []
     modules = model.named_modules(remove_duplicate=False)
@@ -154,7 +154,7 @@ def is_readable(tensor: Tensor) -> bool:
 
 
 def _is_quantised(module: nn.Module) -> bool:
-    """Such a layer keeps its frozen weight in buffers."""
+    """Returns whether the layer keeps a frozen, quantised weight in its buffers."""
     return any(
         "weight" in key
         and "mask" not in key
@@ -165,8 +165,11 @@ def _is_quantised(module: nn.Module) -> bool:
 
 
 def _is_mask(tensor: Tensor) -> bool:
-    """Nothing says whether training will change a buffer, but these patterns are no statistics: 0 and minus infinity,
-    or two values that are constant along each diagonal, as in causal and sliding-window attention."""
+    """Returns whether the buffer looks like a constant attention mask.
+
+    Nothing says whether training will change a buffer, but these patterns are no statistics: 0 and minus infinity, or
+    two values that are constant along each diagonal, as in causal and sliding-window attention.
+    """
     if (
         is_sharded(tensor)
         or tensor.is_complex()

@@ -32,8 +32,11 @@ _PASS_MASTERS = (
 
 
 class Weights:
-    """Make it before the learner joins. Its owner reports every write to the parameters: each step boundary with
-    before_boundary() and after_boundary(), all others with rewritten()."""
+    """Guards the values in the parameters, and keeps their master weights in step.
+
+    Make it before the learner joins. Its owner reports every write to the parameters: each step boundary with
+    before_boundary() and after_boundary(), all others with rewritten().
+    """
 
     def __init__(
         self,
@@ -74,8 +77,11 @@ class Weights:
         self.copies.search_between_steps([self._initial, self._sampler.take()])
 
     def rewritten(self, *, complete: bool = True) -> None:
-        """The parameters or the optimizer's state were loaded. The parameters are right, and all copies follow them:
-        at once, or before the next step if the load is not `complete` and the weights of the copies may still come."""
+        """Notes that the parameters or the optimizer's state were loaded.
+
+        The parameters are right, and all copies follow them: at once, or before the next step if the load is not
+        `complete` and the weights of the copies may still come.
+        """
         self.search()
         if complete:
             self.propagate()
@@ -87,7 +93,7 @@ class Weights:
 
     @contextmanager
     def replaying(self) -> Iterator[None]:
-        """Around boundaries that count saved steps again. No optimizer step precedes them, so they prove nothing."""
+        """Marks the boundaries that count saved steps again. No optimizer step precedes them, so they prove nothing."""
         self.replays = True
         try:
             yield
@@ -96,7 +102,7 @@ class Weights:
             self.rewritten()
 
     def loaded_by_user(self) -> None:
-        """model.load_state_dict() was called, so a return to the initial weights is not the optimizer's doing."""
+        """Notes a call of model.load_state_dict(), so that the optimizer is not blamed for the initial weights."""
         self._joined = None
 
     def take_global(self) -> None:
@@ -121,7 +127,7 @@ class Weights:
         return self._sampler.devices
 
     def newest(self) -> Sample:
-        """The values that before_boundary() or after_boundary() saw last."""
+        """Returns the values that before_boundary() or after_boundary() saw last."""
         return self._guard.trained or self._latest
 
     def propagate(self, changed: list[Parameter] | None = None, *, exactly: bool = False) -> None:
@@ -142,7 +148,7 @@ class Weights:
             )
 
     def before_step(self) -> None:
-        """Call before the inner optimizer's step while `wants_before_step` is set, which is for a few steps."""
+        """Checks the masters and the loop's edits. Call it before the inner step while `wants_before_step` is set."""
         self.check_open("step()")
         if self._steps == 0:
             self.search()  # masters may have been made or loaded since the learner joined
@@ -154,7 +160,7 @@ class Weights:
         self.wants_before_step = self._steps == 0 or self._guard.gaps_left > 0
 
     def trust(self) -> None:
-        """Whatever the parameters hold until the next boundary counts as trained."""
+        """Counts whatever the parameters hold until the next boundary as trained."""
         self._guard.trained = None
 
     def before_boundary(self) -> None:
@@ -188,7 +194,10 @@ class Weights:
         self._guard.trained = now
 
     def _adopted_ones(self) -> list[Parameter]:
-        """Only an adoption into a 16-bit tensor on the CPU is sure to raise the tensor's version counter."""
+        """Returns the parameters that the boundary may have changed.
+
+        Only an adoption into a 16-bit tensor on the CPU is sure to raise the tensor's version counter.
+        """
         return [
             parameter
             for parameter, version in zip(self._parameters, self._versions, strict=True)
@@ -236,7 +245,7 @@ class Weights:
     # ---- trained values and others ----
 
     def swapped(self) -> list[str]:
-        """The names of the parameters whose trained values were replaced by the user and cannot be put back."""
+        """Returns the names of the parameters whose trained values were replaced by the user and cannot be put back."""
         if self._refusal:
             return [parameter.name for parameter in self._parameters]
         if self._aside is not None or in_eval_mode(self.copies.optimizer):
@@ -244,7 +253,8 @@ class Weights:
         return self._guard.swapped(lossy=bool(groups_with_modes(self.copies.optimizer)))
 
     def may_use(self, consequence: str) -> bool:
-        """Whether the parameters have their trained values. If not, a warning names them and the `consequence`."""
+        """Returns whether the parameters have their trained values. If not, a warning names them and the `consequence`.
+        """
         if names := self.swapped():
             self._warn(
                 "weights-swapped",
@@ -266,7 +276,7 @@ class Weights:
 
     @contextmanager
     def trained(self) -> Iterator[None]:
-        """For reading: suspends global_weights() and the optimizer's eval mode."""
+        """Suspends global_weights() and the optimizer's eval mode, so that the trained weights can be read."""
         aside = self._aside
         if aside is None and not in_eval_mode(self.copies.optimizer):
             yield
@@ -283,7 +293,7 @@ class Weights:
 
     @contextmanager
     def finishing(self) -> Iterator[None]:
-        """Like trained(), but what is written meanwhile becomes the local weights."""
+        """Works like trained(), but what is written meanwhile becomes the local weights."""
         inside = self._aside is not None
         self._take_back()
         to_train_mode(self.copies.optimizer)
@@ -294,7 +304,7 @@ class Weights:
                 self._set_aside()
 
     def finished(self, *, take_global: bool) -> None:
-        """The last adoptions are over. With `take_global` the global weights become the local ones."""
+        """Updates the masters after the last adoptions. With `take_global` the global weights become the local ones."""
         if take_global:
             self._write_global()
         self.propagate(exactly=take_global)
@@ -324,7 +334,7 @@ class Weights:
         self._mirrored.put(self._buffer_anchors())
 
     def _drop_caches(self) -> None:
-        """Autocast keeps converted weights, and FSDP2 gathered ones, from one forward pass to the next."""
+        """Drops the weights that autocast has converted and FSDP2 has gathered for the next forward pass."""
         torch.clear_autocast_cache()
         if isinstance(self._model, nn.Module) and any(is_sharded(p.tensor) for p in self._parameters):
             reshard(self._model)

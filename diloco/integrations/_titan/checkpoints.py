@@ -11,8 +11,11 @@ from torchtitan.tools import filesystem
 
 
 def load_newest(checkpointer: Any, load: Callable[[int], bool]) -> bool:
-    """A run that gets a larger budget finds its last checkpoint. That usually has only the model, and torchtitan would
-    fail on it. recover() brings the rest."""
+    """Loads the newest checkpoint, even if it has only the model.
+
+    A run that gets a larger budget finds its last checkpoint. That usually has only the model, and torchtitan would
+    fail on it. recover() brings the rest.
+    """
     step = checkpointer._find_load_step()
     if step <= 0:
         return load(-1)

@@ -29,7 +29,10 @@ def refuse_unsupported(config: Any) -> None:
 
 
 def use_own_folders(config: Any) -> None:
-    """The learner's directory replaces the default folder, and a folder that the user chose gets one per learner."""
+    """Gives the learner output folders of its own.
+
+    The learner's directory replaces the default folder, and a folder that the user chose gets one per learner.
+    """
     name, own = variable("DILOCO_LEARNER_ID"), variable("DILOCO_LEARNER_DIR")
     if not name:
         raise ValueError(

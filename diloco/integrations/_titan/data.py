@@ -10,7 +10,7 @@ from diloco.data import share
 
 
 def data_ranks(given: str | None, ranks: int) -> tuple[int, int]:
-    """The number of the first of this learner's `ranks`, and how many the run has. `given` is --data-ranks."""
+    """Returns the number of the first of this learner's `ranks`, and how many the run has. `given` is --data-ranks."""
     index, count = tuple.__iter__(share())  # without the warning that other sites have the same numbers
     if given is None:
         if not variable("DILOCO_SHARE"):

@@ -43,7 +43,7 @@ class _Packed(IterableDataset[Any]):
 
 
 class LeasedData:
-    """It replaces `whole`, a loader for rank 0 of 1. Each dataset of a mixture has a lease of its own."""
+    """Replaces a loader for rank 0 of 1 by leased data. Each dataset of a mixture has a lease of its own."""
 
     def __init__(self, whole: Any, ranks: tuple[int, int]) -> None:
         if not isinstance(whole, DataLoader) or not whole.batch_size:
@@ -86,11 +86,11 @@ class LeasedData:
             yield from one
 
     def state_dict(self) -> dict[str, Any]:
-        """The run has the position, so a checkpoint does not."""
+        """Returns an empty state, because the run has the position."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """A checkpoint has no position."""
+        """Does nothing, because a checkpoint has no position."""
 
 
 def _by_file(dataset: Any) -> Any:

@@ -14,11 +14,14 @@ from diloco._model.state.serialise import pack
 
 
 class Position:
-    """A snapshot crosses the network, and torchtitan's loader would unpickle its state. So this takes the plain state
-    of the loader's base class. Without one it restores nothing, and the trainer reads the data up to its place."""
+    """Keeps the trainer's counters and its position in the data.
+
+    A snapshot crosses the network, and torchtitan's loader would unpickle its state. So this takes the plain state of
+    the loader's base class. Without one it restores nothing, and the trainer reads the data up to its place.
+    """
 
     def __init__(self, trainer: Any, dataset: str = "") -> None:
-        """Make it before a checkpoint is loaded."""
+        """Notes the start of the data. Make it before a checkpoint is loaded."""
         self._trainer, self._loader, self._dataset = trainer, trainer.dataloader, dataset
         self._earlier: dict[str, Any] = {}  # the places in other datasets
         self._start = copy.deepcopy(self.state_dict().get("data"))

@@ -26,7 +26,10 @@ def describe(subject: Subject, _: Path) -> Template:
 
 
 def _split_by(hook: Any, module: nn.Module, prefix: str, name: str, whole: Entry) -> Mapping[str, Entry]:
-    """torchtitan saves a fused weight as its parts. The hook gets the numbers of the rows, and shows where they go."""
+    """Returns the entries that a state_dict hook makes of a weight.
+
+    torchtitan saves a fused weight as its parts. The hook gets the numbers of the rows, and shows where they go.
+    """
     width = whole.shape[-1] if len(whole.shape) > 1 else 1
     narrow = torch.Size([*whole.shape[:-1], 1] if len(whole.shape) > 1 else whole.shape)
     state = {name: torch.arange(narrow.numel(), device="cpu").view(narrow)}

@@ -28,7 +28,10 @@ from diloco.optimizer import DiLoCoOptimizer
 
 
 class LearnerTrainer(Trainer):
-    """`step` counts this learner's own steps. The learning rate and the end follow the tokens of the whole run."""
+    """Runs torchtitan's loop as a learner.
+
+    `step` counts this learner's own steps. The learning rate and the end follow the tokens of the whole run.
+    """
 
     optimizers: Any  # torchtitan's container, which is wrapped once the checkpoint is loaded
     step: int
@@ -98,7 +101,7 @@ class LearnerTrainer(Trainer):
         return bool(loaded)
 
     def _catch_up(self, trained: int) -> None:
-        """The run has the steps that this learner made after its stored position, so their data are skipped."""
+        """Skips the steps and data after this learner's stored position that the run already has."""
         seen_per_step = self._rank_tokens // self.parallel_dims.cp
         steps = max(0, trained // self._step_tokens - self.ntokens_seen // seen_per_step)
         if self._leases:
@@ -117,12 +120,15 @@ class LearnerTrainer(Trainer):
         return int(self._step_tokens) if self._session.ranks.rank == 0 else 0
 
     def _scheduled_step(self) -> int:
-        """The step of the configuration that the run has reached. It is the same on all ranks."""
+        """Returns the step of the configuration that the run has reached. It is the same on all ranks."""
         tokens, budget = runtime_of(self.optimizers.learner).scheduled_tokens()
         return int(self.config.training.steps * tokens // (budget or self._configured_tokens))
 
     def should_continue_training(self) -> bool:
-        """It reads the progress once for the next step, since more tokens may be reported at any moment."""
+        """Sets the next step's learning rate, or returns False at the end.
+
+        It reads the progress once for the next step, since more tokens may be reported at any moment.
+        """
         step = self._scheduled_step()
         if self._session.closed or step >= self.config.training.steps:
             return False

@@ -13,7 +13,7 @@ from diloco.integrations._unchanged.hooks import Hooks
 
 
 def _run(program: list[str]) -> None:
-    """As Python itself would."""
+    """Runs a script or a module as Python itself would."""
     if program[0] == "-m":
         sys.argv = program[1:]
         sys.path.insert(0, os.getcwd())

@@ -37,7 +37,7 @@ class Hooks:
             skip_pushes(module.Trainer)
 
     def _make_arguments(self, make: Callable[[Any], None], args: Any) -> None:
-        """Scripts look for a checkpoint in `output_dir` before they make their Trainer."""
+        """Gives new arguments the learner's `output_dir`, where scripts look for a checkpoint before any Trainer."""
         make(args)
         keep_apart(args, pushes=self._is_first)
 
@@ -77,7 +77,10 @@ class Hooks:
         return joined.train(train, trainer, *arguments, **options)
 
     def _warn_of_another_loop(self, *_: Any) -> None:
-        """The error comes only at the script's end, since a Trainer may still follow."""
+        """Warns once of a step outside a Trainer.
+
+        The error comes only at the script's end, since a Trainer may still follow.
+        """
         if not self._has_warned:
             self._has_warned = True
             log_warning(

@@ -14,7 +14,10 @@ from diloco.integrations._around import around_all
 
 
 def group_wandb_runs() -> None:
-    """Only a run with several sites has an id, and there the directories and addresses differ."""
+    """Gives each learner a W&B run in one group.
+
+    Only a run with several sites has an id, and there the directories and addresses differ.
+    """
     learner, folder = variable("DILOCO_LEARNER_ID"), variable("DILOCO_RUN_DIR", "run")
     launch = f"{Path(folder).name}-{zlib.crc32(os.fsencode(folder + variable('DILOCO_SYNCER'))):08x}"
     os.environ.setdefault("WANDB_RUN_GROUP", variable("DILOCO_RUN_ID", launch))
@@ -24,7 +27,10 @@ def group_wandb_runs() -> None:
 
 
 def keep_apart(args: Any, *, pushes: bool) -> None:
-    """The folder keeps its name, which is also the default name on the hub. A second call changes nothing."""
+    """Gives the training arguments this learner's own folder and run name.
+
+    The folder keeps its name, which is also the default name on the hub. A second call changes nothing.
+    """
     own, chosen = Path(variable("DILOCO_LEARNER_DIR")), Path(os.path.abspath(args.output_dir))
     if not chosen.resolve().is_relative_to(own.resolve()):
         args.output_dir = str(own / chosen.name)
@@ -42,7 +48,7 @@ def _with_learner(name: str) -> str:
 
 
 def skip_pushes(kind: Any) -> None:
-    """Of a Trainer, or of models, adapters and tokenizers, whose classes copy the method of their base."""
+    """Turns off the pushes of a class, and of its subclasses, which may have copied the method."""
     for method in {"push_to_hub", "_upload_modified_files"} & vars(kind).keys():
         around_all(kind, method, _skip)
     for subclass in kind.__subclasses__():

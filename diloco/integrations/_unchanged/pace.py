@@ -21,7 +21,10 @@ _WAIT_FOR_OTHERS_S, _ASK_EVERY_S = 600.0, 0.2
 
 
 class Pace(TrainerCallback):
-    """It comes before all other callbacks. `global_step` still counts one learner's steps."""
+    """Moves the Trainer's schedule and ends its training by the run's progress.
+
+    It comes before all other callbacks. `global_step` still counts one learner's steps.
+    """
 
     def __init__(self, joined: JoinedTrainer, *, finishes_last: bool) -> None:
         self._joined, self._finishes_last = joined, finishes_last
@@ -40,13 +43,16 @@ class Pace(TrainerCallback):
         return self._plan
 
     def _take_batches(self, take: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        """At an epoch's end the Trainer would ask again for each of its remaining steps."""
+        """Takes a step's batches, and ends the epoch if there are none, or the Trainer would ask at every step."""
         batches, items = take(*arguments, **options)
         self._joined.trainer.control.should_epoch_stop |= not batches
         return batches, items
 
     def _load(self, load: Callable[[str | None], None], checkpoint: str | None) -> None:
-        """Under a larger budget the checkpoint's scheduler is ahead of the run, and could not step back."""
+        """Loads a checkpoint without its scheduler's position.
+
+        Under a larger budget the checkpoint's scheduler is ahead of the run, and could not step back.
+        """
         stretch(self._joined.trainer)
         load(checkpoint)
 
@@ -97,7 +103,10 @@ class Pace(TrainerCallback):
 
 
 def _wait_for_the_others(session: Session) -> None:
-    """Without a budget the syncer does not hold a learner back, and the model that it pushes would lack their work."""
+    """Waits until the other learners have finished.
+
+    Without a budget the syncer does not hold a learner back, and the model that it pushes would lack their work.
+    """
     deadline = time.monotonic() + _WAIT_FOR_OTHERS_S
 
     def they_train() -> bool:

@@ -21,7 +21,9 @@ _MEASURED_BATCHES = 64
 
 
 class Plan:
-    """The Trainer reads its batches from here. Without a len(), its epochs end where the run's do.
+    """Gives the Trainer its batches, and measures the run's progress.
+
+    Without a len(), its epochs end where the run's do.
 
     It counts in batches of this learner's size. Every answer is the same on all ranks.
     """
@@ -46,7 +48,7 @@ class Plan:
         self.has_begun = False
 
     def begin(self, session: Session) -> None:
-        """Call it once the learner has recovered."""
+        """Notes where the run stands. Call it once the learner has recovered."""
         self._session, self.has_begun = session, True
         self._first_tokens, self.budget = session.ranks.of_leader(session.budget)
         self._first_read = self._read()
@@ -64,7 +66,10 @@ class Plan:
                 session.described["planned tokens of the whole run"] = f"{self._stream_tokens * self._total:.3g}"
 
     def __iter__(self) -> Iterator[Any]:
-        """A restart may find nothing left of its epoch, and the Trainer would take that for the end of the data."""
+        """Yields the rest of the epoch, or else the next one.
+
+        A restart may find nothing left of its epoch, and the Trainer would take that for the end of the data.
+        """
         before = self._own
         for _ in range(2):
             if self._own == before and not (self.has_begun and self.is_done):
@@ -78,7 +83,10 @@ class Plan:
 
     @property
     def progress(self) -> float:
-        """The leases tell of the others' samples only now and then, so their tokens give an estimate."""
+        """The share of the plan that all learners have done.
+
+        The leases tell of the others' samples only now and then, so their tokens give an estimate.
+        """
         tokens = self._session.budget()[0] if self._own else self._first_tokens
         if self.budget:
             return tokens / self.budget
@@ -102,7 +110,10 @@ class Plan:
         return self._in_batches(len(Spans(self._batches.loader.state_dict()["read"]))) - self._batches.owed
 
     def _measure_stream(self) -> float:
-        """The run does not count a stream's samples. All learners take its first batches to have the usual tokens."""
+        """Estimates the tokens of a batch.
+
+        The run does not count a stream's samples. All learners take its first batches to have the usual tokens.
+        """
         assert self._stream is not None
         plain = self._batches.plain
         loader = DataLoader(self._stream, plain.batch_size, collate_fn=plain.collate_fn, drop_last=True)

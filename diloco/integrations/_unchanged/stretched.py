@@ -13,7 +13,7 @@ _FOLLOW_A_METRIC = (ReduceLROnPlateau, getattr(optimization, "GreedyLR", ReduceL
 
 
 def stretch(trainer: Any) -> None:
-    """A second call does nothing."""
+    """Replaces the Trainer's scheduler by one that follows the run. A second call does nothing."""
     if not isinstance(trainer.lr_scheduler, (Stretched, *_FOLLOW_A_METRIC)):
         trainer.lr_scheduler = trainer.callback_handler.lr_scheduler = Stretched(trainer)
         if trainer.is_deepspeed_enabled and trainer.model_wrapped.lr_scheduler is not None:
@@ -21,7 +21,7 @@ def stretch(trainer: Any) -> None:
 
 
 class Stretched:
-    """It stands in for the scheduler wherever that would be stepped."""
+    """Stands in for the scheduler wherever that would be stepped."""
 
     def __init__(self, trainer: Any) -> None:
         self._own = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)  # accelerate wraps DeepSpeed's
@@ -33,8 +33,11 @@ class Stretched:
             vars(self._own.optimizer)["_opt_called"] = True
 
     def go_to(self, step: float) -> None:
-        """Most schedulers derive a rate from the last one. They make every step, and begin at their own first rate,
-        which recovery may have replaced."""
+        """Moves the scheduler to this step.
+
+        Most schedulers derive a rate from the last one. They make every step, and begin at their own first rate, which
+        recovery may have replaced.
+        """
         for group, first in zip(self._optimizer.param_groups, self._first, strict=False):
             group.update(first)
         self._first = []
@@ -49,10 +52,10 @@ class Stretched:
                 self._own.step()
 
     def step(self, *_: Any, **__: Any) -> None:
-        """Only the run moves it."""
+        """Does nothing, because only the run moves the schedule."""
 
     def load_state_dict(self, state: Any) -> None:
-        """The run has its place."""
+        """Does nothing, because the run has the place in the schedule."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_own"), name)

@@ -24,7 +24,7 @@ from diloco.optimizer import DiLoCoOptimizer
 
 
 class EngineOptimizer(DiLoCoOptimizer):
-    """Once it is closed, the engine trains alone and may join again."""
+    """Makes a DeepSpeed engine a learner. Once it is closed, the engine trains alone and may join again."""
 
     def __init__(
         self, engine: Any, syncer: str | None, tokens: Callable[[], int] | None, options: dict[str, Any]
@@ -163,7 +163,10 @@ class _EngineLearner(Learner):
 
 
 class _WholeReset(InnerReset):
-    """The parameters of a flat master share one step count, and empty moments under a high count make large steps."""
+    """Resets the state of all parameters.
+
+    The parameters of a flat master share one step count, and empty moments under a high count make large steps.
+    """
 
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions

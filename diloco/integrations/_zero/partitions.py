@@ -72,12 +72,14 @@ class Partitions:
 
     @property
     def optimizer(self) -> Any:
-        """The one that steps the masters."""
+        """The optimizer that steps the masters."""
         return self._zero.optimizer
 
     def when_stepped(self, call: Callable[[], None]) -> None:
-        """`call` runs when all masters are stepped, and before ZeRO gathers the model's weights. What it adopts
-        therefore reaches the other ranks at no cost. It may also run outside a step."""
+        """Has `call` run when all masters are stepped, and before ZeRO gathers the model's weights.
+
+        What it adopts therefore reaches the other ranks at no cost. It may also run outside a step.
+        """
 
         def step_master(step: Callable[..., None], at: int, **options: Any) -> None:
             step(at, **options)
@@ -99,7 +101,7 @@ class Partitions:
             rounded.data.copy_(master.data)
 
     def update_model(self) -> None:
-        """Between two steps. Collective."""
+        """Writes the masters into the model. All ranks call it together, between two steps."""
         if not self._stage3:
             self._zero.update_lp_params()
             return
@@ -109,12 +111,12 @@ class Partitions:
 
 
 def untrained_piece(parameter: Any) -> Piece | None:
-    """Stage 3 also partitions parameters that have no master."""
+    """Returns this rank's piece of a parameter without a master, which only stage 3 partitions."""
     return next(_each_cut([parameter], parameter.ds_tensor)) if hasattr(parameter, "ds_tensor") else None
 
 
 def _each_cut(parameters: list[Any], flat: Tensor) -> Iterator[Piece]:
-    """Stage 3 pads each parameter, and gives every rank an equal part of it."""
+    """Yields the pieces of stage 3, which pads each parameter and gives every rank an equal part of it."""
     at = 0
     for parameter in parameters:
         size = parameter.partition_numel()
@@ -123,7 +125,7 @@ def _each_cut(parameters: list[Any], flat: Tensor) -> Iterator[Piece]:
 
 
 def _cut_as_one(parameters: list[Tensor], whole: Tensor, master: Tensor) -> Iterator[Piece]:
-    """In stages 1 and 2 the parameters of a group are views of `whole`, and every rank has an equal part of that."""
+    """Yields the pieces of stages 1 and 2, which give every rank an equal part of a group's flat tensor."""
     size = len(whole) // dist.get_world_size()
     for parameter in parameters:
         first = int(parameter.storage_offset() - whole.storage_offset())
@@ -132,6 +134,6 @@ def _cut_as_one(parameters: list[Tensor], whole: Tensor, master: Tensor) -> Iter
 
 
 def _ranges(first: int, count: int, size: int) -> list[range]:
-    """By rank, which of the `count` elements from `first` on lie in its part of `size` elements."""
+    """Returns for each rank which of the `count` elements from `first` on lie in its part of `size` elements."""
     cuts = [min(max(0, rank * size - first), count) for rank in range(dist.get_world_size() + 1)]
     return [range(*pair) for pair in pairwise(cuts)]

@@ -17,7 +17,7 @@ from diloco._model.span import Span
 
 
 class Piece(NamedTuple):
-    """What this rank stores of a parameter."""
+    """Describes what this rank stores of a parameter."""
 
     parameter: Tensor
     shape: torch.Size
@@ -30,12 +30,15 @@ class Piece(NamedTuple):
         return self.ranges[dist.get_rank()]
 
     def within(self, flat: Tensor) -> Tensor:
-        """Its elements in a tensor that is laid out like its own `flat`."""
+        """Returns its elements in a tensor that is laid out like its own `flat`."""
         return flat.detach()[self.at : self.at + len(self.own)]
 
 
 class Rows:
-    """`tensors` has the rows by parameter. The constructor, read() and write() are collective."""
+    """Presents ZeRO's pieces as complete rows, by parameter in `tensors`.
+
+    The constructor, read() and write() are collective.
+    """
 
     def __init__(self, pieces: Sequence[Piece]) -> None:
         self._copied: list[tuple[Tensor, Tensor]] = []  # the same elements in ZeRO's memory and in the rows
@@ -65,13 +68,13 @@ class Rows:
         return Span(values.view(shape), mine.start, piece.shape, own)
 
     def read(self) -> None:
-        """Call when ZeRO has changed its memory."""
+        """Updates the rows after ZeRO has changed its memory."""
         for stored, rows in self._copied:
             rows.copy_(stored)
         self._exchange(self._lent, self._borrowed)
 
     def write(self) -> None:
-        """Call when the learner may have changed the rows."""
+        """Updates ZeRO's memory after the learner may have changed the rows."""
         for stored, rows in self._copied:
             stored.copy_(rows)
         self._exchange(self._borrowed, self._lent)
@@ -88,5 +91,5 @@ class Rows:
 
 
 def _common(values: Tensor, held: range, other: range) -> Tensor:
-    """Of `values`, which are the elements `held`, those that are in `other`."""
+    """Returns those of `values`, which are the elements `held`, that are also in `other`."""
     return values[max(0, other.start - held.start) : max(0, other.stop - held.start)]

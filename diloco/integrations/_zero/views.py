@@ -19,7 +19,7 @@ from diloco.integrations._zero.rows import Rows
 
 
 def model_view(model: nn.Module, masters: Mapping[Tensor, Tensor]) -> nn.Module:
-    """It has the model's names and buffers, and the masters as its parameters. Collective."""
+    """Makes a module with the model's names and buffers, and the masters as parameters. All ranks call it."""
     tensors = dict(masters)
     for parameter in model.parameters():
         if parameter not in tensors:
@@ -43,20 +43,23 @@ def model_view(model: nn.Module, masters: Mapping[Tensor, Tensor]) -> nn.Module:
 
 
 def optimizer_view(partitions: Partitions, masters: Mapping[Tensor, Tensor]) -> Optimizer:
-    """Its class is named like that of the real optimizer, because learners compare these names to find a donor."""
+    """Makes an optimizer with a state for each parameter.
+
+    Its class is named like that of the real optimizer, because learners compare these names to find a donor.
+    """
     view: Optimizer = type(type(partitions.optimizer).__name__, (_OptimizerView,), {})(partitions, masters)
     return view
 
 
 class _Group(ChainMap[str, Any]):
-    """Other "params" in front of a real group, which receives what schedulers write."""
+    """Puts other "params" in front of a real group, which receives what schedulers write."""
 
     def __setitem__(self, key: str, value: Any) -> None:
         self.maps[-1][key] = value
 
 
 class _States(Mapping[Tensor, dict[str, Any]]):
-    """Views of the flat moments, and the counters that the parameters of a master share."""
+    """Gives views of the flat moments, and the counters that the parameters of a master share."""
 
     def __init__(self, partitions: Partitions, masters: Mapping[Tensor, Tensor]) -> None:
         self._partitions = partitions
