@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import zlib
+from pathlib import Path
 
 import pytest
 import torch
@@ -93,6 +95,16 @@ def test_an_island_keeps_its_state_if_one_rank_fails_and_the_other_is_stuck(sync
     first, second = island(live, "a", how, 2, out=str(tmp_path)).every("recovered")
     assert (first["step"], first["moments"], second["moments"]) == (10, moments, moments)
     assert first["at"] == second["at"] - 100 in (4, 8)  # The own objects are those of a sync.
+
+
+def test_a_stored_sample_in_which_one_rank_lacks_its_own_objects_opens(syncer, island, tmp_path):
+    shutil.copytree(Path(__file__).parents[2] / "released/standby-1", tmp_path / "state/learners")
+    other = island(live := syncer(**SETTINGS), "b", "alone", 1, steps=10)  # A new run would start fresh.
+    live.wait_merges("b", 3, start=0)
+    drain(live, "b", other)
+    first, second = island(live, "a", "ddp", 2, out=str(tmp_path)).every("recovered")
+    assert (first["step"], first["at"], second["at"]) == (10, 8, 108)
+    assert first["moments"] == second["moments"] and first["moments"][:2] == [2783246846, 264738557]
 
 
 @pytest.fixture

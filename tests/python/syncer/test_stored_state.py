@@ -1,5 +1,7 @@
 """What a launcher reads of a state directory without starting a syncer."""
 
+from pathlib import Path
+
 import pytest
 from light import FIRST, end_light, start_light
 
@@ -45,3 +47,7 @@ def test_damage_is_not_taken_for_an_empty_directory(files, syncer, process, tmp_
         light.stored_state(tmp_path)
     with pytest.raises(OSError, match="Not a directory"):
         light.stored_state(tmp_path / "lock")
+
+
+def test_the_tokens_of_a_stored_sample_leave_out_what_was_written_off():
+    assert light.stored_state(Path(__file__).parents[2] / "released/written-off-1") == ({0: 2}, 80, {})
