@@ -7,7 +7,6 @@ state with each of its copies. A checkpoint stays until all of its parts have su
 from __future__ import annotations
 
 import copy
-import os
 import shutil
 import sys
 import threading
@@ -15,6 +14,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain, cycle
 from typing import Any
 
 from torch.optim import Optimizer
@@ -54,7 +54,7 @@ class Checkpointer:
         incarnation = session.ranks.of_leader(lambda: uuid.uuid4().hex)
         self._writer = Writer(self._store, "state", incarnation, session.ranks.rank, session.ranks.size)
         self._origin = {"timeline": variable("DILOCO_RUN_ID"), "launch": run.launch_id()}
-        self._parts = {OPTIMIZER, *(OWN + name for names in session.ranks.gather(list(own)) for name in names)}
+        self._objects_by_rank = session.ranks.gather([OPTIMIZER, *(OWN + name for name in own)])
         # The run itself keeps the positions of its loaders.
         self._due_at = {name: 0.0 for name, holder in own.items() if not isinstance(holder, KeptPosition)}
         self._every = (
@@ -210,7 +210,7 @@ class Checkpointer:
                     contents = self._copy_all((), has_failed=True)
                 is_intact = all(one.is_between_steps and not one.has_begun_another for one in self._watches)
                 if contents and is_intact and sequence == self._sequence() + 1:
-                    self._write(writer, sequence, contents, self._metadata({}) | {"lacks_own": True})
+                    self._write(writer, sequence, contents, self._metadata({}))
         return True
 
     def _write(self, writer: Writer, sequence: int, contents: Contents, metadata: Metadata) -> None:
@@ -222,18 +222,19 @@ class Checkpointer:
             self._remove_replaced()
 
     def _remove_replaced(self) -> None:
-        wanted = set(self._parts)
+        """Removes the checkpoints that have only objects which a newer one has for all ranks."""
+        wanted = set(chain(*self._objects_by_rank))
         for checkpoint in self._store.checkpoints():
-            lacks_own = any(manifest.metadata.get("lacks_own") for manifest in checkpoint.manifests)
-            names = {OPTIMIZER} if lacks_own else checkpoint.names
-            if not wanted & names:
+            ranks = zip(self._objects_by_rank, cycle(checkpoint.manifests))
+            lacking = {name for names, manifest in ranks for name in names if name not in manifest.objects}
+            if wanted <= lacking:
                 self._store.remove(checkpoint)
-            wanted -= names
+            wanted &= lacking
 
     def _check_room(self, size: int) -> None:
         """Raises OSError unless all learners can write so much and still leave room for the weights."""
         session, replica, folder = self._session, self._replica, self._store.path
-        learners = int(os.environ.get("DILOCO_SHARE", "0/1").rpartition("/")[2])
+        learners = int(variable("DILOCO_SHARE", "0/1").rpartition("/")[2])
         writers = learners * (session.ranks.size if self._ranks_differ() else 1)
         needed = writers * size + _SPARED_BYTES * sum(one.tensor.numel() for one in replica.parameters)
         folder.mkdir(parents=True, exist_ok=True)

@@ -97,6 +97,13 @@ def test_an_island_keeps_its_state_if_one_rank_fails_and_the_other_is_stuck(sync
     assert first["at"] == second["at"] - 100 in (4, 8)  # The own objects are those of a sync.
 
 
+def test_an_own_object_that_one_rank_cannot_store_at_the_end_keeps_its_earlier_state(syncer, island, tmp_path):
+    live = syncer(**SETTINGS, mode="lockstep")
+    island(live, "a", "ddp", 2, steps=10, out=str(tmp_path), loses_data=1).every("closed")
+    first, second = island(live, "a", "ddp", 2, out=str(tmp_path)).every("recovered")
+    assert first["step"] == 10 and first["at"] == second["at"] - 100 in (4, 8)
+
+
 def test_a_stored_sample_in_which_one_rank_lacks_its_own_objects_opens(syncer, island, tmp_path):
     shutil.copytree(Path(__file__).parents[2] / "released/standby-1", tmp_path / "state/learners")
     other = island(live := syncer(**SETTINGS), "b", "alone", 1, steps=10)  # A new run would start fresh.

@@ -95,6 +95,12 @@ def test_a_learner_that_is_dropped_without_close_stores_its_state(start):
     assert_equal(start().moments(), moments)
 
 
+def test_an_empty_share_variable_counts_as_unset(start, monkeypatch):
+    monkeypatch.setenv("DILOCO_SHARE", "")
+    (learner := start().train(2)).opt.close()
+    assert_equal(start().moments(), learner.moments())
+
+
 def test_a_compiled_step_is_known_to_have_ended(start):
     learner = start()
     learner.opt.step = torch.compile(learner.opt.step, backend="eager")

@@ -26,10 +26,12 @@ def recovering(
     dies_after: int = 0,
     out: str = "",
     fails: int | None = None,
+    loses_data: int | None = None,
     **options: Any,
 ) -> None:
     """Recovers, trains so many steps, then steps without gradients, which leaves the state as it is, until it is
-    drained. `dies_after`: objects that it gives before SIGKILL. The rank `fails` raises after the training."""
+    drained. `dies_after`: objects that it gives before SIGKILL. The rank `fails` raises after the training.
+    With `loses_data` all ranks close then, and that one cannot tell its position."""
     if out:
         os.environ["DILOCO_RUN_DIR"] = out
     model = shard(make_model(how), how)
@@ -53,6 +55,11 @@ def recovering(
                 backward(model, data.take(), how)
             if step == steps:
                 say("trained", **state())
+                if Here.rank == loses_data:
+                    data.state_dict = lambda: 1 / 0
+                if loses_data is not None:
+                    opt.close(finish=True)
+                    return say("closed")
                 if Here.rank == fails:
                     with suppress(ZeroDivisionError), opt:
                         raise ZeroDivisionError
