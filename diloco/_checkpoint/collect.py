@@ -6,8 +6,10 @@ import glob
 import json
 import os
 import shutil
+import threading
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import wait
 from contextlib import closing
 from fnmatch import fnmatchcase
 from functools import partial
@@ -16,11 +18,13 @@ from typing import Any
 
 from diloco._base import config, shard_status
 from diloco._base.arguments import address, path, seconds, text
-from diloco._base.interruptible import interruptible
+from diloco._base.interruptible import interruptible, started
 from diloco._base.light import light
 from diloco._checkpoint.atomic import sync, write_hashed
 from diloco._checkpoint.client import Client, Request
 from diloco._checkpoint.snapshot import FORMAT, write_index
+
+_KEEP_ALIVE_S = 1.0  # A shard drops its cut after a silent minute, and a large fragment may take longer to write.
 
 
 def snapshot(
@@ -126,17 +130,31 @@ class _Collector:
 
     def _store_weights(self, cut: dict[str, Any]) -> list[dict[int, int]]:
         """Writes a state directory. Returns how far each fragment contains each incarnation."""
-        merged = []
+        merged, reading, done = [], threading.Lock(), threading.Event()
 
         def pieces_of(shard: int, name: str) -> Iterator[tuple[int, bytes]]:
-            self._shards[shard].ask(Request(f"snapshot/{name}"))
-            return ((piece.size, piece.data) for piece in self._shards[shard].pieces())
+            with reading:
+                self._shards[shard].ask(Request(f"snapshot/{name}"))
+                yield from ((piece.size, piece.data) for piece in self._shards[shard].pieces())
+
+        def keep_alive_while_writing() -> None:
+            while not done.wait(_KEEP_ALIVE_S):
+                if reading.acquire(blocking=False):
+                    try:
+                        self._keep_alive()
+                    finally:
+                        reading.release()
 
         def stored(table: list[tuple[int, int]]) -> None:
             merged.append(dict(table))
             self._progress(f"fragment {len(merged)} of {len(cut['versions'])}")
 
-        light.store_snapshot(len(self._shards), pieces_of, json.dumps(cut), str(self._draft), stored)
+        keeping_alive = started(keep_alive_while_writing)
+        try:
+            light.store_snapshot(len(self._shards), pieces_of, json.dumps(cut), str(self._draft), stored)
+        finally:
+            done.set()
+            wait([keeping_alive])
         while len(self._shards) > 1:  # The learners' state comes through the first shard.
             self._shards.pop().close()
         return merged

@@ -212,6 +212,17 @@ def test_a_learner_that_does_not_answer_is_named_and_the_copies_are_given_back(r
     assert meanwhile(lambda: run_snapshot(live.endpoint, tmp_path / "t", 30.0, None, None), a.step, still.step) == 0
 
 
+def test_the_syncer_hears_of_a_collector_that_waits_for_its_disk(syncer, trainer, tmp_path, monkeypatch):
+    def slow_disk(_):
+        heard.clear()
+        assert heard.wait(100)
+
+    heard, give_credit = threading.Event(), Client._give_credit
+    monkeypatch.setattr(Client, "_give_credit", lambda client: give_credit(client) or heard.set())
+    trainer(live := syncer(**SETTINGS), "a")
+    assert len(diloco.snapshot(live.endpoint, tmp_path / "s", progress=slow_disk, learners="none")["versions"]) == 2
+
+
 def test_what_fails_leaves_no_folder(syncer, trainer, nobody, tmp_path):
     live = syncer(**SETTINGS)
     target = tmp_path / "snapshots" / "s"
