@@ -45,10 +45,12 @@ class Checkpointer:
     """Decides what to store and when.
 
     All ranks make it and call it together, except for close(). Failures become warnings. `trained` counts the tokens of
-    the learner's earlier incarnations.
+    the learner's earlier incarnations. `sync_every` is None if the syncer has not answered.
     """
 
-    def __init__(self, session: Session, replica: Replica, run: RunDirectory, trained: int) -> None:
+    def __init__(
+        self, session: Session, replica: Replica, run: RunDirectory, trained: int, sync_every: int | None
+    ) -> None:
         self._session, self._replica, self._trained, own = session, replica, trained, replica.state.own
         self._store = Store(run.learner_states / session.learner_id)
         incarnation = session.ranks.of_leader(lambda: uuid.uuid4().hex)
@@ -58,7 +60,7 @@ class Checkpointer:
         # The run itself keeps the positions of its loaders.
         self._due_at = {name: 0.0 for name, holder in own.items() if not isinstance(holder, KeptPosition)}
         self._every = (
-            session.ranks.of_leader(self._sync_interval) if any(session.ranks.gather(bool(self._due_at))) else 0
+            min(_MOST_STEPS, sync_every or _MOST_STEPS) if any(session.ranks.gather(bool(self._due_at))) else 0
         )
         self._watches = [_StepWatch(one) for one in inner_ones(replica.state.optimizer)]
         self._thread: threading.Thread | None = None
@@ -131,11 +133,6 @@ class Checkpointer:
             self._thread.join()
 
     # ---- on the training thread ----
-
-    def _sync_interval(self) -> int:
-        with suppress(ConnectionError, ValueError):
-            return min(_MOST_STEPS, int(self._session.status()["settings"]["sync_every"]))
-        return _MOST_STEPS
 
     def _may_replace(self) -> bool:
         """Returns False if the learner has never had the run's weights, to which its stored state belongs."""

@@ -7,11 +7,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diloco._base.config import launched
+from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._checkpoint.snapshot import learner_checkpoint, read_index, verify
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.session import Session
-from diloco._learner.parts.trained import counted_steps, tokens_of_earlier_lives
+from diloco._learner.parts.trained import counted_steps
 from diloco._learner.recovery import candidates
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.from_donor import Donated, all_are_far, load_from_donors
@@ -32,14 +33,16 @@ class Recovered(NamedTuple):
     checkpointer: Checkpointer | None
 
 
-class _Snapshots(NamedTuple):
-    """What rank 0 finds out about the snapshots, and about the syncer that may have begun from one."""
+class _Survey(NamedTuple):
+    """Holds what rank 0 has found on the disk and in the syncer's status."""
 
     stored: list[Stored]
-    fault: str = ""  # of the one that the script has named
+    fault: str = ""  # It keeps the learner from starting.
+    trained: int = 0  # tokens of this learner's id
+    written_off: int = 0  # of those
     mode: str = ""
+    sync_every: int | None = None
     momentum_cleared: bool = False
-    written_off: int = 0  # tokens of this learner's id
 
 
 def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> Recovered:
@@ -48,13 +51,10 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     _check_stages(session, state)
     wait_for_weights(learner, patience_s)
     run = of_this_learner()
-    trained, checkpoints = ranks.of_leader(lambda: _find_checkpoints(session, run))
-    if any(Stored(*one).is_current for one in checkpoints):
-        named = None  # It may stay in a job script when the snapshot is long gone.
-    snapshots = _Snapshots(*ranks.of_leader(lambda: _find_snapshots(session, run, named)))
-    if snapshots.fault:
-        raise ValueError(snapshots.fault)
-    stored = [Stored(*one) for one in (*checkpoints, *snapshots.stored)]
+    survey = _Survey(*ranks.of_leader(lambda: _survey(session, run, named)))
+    if survey.fault:
+        raise ValueError(survey.fault)
+    stored = [Stored(*one) for one in survey.stored]
     situation = Situation(
         session.learner_id,
         stored,
@@ -67,15 +67,16 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     if isinstance(source, Stored) and source.is_snapshot and source.is_current:
         checkpoint = learner_checkpoint(Path(source.path), source.learner)
         # Like the outer momentum, the unmerged work was made at the old learning rate.
-        keeps_work = not snapshots.momentum_cleared
+        keeps_work = not survey.momentum_cleared
         replay = restore_unmerged(
-            session, learner.replica, checkpoint, snapshots.mode, snapshots.written_off, keeps_work=keeps_work
+            session, learner.replica, checkpoint, survey.mode, survey.written_off, keeps_work=keeps_work
         )
         index = read_index(checkpoint.path)
         if ranks.rank == 0 and (others := sorted({*index["learners"], *index["missing"]} - {source.learner})):
             at_close.callback(RollCall(session, others, checkpoint.path, patience_s).close)
-    checkpointer = Checkpointer(session, learner.replica, run, trained) if run else None
+    checkpointer = Checkpointer(session, learner.replica, run, survey.trained, survey.sync_every) if run else None
     result = _report(session, state, plan, donated)
+    # It asks again, because the run has gone on while the state was loaded.
     if (counted := ranks.of_leader(lambda: counted_steps(session))) is not None:
         # A snapshot that the script names gives it the `own` objects of that step too.
         if isinstance(old := plan.schedule, Stored) and not (old.is_current or old.is_named or stored_offset is None):
@@ -143,40 +144,58 @@ def _report(session: Session, state: State, plan: RestorePlan, donated: Donated)
     return Recovery("fresh", 0, donated.donors)
 
 
-def _find_checkpoints(session: Session, run: RunDirectory | None) -> tuple[int, list[Stored]]:
-    """Returns the tokens of the learner's earlier incarnations, and the checkpoints that it could use."""
-    if run is None:
-        return 0, []
-    trained = None
-    with suppress(ConnectionError, ValueError):
-        trained = tokens_of_earlier_lives(session)
-    return trained or 0, candidates.in_checkpoints(run, session.learner_id, trained, session.warn)
+def _survey(session: Session, run: RunDirectory | None, named: Path | None) -> _Survey:
+    """Lists the stored states, and asks the syncer once for all that is needed to choose among them."""
+    name, status = session.learner_id, None
+    if run or named:
+        with suppress(ConnectionError, ValueError):
+            status = session.status()
+    trained = status["trained"].get(name, 0) if status else 0  # This incarnation has made no step yet.
+    stored = candidates.in_checkpoints(run, name, trained if status else None, session.warn) if run else []
+    if any(one.is_current for one in stored):
+        named = None  # It may stay in a job script when the snapshot is long gone.
+    try:
+        stored += _find_snapshots(session, run, named, status)
+    except ValueError as error:
+        return _Survey([], str(error))
+    if status is None:
+        return _Survey(stored)
+    return _Survey(
+        stored,
+        trained=trained,
+        written_off=trained - status["counted_tokens"].get(name, 0),
+        mode=status["mode"],
+        sync_every=int(status["settings"]["sync_every"]),
+        momentum_cleared=bool(status["snapshot"].get("momentum_cleared")),
+    )
 
 
-def _find_snapshots(session: Session, run: RunDirectory | None, named: Path | None) -> _Snapshots:
+def _find_snapshots(
+    session: Session, run: RunDirectory | None, named: Path | None, status: Status | None
+) -> list[Stored]:
+    """Lists the learner's states in snapshots. Raises ValueError if the one that the script names cannot be used."""
     folders, is_named = candidates.snapshot_folders(run, named, session.warn)
     if not folders:
-        return _Snapshots([])
+        return []
     try:
         if not session.has_global_weights():
             raise ValueError(
                 f"snapshot '{folders[0]}' needs the run's weights, and they have not arrived; start the syncer at "
                 f"{session.syncer} with --from-snapshot, or raise patience_s"
             )
-        status = session.status()
-        stored = [
-            one._replace(is_named=is_named) for one in candidates.in_snapshots(folders, session.learner_id, status)
-        ]
+        if status is None:
+            raise ValueError(f"snapshot '{folders[0]}' needs the status of {session.syncer}, and none came; try again")
+    except ValueError as error:
         if is_named:
-            candidates.check_named(folders[0], session.syncer, status, session.native.stats()["versions"], session.warn)
-            for one in stored:
-                verify(folders[0], one.learner)
-    except (ValueError, ConnectionError) as error:
-        if not is_named:
-            candidates.warn_of_unusable(session.warn, error)
-        return _Snapshots([], str(error) if is_named else "")
-    written_off = status["trained"].get(session.learner_id, 0) - status["counted_tokens"].get(session.learner_id, 0)
-    return _Snapshots(stored, "", status["mode"], bool(status["snapshot"].get("momentum_cleared")), written_off)
+            raise
+        candidates.warn_of_unusable(session.warn, error)
+        return []
+    stored = [one._replace(is_named=is_named) for one in candidates.in_snapshots(folders, session.learner_id, status)]
+    if is_named:
+        candidates.check_named(folders[0], session.syncer, status, session.native.stats()["versions"], session.warn)
+        for one in stored:
+            verify(folders[0], one.learner)
+    return stored
 
 
 def check_travels(name: str, holder: Any) -> None:
