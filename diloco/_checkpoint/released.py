@@ -61,9 +61,8 @@ def _of_parts(folder: Path) -> list[Manifest]:
         fields = read_fields(folder / f"part-{rank}.json", 1)
         part = Object(folder / f"part-{rank}.safetensors", str(fields["sha256"]))
         manifest = _of_learner(part) if folder.name.startswith("state@") else Manifest({WEIGHTS: part}, fields, ranks)
-        manifests.append(
-            manifest._replace(generation=round(1000 * float(fields["time"])))
-        )  # That time never went back.
+        generation = round(1000 * float(fields["time"]))  # That time never went back.
+        manifests.append(manifest._replace(generation=generation))
     return manifests
 
 

@@ -7,6 +7,7 @@ import sys
 import time
 from contextlib import ExitStack
 from datetime import timedelta
+from typing import Any
 
 import torch
 from torch._C._distributed_c10d import AllgatherOptions
@@ -18,6 +19,7 @@ from diloco._learner import exit
 from diloco._learner.late_load import LateLoads
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.goodput import describe
+from diloco._learner.parts.session import Session
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.keeper import Keeper
 from diloco._model.island import Island
@@ -55,22 +57,14 @@ class Closing:
         It has finished training, unless an error or a signal makes it leave. Before the end of a budget only `finish`
         shows that, since a script may also close its learner in order to be restarted.
         """
-        freely = not (self._session.closed or sys.exc_info()[1] or self._leave_within_s is not None)
-        tells = freely and launched()
-        if (
-            tells
-            and not self.sees_the_end()
-            and (finish or (self._session.progress.steps and not self._session.budget()[1]))
-        ):
-            report("finished", self._session)
+        session = self._session
+        freely = not (session.closed or sys.exc_info()[1] or self._leave_within_s is not None)
+        tells = freely and launched() and not self.sees_the_end()
+        if tells and (finish or (session.progress.steps and not session.budget()[1])):
+            report("finished", session)
         self.close(flush_s, finish)
         # A wrong count may end the script's loop before a step can raise.
-        if (
-            freely
-            and finish
-            and self._session.syncer
-            and "[refused-tokens]" in (refusal := self._session.native.refusal())
-        ):
+        if freely and finish and session.syncer and "[refused-tokens]" in (refusal := session.native.refusal()):
             raise with_code("refused-tokens", ValueError(refusal))
 
     def sees_the_end(self) -> bool:
@@ -108,62 +102,47 @@ class Closing:
         self._session.closed = True
 
     def _close(self, flush_s: float, finish: bool) -> None:
-        context = self._context
-        first, self._session.closed = not self._session.closed, True
-        start = time.perf_counter()
+        context, session = self._context, self._session
+        if session.closed:  # An earlier call may have been interrupted.
+            session.native.close(flush_s)
+            session.write_log()
+            return
+        session.closed, start = True, time.perf_counter()
         try:
-            if first:  # The last merges then store the last positions.
-                self._session.readers.close()
-            if finish and first:
+            session.readers.close()  # The last merges then store the last positions.
+            if finish:
                 self._finish(flush_s)
-                while self._session.readers.unsent_reports and self._session.native.stats()["state"] not in (
-                    "away",
-                    "connecting",
-                ):
-                    self._session.readers.unsent_reports.popitem()[1]()
+                while session.readers.unsent_reports and session.native.stats()["state"] not in ("away", "connecting"):
+                    session.readers.unsent_reports.popitem()[1]()
                 flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
                 if self.keeper:  # After the goodbye the run may end, and the site would download what it has not kept.
                     self.keeper.close()
-            if first and context.telemetry.metrics:
-                flush_s = max(min(_GOODBYE_S, flush_s), flush_s - context.telemetry.metrics.close(flush_s))
-            if first and context.uploader:  # The exit checkpoint needs the other half of the time.
+            if metrics := context.telemetry.metrics:
+                flush_s = max(min(_GOODBYE_S, flush_s), flush_s - metrics.close(flush_s))
+            if context.uploader:  # The exit checkpoint needs the other half of the time.
                 begun = time.perf_counter()
                 context.uploader.close(flush_s / 2)
                 flush_s -= min(flush_s / 2, time.perf_counter() - begun)
-            self._session.native.close(flush_s)
+            session.native.close(flush_s)
         finally:
-            if first and self.keeper:
+            if self.keeper:
                 self.keeper.close()
-        if first:
-            context.timing.closed(start, self._waited_s)
-        self._session.write_log()
-        if first and os.getpid() == self._session.pid:
+        context.timing.closed(start, self._waited_s)
+        session.write_log()
+        if os.getpid() == session.pid:
             self._replica.weights.close()
             context.telemetry.first_inputs.close()
             self._loads.close()
-            self._replica.untrained.look(self._session.warn, at_values=finish)
+            self._replica.untrained.look(session.warn, at_values=finish)
             self.at_close.close()
-            stats = context.stats()
-            tail = stats["tokens_outstanding"]
-            if stats.get("epoch") == 0 and self._session.ranks.rank == 0:  # without a syncer there are no epochs
-                self._session.warn(
-                    "never-joined",
-                    f"closed without ever having joined the syncer at {self._session.syncer}"
-                    + (f", so none of its {stats['steps']} steps were merged" if stats["steps"] else ""),
-                )
-            if finish and tail == 0 and (self._session.ranks.island is None or self._session.ranks.rank == 0):
-                logger.info("[%s] closed; no work is left to merge", self._session.learner_id)
-            elif self._session.ranks.island is None or self._session.ranks.rank == 0:
-                fate = "were not merged yet; what was delivered will be" if finish else "are not merged"
-                logger.info(
-                    "[%s] closed; the last %d tokens (summed over fragments) %s", self._session.learner_id, tail, fate
-                )
-            logger.info("[%s] %s", self._session.learner_id, describe(stats["goodput"]))
+            _log_summary(session, context.stats(), finish)
 
     def _finish(self, within_s: float) -> None:
-        """Delivers the trained weights, then leaves the global weights in the model. The local weights stay while any
-        of their updates is unmerged, so that a checkpoint loses nothing."""
-        context, weights, deadline = self._context, self._replica.weights, time.monotonic() + within_s
+        """Delivers the trained weights, then leaves the global weights in the model.
+
+        The local weights stay while any of their updates is unmerged, so that a checkpoint loses nothing.
+        """
+        weights, deadline = self._replica.weights, time.monotonic() + within_s
         with weights.finishing():
             # The other ranks wait in vain for one that returns here, within their time limit, and keep their weights.
             if not weights.may_use("the steps since the last contribution are not delivered"):
@@ -173,32 +152,42 @@ class Closing:
             weights.trust()  # the adoptions that follow are not a swap
             merged = False
             try:
-                before = self._session.waited_s(self._session.native.stats())
-                with context.adopting():
-                    together = context.deliver(within_s, stays=self._leave_within_s is None)
-                stats = self._session.native.stats()
-                self._waited_s = self._session.waited_s(stats) - before
-                if not together:
-                    if (
-                        self._session.progress.steps > 0
-                        and self._session.ranks.island is None
-                        and self._leave_within_s is None
-                    ):
-                        self._session.warn(
-                            "work-not-delivered",
-                            "close(finish=True) could not deliver the last steps, so the model keeps its local "
-                            "weights. Expected a learner that is still in the run, and the thread that made its steps",
-                        )
-                    return
-                merged = self._session.ranks.rank > 0 or (
-                    self._session.ever_adopted() and stats["tokens_outstanding"] == 0
-                )
-                if self._session.ranks.island is not None:
-                    merged = _on_all_ranks(
-                        self._session.ranks.island, merged, max(_AGREE_S, deadline - time.monotonic())
-                    )
+                merged = self._deliver(within_s, deadline)
             finally:
                 weights.finished(take_global=merged)
+
+    def _deliver(self, within_s: float, deadline: float) -> bool:
+        """Sends the last steps, and returns whether all work of all ranks is merged."""
+        session, stays = self._session, self._leave_within_s is None
+        before = session.waited_s(session.native.stats())
+        with self._context.adopting():
+            delivered = self._context.deliver(within_s, stays)
+        stats, island = session.native.stats(), session.ranks.island
+        self._waited_s = session.waited_s(stats) - before
+        if not delivered:
+            if session.progress.steps > 0 and island is None and stays:
+                session.warn(
+                    "work-not-delivered",
+                    "close(finish=True) could not deliver the last steps, so the model keeps its local "
+                    "weights. Expected a learner that is still in the run, and the thread that made its steps",
+                )
+            return False
+        merged = session.ranks.rank > 0 or (session.ever_adopted() and stats["tokens_outstanding"] == 0)
+        return _on_all_ranks(island, merged, max(_AGREE_S, deadline - time.monotonic())) if island else merged
+
+
+def _log_summary(session: Session, stats: dict[str, Any], finish: bool) -> None:
+    name, tail = session.learner_id, stats["tokens_outstanding"]
+    if stats.get("epoch") == 0 and session.ranks.rank == 0:  # without a syncer there are no epochs
+        lost = f", so none of its {stats['steps']} steps were merged" if stats["steps"] else ""
+        session.warn("never-joined", f"closed without ever having joined the syncer at {session.syncer}{lost}")
+    if session.ranks.island is None or session.ranks.rank == 0:
+        if finish and tail == 0:
+            logger.info("[%s] closed; no work is left to merge", name)
+        else:
+            fate = "were not merged yet; what was delivered will be" if finish else "are not merged"
+            logger.info("[%s] closed; the last %d tokens (summed over fragments) %s", name, tail, fate)
+    logger.info("[%s] %s", name, describe(stats["goodput"]))
 
 
 def _on_all_ranks(island: Island, holds: bool, within_s: float) -> bool:

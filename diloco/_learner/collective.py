@@ -122,11 +122,11 @@ class CollectiveRuntime(Runtime):
         replica.buffers.write()
         self._reconnect, self._control = connect, control
         super().__init__(CollectiveContext(session, replica, timing))
-        self._native = cast(_C.CollectiveLearner, self.session.native)
+        self._native = cast(_C.CollectiveLearner, session.native)
         self._compare_frozen()
         timing.joined()
-        self.session.write_log()
-        logger.info("[%s] %s", self.session.learner_id, self._native.describe())
+        session.write_log()
+        logger.info("[%s] %s", session.learner_id, self._native.describe())
 
     def _compare_frozen(self) -> None:
         untrained = self.replica.untrained
@@ -145,48 +145,46 @@ class CollectiveRuntime(Runtime):
 
         A run that began without buffers continues without them.
         """
-        buffers = self.replica.untrained.buffers
+        session, replica = self.session, self.replica
+        buffers = replica.untrained.buffers
         saved = {name for names in state["plan"] for name in names}
         with all_come("load their state"):
             without = bool(buffers) and all(gather(self._control, not any(one.name in saved for one in buffers)))
         if not without:
             return self._native.load(state)
-        kept = [parameter.real.detach().to("cpu", copy=True) for parameter in self.replica.parameters]
+        kept = [parameter.real.detach().to("cpu", copy=True) for parameter in replica.parameters]
         native = self._reconnect([])
         try:
             exact = cast(_C.CollectiveLearner, native).load(state)
         except ValueError:
-            for parameter, values in zip(self.replica.parameters, kept, strict=True):
+            for parameter, values in zip(replica.parameters, kept, strict=True):
                 parameter.real.data.copy_(values)
             raise
-        self.session.native, self._native = native, cast(_C.CollectiveLearner, native)
-        self.session.warn(
+        session.native, self._native = native, cast(_C.CollectiveLearner, native)
+        session.warn(
             "buffers-local",
             f"buffers stay local, because the run began without them: {name_list(b.name for b in buffers)}",
         )
         if not self.loads.loaded:  # else the model has those of its checkpoint
-            self.replica.buffers.put(self._first_buffers)
-        self.replica.buffers.clear()
+            replica.buffers.put(self._first_buffers)
+        replica.buffers.clear()
         return exact
 
     def state_dict(self) -> dict[str, Any]:
-        state = self._native.save()
-        with self.replica.weights.trained():
-            weights = (
-                trained_weights(self.replica)
-                if self.replica.weights.may_use(NOT_SAVED)
-                else self.replica.anchors.state_dict(aliases=False)
-            )
+        replica, state = self.replica, self._native.save()
+        with replica.weights.trained():
+            is_trained = replica.weights.may_use(NOT_SAVED)
+            weights = trained_weights(replica) if is_trained else replica.anchors.state_dict(aliases=False)
             state["local"] = {name: tensor.clone() for name, tensor in weights.items()}
         stats = self.context.stats()
-        return (
-            counters_only(stats["total_steps"], stats["total_tokens"]) | {"collective": state} | self._saved_buffers()
-        )
+        counters = counters_only(stats["total_steps"], stats["total_tokens"])
+        return counters | {"collective": state} | self._saved_buffers()
 
     def state_together(self, pending_tokens: int, full: bool) -> dict[str, Any]:
         return self.state_dict() | {"pending_tokens": pending_tokens}  # nothing of it is sharded
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        session = self.session
         check_format(state_dict)
         if "collective" not in state_dict:
             raise ValueError(
@@ -197,12 +195,12 @@ class CollectiveRuntime(Runtime):
         exact = self._load_native(state)
         self._load_buffers(state_dict.get("buffers", {}) if exact else {})
         now = self._native.stats()
-        self.session.progress.before.steps = int(state_dict["steps"]) - now["steps"]
-        self.session.progress.before.tokens = int(state_dict["tokens"]) - now["tokens"]
-        self.session.write_log()
+        session.progress.before.steps = int(state_dict["steps"]) - now["steps"]
+        session.progress.before.tokens = int(state_dict["tokens"]) - now["tokens"]
+        session.write_log()
         if not exact:
-            ranks = self.session.ranks
-            self.session.warn(
+            ranks = session.ranks
+            session.warn(
                 "work-dropped",
                 f"the state of rank {state['rank']} of {state['ranks']} is loaded on rank {ranks.rank} of "
                 f"{ranks.size}: training continues from the global weights of step {state['clock']}; updates that "

@@ -91,29 +91,30 @@ class Constants:
         return is_first or (bool(_ROTARY.search(buffer.name)) and is_computed(buffer.tensor))
 
     def _report(self) -> None:
-        stages = self._session.ranks.island.model.stage_of if self._session.ranks.island else [0]
-        if stages.index(stages[self._session.ranks.rank]) != self._session.ranks.rank:
+        session, ranks = self._session, self._session.ranks
+        stages = ranks.island.model.stage_of if ranks.island else [0]
+        if stages.index(stages[ranks.rank]) != ranks.rank:
             return
         sizes = [
             f"{name} {[*one.shape]} {one.real.float().abs().nan_to_num(posinf=1).mean():.2g}"
             for name, one in self._changed.items()
         ]
-        self._session.described["constants"] = (
+        session.described["constants"] = (
             f"changed ({zlib.crc32(str(sorted(sizes)).encode()):08x})" if sizes else "original"
         )
-        why_not = self._store(self._uploader, self._session.ranks.rank)
+        why_not = self._store()
         if names := [*self._changed, *self._dropped]:
             text = f"the script's constant buffers {name_list(names)} replace those that the run began with"
             remedy = f". The export keeps the old ones, because {why_not}; save learner.global_state_dict()"
-            self._session.warn("script-changed", text + remedy * bool(why_not))
+            session.warn("script-changed", text + remedy * bool(why_not))
 
-    def _store(self, uploader: Uploader | None, rank: int) -> str:
-        """Returns why it could not, or ""."""
-        if not uploader:
+    def _store(self) -> str:
+        """Writes and uploads the file. Returns why it could not, or ""."""
+        if not (uploader := self._uploader):
             return "this learner has no directory of a launch"
         tensors = {name: one.detach().cpu().contiguous().clone() for name, one in self._changed.items()}
         try:
-            file = uploader.folder() / f"constants-{rank}.safetensors"
+            file = uploader.folder() / f"constants-{self._session.ranks.rank}.safetensors"
             if tensors or self._dropped:
                 file.parent.mkdir(parents=True, exist_ok=True)
                 with replacing(file) as draft:

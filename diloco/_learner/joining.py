@@ -49,10 +49,8 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     if island:
         untrained.buffers = island.buffers
     constants = Constants(untrained, reshaped)
-    fixed = digests(
-        untrained.frozen + constants.computed(), untrained.masks, island.gather if island else lambda own: [own]
-    )
     session = Session(Ranks(island), syncer, keys)
+    fixed = digests(untrained.frozen + constants.computed(), untrained.masks, session.ranks.gather)
     replica = Replica(session, model, parameters, untrained)
     session.open(connector.native(island, untrained.buffers, fixed))
     context = LearnerContext(session, replica, timing)

@@ -266,39 +266,32 @@ class Runtime:
 
     def _saved_buffers(self) -> dict[str, Any]:
         """Returns the checkpoint's entry with the synchronised buffers that are not sharded."""
-        shared = {buffer for buffer, _ in self.replica.anchors.of_buffers() if not is_sharded(buffer.tensor)}
+        replica = self.replica
+        shared = {buffer for buffer, _ in replica.anchors.of_buffers() if not is_sharded(buffer.tensor)}
         if not shared:
             return {}
-        with self.replica.weights.trained():
-            return {
-                "buffers": {buffer.name: values for buffer, values in self.replica.buffers.copies() if buffer in shared}
-            }
+        with replica.weights.trained():
+            return {"buffers": {buffer.name: values for buffer, values in replica.buffers.copies() if buffer in shared}}
 
     def _load_buffers(self, saved: Mapping[str, Tensor]) -> None:
         """Loads the saved buffers, and gives the others their global values."""
-        values = [
-            (buffer, saved.get(buffer.name, anchor), anchor) for buffer, anchor in self.replica.anchors.of_buffers()
-        ]
-        self.replica.buffers.put(
-            (buffer, own if own.shape == anchor.shape else anchor) for buffer, own, anchor in values
-        )
+        replica = self.replica
+        values = [(buffer, saved.get(buffer.name, anchor), anchor) for buffer, anchor in replica.anchors.of_buffers()]
+        replica.buffers.put((buffer, own if own.shape == anchor.shape else anchor) for buffer, own, anchor in values)
 
     def state_together(self, pending_tokens: int, full: bool) -> dict[str, Any]:
         return save_together(self.session, self.replica, pending_tokens, full=full)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        context, buffers = self.context, {}
+        context, session, buffers = self.context, self.session, {}
         self.tokens_to_repeat = 0
         if isinstance(state_dict, dict):  # load() refuses anything else
             state_dict = dict(state_dict)
             buffers = state_dict.pop("buffers", {})
         with context.adopting():
             replay = load(context, state_dict)
-        restored = "weights" in state_dict and self.session.ranks.of_leader(self.session.has_global_weights)
-        if restored:
-            versions = self.session.ranks.of_leader(
-                lambda: [list(version) for version in self.session.native.stats()["versions"]]
-            )
+        if "weights" in state_dict and session.ranks.of_leader(session.has_global_weights):
+            versions = session.ranks.of_leader(lambda: [list(one) for one in session.native.stats()["versions"]])
             self._load_buffers(buffers if versions == replay.account["versions"] else {})
             self.loads.accept()
         self._replay(replay)
@@ -307,7 +300,7 @@ class Runtime:
     def recover(
         self, shared: Mapping[str, Stateful], own: Mapping[str, Stateful], snapshot: Path | None, patience_s: float
     ) -> Recovery:
-        context, timing = self.context, self.context.timing
+        context, session, closing, timing = self.context, self.session, self.closing, self.context.timing
         for name, holder in [*shared.items(), *own.items()]:
             check_travels(name, holder)
         self.replica.state.hold(shared, own)
@@ -315,9 +308,7 @@ class Runtime:
         try:
             self.loads.settle()
             with context.adopting():
-                result, replay, self.closing.at_close, self.closing.checkpointer = recover(
-                    context, snapshot, patience_s
-                )
+                result, replay, closing.at_close, closing.checkpointer = recover(context, snapshot, patience_s)
             if self._constants is not None:
                 self._constants.look(for_the_last_time=False)
             self.loads.accept()
@@ -326,23 +317,22 @@ class Runtime:
         finally:
             self.replica.weights.rewritten()
         self.loads.due = True
-        continue_loaders(self.session, self.replica.state.own)
+        continue_loaders(session, self.replica.state.own)
         timing.recovered(time.perf_counter() - timing.blocked_s - start)
         if result.source != "fresh":
             self.tokens_to_repeat = 0
-            self.session.progress.before.steps = result.step - self.session.progress.steps
+            session.progress.before.steps = result.step - session.progress.steps
             whose = name_list(result.learners)
-            logger.info(
-                "[%s] recovered at step %d (%s: %s)", self.session.learner_id, result.step, result.source, whose
-            )
+            logger.info("[%s] recovered at step %d (%s: %s)", session.learner_id, result.step, result.source, whose)
         return result
 
     def _replay(self, replay: Replay) -> None:
+        session = self.session
         self.replica.weights.rewritten()
         with self.replica.weights.replaying():
             for tokens in replay.steps:
-                self._carried = self.step(tokens if self.session.ranks.rank == 0 else 0, 0.0).reset
-        uncounted = self.session.native.tokens_under_way(self.session.write_log)
-        now = self.session.native.stats()
-        self.session.progress.before.steps = int(replay.account["steps"]) - now["steps"]
-        self.session.progress.before.tokens = int(replay.account["tokens"]) - now["tokens"] - uncounted
+                self._carried = self.step(tokens if session.ranks.rank == 0 else 0, 0.0).reset
+        uncounted = session.native.tokens_under_way(session.write_log)
+        now = session.native.stats()
+        session.progress.before.steps = int(replay.account["steps"]) - now["steps"]
+        session.progress.before.tokens = int(replay.account["tokens"]) - now["tokens"] - uncounted

@@ -20,9 +20,7 @@ def tokens_before_restart(session: Session) -> int:
 
 
 def _is_new_or_away(session: Session) -> bool:
-    stats = session.native.stats()
-    is_new = session.has_global_weights() and not any(merges for _, merges in stats["versions"])
-    return is_new or stats["state"] not in ("training", "joining")
+    return session.run_is_new() or session.native.stats()["state"] not in ("training", "joining")
 
 
 def warn_if_starting_over(session: Session, optimizer: torch.optim.Optimizer | None, earlier_tokens: int) -> None:

@@ -1,7 +1,7 @@
 """Islands: several processes that train one copy of a model together and are one learner. Each holds some of the
 elements of every parameter; ranks that hold the same are replicas, and the first of them exchanges for the others.
 
-  DDP                       everything on every rank: rank 0 exchanges, or each rank some rows (_dist/split.py)
+  DDP                       everything on every rank: rank 0 exchanges, or each rank some rows (dist/split.py)
   FSDP2, tensor parallel    DTensors with shards: every rank exchanges its own
   HSDP                      the first replica of every shard exchanges
   pipeline stages           each stage has tensors of its own, spread over its ranks in any of these ways

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 from diloco._model.island import Island
@@ -27,3 +27,7 @@ class Ranks:
     def gather(self, value: _T) -> list[_T]:
         """Returns the values of all ranks."""
         return self.island.gather(value) if self.island else [value]
+
+    def union(self, names: Iterable[str]) -> dict[str, None]:
+        """Returns the names that any rank gives, as an ordered set."""
+        return dict.fromkeys(name for own in self.gather(list(names)) for name in own)

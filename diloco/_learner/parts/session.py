@@ -46,6 +46,10 @@ class Session:
         stats = self.native.stats()
         return stats["state"] == "training" and all(epoch > 0 for epoch, _ in stats["versions"])
 
+    def run_is_new(self) -> bool:
+        """Returns whether the learner has the global weights, and no round has changed them. Call it on rank 0."""
+        return self.has_global_weights() and not any(merges for _, merges in self.native.stats()["versions"])
+
     def ever_adopted(self) -> bool:
         """Returns whether the anchors are global weights, which they remain while the syncer is away."""
         stats = self.native.stats()

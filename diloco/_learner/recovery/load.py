@@ -246,7 +246,7 @@ def _put_back(
     ]
     weights = [part_of(state["weights"][parameter.name], parameter) for parameter in replica.parameters]
     names = [parameter.name for parameter in replica.parameters]
-    moved = _on_any_rank(session, [n for n, a, b in zip(names, now, anchors, strict=True) if not torch.equal(a, b)])
+    moved = session.ranks.union([n for n, a, b in zip(names, now, anchors, strict=True) if not torch.equal(a, b)])
     worked = {n for n, a, b in zip(names, anchors, weights, strict=True) if not torch.equal(a.to(b), b)}
     dropped = []
     own = replica.anchors.local_parameters()  # nobody merges them
@@ -260,9 +260,4 @@ def _put_back(
             if parameter.name in worked:
                 dropped.append(parameter.name)
         parameter.real.copy_(value)
-    return list(_on_any_rank(session, dropped))
-
-
-def _on_any_rank(session: Session, names: list[str]) -> dict[str, None]:
-    """Returns the names that any rank gives, in order. Collective."""
-    return dict.fromkeys(name for own in session.ranks.gather(names) for name in own)
+    return list(session.ranks.union(dropped))

@@ -58,7 +58,7 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     situation = Situation(
         session.learner_id,
         stored,
-        run_is_new=ranks.of_leader(lambda: _run_is_new(session)),
+        run_is_new=ranks.of_leader(session.run_is_new),
         resumed_at=state.resumed_at,
         donors_are_far=bool(stored) and ranks.of_leader(lambda: all_are_far(session, patience_s)),
     )
@@ -219,7 +219,3 @@ def _check_stages(session: Session, state: State) -> None:
                 f"shared, the same parameter groups; rank 0 has {first}, rank {rank} has {other}. Resume such a "
                 "pipeline from its own checkpoint"
             )
-
-
-def _run_is_new(session: Session) -> bool:
-    return session.has_global_weights() and not any(n for _, n in session.native.stats()["versions"])

@@ -27,13 +27,8 @@ _TENSORS = ("anchors", "weights")
 
 def save(session: Session, replica: Replica) -> dict[str, Any]:
     """Returns this rank's state."""
-    own = {"format": FORMAT, "rank": session.ranks.rank, "ranks": session.ranks.size}
-    return (
-        own
-        | account_of_rank(session)
-        | {"anchors": _anchors(replica, short=True)}
-        | _work(session, replica, together=False)
-    )
+    own = {"format": FORMAT, "rank": session.ranks.rank, "ranks": session.ranks.size} | account_of_rank(session)
+    return own | {"anchors": _anchors(replica, short=True)} | _work(session, replica, together=False)
 
 
 def account_of_rank(session: Session, settled: Sequence[int] = ()) -> dict[str, Any]:
@@ -189,12 +184,10 @@ def _check_own(session: Session, replica: Replica, state: dict[str, Any]) -> Non
             )
     for parameter in replica.parameters:
         for kind in _TENSORS:
-            _check_part(session, replica, parameter, state[kind][parameter.name], saver, int(state.get("ranks", 1)))
+            _check_part(session, parameter, state[kind][parameter.name], saver, int(state.get("ranks", 1)))
 
 
-def _check_part(
-    session: Session, replica: Replica, parameter: Parameter, saved: Tensor, saver: int | None, savers: int
-) -> None:
+def _check_part(session: Session, parameter: Parameter, saved: Tensor, saver: int | None, savers: int) -> None:
     """Raises ValueError unless the saved part of a DTensor is this rank's."""
     if not is_sharded(saved):
         return

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -46,7 +46,7 @@ class StateLoader:
 
     def __init__(self, state: State, ranks: Ranks, warn: Warn) -> None:
         self._state, self._warn = state, warn
-        self._rank, self._ranks, self._gather = ranks.rank, ranks.size, ranks.gather
+        self._ranks, self._rank = ranks, ranks.rank
         self._verified: set[Object] = set()
 
     def load_optimizer(self, source: Stored) -> dict[str, Any]:
@@ -55,7 +55,7 @@ class StateLoader:
         with self._on_all_ranks(source):
             checkpoint = self._open(source, {OPTIMIZER, SCHEDULE})
             parts = [unpack(one.file) for one in checkpoint.objects(OPTIMIZER)]
-            first = self._rank if len(parts) == self._ranks and not source.is_snapshot else 0
+            first = self._rank if len(parts) == self._ranks.size and not source.is_snapshot else 0
             schedule: dict[str, Any] = unpack(checkpoint.objects(SCHEDULE)[first].file)
         with self._on_all_ranks(source, is_intact=True):
             moments = self._own_share(parts[first:] + parts[:first])  # Where replicas differ, the first one counts.
@@ -79,22 +79,22 @@ class StateLoader:
         """Gives each own object its state from the first source that has it for all ranks."""
         waiting, faults = dict(self._state.own), {}
         for source in sources:
-            if not (names := self._of_any_rank(waiting)):
+            if not (names := self._ranks.union(waiting)):
                 break
             try:
                 saved, ranks = self._read_own(source, names)
             except UnusableError as error:
                 warn_of_unusable(self._warn, error)
                 continue
-            lacking = self._of_any_rank(waiting.keys() - saved.keys())
+            lacking = self._ranks.union(waiting.keys() - saved.keys())
             for name, holder in list(waiting.items()):
                 is_ours = isinstance(holder, KeptPosition | FrameworkState)  # These suit any number of ranks.
-                if name not in lacking and (is_ours or ranks == self._ranks):
+                if name not in lacking and (is_ours or ranks == self._ranks.size):
                     self._load_one(name, saved[name], source)
                     del waiting[name]
                 elif not is_ours:
                     why = f"the learner had {counted(ranks, 'rank')} then"
-                    faults[name] = source, why if ranks != self._ranks else "nothing was saved under that name"
+                    faults[name] = source, why if ranks != self._ranks.size else "nothing was saved under that name"
             if source.is_snapshot:
                 break  # Older snapshots would take long to verify, and have no other objects.
         for name in waiting.keys() & faults.keys():
@@ -132,7 +132,7 @@ class StateLoader:
         path = Path(source.path)
         checkpoint = learner_checkpoint(path, source.learner) if source.is_snapshot else read_checkpoint(path)
         for name in names:
-            for one in checkpoint.objects(name)[self._rank :: self._ranks]:
+            for one in checkpoint.objects(name)[self._rank :: self._ranks.size]:
                 if one not in self._verified and (fault := one.fault()):
                     raise ValueError(fault)
                 self._verified.add(one)
@@ -147,9 +147,6 @@ class StateLoader:
                 moments |= self._state.fitted({name: found})
         return moments
 
-    def _of_any_rank(self, names: Iterable[str]) -> set[str]:
-        return {name for of_rank in self._gather(list(names)) for name in of_rank}
-
     @contextmanager
     def _on_all_ranks(self, source: Stored, *, is_intact: bool = False) -> Iterator[None]:
         """Turns an error of any rank into an UnusableError on all."""
@@ -159,5 +156,5 @@ class StateLoader:
         except (OSError, ValueError, LookupError) as error:
             verdict = "does not fit" if is_intact else "cannot be used"
             fault = f"learner '{source.learner}' of {place_of(source)} {verdict}: {error}"
-        for text in filter(None, self._gather(fault)):
+        for text in filter(None, self._ranks.gather(fault)):
             raise UnusableError(text, source, is_intact)

@@ -47,7 +47,7 @@ class Weights:
         buffer_anchors: BufferAnchors,
         warn: Warn,
     ) -> None:
-        self._mirrored, self._buffer_anchors = buffers, buffer_anchors
+        self._buffers, self._buffer_anchors = buffers, buffer_anchors
         self._model, self._parameters, self._anchors, self._warn = model, parameters, anchors, warn
         self._mastered = [parameter for parameter in parameters if parameter.working is not None]
         _masters.check_agreement(self._mastered, "before the first step")
@@ -174,8 +174,8 @@ class Weights:
             raise RuntimeError(self._refusal)
         self._guard.trained = None  # until the boundary ends, every change is an adoption
         self._steps += 1
-        if self._mirrored.active:
-            self._mirrored.read()
+        if self._buffers.active:
+            self._buffers.read()
         if self.copies.due(self._steps) and not self.replays:
             self._look_at_masters(now)
         if self._undo is not None and (undone := self._undo.stepped(now)):
@@ -186,7 +186,7 @@ class Weights:
     def after_boundary(self, *, adopted: bool) -> None:
         now = self._latest
         if adopted:
-            self._mirrored.write()
+            self._buffers.write()
             self.propagate(self._adopted_ones() if self.copies.places else None)
             now = self._sampler.take()
             if self._undo is not None:
@@ -253,8 +253,7 @@ class Weights:
         return self._guard.swapped(lossy=bool(groups_with_modes(self.copies.optimizer)))
 
     def may_use(self, consequence: str) -> bool:
-        """Returns whether the parameters have their trained values. If not, a warning names them and the `consequence`.
-        """
+        """Returns whether the parameters have their trained values. If not, a warning names them and the `consequence`."""
         if names := self.swapped():
             self._warn(
                 "weights-swapped",
@@ -313,7 +312,7 @@ class Weights:
     def _keep(self) -> _Kept:
         for parameter in self._parameters:
             parameter.follow()
-        return _Kept(self._parameters, self._mirrored, groups_with_modes(self.copies.optimizer))
+        return _Kept(self._parameters, self._buffers, groups_with_modes(self.copies.optimizer))
 
     def _set_aside(self) -> None:
         self._drop_caches()
@@ -331,7 +330,7 @@ class Weights:
         for parameter, values in self._anchors():
             for tensor in _holders(parameter):
                 tensor.copy_(values)
-        self._mirrored.put(self._buffer_anchors())
+        self._buffers.put(self._buffer_anchors())
 
     def _drop_caches(self) -> None:
         """Drops the weights that autocast has converted and FSDP2 has gathered for the next forward pass."""
@@ -344,7 +343,7 @@ class _Kept:
     """A copy of the weights in host memory, with the optimizer's modes that belong to them."""
 
     def __init__(self, parameters: list[Parameter], buffers: Buffers, groups: list[dict[str, Any]]) -> None:
-        self._mirrored, self._copies = buffers, buffers.copies()
+        self._buffers, self._copies = buffers, buffers.copies()
         self._values = [(p, [tensor.to("cpu", copy=True) for tensor in _holders(p)]) for p in parameters]
         self._modes = [(group, group["train_mode"]) for group in groups]
 
@@ -353,11 +352,11 @@ class _Kept:
             parameter.follow()
             for tensor, values in zip(_holders(parameter), kept, strict=True):
                 tensor.copy_(values)
-        self._mirrored.put(self._copies)
+        self._buffers.put(self._copies)
         for group, mode in self._modes:
             group["train_mode"] = mode
 
 
 def _holders(parameter: Parameter) -> list[Tensor]:
-    """Writes to these leave the version counters alone, so a graph that awaits its backward pass stays valid."""
+    """Returns views that leave the version counters alone, so a graph that awaits its backward pass stays valid."""
     return [parameter.real.data] + ([] if parameter.working is None else [local(parameter.working).data])
