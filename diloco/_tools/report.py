@@ -16,7 +16,7 @@ from diloco._base.display.command import CommandError
 
 
 def check_writable(option: str, path: str) -> None:
-    """CommandError if it is not. Leaves no file behind and an existing one as it is."""
+    """Raises CommandError unless the file can be written. It leaves the disk as it was."""
     if path == "-":
         raise CommandError(f"{option} - cannot be written: standard output has the progress; choose a file")
     existed = Path(path).exists()
@@ -58,7 +58,7 @@ def save_picture(figure: Any, path: str) -> None:
 
 
 def write_json(report: dict[str, Any], file: str | None, indent: int = 2) -> None:
-    """`file` is the value of --json: a path, "-" for standard output, or None for no report."""
+    """Writes the report. `file` is the value of --json: a path, "-" for standard output, or None for no report."""
     if file == "-":
         print(json.dumps(report, indent=indent))
     elif file:
@@ -66,7 +66,7 @@ def write_json(report: dict[str, Any], file: str | None, indent: int = 2) -> Non
 
 
 def finite(value: Any) -> Any:
-    """NaN and infinity are no JSON: null."""
+    """Replaces NaN and infinity, which JSON lacks, by None."""
     if isinstance(value, dict):
         return {key: finite(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
@@ -79,7 +79,7 @@ def command_line() -> str:
 
 
 def common(schema: str, command: str, seed: int) -> dict[str, Any]:
-    """The keys of every report: schema, command, commit, machine, seed, software."""
+    """Returns the keys of every report: schema, command, commit, machine, seed, software."""
     return {
         "schema": schema,
         "command": command,
@@ -91,7 +91,7 @@ def common(schema: str, command: str, seed: int) -> dict[str, Any]:
 
 
 def commit() -> str:
-    """Of the checkout the package runs from; "" when it is installed from a wheel."""
+    """Returns the commit of the checkout that the package runs from, or "" if it is installed from a wheel."""
     folder = Path(__file__).resolve().parents[2]
     if not (folder / ".git").exists():
         return ""

@@ -13,8 +13,11 @@ from diloco._model.values.forms import Stored, restored
 
 
 def write_safetensors(path: Path, weights: Iterable[Stored]) -> None:
-    """Each tensor once, in its parameter's dtype. Other names of a tied one are in the metadata, as
-    `safetensors.torch.save_model` has them and `load_model` wants them. One tensor at a time is in memory twice."""
+    """Writes each tensor once, in its parameter's dtype.
+
+    Other names of a tied one are in the metadata, as `safetensors.torch.save_model` has them and `load_model` wants
+    them. One tensor at a time is in memory twice.
+    """
     by_name = {name: (tensor, getattr(torch, dtype), aliases) for name, tensor, aliases, dtype in restored(weights)}
     head, places = lay_out(
         {name: (dtype, tensor.shape) for name, (tensor, dtype, _) in by_name.items()},

@@ -27,7 +27,7 @@ from diloco.cli.stop import stop
 
 
 def _exit_with(status: int, **_: object) -> None:
-    """Every command returns its exit status."""
+    """Exits with the status that a command has returned."""
     raise typer.Exit(status)
 
 

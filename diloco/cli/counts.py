@@ -13,7 +13,7 @@ from diloco._base.light import light
 
 
 class CountsGroup(TyperGroup):
-    """The class of each group of commands."""
+    """Lets the integer options of a group's commands take counts like 1e9."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         name, command, rest = super().resolve_command(ctx, args)

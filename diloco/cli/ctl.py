@@ -57,7 +57,7 @@ def give(
 
 
 def _arguments(order: str, what: list[str]) -> tuple[dict[str, str], str]:
-    """Settings, and the name of a learner."""
+    """Parses the words after a command into settings and the id of a learner."""
     if order == "set":
         return settings_from("set", what or [""]), ""
     if order in ("drain", "readmit"):

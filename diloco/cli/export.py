@@ -105,7 +105,7 @@ def _template_of_syncer(source: str, reach: Callable[[], Target], draft: Path) -
 
 @contextmanager
 def _with_constants(source: str, target: Target, model: ModelFile, file: Path) -> Iterator[Draft]:
-    """A draft that gets the site's changed constants, or else the syncer's. Those arrive beside the weights."""
+    """Yields a draft that gets the site's changed constants, or else the syncer's. Those arrive beside the weights."""
     if (own := _extra_files_in(source)) and (extra_files_of(own) or not has_joined(Path(source))):
         with drafted(model, file, own) as draft:
             yield draft
@@ -185,7 +185,7 @@ def _has_weights(folder: Path) -> bool:
 
 
 def _stored_weights(run: RunDirectory) -> Path | None:
-    """Where a stopped run has its newest weights. At a joined site that is the model that it last fetched."""
+    """Returns where a stopped run has its newest weights. At a joined site that is the model that it last fetched."""
     model, state = run.path / "model.safetensors", run.path / "state"
     if has_joined(run.path):
         return model if model.exists() else None

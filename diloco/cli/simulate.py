@@ -119,7 +119,7 @@ def _run(
 
 
 def many(events: int, seed: int, values: bool) -> dict[str, Any]:
-    """Scenario after scenario; a line now and then when it takes long. Ctrl-C ends it within a second or so."""
+    """Simulates scenarios until there are enough events, in chunks, so that Ctrl-C ends it within about a second."""
     from diloco._model.native import _C
 
     progress = Progress(events)
@@ -134,7 +134,7 @@ def many(events: int, seed: int, values: bool) -> dict[str, Any]:
 
 
 def add(total: dict[str, Any], part: dict[str, Any]) -> dict[str, Any]:
-    """Two reports as one."""
+    """Combines two reports."""
     steps = sum(r["share_of_steps_and_heartbeats"] * r["events"] for r in (total, part))
     out = {
         key: total[key] + part[key] for key in ("events", "scenarios", "merges", "violations", "cpu_s", "simulated_s")
@@ -147,12 +147,12 @@ def add(total: dict[str, Any], part: dict[str, Any]) -> dict[str, Any]:
 
 
 def histogram(counts: dict[str, int]) -> str:
-    """The most frequent first."""
+    """Formats the counts, with the most frequent first."""
     return ", ".join(f"{kind} {count}" for kind, count in sorted(counts.items(), key=lambda item: -item[1]))
 
 
 def text(report: dict[str, Any]) -> str:
-    """The report for people."""
+    """Formats the report for a terminal."""
     lines = [
         f"{report['events']} events in {report['scenarios']} scenarios from seed {report['seed']}: "
         f"{report['merges']} merges, {sum(report['faults'].values())} faults, "

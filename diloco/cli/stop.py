@@ -17,7 +17,10 @@ from diloco.status import status
 
 
 def _is_paused(out: Path) -> bool:
-    """By a user, who may have wanted to keep bad updates out. The launcher pauses only when the run is ending."""
+    """Returns whether a user has paused merging, perhaps to keep bad updates out.
+
+    The launcher pauses only when the run is ending.
+    """
     with suppress(ConnectionError, ValueError):
         syncer = target.find(str(out), None, None)
         view = view_of(status(syncer.address, key_file=syncer.key_file, syncer_key_file=syncer.syncer_key_file))

@@ -38,7 +38,9 @@ def has_joined(run: Path) -> bool:
 
 
 def find(given: str, key_file: str | None, syncer_key_file: str | None, timeout_s: float = ANSWER_S) -> Target:
-    """The keys in a directory replace those of the environment, but not those that are given here.
+    """Finds the syncer of an address or of a run's directory.
+
+    The keys in a directory replace those of the environment, but not those that are given here.
 
     Raises ValueError if `given` is neither an address nor a run, and ConnectionError if that run does not answer.
     """
@@ -61,7 +63,10 @@ def find(given: str, key_file: str | None, syncer_key_file: str | None, timeout_
 
 
 def _launch_in(run: Path) -> _Launch | None:
-    """None unless a launcher may be running. One that crashed has left its record behind, perhaps half written."""
+    """Returns the record of a launcher that may be running, or None.
+
+    One that crashed has left its record behind, perhaps half written.
+    """
     try:
         record = json.loads(config.document(run / "launch.json", "file"))
         if record["host"] == socket.gethostname() and not Path("/proc", str(record["pid"])).exists():

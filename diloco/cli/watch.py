@@ -63,7 +63,7 @@ def _redraw(views: Iterator[View], console: Console) -> None:
 
 
 def _print_lines(views: Iterator[View], console: Console) -> None:
-    """For a log: a line when the limit or a learner's state changes, and otherwise every ten seconds."""
+    """Prints a line for a log when the limit or a learner's state changes, and otherwise every ten seconds."""
     before, due = None, 0.0
     for view in views:
         states = ", ".join(f"{learner['id']} {learner['state']}" for learner in view["learners"])
@@ -101,7 +101,7 @@ def _progress(view: View) -> str:
 
 
 def _figures(view: View) -> list[tuple[str, str, str]]:
-    """The name of each, its present value, and its key in the history."""
+    """Returns the name of each metric, its present value, and its key in the history."""
     now = view["history"][-1]
     rates = [now["bytes_in_per_s"], now["bytes_out_per_s"]]
     interval = f"{_number(now['effective_sync_every'], ',.0f')} steps (sync_every = {view['sync_every']})"
@@ -115,7 +115,7 @@ def _figures(view: View) -> list[tuple[str, str, str]]:
 
 
 def _resampled(history: Sequence[View]) -> list[View]:
-    """The points at the _CELLS + 1 borders of the cells."""
+    """Returns the points at the _CELLS + 1 borders of the cells."""
     borders = (history[-1]["at_s"] * (border / _CELLS) for border in range(_CELLS + 1))
     return [next(point for point in history if point["at_s"] >= at) for at in borders]
 
@@ -154,7 +154,7 @@ def _learners(view: View) -> Table:
 
 
 def _state_in(timeline: Sequence[tuple[float, str]], start: float, end: float) -> str:
-    """The worst state of a cell, so that a short stall stays visible in a long run."""
+    """Returns the worst state of a cell, so that a short stall stays visible in a long run."""
     begun = [(at, state) for at, state in timeline if at <= end]
     states = [state for at, state in begun if at > start] or [state for _, state in begun[-1:]]
     return next((state for state in reversed(_MARKS) if state in states), "")

@@ -148,7 +148,7 @@ class VirtualCluster:
         self.cluster.partition_learner(learner, cut_off)
 
     def poison(self, learner: int) -> None:
-        """Its parameters become NaN at its next step."""
+        """Makes the learner's parameters NaN at its next step."""
         self._not_in_callback()
         self.cluster.poison(learner)
 
@@ -177,7 +177,7 @@ class VirtualCluster:
         return self.cluster.learner_alive(learner)
 
     def status(self) -> dict[str, Any] | None:
-        """What `diloco status --json` shows; None while the syncer is dead."""
+        """Returns what `diloco status --json` shows, or None while the syncer is dead."""
         text = self.cluster.status_json()
         return json.loads(text) if text else None
 
@@ -222,7 +222,7 @@ class VirtualCluster:
         return self.cluster.steps(learner)
 
     def longest_hold(self, learner: int) -> float:
-        """Lockstep: the longest wait at a boundary, in virtual seconds."""
+        """Returns the learner's longest wait at a boundary in lockstep, in virtual seconds."""
         return self.cluster.longest_hold(learner)
 
     def merged_fraction(self, learner_id: str) -> float:
@@ -251,7 +251,7 @@ class VirtualCluster:
         return total
 
     def fragments(self) -> list[tuple[list[str], int]]:
-        """Names of the tensors and number of elements of each fragment, as the syncer has planned them."""
+        """Returns the names of the tensors and number of elements of each fragment, as the syncer has planned them."""
         return [([self._names[i] for i in tensors], numel) for tensors, numel in self.cluster.fragments()]
 
     def peak_payload_bytes(self) -> int:
@@ -259,11 +259,11 @@ class VirtualCluster:
         return self.cluster.peak_payload_bytes()
 
     def parameters(self, learner: int) -> dict[str, Tensor]:
-        """A copy of a learner's parameters; empty while it is dead."""
+        """Returns a copy of a learner's parameters, which is empty while it is dead."""
         return dict(zip(self._names, self.cluster.parameters(learner), strict=False))
 
     def global_parameters(self) -> dict[str, Tensor]:
-        """A copy of the syncer's weights; empty until it has some."""
+        """Returns a copy of the syncer's weights, which is empty until it has some."""
         return dict(zip(self._names, self.cluster.global_parameters(), strict=False))
 
     def check(self) -> list[str]:
@@ -329,14 +329,14 @@ class VirtualCluster:
         return tokens
 
     def _let_go(self, learner: int) -> None:
-        """The arrays of a life end with it: whoever still has its module keeps a copy of the values."""
+        """Gives a learner's module a copy of its values, because the native arrays end with the incarnation."""
         held = self._held[learner]
         for tensor in held.values() if isinstance(held, dict) else held.parameters():
             tensor.data = tensor.data.clone()
         self._held[learner], self._copied[learner] = {}, []
 
     def _account(self, learner: int) -> Ledger:
-        """Processed and discarded, of this life and those before it."""
+        """Returns the processed and discarded tokens of all of a learner's incarnations."""
         stats = self.cluster.stats(learner)
         before = self._past[learner]
         total = Ledger(processed=before.processed, discarded=dict(before.discarded))

@@ -54,7 +54,7 @@ class Merge:
 
 @dataclass
 class Ledger:
-    """A learner's tokens over all its lives, summed over fragments: merged + discarded + open = processed.
+    """Sums a learner's tokens over its incarnations and fragments, so that merged + discarded + open = processed.
 
     `open` is what may still be merged, on the way or waiting; after a death that is `lost`, unless it was merged later.
     """

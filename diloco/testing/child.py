@@ -34,7 +34,7 @@ class ProcessError(AssertionError):
 
 
 class Place(Protocol):
-    """Where a process runs: something that turns a command into one run there (hosts.Host)."""
+    """Turns a command into one that runs elsewhere, as hosts.Host does."""
 
     def command(self, argv: Sequence[str]) -> list[str]: ...
 
@@ -56,7 +56,7 @@ class Started(Protocol):
 
 
 class Forks(Protocol):
-    """What can start a command as a fork, or answers None (fork_server.ForkServer)."""
+    """Starts a command as a fork if it can, as fork_server.ForkServer does."""
 
     env: dict[str, str]
 
@@ -79,7 +79,7 @@ def describe_exit(returncode: int | None) -> str:
 
 
 def child_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """The caller's environment without DILOCO_* (settings must not leak into tests), one thread per library."""
+    """Returns the caller's environment with one thread per library, and no DILOCO_* setting to leak into a test."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("DILOCO_")}
     env["PYTHONUNBUFFERED"] = "1"
     env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(_PACKAGE_ROOT), env.get("PYTHONPATH")]))
@@ -89,7 +89,7 @@ def child_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
 
 
 class Process:
-    """One child process. `events`: the JSON objects it printed on stdout, one a line, in order.
+    """Runs one child process. `events` has the JSON objects that it has printed on stdout, one a line, in order.
 
     An `event_pipe` is a second source of events: the write end of a pipe whose path (/dev/fd/N) replaces the text
     "{event_pipe}" in argv; its lines are also appended to `event_copy`, as those of stderr are to `stderr_copy`.
@@ -180,7 +180,7 @@ class Process:
         self._threads.append(thread)
 
     def mark(self) -> int:
-        """Position after the last event so far, for wait_for(start=...)."""
+        """Returns the position after the last event so far, for wait_for(start=...)."""
         with self._changed:
             return len(self.events)
 
@@ -192,7 +192,7 @@ class Process:
         timeout_s: float = DEADLINE_S,
         start: int = 0,
     ) -> Event:
-        """The first event of this name, from position `start` on, for which `where` holds; blocks until it is there."""
+        """Waits for the first event of this name, from position `start` on, for which `where` holds."""
         what = f"event {event!r}" + (" with the asked condition" if where else "")
 
         def matches(found: Event) -> bool:
@@ -201,7 +201,7 @@ class Process:
         return self._wait(self.events, matches, what, timeout_s, start)
 
     def wait_line(self, text: str, *, stream: str = "stderr", timeout_s: float = DEADLINE_S, start: int = 0) -> str:
-        """The first line that contains `text`."""
+        """Waits for the first line that contains `text`."""
         lines = self.stderr_lines if stream == "stderr" else self.stdout_lines
         return self._wait(lines, lambda line: text in line, f"{text!r} on {stream}", timeout_s, start)
 
@@ -228,7 +228,7 @@ class Process:
         raise ProcessError(f"waited for {what} from {self.name}, which {problem}\n{self.tail()}")
 
     def tail(self, lines: int = 25) -> str:
-        """The last lines of its output, for failure messages."""
+        """Returns the last lines of its output, for failure messages."""
         with self._changed:
             parts = [f"--- {self.name} (pid {self.pid}) {describe_exit(self._popen.poll())}: {' '.join(self.argv)}"]
             for stream, text, count in (
@@ -259,7 +259,7 @@ class Process:
         return self._popen.poll()
 
     def wait(self, timeout_s: float = DEADLINE_S) -> int:
-        """Exit status, or minus the signal's number. Its output is complete once this returns."""
+        """Waits for the exit status, or minus the signal's number. Its output is complete once this returns."""
         try:
             code = self._popen.wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -272,7 +272,7 @@ class Process:
         self._popen.send_signal(number)
 
     def kill(self) -> int:
-        """SIGKILL; returns the wait status as subprocess gives it (-9)."""
+        """Sends SIGKILL, and returns the status as subprocess gives it (-9)."""
         self._popen.send_signal(signal.SIGKILL)
         return self.wait()
 
@@ -280,7 +280,7 @@ class Process:
         self._popen.send_signal(signal.SIGTERM)
 
     def pause(self) -> None:
-        """SIGSTOP; returns once the process has really stopped."""
+        """Sends SIGSTOP, and waits until the process has really stopped."""
         self._popen.send_signal(signal.SIGSTOP)
         while not _stopped(self.pid):  # Only a parent can wait for that, and a fork's parent is its server.
             with suppress(subprocess.TimeoutExpired):
@@ -302,7 +302,7 @@ class Process:
                 self._popen.stdin.close()
 
     def memory_bytes(self, field: str = "VmRSS") -> int:
-        """Resident memory; field "VmHWM" for its highest value so far."""
+        """Returns the resident memory, or with the field "VmHWM" its highest value so far."""
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
             if line.startswith(field + ":"):
                 return int(line.split()[1]) * 1024
@@ -320,7 +320,7 @@ class Process:
 
 
 def _stopped(pid: int) -> bool:
-    """Whether all its threads are stopped."""
+    """Returns whether all its threads are stopped."""
     try:
         threads = [Path(f"/proc/{pid}/task/{thread}/stat").read_text() for thread in os.listdir(f"/proc/{pid}/task")]
     except (FileNotFoundError, ProcessLookupError):

@@ -31,7 +31,10 @@ _libc = ctypes.CDLL(None)
 
 
 def main() -> None:
-    """Arguments: the descriptor on which orders come, and modules to import. Only forks return from here."""
+    """Serves fork requests.
+
+    Its arguments are the descriptor on which they come, and modules to import. Only forks return from here.
+    """
     orders = socket.socket(fileno=int(sys.argv[1]))
     for module in sys.argv[2:]:
         importlib.import_module(module)
@@ -143,7 +146,10 @@ def _run(words: list[str]) -> None:
 
 
 def _run_and_end_quickly(words: list[str]) -> None:
-    """A program that ends with an exception or a message is left to the interpreter."""
+    """Runs a program and skips the interpreter's teardown.
+
+    A program that ends with an exception or a message is left to the interpreter.
+    """
     status = 0
     try:
         _run(words)

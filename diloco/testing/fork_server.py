@@ -29,7 +29,9 @@ _READ_AT_START = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "TZ", "OMP_", "MKL_
 
 
 class ForkServer:
-    """Pass it as `forks=` to a Process. Its forks die with it, and it dies with the thread that made it.
+    """Starts Python processes quickly, as forks of one that has imported torch.
+
+    Pass it as `forks=` to a Process. Its forks die with it, and it dies with the thread that made it.
 
     `preload`: modules that it imports beside torch and diloco; they must not start threads. The first step of any
     optimizer would import the default one. `env`: more variables, for it and every Process that is given it.
@@ -76,7 +78,7 @@ class ForkServer:
         place: Place | None,
         pass_fds: Sequence[int],
     ) -> Fork | None:
-        """For Process: the running fork, or None if `argv` needs an ordinary start."""
+        """Starts a fork for a Process, or returns None if `argv` needs an ordinary start."""
         wanted = child_environment(env)
         changes = {name: wanted.get(name) for name in {*wanted, *self._environment}}
         changes = {name: value for name, value in changes.items() if value != self._environment.get(name)}
@@ -114,7 +116,7 @@ def _is_plain_python(argv: Sequence[str]) -> bool:
 
 
 class Fork:
-    """What Process needs of a subprocess.Popen, for a child of the server.
+    """Offers what Process needs of a subprocess.Popen, for a child of the server.
 
     Each fork has a line of its own, a socket. The order goes out on it, the fork answers with its pid once it can be
     signalled, and the server adds the exit status.

@@ -28,7 +28,7 @@ class HostError(RuntimeError):
 
 
 def missing() -> str:
-    """Why hosts cannot be made here, or "" if they can."""
+    """Returns why hosts cannot be made here, or "" if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     absent = sorted({f"{tool} ({package})" for tool, package in _TOOLS.items() if not shutil.which(tool)})
@@ -85,7 +85,7 @@ class Host:
             raise
 
     def command(self, argv: Sequence[str]) -> list[str]:
-        """`argv` as a command that runs in this host, in the same process (exec all the way, so signals arrive)."""
+        """Returns a command that runs `argv` in this host. It stays one process, so signals arrive."""
         inside = list(argv)
         if self.hostname or self.hosts_file:
             shell = 'if [ -n "$1" ]; then hostname "$1"; fi; if [ -n "$2" ]; then mount --bind "$2" /etc/hosts; fi'
@@ -105,7 +105,7 @@ class Host:
         return done.stdout
 
     def run_quietly(self, *argv: str) -> bool:
-        """run() whose failure is an answer."""
+        """Runs a command in this host, and returns whether it has succeeded."""
         try:
             self.run(*argv)
         except (HostError, OSError):
@@ -117,7 +117,7 @@ class Host:
         return self._fd >= 0
 
     def iptables(self, *argv: str) -> str:
-        """iptables, by whichever of its two back ends this kernel offers."""
+        """Runs iptables, by whichever of its two back ends this kernel offers."""
         try:
             return self.run(self._iptables, "-w", "5", *argv)
         except HostError:
@@ -137,7 +137,7 @@ class Host:
         return _in_thread(enter)
 
     def socket(self, kind: int = socket.SOCK_DGRAM) -> socket.socket:
-        """A socket of this host, usable from any thread of the caller."""
+        """Opens a socket of this host, usable from any thread of the caller."""
         return self.call(lambda: socket.socket(socket.AF_INET, kind))
 
     def close(self) -> None:

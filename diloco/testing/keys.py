@@ -16,7 +16,7 @@ _MONITOR = "monitor"  # asks for the status
 
 
 class Keys:
-    """What `diloco keygen` makes for a syncer and these learners, and an allow-list with all of them."""
+    """Makes keys for a syncer and these learners, as `diloco keygen` does, and an allow-list with all of them."""
 
     def __init__(self, folder: str | os.PathLike[str], *learners: str) -> None:
         from diloco._base.light import light
@@ -33,7 +33,7 @@ class Keys:
             file.writelines((self.folder / f"{name}.public").read_text(encoding="utf-8") for name in learners)
 
     def files(self, learner: str = _MONITOR) -> dict[str, str]:
-        """Keyword arguments of a learner, and of diloco.status()."""
+        """Returns the key files as keyword arguments of a learner or of diloco.status()."""
         return {
             "key_file": str(self.folder / f"{learner}.secret"),
             "syncer_key_file": str(self.folder / "syncer.public"),

@@ -28,7 +28,7 @@ _numbers = itertools.count(1)
 
 @dataclass(frozen=True)
 class Shape:
-    """One direction of a link. rate_mbit None: as fast as it goes. loss, reorder: probabilities per packet."""
+    """Describes one direction of a link. A `rate_mbit` of None is unlimited. `loss` and `reorder` are per packet."""
 
     rate_mbit: float | None = None
     queue_ms: float = 50.0  # how long a packet may wait for the rate before it is dropped
@@ -94,7 +94,7 @@ class _End:
 
 
 class Link:
-    """Made by connect(); see the module. `a` and `b` are the hosts in the order given there."""
+    """Connects the hosts `a` and `b`, in the order in which connect() was given them."""
 
     def __init__(self, a: Host, b: Host, shape: Shape, back: Shape) -> None:
         self.a, self.b = a, b
@@ -136,7 +136,7 @@ class Link:
             raise ValueError("this link was made without delay, jitter or reordering; make it with a small delay_ms")
 
     def address(self, host: Host) -> str:
-        """This host's address on the link."""
+        """Returns this host's address on the link."""
         return self._end(host).address
 
     def device(self, host: Host) -> str:
@@ -149,14 +149,14 @@ class Link:
         raise ValueError(f"host {host.name} is not at either end of this link")
 
     def change(self, *, to: Host | None = None, **values: Any) -> None:
-        """New values (names of Shape) from now on, for what travels towards host `to`, or for both directions."""
+        """Changes fields of the Shape of what travels towards host `to`, or of both directions."""
         for name, receiver in (("a", self.b), ("b", self.a)):
             if to is None or to is receiver:
                 self._shapes[name] = replace(self._shapes[name], **values)
         self._apply()
 
     def unplug(self, *, to: Host | None = None) -> None:
-        """Everything arriving at host `to` (default: at either end) vanishes without a trace: a pulled cable."""
+        """Drops everything that arrives at host `to`, or by default at either end, like a pulled cable."""
         for end in (self._a, self._b):
             if to is None or to is end.host:
                 end.plug(False)
@@ -166,7 +166,7 @@ class Link:
             end.plug(True)
 
     def stats(self, shapes: dict[str, Any] | None = None) -> dict[str, Any]:
-        """The forwarder's counters of what left a and b: packets, bytes, reordered, dropped. {} on a plain veth."""
+        """Returns the packets, bytes, reordered and dropped packets that left a and b, or {} on a plain veth."""
         if not self._forwarder:
             return {}
         start = self._forwarder.mark()
@@ -203,6 +203,6 @@ def _forwarder_values(shape: Shape) -> dict[str, float]:
 
 
 def connect(a: Host, b: Host, *, back: Shape | None = None, **shape: Any) -> Link:
-    """A link between two hosts. Keywords are those of Shape, for both directions; `back`: another shape for b to a."""
+    """Links two hosts. The keywords are those of Shape, for both directions unless `back` shapes b to a."""
     forth = Shape(**shape)
     return Link(a, b, forth, back or forth)

@@ -17,7 +17,7 @@ _PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 
 
 def syncer_program() -> str:
-    """The native program that belongs to the imported package, else the one on PATH."""
+    """Returns the native program that belongs to the imported package, else the one on PATH."""
     inside = _PACKAGE_ROOT / "diloco" / "bin" / "diloco-syncer"
     found = str(inside) if inside.exists() else shutil.which("diloco-syncer")
     if found is None:
@@ -72,7 +72,7 @@ class SyncerProcess(Process):
         return int(self.endpoint.rsplit(":", 1)[1])
 
     def status(self, timeout_s: float = 30.0) -> Event:
-        """What `diloco status` shows."""
+        """Returns what `diloco status` shows."""
         import diloco
 
         # From inside its host: the address may mean nothing outside.
@@ -96,12 +96,12 @@ class SyncerProcess(Process):
             at = next(i for i in range(at, len(self.events)) if self.events[i] is found) + 1
 
     def stop(self, timeout_s: float = DEADLINE_S) -> int:
-        """SIGTERM; returns the exit status."""
+        """Sends SIGTERM, and returns the exit status."""
         self.terminate()
         return self.wait(timeout_s)
 
     def restart(self, **changes: Any) -> SyncerProcess:
-        """A new syncer on the same port, without any state of the old one, which must have ended."""
+        """Starts a new syncer on the same port, without any state of the old one, which must have ended."""
         if self.running:
             raise ProcessError(f"{self.name} is still running: kill() or stop() it before restart()")
         return SyncerProcess(bind=self.endpoint, **{**self._again, **changes})
@@ -130,7 +130,7 @@ class LearnerProcess(Process):
 
 
 class TinyLearner(LearnerProcess):
-    """diloco.testing.tiny_learner as a process; see its --help for the options."""
+    """Runs diloco.testing.tiny_learner as a process; see its --help for the options."""
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class TinyLearner(LearnerProcess):
         return self.wait_for("step", lambda event: event["step"] >= done + count, timeout_s=timeout_s, start=start)
 
     def last(self, event: str = "step") -> Event:
-        """The newest event of this name."""
+        """Returns the newest event of this name."""
         with self._changed:
             return next(found for found in reversed(self.events) if found.get("event") == event)
 

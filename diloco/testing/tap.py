@@ -35,7 +35,7 @@ MESSAGES = {
 
 @dataclass
 class Hold:
-    """One order to freeze; `connection` is set once it has struck."""
+    """Asks the tap to freeze a connection. `connection` is set once it has struck."""
 
     direction: str
     message: int | None
@@ -64,7 +64,7 @@ class _Way:
         self.silent = False
 
     def headers(self, data: bytes) -> list[tuple[int, int]]:
-        """(offset relative to the start of `data`, type) of the headers that become recognisable with `data`."""
+        """Returns the offset in `data` and the type of each header that becomes recognisable with it."""
         known = len(self.tail)
         text = self.tail + data
         found = []
@@ -107,11 +107,11 @@ class TapConnection:
         self._tap._do(lambda: self._tap._cut(self))
 
     def silence(self, direction: str) -> None:
-        """From now on everything in this direction is read and thrown away, and so is the end of the connection."""
+        """Discards everything in this direction from now on, including the end of the connection."""
         (self.up if direction == "up" else self.down).silent = True
 
     def count(self, direction: str, message: str) -> int:
-        """How many messages of this kind have begun to pass."""
+        """Returns how many messages of this kind have begun to pass."""
         way = self.up if direction == "up" else self.down
         return way.seen.get(MESSAGES[message], 0)
 
@@ -236,7 +236,7 @@ class Tap:
         return connection.forgotten
 
     def _limit(self, connection: TapConnection, direction: str, way: _Way, data: bytes) -> int | None:
-        """How much of `data` may pass before a hold strikes; None: all of it."""
+        """Returns how much of `data` may pass before a hold strikes, or None for all of it."""
         limit = None
         headers = way.headers(data)
         for _, kind in headers:

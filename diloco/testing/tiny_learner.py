@@ -72,7 +72,7 @@ def make_model(width: int, depth: int, seed: int) -> torch.nn.Module:
 
 
 class Task:
-    """Samples of a fixed teacher; `held_out` are never trained on."""
+    """Draws samples of a fixed teacher; `held_out` are never trained on."""
 
     def __init__(self, seed: int, batch: int, held_out: int = HELD_OUT) -> None:
         self.teacher = make_model(16, 1, seed=12345).requires_grad_(False)
@@ -98,7 +98,7 @@ def held_out_loss(model: torch.nn.Module, task: Task) -> float:
 
 
 def fingerprint(model: torch.nn.Module) -> float:
-    """A number that differs if any parameter does (as far as doubles go)."""
+    """Returns a number that differs if any parameter does (as far as doubles go)."""
     with torch.no_grad():
         return sum(
             float((p.double().flatten() * torch.arange(1, p.numel() + 1, dtype=torch.float64)).sum())
@@ -107,7 +107,7 @@ def fingerprint(model: torch.nn.Module) -> float:
 
 
 class InnerClock:
-    """Time inside the inner optimizer's own step, to tell it from DiLoCo's."""
+    """Measures the time inside the inner optimizer's own step, to tell it from DiLoCo's."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.seconds = self._began = 0.0
@@ -122,7 +122,7 @@ class InnerClock:
 
 
 class Commands:
-    """Lines on stdin. `report`: what "idle" tells."""
+    """Reads commands from stdin. `report` returns what the command "idle" prints."""
 
     def __init__(self) -> None:
         self.ended = False

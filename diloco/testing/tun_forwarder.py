@@ -32,7 +32,7 @@ _BATCH = 64  # packets read from one device before the other one gets its turn
 
 
 class Direction:
-    """One way: packets read from `source` are written to `target` when they are due."""
+    """Forwards the packets of one direction from `source` to `target` when they are due."""
 
     def __init__(self, source: int, target: int, seed: int, mtu: int) -> None:
         self.source, self.target, self.mtu = source, target, mtu

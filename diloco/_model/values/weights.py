@@ -245,7 +245,7 @@ class Weights:
     # ---- trained values and others ----
 
     def swapped(self) -> list[str]:
-        """Returns the names of the parameters whose trained values were replaced by the user and cannot be put back."""
+        """Names the parameters whose trained values the user has replaced."""
         if self._refusal:
             return [parameter.name for parameter in self._parameters]
         if self._aside is not None or in_eval_mode(self.copies.optimizer):

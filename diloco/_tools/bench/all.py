@@ -17,7 +17,7 @@ from diloco._tools.bench.rows import Row
 
 @dataclass(frozen=True)
 class Part:
-    """A verb of `diloco bench`, the names of its rows, and about how many seconds it takes: quick, whole."""
+    """Describes a verb of `diloco bench`, with its rows and its seconds in a quick and in a full run."""
 
     verb: str
     rows: tuple[str, ...]
@@ -78,7 +78,7 @@ PARTS = (
 
 @dataclass
 class Found:
-    """`reports` by verb; `problems`: what is missing, in words."""
+    """Holds the reports by verb, their rows, and a sentence about each thing that is missing."""
 
     reports: dict[str, dict[str, Any]] = field(default_factory=dict)
     rows: list[Row] = field(default_factory=list)
@@ -86,7 +86,7 @@ class Found:
 
 
 def measure(parts: Iterable[Part], quick: bool, say: Callable[[str], None]) -> Found:
-    """One part after the other. `say` hears what comes next and about how long the rest takes."""
+    """Runs the parts in order. `say` hears what comes next and about how long the rest takes."""
     parts = list(parts)
     found = Found()
     for number, part in enumerate(parts):
@@ -106,7 +106,7 @@ def measure(parts: Iterable[Part], quick: bool, say: Callable[[str], None]) -> F
 
 
 def check(part: Part, report: dict[str, Any]) -> tuple[list[Row], list[str]]:
-    """The rows of a report, and what is wrong with them: a promised one is missing, or has no goal."""
+    """Returns the rows of a report, and what is wrong with them: a promised one is missing, or has no goal."""
     rows, problems = [], []
     for values in report.get("results", []):
         if not isinstance(values.get("goal"), (int, float)) or values.get("op") not in (">=", "<="):
@@ -119,7 +119,7 @@ def check(part: Part, report: dict[str, Any]) -> tuple[list[Row], list[str]]:
 
 
 def _run(verb: str, quick: bool) -> tuple[dict[str, Any], str]:
-    """Its report and "", or {} and why there is none."""
+    """Runs one benchmark, and returns its report, or else why there is none."""
     with tempfile.TemporaryDirectory(prefix="diloco-bench-") as folder:
         file = Path(folder) / "report.json"
         command = [sys.executable, "-m", "diloco", "bench", verb, "--json", str(file)]

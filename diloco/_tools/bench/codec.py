@@ -16,7 +16,7 @@ LINK_BYTES_PER_S = 1e9 / 8
 
 
 def measure(elements: int, megabytes: int, turns: int, say: Callable[[str], None]) -> Iterator[Row]:
-    """The rows of the table, all with one thread, as many as a learner has for it. `megabytes`: of a triad array."""
+    """Measures the codecs on one thread, as a learner runs them. `megabytes` is the size of a triad array."""
     say(f"encoding and decoding of {elements / 1e6:g} M elements by {len(CODECS)} codecs")
     native = _C.Workloads(1)
     native.add_memory(megabytes)

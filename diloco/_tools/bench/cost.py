@@ -17,8 +17,11 @@ from diloco._tools.bench.timing import in_turn
 
 @dataclass(frozen=True)
 class Cost:
-    """`transport`: wire bytes a CPU second of the syncer's, beside what messages cost; `memory`: bytes a second of one
-    thread."""
+    """Models the syncer's CPU time.
+
+    `transport` is in wire bytes per CPU second, apart from the cost of messages. `memory` is in bytes per second of one
+    thread.
+    """
 
     transport: float
     memory: float
@@ -28,7 +31,7 @@ class Cost:
         return wire_bytes / self.transport + merge_bytes / self.memory + messages * self.message_s
 
     def of(self, cell: Cell, stretch: Stretch) -> float:
-        """Of everything in the stretch."""
+        """Predicts the CPU seconds of everything in the stretch."""
         return self.seconds(stretch.wire_bytes, merge_bytes(cell, stretch), stretch.frames)
 
     def text(self) -> str:
@@ -39,15 +42,18 @@ class Cost:
 
 
 def merge_bytes(cell: Cell, stretch: Stretch) -> float:
-    """Each contribution is read by screen and by both passes of the merge; weights and outer state are read and
-    written, the image is written, and read for its checksums."""
+    """Counts the bytes of memory that the merges move.
+
+    Each contribution is read by screen and by both passes of the merge; weights and outer state are read and written,
+    the image is written, and read for its checksums.
+    """
     contribution = cell.fragment_bytes / 2  # bf16
     states = 2 if cell.settings.get("outer_optimizer", "sgd") == "sgd" else 4
     return stretch.members * 3 * contribution + stretch.rounds * (states + 2) * cell.fragment_bytes
 
 
 def calibrate(seconds: float, megabytes: int) -> Cost:
-    """One learner each: tiny fragments for the messages, one of 32 MiB for the bytes. The triad for memory."""
+    """Measures the cost of messages with tiny fragments, of bytes with one of 32 MiB, and of memory by the triad."""
     native = _C.Workloads(1)
     native.add_memory(megabytes)
     memory = native.bytes()["triad"] / min(in_turn({"triad": partial(native.run, "triad")}, 5)["triad"])

@@ -17,7 +17,7 @@ MEMORY_COPIES = LEARNERS * 10 + 10  # of the fragment
 
 
 def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]:
-    """The rows of the table, for fragments of this size in f32. `say` hears what is being measured."""
+    """Measures the exchange of fragments of this size in f32. `say` hears what is being measured."""
     elements = mebibytes << 18
     all_reduce = AllReduce(elements, LEARNERS)
     rows: list[Row] = []

@@ -22,7 +22,7 @@ _MEMORY_LEARNERS = 8
 
 @dataclass(frozen=True)
 class Options:
-    """`learners`: of the largest fleet. `parameters`: of its model."""
+    """Chooses what is measured. `learners` and `parameters` are those of the largest fleet."""
 
     learners: int = 200
     parameters: int = 1 << 20
@@ -46,7 +46,7 @@ class Options:
         return [*short, self.fleet(self.learners)]
 
     def sizes(self) -> list[Cell]:
-        """Two learners, models of growing size."""
+        """Returns cells with two learners and models of growing size."""
         if self.quick:
             return []
         return [
@@ -67,7 +67,7 @@ class Options:
         )
 
     def memory_bytes(self) -> int:
-        """At most; sizes that do not fit are left out."""
+        """Returns the most memory that it needs. Model sizes that do not fit are left out of a run."""
         return max(cell.memory_bytes() for cell in (*self.fleets(), self.memory_cell()))
 
 
@@ -85,7 +85,7 @@ class Found:
 
 
 def run(options: Options, available_bytes: int, say: Callable[[str], None]) -> Found:
-    """`say` hears what is being measured. Takes options.memory_bytes()."""
+    """Measures all cells, within options.memory_bytes(). `say` hears what is being measured."""
     say("what a message, a byte on the wire and a byte of memory cost")
     cost = calibrate(1.5 if options.quick else 3.0, options.megabytes)
     fleets = []
@@ -123,7 +123,7 @@ def rows(found: Found) -> list[Row]:
 
 
 def _rounds(cell: Cell, stretch: Stretch) -> Row:
-    """The schedule asks for `fragments` rounds in `sync_every` steps of the fastest learner."""
+    """Compares the rate of rounds with `fragments` rounds in `sync_every` steps of the fastest learner."""
     asked = cell.fragments / (cell.sync_every * cell.step_s)
     done = stretch.rounds / stretch.seconds
     text = f"rounds, {cell.learners} learners"
@@ -139,7 +139,7 @@ def _fairness(cell: Cell, stretch: Stretch) -> Row:
 
 
 def _tail(cell: Cell, stretch: Stretch) -> Row:
-    """A contribution is of use to its round if it takes no longer than a fragment may be under way."""
+    """Compares the slowest contributions with the overlap, after which they are of no use to their round."""
     overlap = 2 * cell.step_s
     late = quantile(stretch.answer_s, 0.99)
     text = f"PULL to contribution, p99, {cell.learners} learners"
@@ -173,7 +173,7 @@ def _virtual_cluster(rates: list[float]) -> Row:
 
 
 def _row(name: str, text: str, value: float, unit: str, yardstick: float, beside: str, op: Op, goal: float) -> Row:
-    """Of one turn."""
+    """Makes a row from a single measurement."""
     return Row.beside(name, text, value, unit, yardstick, beside, ratios([value], [yardstick]), op, goal)
 
 
@@ -181,7 +181,7 @@ def _row(name: str, text: str, value: float, unit: str, yardstick: float, beside
 
 
 def quantile(values: list[float], q: float) -> float:
-    """nan of nothing."""
+    """Returns the quantile, or NaN without values."""
     return sorted(values)[min(len(values) - 1, int(q * len(values)))] if values else float("nan")
 
 
@@ -237,7 +237,7 @@ def _conclusions(found: Found) -> list[str]:
 
 
 def values(found: Found) -> dict[str, Any]:
-    """For the report."""
+    """Returns the costs and the cells for the report."""
     return {
         "cost": {"wire_bytes_per_s": found.cost.transport, "memory_bytes_per_s": found.cost.memory,
                  "message_s": found.cost.message_s},

@@ -25,8 +25,11 @@ _LEAST_ROUNDS = 3  # of a stretch, which lasts longer than its cell says if they
 
 @dataclass(frozen=True)
 class Cell:
-    """`parameters` in `fragments` matrices of equal size, one to a fragment. A step takes `step_s` at the fastest
-    learner and (1 + spread) times as long at the slowest. `settings`: further ones, of the syncer."""
+    """Describes one fleet, whose model has one matrix of equal size in each fragment.
+
+    A step takes `step_s` at the fastest learner, and (1 + spread) times as long at the slowest. `settings` are further
+    ones for the syncer.
+    """
 
     learners: int
     parameters: int
@@ -39,18 +42,18 @@ class Cell:
 
     @property
     def fragment_bytes(self) -> int:
-        """Of the largest fragment, as the syncer holds it."""
+        """The size of the largest fragment, as the syncer holds it."""
         return 4 * math.ceil(self.parameters / self.fragments)
 
     def memory_bytes(self) -> int:
-        """Of all processes, at most about."""
+        """Estimates the most memory that all processes need together."""
         learner = 14 * self.parameters + (16 << 20)
         return self.learners * learner + 3 * 8 * self.parameters  # the syncer keeps 8 bytes a parameter
 
 
 @dataclass
 class Stretch:
-    """What happened in the measured stretch. Times in seconds; `cpu_s` by the names of the syncer's threads."""
+    """Records the measured stretch of a run. `cpu_s` is by the names of the syncer's threads."""
 
     seconds: float
     rounds: int
@@ -76,7 +79,7 @@ class Stretch:
         return self.bytes_in + self.bytes_out
 
     def busiest(self) -> tuple[str, float]:
-        """The thread with the most to do, and the share of a core it took."""
+        """Returns the thread with the most to do, and the share of a core it took."""
         name = max(self.cpu_s, key=lambda key: self.cpu_s[key])
         return name, self.cpu_s[name] / self.seconds
 
@@ -133,7 +136,7 @@ def _fleets(cell: Cell, endpoint: str, folder: Path) -> Iterator[Process]:
 
 
 def _versions(endpoint: str) -> list[int]:
-    """How often each fragment has been merged."""
+    """Returns how often each fragment has been merged."""
     return [one["version"][1] for one in diloco.status(endpoint)["fragments"]]
 
 
@@ -157,7 +160,7 @@ class _Sample:
 
 
 def thread_seconds(pid: int) -> dict[str, float]:
-    """CPU time by thread name; equal names are added."""
+    """Returns a process's CPU time, summed by thread name."""
     found: dict[str, float] = {}
     for task in Path(f"/proc/{pid}/task").iterdir():
         name = (task / "comm").read_text().strip()

@@ -19,7 +19,7 @@ _INTERFACE = "GLOO_SOCKET_IFNAME"
 
 
 class AllReduce:
-    """`ranks` tensors of so many f32 elements, summed. RuntimeError if Gloo cannot."""
+    """Times Gloo's sum of `ranks` tensors of so many f32 elements. Raises RuntimeError if Gloo fails."""
 
     def __init__(self, elements: int, ranks: int) -> None:
         store = HashStore()

@@ -36,7 +36,7 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # of malloc.h
 
 @dataclass(frozen=True)
 class Job:
-    """What a rank is told when it is made."""
+    """Tells a new rank what to do."""
 
     sharding: str
     variant: str
@@ -49,12 +49,12 @@ class Job:
 
 
 def width_of(parameters: int) -> int:
-    """Of square layers with so many parameters in all, at least 8."""
+    """Returns the width of square layers with so many parameters in all, which is at least 8."""
     return max(8, round(math.sqrt(parameters / LAYERS)))
 
 
 def peak_memory() -> int:
-    """Of this process so far, in bytes."""
+    """Returns this process's peak resident memory in bytes."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1]) * 1024
@@ -62,8 +62,7 @@ def peak_memory() -> int:
 
 
 def keep_freed_memory(kept: bool) -> None:
-    """Whether glibc keeps memory of some size that is freed, which is fast, or gives it back, so that a peak of the
-    process is what was in use at once."""
+    """Makes glibc keep freed memory, which is fast, or give it back, so that a peak shows what was in use."""
     threshold = (32 if kept else 0.25) * 2**20
     libc = ctypes.CDLL(None)
     libc.mallopt(_M_MMAP_THRESHOLD, int(threshold))
@@ -71,7 +70,7 @@ def keep_freed_memory(kept: bool) -> None:
 
 
 class Trainer:
-    """Model, optimizer and data of one rank."""
+    """Holds the model, optimizer and data of one rank."""
 
     def __init__(self, job: Job) -> None:
         torch.manual_seed(job.seed)
@@ -97,12 +96,12 @@ class Trainer:
         self.before = self.stats()
 
     def begin(self) -> None:
-        """What is reported counts from here: joining is over, and steps are as fast as they can be."""
+        """Starts the measurement, when joining is over and the steps are as fast as they can be."""
         keep_freed_memory(True)
         self.before = self.stats()
 
     def steps(self, count: int) -> float:
-        """Seconds they took."""
+        """Makes so many steps, and returns their seconds."""
         began = time.perf_counter()
         for _ in range(count):
             self.optimizer.zero_grad()
@@ -114,7 +113,7 @@ class Trainer:
         return self.wrapper.stats() if self.wrapper else {}
 
     def report(self) -> dict[str, Any]:
-        """Of a wrapped one: what COUNTED has counted since begin(), and its memory now as it accounts for it."""
+        """Returns the parameters held, and for a learner its counters since begin() and its present memory."""
         out: dict[str, Any] = {"held_parameters": self.held}
         if self.wrapper:
             now = self.stats()

@@ -21,7 +21,7 @@ HEAD = (
 
 
 def build(options: Options, measured: list[Measured], command: str) -> dict[str, Any]:
-    """The whole report as JSON values. `ok`: memory is shared out among FSDP2's ranks; never a matter of speed."""
+    """Returns the report as JSON values. `ok` says that FSDP2's ranks share the memory, and ignores speed."""
     islands = [island(one) for one in measured]
     checks = memory_checks(islands)
     return {
@@ -52,7 +52,7 @@ def island(one: Measured) -> dict[str, Any]:
 
 
 def ratio(over: list[float], under: list[float]) -> dict[str, float]:
-    """Of turns that followed each other: median and quartiles."""
+    """Returns the median and the quartiles of the ratios of neighbouring turns."""
     low, median, high = statistics.quantiles([a / b for a, b in zip(over, under, strict=True)], n=4, method="inclusive")
     return {"low": low, "median": median, "high": high}
 
@@ -74,7 +74,7 @@ def rank(one: Measured, index: int, step_s: float) -> dict[str, Any]:
 
 
 def memory_checks(islands: list[dict[str, Any]]) -> dict[str, Any]:
-    """FSDP2: at the rank with most, an R-th of what one process needs beside the bare optimizer's peak, with slack."""
+    """Checks that each of R FSDP2 ranks adds about an R-th of the memory that a single process adds."""
     most = {
         one["ranks"]: max(each["above_bare_bytes"] for each in one["per_rank"])
         for one in islands
@@ -96,7 +96,7 @@ def memory_checks(islands: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def screen(report: dict[str, Any]) -> str:
-    """The report for people."""
+    """Formats the report for a terminal."""
     lines = [
         f"{report['parameters']} parameters in {report['num_fragments']} fragments, each synced every "
         f"{report['sync_every']} steps; {report['machine']['cores']} cores, {report['machine']['cpu']}",

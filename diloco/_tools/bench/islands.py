@@ -43,7 +43,7 @@ class Options:
 
 @dataclass
 class Measured:
-    """Three islands of one kind: seconds of each turn (the slowest rank's), of each rank its peak and report."""
+    """Holds the slowest rank's seconds of each turn, and each rank's peak and report, for three like islands."""
 
     sharding: str
     ranks: int
@@ -55,7 +55,7 @@ class Measured:
 
 @contextmanager
 def nobody() -> Iterator[str]:
-    """An address where connecting is refused."""
+    """Yields an address where connecting is refused."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{held.getsockname()[1]}"
@@ -87,7 +87,7 @@ class Ranks:
                 raise _ended(process) from None
 
     def answers(self) -> list[Any]:
-        """One of each rank."""
+        """Waits for one answer from each rank."""
         out = []
         for process, pipe in self._ranks:
             if not pipe.poll(ANSWER_S):
@@ -99,7 +99,7 @@ class Ranks:
         return out
 
     def train(self, steps: int) -> float:
-        """Seconds that the slowest rank took."""
+        """Makes so many steps, and returns the seconds of the slowest rank."""
         self.tell(steps)
         return float(max(self.answers()))
 
@@ -130,7 +130,10 @@ def sync(island: Ranks, syncer: SyncerProcess) -> None:
 
 
 def turns(least: int, syncer: SyncerProcess) -> Iterator[int]:
-    """Their numbers. There are more until a round has both begun and ended in them, or no sync would be measured."""
+    """Yields the numbers of the turns.
+
+    There are more until a round has both begun and ended in them, or no sync would be measured.
+    """
     under_way = syncer.status()["rounds_merged"] + FRAGMENTS  # a fragment has one round at a time
     yield from range(least)
     deadline = time.monotonic() + FIRST_SYNCS_S
@@ -143,7 +146,7 @@ def turns(least: int, syncer: SyncerProcess) -> Iterator[int]:
 
 
 def measure_all(options: Options, say: Callable[[str], None]) -> list[Measured]:
-    """ProcessError if a rank ends or does not answer. `say` is told what is measured."""
+    """Measures each kind of island, and tells `say` which. Raises ProcessError if a rank ends or is silent."""
     out = []
     with ForkServer(end_quickly=[Job.__module__]) as forks:
         for sharding in options.shardings:

@@ -12,7 +12,7 @@ NAMES = ("read", "copy", "triad")
 
 
 def measure(threads: list[int], megabytes: int, turns: int) -> dict[int, dict[str, dict[str, float]]]:
-    """GB/s by threads and name: {"best": ..., "median": ...}. Takes 3 * megabytes of memory."""
+    """Returns the best and the median GB/s by threads and name. It needs three times `megabytes` of memory."""
     found = {}
     for count in threads:
         native = _C.Workloads(count)

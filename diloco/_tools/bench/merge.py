@@ -25,7 +25,7 @@ _TYPES = {False: torch.float32, True: torch.bfloat16}
 
 @dataclass(frozen=True)
 class Shape:
-    """Tensors of so many elements, and how many times as fast as torch's the merge must be."""
+    """Gives the size of the tensors, and how many times as fast as torch's the merge must be."""
 
     tensor: int
     size: str  # in the names of rows
@@ -52,7 +52,7 @@ def shapes(elements: int) -> list[Shape]:
 
 
 class TorchMerge:
-    """The same merge by in-place operations of eager torch: norms, RDA of each tensor, Nesterov, the outgoing copy."""
+    """Does the same merge in place with eager torch: norms, RDA of each tensor, Nesterov and the outgoing copy."""
 
     def __init__(self, elements: int, shape: Shape) -> None:
         sizes = [min(shape.tensor, elements - at) for at in range(0, elements, shape.tensor)]
@@ -89,7 +89,7 @@ def _rda(deltas: list[Tensor]) -> Tensor:
 
 
 def measure(elements: int, megabytes: int, turns: int, threads: int, say: Callable[[str], None]) -> list[Row]:
-    """The rows of the table. `say` hears what is being measured. `megabytes`: of each array of the triad."""
+    """Measures the merge of each shape, and tells `say` which. `megabytes` is the size of a triad array."""
     rows: list[Row] = []
     before = torch.get_num_threads()
     torch.set_num_threads(threads)

@@ -27,7 +27,7 @@ ELEMENTS, TENSOR = 16_000_000, 1_000_000  # of the fragment that is staged besid
 
 @dataclass(frozen=True)
 class Options:
-    """`cycles`: of as many steps as every fragment takes to be synchronised once; measured after one that warms up."""
+    """Chooses what is measured. A cycle synchronises every fragment once, and one more warms up."""
 
     cycles: int = 3
     kills: int = 3
@@ -35,14 +35,17 @@ class Options:
     megabytes: int = 256  # of each array of the triad
 
     def memory_bytes(self) -> int:
-        """At most: two learners with two models, their gradients and moments each, copies of one, and torch itself."""
+        """Bounds the memory of two learners, with torch, two models each, their gradients, moments and copies."""
         return max(2 * 1_000_000_000, 3 * self.megabytes * 10**6 + 10 * ELEMENTS)
 
 
 @dataclass
 class Killed:
-    """One kill and return: the longest step of the other learner meanwhile; from the last line of the victim's own
-    start-up, interpreter and model, to the first merge with its work."""
+    """Records one kill and return.
+
+    `longest_s` is the other learner's longest step meanwhile. `back_s` runs from the end of the victim's own start-up
+    to the first merge with its work.
+    """
 
     longest_s: float
     back_s: float
@@ -50,7 +53,7 @@ class Killed:
 
 
 def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
-    """The rows. `say` hears what is being measured. ProcessError if a process ends or does not answer."""
+    """Measures all rows, and tells `say` which. Raises ProcessError if a process ends or is silent."""
     say("staging of a fragment beside the triad")
     rows = list(_staging_rows(options))
     with SyncerProcess(num_fragments=FRAGMENTS, sync_every=SYNC_EVERY) as syncer:
@@ -59,7 +62,7 @@ def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
 
 
 def _staging_rows(options: Options) -> Iterator[Row]:
-    """On one thread, as staging is by default."""
+    """Measures staging on one thread, which is its default."""
     native = _C.Workloads(1)
     native.add_memory(options.megabytes)
     native.add_staging(ELEMENTS, TENSOR)
@@ -128,7 +131,7 @@ def _kill(syncer: SyncerProcess, stays: LearnerProcess, victim: LearnerProcess) 
 
 
 def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
-    """Of each cycle: time blocked, scaled to one synchronisation of every fragment; the bytes that had to be moved."""
+    """Yields rows about the time blocked and the bytes moved, scaled to one sync of every fragment."""
     blocked, moved, longest, usual, shares, steps = [], [], [], [], [], []
     for cycle in cycles:
         grown = {
@@ -171,5 +174,4 @@ def _kill_rows(calm: list[Event], kills: list[Killed]) -> Iterator[Row]:
 
 
 def details(options: Options) -> dict[str, Any]:
-    """For the report."""
     return {"cycles": options.cycles, "kills": options.kills, "num_fragments": FRAGMENTS, "sync_every": SYNC_EVERY}

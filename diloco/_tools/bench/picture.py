@@ -15,7 +15,7 @@ REACHED, MISSED, GOAL = "#3a9e78", "#d1495b", "#1b263b"
 
 
 def margin(row: Row) -> float:
-    """Above 1: better than the goal by that factor; below: short of it."""
+    """Returns the factor by which a row beats its goal, which is below 1 if it falls short."""
     if row.op == ">=":
         return row.ratio / row.goal
     return row.goal / row.ratio if row.ratio > 0 else float("inf")

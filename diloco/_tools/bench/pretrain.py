@@ -27,12 +27,12 @@ _SQUARE = 1024
 
 
 def operations(shapes: Shapes) -> int:
-    """Of the isotropic merge: a triangle of the Gram matrix, two inverses and one product."""
+    """Counts the operations of the isotropic merge: a triangle of the Gram matrix, two inverses and one product."""
     return sum(min(shape) ** 2 * (3 * max(shape) + 2 * min(shape)) for shape in shapes)
 
 
 def eager_isotropic(matrix: Tensor) -> Tensor:
-    """The rule of csrc/diloco/merge/iso.cpp, by torch's BLAS and LAPACK."""
+    """Applies the rule of csrc/diloco/merge/iso.cpp, by torch's BLAS and LAPACK."""
     if len(matrix) > matrix.shape[1]:
         return eager_isotropic(matrix.T).T
     gram, identity = matrix @ matrix.T, torch.eye(len(matrix), dtype=matrix.dtype)
@@ -44,7 +44,10 @@ def eager_isotropic(matrix: Tensor) -> Tensor:
 
 
 def _eager_merge(shapes: Shapes) -> Callable[[], float]:
-    """Mean, isotropic merge and Nesterov. It is spared the codecs of both directions."""
+    """Returns a function that times the mean, the isotropic merge and Nesterov in torch.
+
+    It is spared the codecs of both directions.
+    """
     tensors = [(torch.randn(MEMBERS, *shape), torch.zeros(shape), torch.zeros(shape)) for shape in shapes]
 
     def run() -> float:
@@ -65,7 +68,7 @@ def _our_merge(shapes: Shapes, threads: int) -> Callable[[], float]:
 
 
 def _product_seconds(count: int, repeats: int) -> float:
-    """The CPU time of so many operations in torch's matrix product."""
+    """Measures the CPU time of so many operations in torch's matrix product."""
     square, out = torch.randn(_SQUARE, _SQUARE), torch.zeros(_SQUARE, _SQUARE)
     began = time.thread_time()
     for _ in range(repeats):
@@ -89,7 +92,10 @@ def merge_rows(model: str, shapes: Shapes, turns: int) -> Iterator[Row]:
 
 @torch.no_grad()
 def sync_rows(embedding: tuple[int, int], hidden: Shapes, step_s: float, syncs: int) -> Iterator[Row]:
-    """A real learner and syncer. A step moves some of the tensors by noise and sleeps, as a host waits for its GPU."""
+    """Measures a real learner and syncer.
+
+    A step moves some of the tensors by noise and sleeps, as a host waits for its GPU.
+    """
     shapes = {"wte.weight": embedding} | {f"h.{i}.weight": shape for i, shape in enumerate(hidden)}
     tensors = {name: torch.zeros(shape, requires_grad=True) for name, shape in shapes.items()}
     noise = {shape: 1e-3 * torch.randn(shape) for shape in set(shapes.values())}

@@ -18,8 +18,11 @@ _HOLDS = {">=": operator.ge, "<=": operator.le}
 
 @dataclass(frozen=True)
 class Row:
-    """`value` and `yardstick` are medians over the turns, in `unit`; `ratio` is the median of the turns' ratios, from
-    `ratio_least` to `ratio_largest`."""
+    """Compares one measurement with its yardstick.
+
+    `value` and `yardstick` are medians over the turns, in `unit`; `ratio` is the median of the turns' ratios, from
+    `ratio_least` to `ratio_largest`.
+    """
 
     name: str
     text: str
@@ -45,7 +48,7 @@ class Row:
         op: Op,
         goal: float,
     ) -> Row:
-        """`ratio`: least, median, largest, as timing.ratios() gives them."""
+        """Makes a row from the least, median and largest ratio, as timing.ratios() gives them."""
         least, middle, largest = ratio
         return Row(name, text, value, unit, yardstick, yardstick_text, middle, least, largest, op, goal)
 
@@ -58,7 +61,7 @@ class Row:
 
     @staticmethod
     def of(values: Mapping[str, Any]) -> Row:
-        """What values() gave."""
+        """Makes a row from the result of values()."""
         return Row(**{field.name: values[field.name] for field in fields(Row)})
 
 
@@ -69,14 +72,17 @@ def speed_row(name: str, text: str, ours: Moved, theirs: Moved, beside: str, goa
 
 
 def time_row(name: str, text: str, ours: list[float], theirs: list[float], beside: str, op: Op, goal: float) -> Row:
-    """From the seconds of each turn. The goal bounds our share of their time ("<="), or our speed-up (">=")."""
+    """Makes a row from the seconds of each turn.
+
+    The goal bounds our share of their time ("<="), or our speed-up (">=").
+    """
     ratio = ratios(ours, theirs) if op == "<=" else ratios(theirs, ours)
     value, yardstick = 1e3 * statistics.median(ours), 1e3 * statistics.median(theirs)
     return Row.beside(name, text, value, "ms", yardstick, beside, ratio, op, goal)
 
 
 def report(what: str, rows: list[Row], **values: Any) -> dict[str, Any]:
-    """`ok`: every goal is reached."""
+    """Returns a benchmark's report, whose `ok` says that every goal is reached."""
     return {
         **common(f"diloco.bench.{what}.1", command_line(), 0),
         "ok": all(row.reached for row in rows),
@@ -86,7 +92,7 @@ def report(what: str, rows: list[Row], **values: Any) -> dict[str, Any]:
 
 
 def table(rows: Iterable[Row]) -> str:
-    """For a terminal: each row, its yardstick, the ratio with its range over the turns, the goal."""
+    """Formats each row with its yardstick, its ratio, that ratio's range over the turns, and its goal."""
     rows = list(rows)
     width = max((len(row.text) for row in rows), default=0)
     lines = [f"{'':<{width}}  {'measured':>14}  {'yardstick':>14}  {'ratio':>6}  {'(range)':<15}  goal"]

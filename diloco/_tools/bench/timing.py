@@ -10,7 +10,7 @@ Seconds = dict[str, list[float]]
 
 
 def in_turn(runs: Mapping[str, Callable[[], float]], turns: int) -> Seconds:
-    """Each run gives the seconds it took. Once all of them to warm up, then `turns` times in their order."""
+    """Calls all runs once to warm up, and then `turns` times in order. Each returns the seconds that it took."""
     for run in runs.values():
         run()
     seconds: Seconds = {name: [] for name in runs}
@@ -21,7 +21,7 @@ def in_turn(runs: Mapping[str, Callable[[], float]], turns: int) -> Seconds:
 
 
 def ratios(over: list[float], under: list[float], scale: float = 1.0) -> tuple[float, float, float]:
-    """Of each turn, times `scale`: least, median, largest."""
+    """Returns the least, median and largest ratio of the turns, times `scale`."""
     return spread([scale * a / b for a, b in zip(over, under, strict=True)])
 
 

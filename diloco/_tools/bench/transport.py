@@ -14,7 +14,7 @@ MEMORY_COPIES = 6  # of the fragment
 
 
 def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]:
-    """The rows of the table, for a fragment of this size. `say` hears what is being measured."""
+    """Measures the transfer of a fragment of this size. `say` hears what is being measured."""
     say(f"transport of {mebibytes} MiB, one learner")
     plain = _loopback(mebibytes << 20, turns)
     say(f"CURVE, {mebibytes} MiB")

@@ -43,7 +43,7 @@ class Life:
 
     @property
     def status(self) -> int | None:
-        """None until it has ended."""
+        """The exit status, or None while it runs."""
         return self.process.returncode
 
     def send(self, number: int) -> None:
@@ -52,7 +52,7 @@ class Life:
 
 @dataclass
 class Shard:
-    """One shard of the syncer, or all of it, through its lives."""
+    """Follows one shard of the syncer, or all of it, through its restarts."""
 
     index: int
     log: LiveLog
@@ -89,12 +89,12 @@ class Cluster:
             raise
 
     def now(self) -> float:
-        """Seconds of the run."""
+        """Returns the seconds since the run began."""
         return time.monotonic() - self._began
 
     @property
     def tokens(self) -> float:
-        """Merged so far."""
+        """The tokens that have been merged so far."""
         return sum(shard.log.tokens for shard in self.shards)
 
     def merges(self, pid: int) -> int:
@@ -128,7 +128,7 @@ class Cluster:
         shard.up, shard.port = True, int(endpoint.rsplit(":", 1)[1])
 
     def kill_syncer(self, shard: Shard) -> None:
-        """SIGKILL, if it still runs; keeps what it has said. Idempotent."""
+        """Kills a shard if it still runs, and keeps its output."""
         if not shard.up:
             return
         shard.up = False
@@ -161,7 +161,7 @@ class Cluster:
         self.learners[name] = Life(process)
 
     async def end_learner(self, name: str, number: int) -> None:
-        """By SIGKILL or SIGTERM; returns once it has ended accordingly."""
+        """Sends SIGKILL or SIGTERM, and waits until the learner has ended accordingly."""
         life = self.learners[name]
         life.expected = 0 if number == signal.SIGTERM else -number
         life.send(number)
@@ -169,7 +169,7 @@ class Cluster:
         life.process.close()
 
     async def check_status(self) -> None:
-        """For a time at which everybody is back."""
+        """Checks that the status has all fragments and learners. Call it when all are back."""
         try:
             status = await asyncio.to_thread(self.network.status, self._ports(), PATIENCE_S)
         except (ValueError, ConnectionError) as error:
@@ -197,7 +197,10 @@ class Cluster:
         self.disk.close()
 
     async def until(self, holds: Callable[[], bool], what: str, invariant: str = "progress") -> None:
-        """Patience begins anew with every fault of the syncer: several in a row leave no time for rounds."""
+        """Waits for a condition.
+
+        Patience begins anew with every fault of the syncer: several in a row leave no time for rounds.
+        """
         began = self.now()
         while True:
             self.look()
@@ -209,19 +212,19 @@ class Cluster:
             await asyncio.sleep(POLL_S)
 
     async def next_round(self) -> None:
-        """Until every shard has ended one."""
+        """Waits until every shard has ended a round."""
         self.look()
         before = [(shard.log, shard.log.published) for shard in self.shards]
         await self.until(lambda: all(log.published > count for log, count in before), "a round to end")
 
     async def merged(self, name: str, more: int = 0) -> None:
-        """Until the present life of a learner has been merged at all, and `more` times from now on."""
+        """Waits until a learner's present incarnation has been merged at all, and `more` times from now on."""
         pid = self.learners[name].pid
         wanted = max(1, self.merges(pid) + more)
         await self.until(lambda: self.merges(pid) >= wanted, f"{name} (pid {pid}) to be merged")
 
     async def merged_everywhere(self, name: str, more: int) -> None:
-        """Until every shard has made its share of `more` merges with the present life of a learner."""
+        """Waits until every shard has made its share of `more` merges with a learner's present incarnation."""
         pid, each = self.learners[name].pid, math.ceil(more / len(self.shards))
         for shard, wanted in [(shard, shard.log.merges[pid] + each) for shard in self.shards]:
             what = f"{name} (pid {pid}) to be merged by {self._name(shard)}"

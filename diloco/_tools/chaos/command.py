@@ -35,7 +35,7 @@ class ChaosOptions:
     preset: str | None = None
 
     def command(self) -> str:
-        """That draws the same script."""
+        """Returns the command line that draws the same script."""
         usual = asdict(FailureModel())
         words = [f"--{name.replace('_', '-')} {v}" for name, v in asdict(self.model).items() if v != usual[name]]
         words += ["--in-process"] if self.in_process else []
@@ -45,7 +45,7 @@ class ChaosOptions:
 
 
 def check_options(options: ChaosOptions) -> None:
-    """CommandError if they cannot work. Makes the directory of --keep."""
+    """Raises CommandError for options that cannot work, and makes the directory of --keep."""
     if not 1 <= options.shards <= job.FRAGMENTS:
         raise CommandError(
             f"--shards must be from 1 to {job.FRAGMENTS}, the number of the job's fragments, got {options.shards}"
@@ -63,7 +63,10 @@ def check_options(options: ChaosOptions) -> None:
 
 
 def run_chaos(options: ChaosOptions) -> int:
-    """Exit status: 0 nothing is violated; 1 something is, and the files are kept; 2 bad arguments; 130 interrupted."""
+    """Runs `diloco chaos`, and returns its exit status.
+
+    That is 0 without a violation, 1 after one, whose files are kept, 2 for bad arguments and 130 after an interrupt.
+    """
     check_options(options)
     folder = options.keep or Path(tempfile.mkdtemp(prefix="diloco-chaos-"))
     try:

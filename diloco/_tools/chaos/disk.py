@@ -13,7 +13,7 @@ _MOUNT = 'mount -t tmpfs -o size=8m tmpfs "$1" && echo mounted && exec cat'
 
 
 class Disk:
-    """The syncer is given `path`, every shard of it; after close() what it stored is in `folder`."""
+    """Gives all shards a `path` that can be filled up. After close(), what they have stored is in `folder`."""
 
     def __init__(self, folder: Path, shards: int) -> None:
         folder.mkdir()
@@ -28,7 +28,7 @@ class Disk:
         self._obstacles = [] if self._mounted else [one / "manifest.next.json" for one in folders]
 
     def fill(self) -> None:
-        """To be repeated: the syncer makes room by removing old versions."""
+        """Fills the disk. Call it repeatedly, because the syncer makes room by removing old versions."""
         for obstacle in self._obstacles:
             with suppress(OSError):
                 obstacle.mkdir()

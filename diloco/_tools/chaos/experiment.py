@@ -27,8 +27,10 @@ async def run_both(
     shards: int,
     preset: str | None,
 ) -> tuple[Record, Record | None]:
-    """The disturbed run and its reference; none if the first one broke. ProcessError or HostError if they cannot be
-    set up. No process is left, however it ends."""
+    """Makes the disturbed run, and its reference unless the first broke.
+
+    Raises ProcessError or HostError if they cannot be set up. No process is left, however it ends.
+    """
     disturbed, reference = (Record(folder / name, shards=shards, preset=preset) for name in ("disturbed", "reference"))
     with ExitStack() as stack:
         forks = stack.enter_context(ForkServer())
@@ -45,7 +47,8 @@ async def run_both(
 
 
 async def run(cluster: Cluster, script: list[Fault], tokens: float) -> None:
-    """Until the script is over, everybody is back, and `tokens` are merged. What ends it earlier is in the record."""
+    """Runs until the script is over, everybody is back, and `tokens` are merged. What ends it earlier is in the record.
+    """
     record = cluster.record
     try:
         for name in job.LEARNERS:

@@ -111,7 +111,10 @@ async def poison(cluster: Cluster, fault: Fault) -> None:
 
 
 async def spoil(cluster: Cluster, fault: Fault) -> None:
-    """Outliers are found by comparison, so the syncer must have seen other learners since it started."""
+    """Spoils a learner's update, and expects a refusal.
+
+    Outliers are found by comparison, so the syncer must have seen other learners since it started.
+    """
     async with cluster.syncer_lives:
         await cluster.until(
             lambda: sum(len(shard.log.compared) for shard in cluster.shards) == job.FRAGMENTS, "rounds of two learners"
@@ -143,7 +146,10 @@ async def partition(cluster: Cluster, fault: Fault) -> None:
 
 
 async def silence_connection(cluster: Cluster, fault: Fault) -> None:
-    """Nothing ends this fault: the learner has to connect again. Its kills wait until it has."""
+    """Silences a bulk connection.
+
+    Nothing ends this fault: the learner has to connect again. Its kills wait until it has.
+    """
     pid = cluster.learners[fault.target].pid
     while True:
         await cluster.merged(fault.target, more=1)
@@ -164,11 +170,11 @@ async def stop_syncer(cluster: Cluster, fault: Fault) -> None:
 
 @asynccontextmanager
 async def killed_in_a_round(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
-    """The block begins once the learners have trained on without the shard."""
+    """Kills a shard while a round is open. The block begins once the learners have trained on without the shard."""
     shard = cluster.shards[fault.shard]
 
     def caught() -> bool:
-        """A round takes milliseconds: only the log of a stopped syncer proves that one is still open."""
+        """Pauses the shard if a round is open. Rounds take milliseconds, so only a stopped one's log proves that."""
         if shard.log.open_rounds:
             shard.process.pause()
             shard.log.read()
@@ -185,8 +191,10 @@ async def killed_in_a_round(cluster: Cluster, fault: Fault) -> AsyncIterator[Non
 
 
 async def others_merge_on(cluster: Cluster) -> None:
-    """Until every shard that is up has ended a round. A new learner needs all shards to join, so that cannot be
-    expected once nobody trains any more."""
+    """Waits until every shard that is up has ended a round.
+
+    A new learner needs all shards to join, so that cannot be expected once nobody trains any more.
+    """
     before = [(shard.log, shard.log.published) for shard in cluster.shards if shard.up]
     await cluster.until(
         lambda: (
@@ -199,7 +207,7 @@ async def others_merge_on(cluster: Cluster) -> None:
 
 @asynccontextmanager
 async def disk_full(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
-    """No shard can store a version. The block begins once the one that is hit has complained."""
+    """Keeps all shards from storing a version. The block begins once the one that is hit has complained."""
 
     async def keep_full() -> None:
         while True:
@@ -223,7 +231,7 @@ async def disk_full(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
 
 
 def cannot_store(shard: Shard) -> bool:
-    """Whether that is the last thing that it has said about its storage."""
+    """Returns whether the shard's last message about its storage reports a failure."""
     said = [line for line in shard.process.stderr_lines if line.endswith(("[storage-failed]", "[storage-recovered]"))]
     return bool(said) and said[-1].endswith("[storage-failed]")
 

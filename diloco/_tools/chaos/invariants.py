@@ -94,7 +94,7 @@ def storage(run: Outcome) -> Iterator[str]:
 
 
 def loss(end: float, undisturbed: float) -> Iterator[str]:
-    """A lower one is no damage: rounds with fewer members make more steps of the same number of tokens."""
+    """Reports a loss that is too high. A lower one may come from smaller rounds, which make more outer steps."""
     if not end / undisturbed - 1 <= LOSS_TOLERANCE:
         yield f"{end:.4f} under faults, {undisturbed:.4f} without: {end / undisturbed - 1:+.1%}"
 
@@ -105,7 +105,7 @@ def violations_of(run: Outcome) -> list[Violation]:
 
 
 def violations(disturbed: Outcome, reference: Outcome | None) -> list[Violation]:
-    """Of both runs, and between them."""
+    """Lists the violations in both runs and between them."""
     found = violations_of(disturbed)
     if reference is None:
         return [*found, Violation("loss", "not compared, since the run broke off")]

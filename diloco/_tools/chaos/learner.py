@@ -75,7 +75,7 @@ def train(config: LearnerConfig) -> None:
 
 
 def main() -> None:
-    """The argument is a LearnerConfig, as JSON."""
+    """Runs a learner, whose argument is a LearnerConfig as JSON."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     print(json.dumps({"event": "born"}), flush=True)
     torch.set_num_threads(1)

@@ -11,12 +11,12 @@ from diloco.testing.child import Event
 
 
 def tokens_of(merge: Event) -> float:
-    """Tokens of a merge; one counts whole once it is merged into every fragment."""
+    """Counts the tokens of a merge. A token counts fully once it is merged into every fragment."""
     return sum(int(member["to"] - member["from"]) for member in merge["members"]) / FRAGMENTS
 
 
 class LiveLog:
-    """What the log said at the last read(). Lives of learners go by their pid."""
+    """Follows a shard's event log up to the last read(). It knows learners' incarnations by their pid."""
 
     def __init__(self, path: Path) -> None:
         path.touch()

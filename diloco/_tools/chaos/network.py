@@ -16,7 +16,7 @@ DELAY_MS = 1.0  # of a healthy link, one way
 
 
 class Network:
-    """Everything it makes ends with `stack`. HostError if namespaces are asked for and cannot be made."""
+    """Links the learners to the syncer until `stack` ends. Raises HostError if it cannot make its namespaces."""
 
     def __init__(self, namespaces: bool, stack: ExitStack) -> None:
         self.syncer_host = stack.enter_context(Host("syncer")) if namespaces else None
@@ -30,11 +30,15 @@ class Network:
                 self.shape(name)
 
     def bind_options(self, port: int) -> list[str]:
-        """For diloco-syncer. Nothing but the learners' links leads into its namespace."""
+        """Returns the options with which diloco-syncer listens.
+
+        Nothing but the learners' links leads into its namespace.
+        """
         return ["--bind", f"0.0.0.0:{port}", "--insecure"] if self.syncer_host else ["--bind", f"127.0.0.1:{port}"]
 
     async def route(self, learner: str, ports: list[int]) -> tuple[str, str]:
-        """The addresses at which a learner finds the shards that listen on `ports`, and its namespace, or ""."""
+        """Returns the addresses at which a learner finds the shards that listen on `ports`, and its namespace, or "".
+        """
         link = self.links[learner]
         if isinstance(link, Relay):
             link.close()  # what led to an earlier run
@@ -42,14 +46,14 @@ class Network:
         return ",".join(f"{link.address(link.a)}:{port}" for port in ports), link.b.path
 
     def status(self, ports: list[int], timeout_s: float) -> dict[str, Any]:
-        """As `diloco status` has it on the syncer's machine."""
+        """Returns what `diloco status` shows on the syncer's machine."""
         ask = partial(
             shard_status.ask, ",".join(f"127.0.0.1:{port}" for port in ports), timeout_s, ("", ""), need_all=True
         )
         return shard_status.joined(self.syncer_host.call(ask) if self.syncer_host else ask())
 
     def silence_bulk(self, learner: str, up: bool) -> bool:
-        """A bulk connection of the learner carries no more data in one direction. False if it has none at present."""
+        """Silences one direction of a learner's bulk connection. Returns False if it has none at present."""
         link = self.links[learner]
         if isinstance(link, Relay):
             return link.silence_bulk(up)
@@ -66,5 +70,5 @@ class Network:
         return True
 
     def shape(self, learner: str, delay_ms: float = DELAY_MS, loss: float = 0.0) -> None:
-        """Without values: healthy again."""
+        """Sets the delay and the loss of a learner's link. The defaults make it healthy again."""
         self.links[learner].change(delay_ms=delay_ms, loss=loss)

@@ -35,12 +35,12 @@ class Outcome:
 
     @property
     def tokens(self) -> float:
-        """Merged, without those of merges that a restart made void."""
+        """The merged tokens, without those of merges that a restart made void."""
         return float(self.audit["ledger"]["merged"] / job.FRAGMENTS)
 
     @property
     def loss(self) -> float:
-        """At the end of the curve; NaN without one."""
+        """The loss at the end of the curve, or NaN without one."""
         return self.curve[-1][1] if self.curve else math.nan
 
 
@@ -53,7 +53,7 @@ class Tape:
         self._begun: dict[int, set[int]] = {}  # by shard: fragments that have weights in its newest life
 
     def take(self, event: Event) -> str:
-        """Why the version of this event is not made again bit for bit, or ""."""
+        """Replays an event. Returns why its version is not reproduced bit for bit, or ""."""
         _, why, _ = self._replay.take(json.dumps(event), False)
         if event["event"] == "start":
             self._shard = event.get("shard", [0])[0]
@@ -63,19 +63,23 @@ class Tape:
         return why
 
     def weights(self) -> dict[str, torch.Tensor]:
-        """Empty unless every fragment has some."""
+        """Returns the replayed weights, or none unless every fragment has some."""
         whole = sum(map(len, self._begun.values())) == job.FRAGMENTS
         return {name: tensor for name, tensor, *_ in self._replay.weights()} if whole else {}
 
 
 def weights_as_of(record: Record, events: list[Event], at: int) -> dict[str, torch.Tensor]:
-    """Of all shards when the event at `at` was written. That takes a replay of its own."""
+    """Returns the weights of all shards when the event at `at` was written. That takes a replay of its own."""
     tape = Tape(record)
     return {} if any(map(tape.take, as_of(events, at))) else tape.weights()
 
 
 def read_back(record: Record, until_tokens: float = math.inf) -> Outcome:
-    """The curve ends with the merge that reaches `until_tokens`, or the last. AuditError if a file is unreadable."""
+    """Audits and replays a run.
+
+    Its curve ends with the merge that reaches `until_tokens`, or with the last. Raises AuditError if a file is
+    unreadable.
+    """
     events, notes = audit.read_events(record.event_logs)
     outcome = Outcome(record, events, audit.audit(events, audit.read_ledgers(record.ledgers), notes))
     history = audit.History(events)
@@ -100,7 +104,7 @@ def read_back(record: Record, until_tokens: float = math.inf) -> Outcome:
 
 
 def points_of(merges: list[Event], end: float, count: int) -> dict[int, float]:
-    """Tokens so far, by the id() of merges that are spread evenly up to the first one that reaches `end` tokens."""
+    """Picks evenly spread merges up to `end` tokens, and returns the tokens so far by their id()."""
     points: dict[int, float] = {}
     tokens = 0.0
     for merge in merges:

@@ -28,7 +28,7 @@ ROWS = (SYNCER, *LEARNERS)
 
 
 def draw(report: dict[str, Any], path: str) -> None:
-    """The format follows the name's ending."""
+    """Draws the losses and the faults, in the format of the path's ending."""
     figure = Figure(figsize=(11, 6.5), layout="constrained")
     figure.suptitle(
         f"{report['kills']} kills, violations: {len(report['violations'])}, goodput {report['goodput']:.0%} "
@@ -48,7 +48,7 @@ def draw_loss(axes: Axes, curves: dict[str, list[tuple[float, float]]]) -> None:
 
 
 def draw_faults(axes: Axes, faults: list[dict[str, Any]]) -> None:
-    """The faults of a learner's link are a thin bar below its own."""
+    """Draws a bar for each fault. The faults of a learner's link are a thin bar below its own."""
     for kind, colour in COLOURS.items():
         offset, height = (0.38, 0.18) if kind in NETWORK_FAULTS else (0.0, 0.5)
         if found := [fault for fault in faults if fault["kind"] == kind]:

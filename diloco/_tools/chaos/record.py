@@ -48,7 +48,6 @@ class Record:
 
     @property
     def event_logs(self) -> list[Path]:
-        """By shard."""
         if self.shards == 1:
             return [self.folder / "events.jsonl"]
         return [self.folder / f"events-{shard}.jsonl" for shard in range(self.shards)]

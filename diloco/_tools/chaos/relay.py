@@ -44,7 +44,7 @@ class Relay:
         return int(self._servers[-1].sockets[0].getsockname()[1])
 
     def change(self, *, delay_ms: float, loss: float) -> None:
-        """For both directions; `loss` is a probability per piece that is read."""
+        """Sets the delay and the loss of both directions. `loss` is a probability for each piece that is read."""
         self._delay_s, self._loss = delay_ms / 1e3, loss
 
     def unplug(self) -> None:
@@ -54,7 +54,7 @@ class Relay:
         self._plugged.set()
 
     def silence_bulk(self, up: bool) -> bool:
-        """The connection that has carried most downwards loses all further data of one direction. False without any."""
+        """Silences one direction of the connection that has carried most downwards. Returns False without any."""
         if self._open:
             max(self._open, key=lambda ways: ways[1].carried)[0 if up else 1].silent = True
         return bool(self._open)

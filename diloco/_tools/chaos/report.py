@@ -30,7 +30,7 @@ SHOWN = 5  # violations of one invariant on the screen
 
 
 def build(disturbed: Outcome, reference: Outcome | None) -> dict[str, Any]:
-    """What was measured; NaN where there is no reference to compare with."""
+    """Returns the report's measurements, with NaN where there is no reference to compare with."""
     record = disturbed.record
     versions = {e["fragment"]: e["version"] for e in disturbed.events if e["event"] in ("init", "published")}
     undisturbed_rate = reference.tokens / reference.record.seconds if reference and reference.tokens else math.nan

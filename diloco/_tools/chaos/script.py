@@ -21,8 +21,11 @@ JOINING_S = 0.05  # a learner that is killed twice lives at most so long in betw
 
 @dataclass(frozen=True)
 class FailureModel:
-    """The five parameters of Decoupled DiLoCo's chaos experiments (the fourth is two times), in the fleet's seconds.
-    `speedup` of those pass in a second of the run. ValueError for an impossible value."""
+    """Holds the five parameters of Decoupled DiLoCo's chaos experiments, of which the fourth is two times.
+
+    They are in the fleet's seconds, and `speedup` of those pass in a second of the run. Raises ValueError for an
+    impossible value.
+    """
 
     mtbi_chip_s: float = value("mtbi_chip_s")
     chips: int = 1_200_000
@@ -58,9 +61,11 @@ class Fault:
 
 
 def draw(kills: int, seed: int, model: FailureModel, learners: Sequence[str], shards: int = 1) -> list[Fault]:
-    """Faults in order of time, with exactly `kills` kills: a tenth of them of the syncer, a tenth of learners that have
-    only just been started, the rest of learners that have been merged. The kills of the syncer go round its
-    shards, and so do its other faults."""
+    """Draws faults in order of time, with exactly `kills` kills: a tenth of them of the syncer, a tenth of learners
+    that have only just been started, the rest of learners that have been merged.
+
+    The kills of the syncer go round its shards, and so do its other faults.
+    """
     dice = random.Random(seed)
     horizon_s = kills * model.gap_s
     down_s, up_s = model.downscale_s / model.speedup, model.upscale_s / model.speedup

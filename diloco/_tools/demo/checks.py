@@ -28,7 +28,7 @@ class Check:
 
 
 def run_checks(record: Record) -> list[Check]:
-    """All checks, in the order of the report."""
+    """Runs all checks, in the order of the report."""
     return [
         matches_data_parallel(record),
         better_than_alone(record),
@@ -41,7 +41,7 @@ def run_checks(record: Record) -> list[Check]:
 
 
 def above_data_parallel(record: Record) -> float:
-    """Share by which the loss of the global weights exceeds that of data-parallel training; negative if it is lower."""
+    """Returns the share by which the global weights' loss exceeds that of data-parallel training."""
     return record.losses.end / record.losses.data_parallel - 1
 
 
@@ -83,7 +83,7 @@ def nobody_starved(record: Record) -> Check:
 
 
 def peers_steps(record: Record, kill: Kill, during: bool) -> list[Step]:
-    """Steps of the learners that were not killed, during the outage or before it."""
+    """Returns the steps of the learners that were not killed, during the outage or before it."""
     steps = (step for life in record.lives if life.learner != kill.learner for step in life.steps)
     return [step for step in steps if (kill.at_s <= step.t <= kill.back_at_s if during else step.t < kill.at_s)]
 
@@ -151,7 +151,7 @@ def ledger_exact(record: Record) -> Check:
 
 
 def blocked_share(lives: Iterable[Life]) -> float:
-    """Share of the training threads' busy time (deliberate sleep left out) spent in DiLoCo calls."""
+    """Returns the share of the training threads' busy time (deliberate sleep left out) spent in DiLoCo calls."""
     steps = [step for life in lives for step in life.steps]
     busy = sum(step.busy_s for step in steps)
     return sum(step.inside_s for step in steps) / busy if busy else math.nan

@@ -24,7 +24,7 @@ ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
 
 
 def last_words(child: Process) -> str:
-    """Of a process that has ended."""
+    """Returns the last error lines of a process that has ended."""
     child.wait()
     return "\n".join(child.stderr_lines[-12:])
 
@@ -49,14 +49,14 @@ class Cluster:
             path.mkdir(exist_ok=True)
 
     def start_syncer(self, name: str, *options: str) -> tuple[Process, str]:
-        """The process and its endpoint, "127.0.0.1:port"."""
+        """Starts a syncer, and returns its process and its endpoint."""
         settings, log = {"bind": "127.0.0.1:0", "preset": PRESET}, self.folder / f"{name}.log"
         child, endpoint = start_syncer(settings, *options, name=name, env=ONE_THREAD, stderr_copy=log)
         self._all.append(child)
         return child, endpoint
 
     def start_learner(self, name: str, life: int, now: float) -> tuple[Life, Path]:
-        """A life of a learner and the file with its progress."""
+        """Starts an incarnation of a learner, and returns its record and its progress file."""
         number = sorted(SLOWDOWN).index(name)
         config = LearnerConfig(
             learner=name,
@@ -79,7 +79,7 @@ class Cluster:
         return Life(name, child.pid, now, SLOWDOWN[name]), Path(config.progress)
 
     def start_alone(self, steps: int) -> tuple[Process, Path]:
-        """The reference learner once more, without a syncer."""
+        """Starts the reference learner once more, without a syncer."""
         config = replace(
             self._reference,
             syncer="",
@@ -91,7 +91,7 @@ class Cluster:
         return self.start_python("alone", "learner_process", asdict(config)), Path(config.progress)
 
     def start_data_parallel(self, order: list[int], steps: int) -> tuple[Process, Path]:
-        """The baseline on the learners' batches. `order` numbers the learner processes as they were started."""
+        """Starts the baseline on the learners' batches. `order` numbers the learner processes as they were started."""
         config = DataParallelConfig(
             streams=self._streams,
             order=order,
@@ -103,7 +103,10 @@ class Cluster:
         return self.start_python("data-parallel", "data_parallel", asdict(config)), Path(config.progress)
 
     def start_paired(self, pairs: int) -> tuple[Process, Path]:
-        """With a syncer of its own. A step that waits for it must not be freed by the heartbeat timeout."""
+        """Starts the paired steps with a syncer of their own.
+
+        A step that waits for it must not be freed by the heartbeat timeout.
+        """
         syncer, endpoint = self.start_syncer("syncer-paired", "--heartbeat-timeout-s", "3600")
         out = self.folder / "paired.json"
         config = {"syncer": endpoint, "syncer_pid": syncer.pid, "pairs": pairs, "seed": self.seed, "out": str(out)}
@@ -117,14 +120,14 @@ class Cluster:
         return child
 
     def start(self, name: str, command: list[str], fork: bool = False) -> Process:
-        """Its errors go to NAME.log in the run's folder."""
+        """Starts a process, whose errors go to NAME.log in the run's folder."""
         forks = self._forks if fork else None
         child = Process(command, name=name, env=ONE_THREAD, stderr_copy=self.folder / f"{name}.log", forks=forks)
         self._all.append(child)
         return child
 
     def end_all(self, patience_s: float = 2.0) -> None:
-        """SIGTERM, a short wait, SIGKILL, and every one reaped. Safe to call twice."""
+        """Ends and reaps all processes, by SIGTERM and after a short wait by SIGKILL. A second call does nothing."""
         for child in self._all:
             child.terminate()
         deadline = time.monotonic() + patience_s
@@ -135,11 +138,11 @@ class Cluster:
             child.close()
 
     def tell_pace(self, seconds: float) -> None:
-        """To the learners that are slower on purpose. Replaced in one piece: they may read at any time."""
+        """Tells the deliberately slow learners the time of a step. It is atomic, since they may read at any time."""
         replace_text(self.pace_file, repr(seconds), durable=False)
 
     def kill(self, life: Life) -> int:
-        """SIGKILL; returns the wait status."""
+        """Kills a learner, and returns the wait status."""
         life.returncode = code = self._running.pop(life.pid).kill()
         return -code if code < 0 else code << 8
 

@@ -25,7 +25,7 @@ WORKERS = 2  # threads that each compute the gradient of a part of the global ba
 
 
 def global_batches(config: DataParallelConfig) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """(inputs, targets) of each step. The learners' batches are drawn again from their shards and seeds."""
+    """Yields the inputs and targets of each step. The learners' batches are drawn again from their shards and seeds."""
     texts = [data.load_part(shard, len(SLOWDOWN)) for shard in range(len(SLOWDOWN))]
     streams = [data.batches(texts[shard], seed, BATCH, CONTEXT) for shard, seed in config.streams]
     inputs, targets = zip(*(next(streams[index]) for index in config.order), strict=True)

@@ -35,7 +35,7 @@ class Evaluator:
         self._model = ByteModel()
 
     def evaluate(self, path: Path, final: bool = False) -> LossPoint:
-        """With the monotonic time and the tokens of the process that wrote the file."""
+        """Returns a weight file's loss, with the monotonic time and the tokens of the process that wrote it."""
         saved = torch.load(path, weights_only=True)
         self._model.load_state_dict(saved["weights"])
         loss = held_out_loss(self._model, self._final if final else self._live)

@@ -32,7 +32,7 @@ BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both ba
 
 
 def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Screen, whole: bool = True) -> Record:
-    """The record of one run. Whatever happens, no child is alive afterwards.
+    """Makes one run, and returns its record. Whatever happens, no child is alive afterwards.
 
     Without `whole`, the data-parallel baseline and the paired run are left out.
     """
@@ -107,7 +107,7 @@ class Experiment:
         return replace(point, t=point.t - self.watcher.origin)
 
     def place(self, point: LossPoint) -> LossPoint:
-        """Where a copy of the global weights belongs: its time, and the tokens of all learners by then."""
+        """Dates a copy of the global weights by the run's time and by the tokens of all learners then."""
         at = point.t - self.watcher.origin
         return replace(point, t=at, tokens=self.record.tokens(until=at))
 
@@ -168,7 +168,7 @@ class Experiment:
             self.cluster.tell_pace(sum(step.busy_s for step in recent) / len(recent))
 
     def rest_s(self) -> float | None:
-        """Estimate of the rest of the whole demo."""
+        """Estimates the seconds until the whole demo ends."""
         done = self.record.lives_of(REFERENCE)[0].steps
         if len(done) < 8:
             return None
@@ -194,7 +194,7 @@ class Experiment:
         )
 
     def finish_syncer(self, syncer: Process) -> None:
-        """A last status, then SIGTERM; the event log is complete afterwards."""
+        """Takes a last status and stops the syncer, which completes its event log."""
 
         self.record.status = diloco.status(self.cluster.endpoint, timeout_s=10.0)
         syncer.terminate()
@@ -204,7 +204,7 @@ class Experiment:
         self.watcher.poll()
 
     def audit(self) -> None:
-        """By the audit script in a process of its own, which imports nothing of the package."""
+        """Runs the audit script in a process of its own, which imports nothing of the package."""
         script = Path(__file__).resolve().parents[2] / "audit.py"
         out = self.cluster.folder / "audit.json"
         command = [sys.executable, "-I", str(script), str(self.cluster.events)]
@@ -217,7 +217,7 @@ class Experiment:
             raise ProcessError(f"the audit's exit status {run.returncode} contradicts its report")
 
     def baselines(self, data_parallel: bool) -> None:
-        """One learner alone and data-parallel training, side by side, each for as many steps as the fastest made."""
+        """Runs one learner alone beside data-parallel training, each for as many steps as the fastest made."""
         record, cluster, steps = self.record, self.cluster, self.reference_steps()
         child, progress = cluster.start_alone(steps)
         curve = self.start_curve(cluster.alone_weights, record.losses.alone_curve, self.place_baseline)
@@ -247,7 +247,7 @@ class Experiment:
             one.curve.finish()
 
     def paired(self) -> None:
-        """With a free core, as a training machine has: the network threads must not compete with the training."""
+        """Times the paired steps with a free core, as a training machine has one for the network threads."""
         pairs = QUICK_PAIRS if self.quick else PAIRS
         child, out = self.cluster.start_paired(pairs)
         while not self.has_ended(child, "the paired run"):
@@ -262,7 +262,7 @@ class Experiment:
         return code == 0
 
     def final_losses(self) -> None:
-        """First and last copy of the global weights and the last of each baseline, on the large held-out set."""
+        """Evaluates the first and last global weights, and each baseline's last, on the large held-out set."""
         evaluator = Evaluator()
         ours, alone = weight_files(self.cluster.weights), weight_files(self.cluster.alone_weights)
         losses = self.record.losses

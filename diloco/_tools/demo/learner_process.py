@@ -25,7 +25,7 @@ from diloco._tools.workload.timed import TimedAdamW, step_optimizer
 
 
 class Progress:
-    """One JSON line per event, flushed at once; the parent tails it. `t` is the machine's monotonic clock."""
+    """Writes one JSON line per event, flushed at once; the parent tails it. `t` is the machine's monotonic clock."""
 
     def __init__(self, path: str) -> None:
         self._file = Path(path).open("a", buffering=1, encoding="utf-8")  # noqa: SIM115 (open for the process' life)
@@ -35,7 +35,7 @@ class Progress:
 
 
 def save_weights(weights: dict[str, Any], folder: str, step: int, tokens: int) -> None:
-    """Written under another name first, so that the reader never sees half a file."""
+    """Saves the weights atomically, so that the reader never sees half a file."""
     with replacing(Path(folder) / f"{step:08d}.pt", durable=False) as draft:
         torch.save({"step": step, "tokens": tokens, "t": time.monotonic(), "weights": weights}, draft)
 
@@ -91,7 +91,7 @@ def train(config: LearnerConfig) -> None:
 
 
 def full_speed(config: LearnerConfig, busy: float) -> float:
-    """Seconds a step takes at full speed beside the others; this learner's own until the parent has said."""
+    """Returns the seconds of a step at full speed, or this learner's own until the parent has told them."""
     try:
         return float(Path(config.pace).read_text())
     except (OSError, ValueError):

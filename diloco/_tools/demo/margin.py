@@ -16,7 +16,7 @@ LEAST_RATIO = 3.0
 
 
 def measure_margin(options: DemoOptions, folder: Path) -> int:
-    """One run a seed, with one learner alone as its only baseline. Reports the margin; 1 if the ratio is too small."""
+    """Reports the margin over one learner alone, from one run for each seed. Returns 1 if its ratio is too small."""
     results = []
     for seed in range(options.seed, options.seed + options.margin_seeds):
         place = folder / f"seed-{seed}"
@@ -39,7 +39,7 @@ def measure_margin(options: DemoOptions, folder: Path) -> int:
 
 
 def summary(results: list[dict[str, Any]]) -> dict[str, Any]:
-    """Mean margin, its standard deviation over the seeds, and their ratio."""
+    """Returns the mean margin, its standard deviation over the seeds, and their ratio."""
     margins = [float(one["margin"]) for one in results]
     margin, spread = statistics.fmean(margins), statistics.stdev(margins)
     return {"seeds": results, "margin": margin, "spread": spread, "ratio": margin / spread if spread else float("inf")}

@@ -82,7 +82,7 @@ def over_time(axis: Any, record: Record) -> None:
 
 
 def time_of_step(record: Record, step: int) -> float:
-    """When the fastest learner had made `step` steps: the scale on which the baselines are drawn."""
+    """Returns when the fastest learner had made `step` steps: the scale on which the baselines are drawn."""
     steps = record.steps_of(record.reference)
     if not steps or step <= 0:
         return record.losses.curve[0].t if record.losses.curve else 0.0
@@ -99,12 +99,12 @@ def over_tokens(axis: Any, record: Record) -> None:
 
 
 def tokens_near(curve: list[LossPoint], t: float) -> float:
-    """Tokens at time t, between the two points around it."""
+    """Interpolates the tokens at time t."""
     return float(np.interp(t, [p.t for p in curve], [p.tokens for p in curve])) if curve else 0.0
 
 
 def timeline(axis: Any, record: Record) -> None:
-    """A bar per life of a learner, a dot per contribution merged, and all rounds on the syncer's line."""
+    """Draws a bar for each incarnation, a dot for each merged contribution, and all rounds on the syncer's line."""
     names = record.learners()
     axis.set_title("Learners and rounds: each dot is a contribution that was merged")
     for row, name in enumerate(names):

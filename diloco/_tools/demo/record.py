@@ -12,7 +12,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class LearnerConfig:
-    """What a learner process is told, as JSON. Without `syncer` it trains alone."""
+    """Tells a learner process what to do, as JSON. Without `syncer` it trains alone."""
 
     learner: str
     shard: int
@@ -30,7 +30,7 @@ class LearnerConfig:
 
 @dataclass(frozen=True)
 class DataParallelConfig:
-    """What the process of the data-parallel baseline is told, as JSON."""
+    """Tells the process of the data-parallel baseline what to do, as JSON."""
 
     streams: list[tuple[int, int]]  # shard and data seed of each learner process
     order: list[int]  # for each batch that the learners processed, the index of its stream
@@ -42,7 +42,7 @@ class DataParallelConfig:
 
 @dataclass(frozen=True)
 class Step:
-    """One inner step of a learner. `inside_s`: spent in DiLoCo; `gap_s`: since the end of the step before."""
+    """Records one inner step. `inside_s` is spent in DiLoCo, and `gap_s` runs from the end of the step before."""
 
     t: float
     step: int
@@ -103,7 +103,7 @@ class Kill:
 
 @dataclass(frozen=True)
 class LossPoint:
-    """Held-out loss of a copy of the weights: the learner's clock and the tokens of all learners when it was made."""
+    """Records the held-out loss of a copy of the weights, with the learner's clock and all learners' tokens."""
 
     t: float
     step: int
@@ -124,7 +124,7 @@ class Losses:
 
 @dataclass(frozen=True)
 class Paired:
-    """Seconds of paired steps, one learner wrapped and one bare, taken in turn on the same machine."""
+    """Holds the seconds of paired steps, one learner wrapped and one bare, taken in turn on the same machine."""
 
     wrapped_s: tuple[float, ...] = ()
     bare_s: tuple[float, ...] = ()
@@ -163,17 +163,17 @@ class Record:
         return [step for life in self.lives_of(learner) for step in life.steps]
 
     def tokens(self, until: float = math.inf) -> int:
-        """Tokens that all learners together had processed by then, merged or not."""
+        """Returns the tokens that all learners together had processed by then, merged or not."""
         return sum(max((step.tokens for step in life.steps if step.t <= until), default=0) for life in self.lives)
 
     def rounds_with(self, incarnation: str) -> list[Round]:
         return [one for one in self.rounds if any(member.incarnation == incarnation for member in one.members)]
 
     def fragments_with(self, life: Life, start: float, end: float = math.inf) -> int:
-        """Into how many fragments this process was merged between two times."""
+        """Returns into how many fragments this process was merged between two times."""
         return len({one.fragment for one in self.rounds_with(life.incarnation) if start <= one.t < end})
 
     def batch_order(self) -> list[int]:
-        """For each step of any learner, in the order of time, the index in `lives` of the process that made it."""
+        """Returns the index in `lives` of the process that made each step, in the order of time."""
         made = sorted((step.t, index) for index, life in enumerate(self.lives) for step in life.steps)
         return [index for _, index in made]

@@ -26,7 +26,7 @@ SCHEMA = "diloco.demo.1"
 
 
 def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
-    """The whole report as JSON values."""
+    """Returns the whole report as JSON values."""
     kill = record.kill
     overhead, error = paired_overhead(record.paired)
     report = {
@@ -63,7 +63,7 @@ def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
 
 
 def paired_overhead(paired: Paired) -> tuple[float, float]:
-    """(overhead, its standard error) as shares of a bare step: trimmed mean of the differences of paired steps."""
+    """Returns the trimmed mean difference of paired steps and its standard error, as shares of a bare step."""
     differences = sorted(w - b for w, b in zip(paired.wrapped_s, paired.bare_s, strict=True))
     if len(differences) < 10:
         return math.nan, math.nan
@@ -105,7 +105,7 @@ def learner_values(record: Record, name: str) -> dict[str, Any]:
 
 
 def screen(report: dict[str, Any]) -> str:
-    """The report for people."""
+    """Formats the report for a terminal."""
     ledger, paired = report["ledger"], report["paired"]
     lines = [
         "",

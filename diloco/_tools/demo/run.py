@@ -22,7 +22,7 @@ from diloco.testing import ProcessError
 
 
 def check_options(options: DemoOptions) -> None:
-    """CommandError if they cannot work, before anything is started."""
+    """Raises CommandError for options that cannot work, before anything is started."""
     if (steps := options.step_count()) < LEAST_STEPS:
         raise CommandError(f"--steps {steps} is too short to lose a learner and see it back; at least {LEAST_STEPS}")
     if options.margin_seeds == 1 or options.margin_seeds < 0:
@@ -31,7 +31,7 @@ def check_options(options: DemoOptions) -> None:
 
 
 def stop(number: int, _: object) -> NoReturn:
-    """SIGTERM and SIGHUP end the demo like Ctrl-C does: by an exception, so that every child is ended."""
+    """Turns SIGTERM and SIGHUP into an exception like Ctrl-C's, so that every child is ended."""
     raise SystemExit(128 + number)
 
 
@@ -51,7 +51,6 @@ def work_folder(options: DemoOptions) -> Iterator[Path]:
 
 @exits("demo", {ProcessError: 1})
 def run_demo(options: DemoOptions) -> int:
-    """The verb `demo`."""
     check_options(options)
     try:
         with handling(stop, signal.SIGTERM, signal.SIGHUP), work_folder(options) as folder:

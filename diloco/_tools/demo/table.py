@@ -25,7 +25,7 @@ RATE_OVER_STEPS = 16
 
 @dataclass(frozen=True)
 class Phase:
-    """Where the demo is; `done` of `of` in units of work, `rest_s` the estimate of what is left, None = unknown."""
+    """Says that `done` of `of` units of work are over. `rest_s` estimates the rest, if that is known."""
 
     text: str
     done: float
@@ -41,7 +41,7 @@ def tokens_per_s(life: Life) -> float:
 
 
 def shown_state(life: Life, status: dict[str, Any]) -> str:
-    """The process' own word, and the syncer's if it is another one."""
+    """Returns the state that the process reports, unless it is killed or the syncer sees it stalled."""
     if life.returncode is not None and life.returncode < 0:
         return f"killed (signal {-life.returncode})"
     for seen in status.get("learners", ()):
@@ -63,7 +63,7 @@ def latest_loss(curve: list[LossPoint]) -> str:
 
 
 class PlainScreen:
-    """One line every few seconds, and one per event."""
+    """Prints one line every few seconds, and one per event."""
 
     def __init__(self) -> None:
         self._last = 0.0
@@ -83,7 +83,7 @@ class PlainScreen:
 
 
 class RichScreen:
-    """A table per learner and one of the latest rounds, redrawn in place."""
+    """Shows a table per learner and one of the latest rounds, redrawn in place."""
 
     def __init__(self, live: Live) -> None:
         self._live = live

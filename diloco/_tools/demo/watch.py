@@ -68,7 +68,6 @@ class Watcher:
 
 
 def round_of(event: dict[str, Any], t: float) -> Round:
-    """A merge event as a Round."""
     members = tuple(Member(m["learner"], m["incarnation"], m["to"] - m["from"], m["weight"]) for m in event["members"])
     version = (event["version"][0], event["version"][1])
     return Round(t, event["round"], event["fragment"], version, members, event["wait_s"])

@@ -31,7 +31,7 @@ def near(name: str, was: float | None, now: float) -> bool:
 
 
 def differences(table: Table, recorded: dict[str, Any], result: Result) -> list[str]:
-    """Of the table's check row, one sentence each."""
+    """Returns a sentence for each value of the table's check row that differs from the recorded one."""
     row = next((row for row in recorded["rows"] if row["name"] == table.check), None)
     if row is None:
         return [f"{table.name}: no row `{table.check}` is recorded"]
@@ -45,7 +45,7 @@ def differences(table: Table, recorded: dict[str, Any], result: Result) -> list[
 
 
 def check(tables: tuple[Table, ...], folder: Path, workers: int, every: tuple[Table, ...] = ()) -> list[str]:
-    """What differs; empty is good. `every`: the tables of the page, if more than those that are made again."""
+    """Lists what differs from the record. `every` has the page's tables, if only some are made again."""
     report = json.loads((folder / "evidence.json").read_text())
     recorded = {table["name"]: table for table in report["tables"]}
     found = [f"{table.name}: no such table is recorded" for table in tables if table.name not in recorded]

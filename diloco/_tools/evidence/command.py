@@ -44,13 +44,20 @@ def chosen_tables(names: tuple[str, ...]) -> tuple[Table, ...]:
 
 
 def default_folder() -> Path:
-    """Scripts written for earlier releases expect docs, so docs/results counts only once it holds a report."""
+    """Returns the folder of the recorded evidence.
+
+    Scripts written for earlier releases expect docs, so docs/results counts only once it holds a report.
+    """
     return Path("docs/results" if Path("docs/results/evidence.json").is_file() else "docs")
 
 
 @exits("evidence", {OSError: 2})
 def run_evidence(options: EvidenceOptions) -> int:
-    """0: done, whatever the verdicts. 1: --check found a difference, or a learner was starved. 2: wrong arguments."""
+    """Runs `diloco evidence`, and returns its exit status.
+
+    That is 0 whatever the verdicts, 1 if --check found a difference or a learner was starved, and 2 for wrong
+    arguments.
+    """
     tables = chosen_tables(options.tables)
     folder = default_folder() if options.folder is None else Path(options.folder)
     if options.write and not folder.is_dir():
@@ -78,7 +85,7 @@ def run_check(tables: tuple[Table, ...], folder: Path, workers: int) -> int:
 
 
 def with_tables(recorded: dict[str, Any], report: dict[str, Any]) -> dict[str, Any]:
-    """What was recorded, with the report's tables in it; each says which commit made it."""
+    """Returns the recorded report with the new one's tables in it, each of which names its commit."""
     tables = {table["name"]: table for table in recorded["tables"]}
     tables |= {table["name"]: {**table, "commit": report["commit"]} for table in report["tables"]}
     order = [table.name for table in TABLES]

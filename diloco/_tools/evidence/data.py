@@ -44,7 +44,7 @@ def _chains(rules: np.ndarray, odds: np.ndarray, count: int, length: int, random
 
 @lru_cache(maxsize=4)
 def text(seed: int) -> Text:
-    """The same for every run with this seed."""
+    """Generates the training and held-out text, which depend only on the seed."""
     random = np.random.default_rng(seed)
     shape = (VOCABULARY, VOCABULARY, SUCCESSORS)
     # The next symbol mostly depends on the last one; the one before it decides between four sets of successors.

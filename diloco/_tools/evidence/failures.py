@@ -31,7 +31,7 @@ class Units(data.Stream):
 
 @dataclass(frozen=True)
 class FailureConfig:
-    """`learners` = 0: data-parallel without DiLoCo. `chips` = 0: nothing fails."""
+    """Describes a run under failures. With 0 `learners` it is data-parallel, and with 0 `chips` nothing fails."""
 
     learners: int
     chips: float
@@ -55,7 +55,7 @@ class FailureConfig:
         return {"loss": loss, "loss_half": half, "goodput": goodput, "merged": merged, "tokens": float(tokens)}
 
     def run_parallel(self, seed: int) -> Result:
-        """A step a second, outside of the stops."""
+        """Trains data-parallel, with one step a second outside the stops."""
         model = TinyModel(data.VOCABULARY, seed)
         worker = Worker(model, Units(seed, range(UNITS)), LR)
         result = Result()

@@ -13,7 +13,7 @@ from diloco._tools.lab.table import Table
 
 @dataclass(frozen=True)
 class GoodputCell:
-    """Of table 1a; `quorum` other than 1 is a control, and so is `returns` = False."""
+    """Simulates a cell of table 1a. A `quorum` other than 1 is a control, and so is `returns` = False."""
 
     system: str
     learners: int
@@ -34,7 +34,7 @@ class GoodputCell:
 
 @dataclass(frozen=True)
 class ScavengedRun:
-    """Time relative to a run without extra compute."""
+    """Measures the time relative to a run without extra compute."""
 
     system: str
     extra: float
@@ -48,7 +48,7 @@ class ScavengedRun:
 
 @dataclass(frozen=True)
 class BandwidthCells:
-    """Share of a paper's cells that are within one step of the grid; nothing is drawn."""
+    """Computes the share of a paper's cells that are within one step of the grid. Nothing in it is random."""
 
     table: Callable[[int, int], Table]
 

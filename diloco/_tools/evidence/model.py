@@ -25,7 +25,7 @@ class Block(nn.Module):
 
 
 class TinyModel(nn.Module):
-    """Next-symbol prediction from the last LOOKBACK symbols; the same seed gives the same weights."""
+    """Predicts the next symbol from the last LOOKBACK ones. The same seed gives the same weights."""
 
     def __init__(self, vocabulary: int, seed: int) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class TinyModel(nn.Module):
             self.lm_head = nn.Linear(WIDTH, vocabulary, bias=False)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Logits for what follows each run of LOOKBACK symbols of `tokens`."""
+        """Returns the logits for what follows each run of LOOKBACK symbols of `tokens`."""
         x = self.embed(tokens).unfold(1, LOOKBACK, 1).flatten(2)
         x = self.read(x)
         for block in self.h:
@@ -48,5 +48,5 @@ class TinyModel(nn.Module):
 
 
 def loss_of(model: nn.Module, windows: Tensor) -> Tensor:
-    """Mean cross-entropy in nats per symbol, over the symbols that have LOOKBACK others before them."""
+    """Returns the mean cross-entropy in nats per symbol, over the symbols that have LOOKBACK others before them."""
     return functional.cross_entropy(model(windows[:, :-1]).flatten(0, 1), windows[:, LOOKBACK:].flatten())

@@ -117,7 +117,7 @@ def table_lines(table: Table, values: dict[str, Any], usual_seeds: int) -> list[
 
 
 def curve_lines(times: tuple[float, ...], values: dict[str, Any]) -> list[str]:
-    """Mean held-out loss at a few times."""
+    """Tabulates the mean held-out loss at a few times."""
     lines = ["| loss at step | " + " | ".join(f"{t:.0f}" for t in times) + " |", "|---" * (len(times) + 1) + "|"]
     for row in values["rows"]:
         cells = []

@@ -36,7 +36,7 @@ def table_values(table: Table, results: Results, seeds: int) -> dict[str, Any]:
 
 
 def row_values(name: str, results: Results) -> dict[str, Any]:
-    """Values by name, each a list over the seeds."""
+    """Returns a row's values by name, each as a list over the seeds."""
     row = results[name]
     names = list(dict.fromkeys(value for result in row for value in result.values))
     out: dict[str, Any] = {
@@ -68,12 +68,12 @@ def claim_values(claim: Claim, results: Results) -> dict[str, Any]:
 
 
 def rounded(value: float) -> float | None:
-    """None for what JSON has no number for."""
+    """Rounds a value, or returns None if JSON has no number for it."""
     return float(f"{value:.{DIGITS}g}") if math.isfinite(value) else None
 
 
 def write(report: dict[str, Any], path: Path) -> None:
-    """A line per row, so that a change of one is seen as one."""
+    """Writes the report with a line for each row, so that a diff shows which rows have changed."""
     lines = ["{"]
     lines += [f"{json.dumps(key)}: {json.dumps(value)}," for key, value in report.items() if key != "tables"]
     lines.append('"tables": [')

@@ -25,7 +25,7 @@ class Unit:
 
     @property
     def cost(self) -> float:
-        """Guess of its length, for the order and the estimate."""
+        """A guess of the run's length, for the order and the estimate."""
         if not isinstance(self.config, Config):
             return 100.0
         return float(self.config.steps * len(self.config.speeds))
@@ -36,13 +36,13 @@ def seeds_of(table: Table, seeds: int) -> int:
 
 
 def units_of(tables: Iterable[Table], seeds: int) -> list[Unit]:
-    """Long ones first, so that no worker is left alone with one at the end; then by seed."""
+    """Lists the runs by length and seed. Long ones come first, so that no worker is left alone at the end."""
     units = {Unit(row.config, s): None for table in tables for row in table.rows for s in range(seeds_of(table, seeds))}
     return sorted(units, key=lambda unit: (-unit.cost, unit.seed))
 
 
 def run_unit(unit: Unit) -> tuple[Unit, Result]:
-    """On one thread: as fast for a model of this size, and the same numbers with any number of cores."""
+    """Runs a unit on one thread, which is as fast for this model and gives equal numbers on any number of cores."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -59,7 +59,7 @@ def _start_worker() -> None:
 
 
 def _end_with_parent() -> None:
-    """A killed parent leaves no worker that trains on for nobody."""
+    """Ends this worker with its parent, so that none trains on after a kill."""
     parent = multiprocessing.parent_process()
     if parent is not None:
         parent.join()
@@ -68,7 +68,7 @@ def _end_with_parent() -> None:
 
 @contextmanager
 def _in_order(units: Sequence[Unit], workers: int) -> Iterator[Iterable[tuple[Unit, Result]]]:
-    """Results as they come, of this process alone or of `workers` others."""
+    """Yields the results as they come, of this process alone or of `workers` others."""
     if workers == 1 or len(units) < 2:
         yield map(run_unit, units)
         return
@@ -82,7 +82,7 @@ def _in_order(units: Sequence[Unit], workers: int) -> Iterator[Iterable[tuple[Un
 
 
 def run_units(units: Sequence[Unit], workers: int) -> dict[Unit, Result]:
-    """Every unit's result. Says every 10 s how far it is and how long the rest will take."""
+    """Runs all units, and says every 10 s how far it is and how long the rest will take."""
     results: dict[Unit, Result] = {}
     progress = Progress(sum(unit.cost for unit in units))
     done = 0.0
@@ -95,6 +95,6 @@ def run_units(units: Sequence[Unit], workers: int) -> dict[Unit, Result]:
 
 
 def results_of(table: Table, results: dict[Unit, Result], seeds: int) -> Results:
-    """The table's part, by row."""
+    """Returns a table's results by row."""
     count = seeds_of(table, seeds)
     return {row.name: [results[Unit(row.config, seed)] for seed in range(count)] for row in table.rows}

@@ -26,7 +26,8 @@ class Interval:
 
 
 def bootstrap(values: Sequence[float], level: float = LEVEL) -> Interval:
-    """Percentile interval of the mean. With one value it is unbounded: one seed tells nothing about others."""
+    """Returns the percentile interval of the mean. With one value it is unbounded: one seed tells nothing about others.
+    """
     if not values:
         raise ValueError("expected at least one value, got none")
     sample = np.asarray(values, dtype=np.float64)
@@ -43,7 +44,7 @@ def bootstrap(values: Sequence[float], level: float = LEVEL) -> Interval:
 
 
 def verdict(interval: Interval, low: float, high: float) -> str:
-    """Of a claim that says the quantity lies between `low` and `high`."""
+    """Judges the claim that a quantity lies between `low` and `high`."""
     if low <= interval.low and interval.high <= high:
         return REPRODUCED
     if interval.high < low or interval.low > high:

@@ -46,7 +46,7 @@ Quantity = Callable[[Results], list[float]]  # one number per seed
 
 @dataclass(frozen=True)
 class Claim:
-    """`quantity` lies between `low` and `high`; `source` says who says so."""
+    """States that `quantity` lies between `low` and `high`, according to `source`."""
 
     text: str
     source: str
@@ -81,7 +81,7 @@ def of(row: str, metric: str = "loss") -> Quantity:
 
 
 def difference_of(larger: Quantity, smaller: Quantity) -> Quantity:
-    """Paired, larger - smaller."""
+    """Returns the quantity `larger` minus `smaller`, paired by seed."""
     return lambda results: [a - b for a, b in zip(larger(results), smaller(results), strict=True)]
 
 
@@ -94,12 +94,12 @@ def ratio(upper: str, lower: str, metric: str) -> Quantity:
 
 
 def excess(row: str, base: str) -> Quantity:
-    """The share by which the row's loss exceeds that of `base`."""
+    """Returns the share by which the row's loss exceeds that of `base`."""
     return lambda results: [share - 1 for share in ratio(row, base, "loss")(results)]
 
 
 def best(results: Results, rows: Sequence[str]) -> str:
-    """The row with the lowest mean loss; one that diverged is none."""
+    """Returns the row with the lowest mean loss. One that has diverged counts as the worst."""
 
     def mean_loss(row: str) -> float:
         losses = [result.values["loss"] for result in results[row]]
@@ -110,16 +110,16 @@ def best(results: Results, rows: Sequence[str]) -> str:
 
 
 def best_difference(larger: Sequence[str], smaller: Sequence[str]) -> Quantity:
-    """Of the best of each group."""
+    """Returns the difference between the best rows of two groups."""
     return lambda results: difference(best(results, larger), best(results, smaller))(results)
 
 
 def lower(better: str, than: str, text: str, source: str) -> Claim:
-    """The first row's loss is below the second's."""
+    """Claims that the first row's loss is below the second's."""
     return Claim(text, source, difference(than, better), f"loss of `{than}` - `{better}`")
 
 
 def same(row: str, other: str, margin: float, text: str, source: str) -> Claim:
-    """Losses within `margin` nats of each other."""
+    """Claims that two losses are within `margin` nats of each other."""
     what = f"loss of `{row}` - `{other}`, within ±{margin}"
     return Claim(text, source, difference(row, other), what, -margin, margin)

@@ -44,7 +44,7 @@ CLASSIC: dict[str, SettingValue] = {
 
 
 def without_defaults(settings: Mapping[str, SettingValue]) -> Settings:
-    """In one form, so that equal ones are equal."""
+    """Sorts the settings and drops the defaults, so that equal configurations compare equal."""
     texts = setting_texts(settings, "Config", ())
     return tuple(sorted((name, settings[name]) for name, text in texts.items() if text != setting_defaults()[name]))
 
@@ -54,7 +54,7 @@ DECOUPLED_SETTINGS = without_defaults(DECOUPLED)
 
 @dataclass(frozen=True)
 class Config:
-    """What is run, without the seed. Equal ones are run once."""
+    """Describes what is run, without the seed. Equal ones are run once."""
 
     settings: Settings = DECOUPLED_SETTINGS
     speeds: tuple[float, ...] = (1.0, 1.0, 1.0, 1.0)  # seconds per step of each learner
@@ -71,13 +71,13 @@ class Config:
     plain: bool = False  # one learner, no cluster
 
     def but(self, **changes: Any) -> Config:
-        """Fields by their names, settings by theirs."""
+        """Returns a copy with these fields or settings changed."""
         own = {name: value for name, value in changes.items() if name in self.__dataclass_fields__}
         settings = dict(self.settings) | {name: value for name, value in changes.items() if name not in own}
         return replace(self, **own, settings=without_defaults(settings))
 
     def run(self, seed: int) -> Result:
-        """Deterministic for a machine type: other CPUs round differently."""
+        """Runs the experiment. It is deterministic for one type of machine, since other CPUs round differently."""
         return run_plain(self, seed) if self.plain else Experiment(self, seed).run()
 
     def setting(self, name: str) -> str:
@@ -94,7 +94,7 @@ class Config:
 
 @dataclass
 class Result:
-    """Numbers by name; the curve is (virtual time, held-out loss of the outer parameters)."""
+    """Holds numbers by name; the curve is (virtual time, held-out loss of the outer parameters)."""
 
     values: dict[str, float] = field(default_factory=dict)
     curve: list[tuple[float, float]] = field(default_factory=list)
@@ -115,7 +115,7 @@ def held_out_loss(model: nn.Module, seed: int) -> float:
 
 
 def global_loss(cluster: VirtualCluster, model: nn.Module, seed: int) -> float:
-    """Of the outer parameters, which it loads into `model`, on held-out text."""
+    """Loads the global weights into `model`, and returns their held-out loss."""
     weights = cluster.global_parameters()
     if not weights:
         return math.nan
@@ -124,7 +124,7 @@ def global_loss(cluster: VirtualCluster, model: nn.Module, seed: int) -> float:
 
 
 class Worker:
-    """A life of a learner: model, optimizer, learning-rate schedule."""
+    """Trains one incarnation of a learner, with its model, optimizer and schedule."""
 
     def __init__(self, model: nn.Module, stream: data.Stream, lr: float) -> None:
         self.model, self.stream, self.lr, self.steps = model, stream, lr, 0
@@ -132,7 +132,7 @@ class Worker:
         self.optimizer = torch.optim.AdamW(self.parameters, lr=lr, fused=True)
 
     def step(self, progress: float) -> None:
-        """`progress` is the share of the training that is over."""
+        """Makes one step. `progress` is the share of the training that is over."""
         decay = LAST_LR + (1.0 - LAST_LR) * 0.5 * (1.0 + math.cos(math.pi * min(1.0, progress)))
         self.optimizer.param_groups[0]["lr"] = self.lr * decay * min(1.0, (self.steps + 1) / WARMUP)
         loss = loss_of(self.model, self.stream.next())
@@ -200,7 +200,7 @@ class Experiment:
         return result
 
     def run_lockstep(self, steps: float) -> None:
-        """Until the round at the last step; the time that learners wait at rounds comes on top."""
+        """Runs until the round at the last step; the time that learners wait at rounds comes on top."""
         rounds = int(steps) // self.config.every * int(self.config.setting("num_fragments"))
         self.cluster.run_until(steps)
         while len(self.cluster.merges()) < rounds:
@@ -213,7 +213,7 @@ class Experiment:
         return sorted([*self.config.script, *self.misses(end), *looks])
 
     def misses(self, end: float) -> Iterator[Action]:
-        """Cut off from shortly before a round until after it, by chance."""
+        """Yields actions that cut random learners off from shortly before a round until after it."""
         generator = random.Random(self.seed)
         every = self.config.every
         for n in range(1, int(end / every) + 1):
@@ -259,7 +259,7 @@ class Experiment:
 
 
 class Rounds:
-    """Lockstep: outer gradients of all learners side by side, as they are before they are merged."""
+    """Compares the outer gradients of all learners in lockstep, before they are merged."""
 
     def __init__(self, config: Config, learners: int) -> None:
         self.every = config.every if config.lockstep else 0
@@ -300,7 +300,7 @@ class Rounds:
 
 
 def goodput(records: list[str], fastest_step_s: float) -> float:
-    """Advance of the syncer's clock T_K, over the steps that the fastest learner makes in that time."""
+    """Returns the advance of the syncer's clock T_K, over the steps that the fastest learner makes in that time."""
     opened: list[dict[str, Any]] = []
     for line in map(json.loads, records):
         if line["event"] != "open":
@@ -316,7 +316,7 @@ def goodput(records: list[str], fastest_step_s: float) -> float:
 
 @lru_cache(maxsize=2)
 def pretrained(seed: int, steps: int, of: int, lr: float) -> dict[str, Tensor]:
-    """The weights a run begins with."""
+    """Returns the weights a run begins with."""
     model = TinyModel(data.VOCABULARY, seed)
     worker = Worker(model, data.Stream(seed, 10_000, 1, True), lr)
     for step in range(steps):
@@ -325,7 +325,7 @@ def pretrained(seed: int, steps: int, of: int, lr: float) -> dict[str, Tensor]:
 
 
 def run_plain(config: Config, seed: int) -> Result:
-    """The same optimizer and schedule, one learner, no DiLoCo."""
+    """Trains one learner without DiLoCo, with the same optimizer and schedule."""
     model = TinyModel(data.VOCABULARY, seed)
     worker = Worker(model, data.Stream(seed, 0, 1, config.iid), config.lr)
     for step in range(config.steps):

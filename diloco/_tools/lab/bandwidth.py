@@ -35,12 +35,12 @@ def job(model: tuple[int, float, float], method: Spec, share: float | None = Non
 
 
 def needed(spec: Spec, targets: tuple[float, ...] = published.TARGETS) -> list[float]:
-    """Gbit/s by target; infinite beyond the grid."""
+    """Returns the Gbit/s that each target needs, or infinity beyond the grid."""
     return [found or math.inf for found in bandwidth({**spec, "targets": list(targets)})["needed"]]
 
 
 def steps_apart(ours: float, paper: float) -> int:
-    """Steps of the grid to the nearest of its points that is printed as `paper`, with one decimal."""
+    """Counts the steps of the grid to the nearest of its points that is printed as `paper`, with one decimal."""
     if math.isinf(ours):
         return len(GRID)
     place = round(math.log(ours / GRID[0], STEP))
@@ -103,12 +103,12 @@ def table_bandwidth(seed: int, workers: int) -> Table:
 
 
 def fragment_gbit(parameters: float, bits: float, fragments: int, overlap_steps: int, step_s: float) -> float:
-    """Rate at which one fragment arrives within tau steps: bits * N / (P * tau * step)."""
+    """Returns the rate at which one fragment arrives within tau steps: bits * N / (P * tau * step)."""
     return bits * parameters / (fragments * max(1, overlap_steps) * step_s) / 1e9
 
 
 def sentence_of_five_billion(table: Table) -> list[Check]:
-    """1.7 against 104 Gbit/s."""
+    """Checks the paper's 1.7 against 104 Gbit/s for five billion parameters."""
     fragments, tau = int(value("num_fragments")), int(value("overlap_steps"))
     decoupled = fragment_gbit(5e9, 16.0, fragments, tau, 1.0)
     sustained = fragment_gbit(5e9, 16.0, fragments, 1, 1.0)
@@ -126,7 +126,7 @@ def sentence_of_five_billion(table: Table) -> list[Check]:
 
 
 def table_scaling(seed: int, workers: int) -> Table:
-    """Data-parallel and DiLoCo by H, from the scaling laws' wall-clock section."""
+    """Tabulates data-parallel and DiLoCo by H, from the scaling laws' wall-clock section."""
     del seed, workers
     rows: list[tuple[str, list[Cell]]] = []
     for (size, every), figures in published.TABLE_SCALING.items():

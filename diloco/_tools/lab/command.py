@@ -72,7 +72,7 @@ def run_table(
     workers: int = 0,
     switches: Switches = PLAIN,
 ) -> int:
-    """0: as the paper says, within the table's limits; 1: not; 2: bad arguments."""
+    """Simulates a table. Returns 0 if it matches the paper within its limits, 1 if not, and 2 for bad arguments."""
     if name not in TABLES:
         raise CommandError(f"no table {name}; expected one of {', '.join(TABLES)}")
     if not switches.plain and name not in SWITCHED:

@@ -92,7 +92,7 @@ def unknown(kind: str, name: str, names: list[str]) -> ValueError:
 
 
 def read(path: Path) -> dict[str, Any]:
-    """The tables of the file as they stand."""
+    """Parses the TOML file, without checking its fields."""
     text = document(path, "config file")
     try:
         return tomllib.loads(text)
@@ -103,7 +103,8 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def whole(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any]]:
-    """Every field with its value. Without `needed` those that have no default may be left out."""
+    """Checks the configuration, and fills in the defaults. Without `needed` those that have no default may be left out.
+    """
     for section, names in given.items():
         if section not in FIELDS:
             raise unknown("section", f"[{section}]", [f"[{one}]" for one in FIELDS])
@@ -131,7 +132,7 @@ def whole(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any
 
 
 def combined(config: dict[str, dict[str, Any]]) -> None:
-    """What two fields together rule out."""
+    """Raises ValueError for fields that contradict each other."""
     run, fleet = config["run"], config["fleet"]
     if run["min_quorum"] > run["learners"]:
         raise ValueError(f"[run] min_quorum must be from 1 to learners = {run['learners']}, got {run['min_quorum']}")

@@ -20,7 +20,7 @@ def _answer(model: Callable[[str], str], spec: Spec) -> Spec:
 
 
 def decoupled(spec: Spec) -> Spec:
-    """RuntimeError if an invariant of the virtual cluster did not hold."""
+    """Simulates a decoupled run. Raises RuntimeError if an invariant of the virtual cluster did not hold."""
     result = _answer(_C.lab_decoupled, spec)
     if result["violations"]:
         raise RuntimeError(f"an invariant of the virtual cluster did not hold: {result['violations'][0]}")
@@ -28,7 +28,7 @@ def decoupled(spec: Spec) -> Spec:
 
 
 def goodput(failures: Spec, horizon_s: float, seed: int = 0) -> Spec:
-    """Of one job with these failures: a sample, and the closed form, which does not depend on the seed."""
+    """Returns one job's goodput under these failures, both sampled and in a closed form that needs no seed."""
     return _answer(_C.lab_goodput, {"failures": failures, "horizon_s": horizon_s, "seed": seed})
 
 
@@ -45,13 +45,16 @@ def bandwidth(spec: Spec) -> Spec:
 
 
 def cost(spec: Spec) -> float:
-    """About how long a decoupled simulation takes, in any unit."""
+    """Returns about how long a decoupled simulation takes, in any unit."""
     steps = sum(float(spec["horizon_s"]) / float(learner["step_s"]) for learner in spec["learners"])
     return steps * (1 + len(spec["learners"]) / 16)
 
 
 def run_all(specs: Sequence[Spec], workers: int = 0) -> list[Spec]:
-    """Decoupled simulations, the longest first; results in the order of the specs. Ctrl-C waits for those that run."""
+    """Runs decoupled simulations, the longest first, and returns the results in the order of the specs.
+
+    Ctrl-C waits for those that run.
+    """
     order = sorted(range(len(specs)), key=lambda i: -cost(specs[i]))
     progress = Progress(sum(map(cost, specs)))
     results: list[Spec] = [{}] * len(specs)

@@ -33,7 +33,10 @@ def fleet_failures(chips: float, horizon_s: float, seed: int) -> list[Failure]:
 
 
 def pauses(failures: list[Failure], learner: int, learners: int, horizon_s: float) -> list[tuple[float, float]]:
-    """When the learner stands still: it loses slices, and takes them up again. A failure in a stop is part of it."""
+    """Lists the times at which the learner stands still to lose slices or take them up again.
+
+    A failure in a stop is part of it.
+    """
     own = [one for one in failures if int(one.place * learners) == learner]
     back: list[float] = []
     stops: list[tuple[float, float]] = []

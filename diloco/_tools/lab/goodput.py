@@ -22,7 +22,7 @@ OF_THE_FLEET = "Percent of what the fleet would do without failures"
 
 @dataclass(frozen=True)
 class Switches:
-    """What a table can be made without, to see what it is made of."""
+    """Turns parts of the model off, to show what a table's values depend on."""
 
     returns: bool = True
     quorum: int = 1  # K; at most M
@@ -33,7 +33,7 @@ class Switches:
 
 
 def hours_of(chips: float, learners: int) -> float:
-    """At least 4 h, 100 failures and 32 h of learners."""
+    """Returns the hours to simulate, which cover at least 4 h, 100 failures and 32 h of learners."""
     failures_per_h = 3600.0 * chips / value("mtbi_chip_s") * 0.9  # some of the time nothing trains
     return max(LEAST_HOURS, 1.2 * LEAST_FAILURES / failures_per_h, LEARNER_HOURS / learners)
 
@@ -65,7 +65,7 @@ def data_parallel(chips: float, elastic: bool, seed: int, hours: float, returns:
 
 
 def closed_form(chips: float, learners: int, hours: float, **more: Any) -> float:
-    """Percent."""
+    """Returns the goodput of the closed form in percent."""
     return 100.0 * float(goodput(failures(chips / learners, **more), 3600.0 * hours)["closed_form"])
 
 
@@ -73,7 +73,7 @@ Rows = Mapping[tuple[str, int], Sequence[tuple[int, float | None]]]  # (system, 
 
 
 def cells(rows: Rows, seed: int, workers: int, switches: Switches = Switches()) -> list[list[Cell]]:
-    """By row."""
+    """Simulates a table's cells, and returns them by row."""
     wanted = [(system, m, chips, paper) for (system, m), row in rows.items() for chips, paper in row]
     specs = {
         (m, chips): decoupled_spec(chips, m, seed, hours_of(chips, m), switches.quorum, switches.returns)
@@ -175,7 +175,7 @@ def core_sentence(table: Table) -> str:
 
 
 def rule_of_thumb(table: Table) -> Check:
-    """Goodput of M learners on N chips is about that of one elastic job on N / M chips."""
+    """Checks that the goodput of M learners on N chips is about that of one elastic job on N / M chips."""
     one = {cell["chips"]: cell["goodput"] for cell in table.cells if cell["system"] == "elastic"}
     gaps = [
         abs(cell["goodput"] - one[cell["chips"] // cell["learners"]])
@@ -190,7 +190,7 @@ CONTROL_CHIPS = (1_200_000, 2_400_000)
 
 
 def controls(table: Table, seed: int, workers: int) -> list[Check]:
-    """What must change the figures does: a quorum of all learners, and slices that do not come back."""
+    """Checks that a quorum of all learners changes the results, and so do slices that do not come back."""
     checks = []
     specs = [decoupled_spec(chips, CONTROL_LEARNERS, seed, LEAST_HOURS, CONTROL_LEARNERS) for chips in CONTROL_CHIPS]
     table.more["quorum_of_all"] = []

@@ -52,7 +52,7 @@ def closed(failures: Spec, hours: float) -> Spec:
 
 
 def link_of(config: Config) -> Spec:
-    """The cluster's fragments are small; its lines are slower by the same factor."""
+    """Returns the simulated link, which is slower by the factor by which the simulated fragments are smaller."""
     model, run = config["model"], config["run"]
     real = model["parameters"] / run["num_fragments"]
     bytes_per_s = config["network"]["gbit_per_s"] * 1e9 / 8.0
@@ -87,7 +87,7 @@ def spec_of(config: Config, learners: int, quorum: int, seed: int, hours: float)
 
 
 def rates(config: Config) -> dict[str, float]:
-    """Gbit/s of an island in one direction."""
+    """Returns the Gbit/s that an island needs and has in one direction."""
     model, run = config["model"], config["run"]
     step, parameters = model["step_s"], model["parameters"]
     job = {"layers": model["layers"], "parameters": parameters, "step_s": step, **METHODS["data-parallel"]}
@@ -103,7 +103,7 @@ def rates(config: Config) -> dict[str, float]:
 
 
 def curves(config: Config) -> dict[str, Any]:
-    """Compute utilisation against bandwidth if learners had to wait: what others would do on this network."""
+    """Returns the compute utilisation by bandwidth of other methods, whose learners wait for the network."""
     model, run = config["model"], config["run"]
     base = {"layers": model["layers"], "parameters": model["parameters"], "step_s": model["step_s"]}
     each = {
@@ -126,7 +126,7 @@ def curves(config: Config) -> dict[str, Any]:
 
 
 def by_learners(config: Config) -> list[dict[str, float]]:
-    """Closed form for M = 1, 2, 4, ... as far as there are slices for it."""
+    """Evaluates the closed form for M = 1, 2, 4, ... as far as there are slices for it."""
     rows = []
     m = 1
     while m <= MOST_LEARNERS and m * config["fleet"]["chips_per_slice"] <= config["fleet"]["chips"]:
@@ -138,7 +138,7 @@ def by_learners(config: Config) -> list[dict[str, float]]:
 
 
 def cheapest(config: Config, rows: list[dict[str, float]], seed: int, workers: int) -> dict[str, Any]:
-    """The fewest learners that reach the goal, and for them the largest quorum with which outer progress still does."""
+    """Finds the fewest learners that reach the goal, and the largest quorum whose outer progress still does."""
     goal = config["goal"]["goodput"]
     enough = [row for row in rows if row["goodput"] >= goal]
     if not enough:
@@ -161,7 +161,7 @@ def cheapest(config: Config, rows: list[dict[str, float]], seed: int, workers: i
 
 
 def sensitivity(config: Config) -> list[dict[str, Any]]:
-    """Points of goodput (closed form) that each improvement brings, the most helpful first."""
+    """Lists the points of goodput (closed form) that each improvement brings, the most helpful first."""
     learners, hours = config["run"]["learners"], config["simulate"]["hours"]
     base = failures_of(config, learners)
     now = closed(base, hours)["closed_form"]
@@ -250,7 +250,7 @@ def text(report: dict[str, Any]) -> str:
 def run_own(
     config_file: Path | None, trace: Path | None, seed: int, json_file: str | None, picture: str | None, workers: int
 ) -> int:
-    """0: done; 2: bad arguments."""
+    """Simulates the user's cluster or trace. Returns 0, or 2 for bad arguments."""
     if config_file is None and trace is None:
         raise ValueError("expected --config FILE.toml, --trace FILE, or both")
     check_outputs(json_file, picture)

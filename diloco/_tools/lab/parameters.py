@@ -90,13 +90,13 @@ def value(name: str) -> float:
 
 
 def failures(chips: float, **more: Any) -> dict[str, Any]:
-    """Of one learner, as csrc/diloco/lab/failures.h names it."""
+    """Returns one learner's failure model, with the names of csrc/diloco/lab/failures.h."""
     names = ("slice_chips", "mtbi_chip_s", "downscale_s", "upscale_s", "restart_s", "repair_s")
     return {"chips": chips, **{name: value(name) for name in names}, **more}
 
 
 def settings(**more: Any) -> dict[str, str]:
-    """Of the syncer in every simulation of the lab."""
+    """Returns the syncer's settings in every simulation of the lab."""
     names = ("sync_every", "num_fragments", "overlap_steps", "heartbeat_interval_s", "heartbeat_timeout_s")
     of_paper = {name: str(int(value(name))) for name in names} | {"grace": "adaptive"}
     return of_paper | {name: str(setting) for name, setting in more.items()}

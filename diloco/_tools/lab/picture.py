@@ -24,7 +24,7 @@ def figure(panels: int, width: float = 6.5) -> tuple[Figure, list[Axes]]:
 
 
 def draw_goodput(axes: Axes, table: Table, key: str) -> None:
-    """Lines are ours, crosses the paper's."""
+    """Draws our values as lines, and the paper's as crosses."""
     for name, cells in table.rows:
         chips = [cell["chips"] for cell in cells]
         (line,) = axes.plot(chips, [cell[key] for cell in cells], marker=".", label=name)
@@ -36,7 +36,7 @@ def draw_goodput(axes: Axes, table: Table, key: str) -> None:
 
 
 def draw_lives(axes: Axes, learners: list[Spec], horizon_s: float, title: str) -> None:
-    """One row a learner. `learners` as csrc/diloco/lab/lab_json.h names them, with failures and seed."""
+    """Draws a timeline for each learner. They have failures and a seed, as in csrc/diloco/lab/lab_json.h."""
     for i, learner in enumerate(learners):
         spec = {"failures": learner["failures"], "horizon_s": horizon_s, "seed": learner["seed"]}
         for start, end, doing, _ in timeline(spec)["spans"]:
@@ -86,7 +86,7 @@ def of_table(table: Table, key: str, lives: list[Spec]) -> Figure:
 
 
 def of_run(report: dict[str, Any], lives: list[Spec], horizon_s: float) -> Figure:
-    """The user's own cluster: goodput by learners, lives, what to improve, utilisation by bandwidth."""
+    """Draws the user's cluster: goodput by learners, timelines, what to improve, and utilisation by bandwidth."""
     made, panels = figure(4, 5.0)
     by_learners = report["by_learners"]
     for key in ("goodput", "uptime"):

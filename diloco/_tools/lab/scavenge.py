@@ -27,7 +27,7 @@ def stop_s() -> float:
 
 
 def data_parallel_sampled(extra: float, seed: int) -> float:
-    """Time of the run, relative to that without extra compute."""
+    """Samples the time of the run, relative to that without extra compute."""
     share = value("scavenged_tokens")
     if extra == 0.0:
         return 1.0
@@ -57,15 +57,17 @@ def decoupled_closed(extra: float) -> float:
 
 
 def churn() -> dict[str, float]:
-    """Of an extra learner, as csrc/diloco/lab/failures.h names it. One slice a change: chips and MTBI only matter by
-    their quotient."""
+    """Returns an extra learner's failure model, with the names of csrc/diloco/lab/failures.h.
+
+    Each change concerns one slice, so only the quotient of chips and MTBI matters.
+    """
     stops = {name: value(name) for name in ("downscale_s", "upscale_s")}
     mtbi = 256.0 * value("scavenged_churn_s")
     return {"chips": 256.0, "mtbi_chip_s": mtbi, "slice_chips": 1.0, **stops, "repair_s": 2.0 * stop_s()}
 
 
 def decoupled_spec(extra: float, seed: int) -> dict[str, object]:
-    """The real core merges base and extra learners; the extra ones join when half of the tokens are done."""
+    """Describes a run on the real core, whose extra learners join when half of the tokens are done."""
     join_s = (1.0 - value("scavenged_tokens")) * STEPS * STEP_S
     pace = {"step_s": STEP_S, "jitter": value("jitter")}
     lent = {**pace, "from_s": join_s, "failures": churn()}

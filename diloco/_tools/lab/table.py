@@ -38,7 +38,7 @@ class Table:
 
 
 def compared(ours: float, paper: float | None, within: float) -> dict[str, Any]:
-    """The keys of a cell that has a figure of the paper's beside it."""
+    """Returns the keys of a cell that has a figure of the paper's beside it."""
     if paper is None:
         return {"paper": None, "difference": None, "pass": None}
     difference = ours - paper
@@ -59,7 +59,7 @@ def within(name: str, number: float, limit: float, unit: str) -> Check:
 
 
 def text(table: Table, key: str, digits: int) -> str:
-    """For people: in a cell ours (sampled | closed form), the paper's in brackets, a mark if they are too far apart."""
+    """Formats each cell as "sampled | closed form (paper)", with a mark if they are too far apart."""
 
     both = key in ("goodput", "time")  # of which there is a closed form
 

@@ -34,7 +34,7 @@ class Recorded:
     answers: list[float] = field(default_factory=list)
 
     def step_times(self) -> list[float]:
-        """Seconds of a step, of every two merges of a fragment that follow each other without an absence in between."""
+        """Returns the step times between successive merges of a fragment that have no absence between them."""
         times = []
         for merges in self.merged.values():
             for (before, _), (after, steps) in pairwise(merges):
@@ -44,7 +44,7 @@ class Recorded:
 
 
 def lines_of(path: Path) -> list[dict[str, Any]]:
-    """The events. ValueError, with the line, for a file that is torn or no event log."""
+    """Reads the events. Raises ValueError, with the line, for a file that is torn or no event log."""
     try:
         lines = list(audit.read_lines(path))
     except audit.AuditError as error:
@@ -69,7 +69,7 @@ def lines_of(path: Path) -> list[dict[str, Any]]:
 
 
 def longest_life(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Of the syncer; each begins with `start` and has a clock of its own."""
+    """Returns the events of the syncer's longest incarnation. Each begins with `start`, and has its own clock."""
     lives: list[list[dict[str, Any]]] = []
     for event in events:
         if event["event"] == "start":
@@ -137,7 +137,7 @@ def as_recorded(life: list[dict[str, Any]]) -> dict[str, str]:
 
 
 def others(given: dict[str, Any], recorded: dict[str, str], learners: int) -> tuple[dict[str, str], dict[str, Any]]:
-    """Settings and network of --config over the recorded ones."""
+    """Returns the recorded settings with those of --config on top, and its network."""
     for section in given:
         if section not in GIVEN_TO_TRACE:
             raise unknown("with --trace, section", f"[{section}]", [f"[{one}]" for one in sorted(GIVEN_TO_TRACE)])

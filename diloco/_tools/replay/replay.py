@@ -19,9 +19,12 @@ from diloco._tools.weights_file import write_safetensors
 def replay(
     events: list[Event], capture: str, threads: int = 1, until: int | None = None, explained: int | None = None
 ) -> tuple[dict[str, Any], _C.Replay]:
-    """Up to the event `until`. The report: `versions` that are the same, `lives` of the syncer, `missing` versions that
-    could not be made, `trouble`: the first of them, or the first difference, after which nothing can be compared;
-    `cosines` of the members of the merge `explained`."""
+    """Replays the log up to the event `until`.
+
+    The report counts the `versions` that are the same, the `lives` of the syncer, and the `missing` versions that could
+    not be made. `trouble` is the first of those, or the first difference, after which nothing can be compared.
+    `cosines` are those of the members of the merge `explained`.
+    """
     machine = _C.Replay(capture, threads)
     report: dict[str, Any] = {"versions": 0, "lives": 0, "missing": 0, "trouble": None, "cosines": None}
     events = events if until is None else events[: until + 1]
@@ -43,7 +46,7 @@ def replay(
 
 
 def text(report: dict[str, Any], capture: str) -> str:
-    """The verdict for people."""
+    """Formats the verdict for a terminal."""
     lives = f" of {report['lives']} syncer processes" if report["lives"] > 1 else ""
     lines = [f"{report['versions']} versions{lives} made again, bit for bit"]
     trouble = report["trouble"]
@@ -62,7 +65,7 @@ def text(report: dict[str, Any], capture: str) -> str:
 
 
 def save_weights(machine: _C.Replay, path: Path) -> None:
-    """By parameter name, f32; a .safetensors file has tied tensors once."""
+    """Saves the replayed weights by name in f32. A .safetensors file has tied tensors once."""
     made = [
         (name, tensor, aliases, dtype_name(tensor.dtype)) for name, tensor, aliases, _ in restored(machine.weights())
     ]

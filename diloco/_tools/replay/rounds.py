@@ -9,7 +9,7 @@ Event = dict[str, Any]
 
 
 def named(text: str) -> tuple[int | None, int]:
-    """ "17", or "2.17" for round 17 of epoch 2: every life of a syncer counts anew. ValueError for others."""
+    """Parses "17", or "2.17" for round 17 of epoch 2, since a restarted syncer counts anew. Raises ValueError."""
     epoch, _, number = text.rpartition(".")
     if not number.isdecimal() or not (epoch.isdecimal() or "." not in text):
         raise ValueError(f"expected a round like 17, or 2.17 for the one of epoch 2, got {text!r}")
@@ -17,7 +17,7 @@ def named(text: str) -> tuple[int | None, int]:
 
 
 def find(events: list[Event], name: str) -> int:
-    """Where its merge stands; of several lives of the syncer, in the first. ValueError if there is none."""
+    """Returns the index of the first merge of that round. Raises ValueError if there is none."""
     epoch, number = named(name)
     merges = [i for i, event in enumerate(events) if event["event"] == "merge"]
     for i in merges:
@@ -28,7 +28,7 @@ def find(events: list[Event], name: str) -> int:
 
 
 def times_of(events: list[Event]) -> list[float]:
-    """When each was written, by the clock of its machine."""
+    """Returns when each event was written, by the clock of its machine."""
     times, began = [], 0.0
     for event in events:
         began = event["time"] - event["t"] if event["event"] == "start" else began
@@ -37,20 +37,20 @@ def times_of(events: list[Event]) -> list[float]:
 
 
 def as_of(events: list[Event], at: int) -> list[Event]:
-    """What the shards of a syncer had written, by their machines' clocks, when the event at `at` was."""
+    """Returns what the shards of a syncer had written, by their machines' clocks, when the event at `at` was."""
     times = times_of(events)
     return [event for i, event in enumerate(events) if (times[i], i) <= (times[at], at)]
 
 
 def life_around(events: list[Event], at: int) -> list[Event]:
-    """What the same process of the syncer wrote."""
+    """Returns the events of the syncer process that wrote the event at `at`."""
     starts = [i for i, event in enumerate(events) if event["event"] == "start"]
     begin = max((i for i in starts if i <= at), default=0)
     return events[begin : min((i for i in starts if i > at), default=len(events))]
 
 
 def explain(events: list[Event], at: int, cosines: list[float] | None = None) -> dict[str, Any]:
-    """The merge at `at`. `cosines`: of its members, from the replay."""
+    """Explains the merge at `at`. `cosines` are those of its members, from the replay."""
     merge = events[at]
     life = life_around(events, at)
     fragment, closed = merge["fragment"], merge["t"] - merge["merge_s"]
@@ -91,14 +91,14 @@ def explain(events: list[Event], at: int, cosines: list[float] | None = None) ->
 
 
 def gone(life: list[Event], learner: str, when: float) -> bool:
-    """Whether it was away at that time."""
+    """Returns whether it was away at that time."""
     before = [event["event"] for event in life if event.get("learner") == learner and event["t"] <= when]
     changes = [kind for kind in before if kind in ("join", "leave")]
     return not changes or changes[-1] == "leave"
 
 
 def fate(life: list[Event], learner: str, fragment: int, opened: float, closed: float) -> dict[str, Any]:
-    """What became of the answer of one that was asked and is not in."""
+    """Returns what became of the answer of one that was asked and is not in."""
     for event in life:
         if event.get("learner") != learner or event["t"] < opened:
             continue
@@ -113,7 +113,7 @@ def fate(life: list[Event], learner: str, fragment: int, opened: float, closed: 
 
 
 def text(told: dict[str, Any]) -> str:
-    """For people."""
+    """Formats the explanation of a round for a terminal."""
     epoch, n = told["version"]
     lines = [
         f"round {told['round']}: fragment {told['fragment']}, version {epoch}.{n}, clock {told['clock']}, "

@@ -25,7 +25,7 @@ def library_folder() -> Path:
 
 
 def source_files(root: Path) -> list[Path]:
-    """Every *.py below `root` except tests and installed packages, relative to it, sorted."""
+    """Returns every *.py below `root` except tests and installed packages, relative to it, sorted."""
     found = []
     for folder, below, files in os.walk(root):
         below[:] = [name for name in below if name not in LEFT_OUT_FOLDERS]
@@ -34,13 +34,13 @@ def source_files(root: Path) -> list[Path]:
 
 
 def part_of(file: Path, shards: int) -> int:
-    """HELD_OUT or the number of the shard the file belongs to."""
+    """Returns HELD_OUT, or the number of the shard that the file belongs to."""
     number = zlib.crc32(file.as_posix().encode())
     return HELD_OUT if number % HELD_OUT_SHARE == 0 else number // HELD_OUT_SHARE % shards
 
 
 def load_part(part: int, shards: int, root: Path | None = None) -> torch.Tensor:
-    """The bytes of one part, one after the other, as a uint8 tensor."""
+    """Reads the bytes of one part, one after the other, as a uint8 tensor."""
     root = root or library_folder()
     text = bytearray()
     for file in source_files(root):
@@ -55,7 +55,7 @@ def load_part(part: int, shards: int, root: Path | None = None) -> torch.Tensor:
 
 
 def batches(text: torch.Tensor, seed: int, batch: int, context: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Endless (inputs, next bytes), each (batch, context) int64, from random places of `text`."""
+    """Yields endless (inputs, next bytes), each (batch, context) int64, from random places of `text`."""
     generator = torch.Generator().manual_seed(seed)
     ahead = torch.arange(context + 1)
     while True:
@@ -65,6 +65,6 @@ def batches(text: torch.Tensor, seed: int, batch: int, context: int) -> Iterator
 
 
 def held_out_windows(text: torch.Tensor, count: int, context: int) -> torch.Tensor:
-    """`count` evenly spaced windows of context + 1 bytes, int64: always the same ones."""
+    """Returns `count` evenly spaced windows of context + 1 bytes as int64, which are always the same."""
     starts = torch.linspace(0, len(text) - context - 1, count).long()[:, None]
     return text[starts + torch.arange(context + 1)].long()

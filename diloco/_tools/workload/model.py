@@ -14,7 +14,7 @@ BATCH = 4
 
 
 class ByteModel(Transformer):
-    """Next-byte prediction; the same seed gives the same weights.
+    """Predicts the next byte. The same seed gives the same weights.
 
     Without ALiBi, the loss rests on a plateau until attention has found the previous bytes in a long context. That
     happens at a random step, which puts equally good short runs several percent apart.
@@ -27,13 +27,13 @@ class ByteModel(Transformer):
 
 
 def loss_of(model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-    """Mean cross-entropy in nats per byte."""
+    """Returns the mean cross-entropy in nats per byte."""
     return functional.cross_entropy(model(inputs).flatten(0, 1), targets.flatten())
 
 
 @torch.no_grad()
 def held_out_loss(model: nn.Module, windows: torch.Tensor, batch: int = 16) -> float:
-    """Mean loss over all windows of `data.held_out_windows`."""
+    """Returns the mean loss over all windows of `data.held_out_windows`."""
     total = 0.0
     for part in torch.split(windows, batch):
         total += float(loss_of(model, part[:, :-1], part[:, 1:])) * len(part)

@@ -19,7 +19,7 @@ class Pair:
         self._inners = [TimedAdamW(one.parameters(), lr=lr) for one in self._models]
 
     def join(self, syncer: str, learner_id: str) -> diloco.DiLoCoOptimizer:
-        """Call it before steps(), and close the result."""
+        """Wraps the first optimizer. Call it before steps(), and close the result."""
         self._wrapped = diloco.DiLoCoOptimizer(self._inners[0], self._models[0], syncer=syncer, learner_id=learner_id)
         return self._wrapped
 

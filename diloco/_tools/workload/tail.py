@@ -7,7 +7,7 @@ from diloco.audit import parse_event
 
 
 class Tail:
-    """The new complete JSON lines of a growing file; a file that is not there yet is empty."""
+    """Reads the new complete JSON lines of a growing file; a file that is not there yet is empty."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -10,7 +10,7 @@ import torch
 
 
 class TimedAdamW(torch.optim.AdamW):
-    """`seconds`: what the last step took."""
+    """Keeps the time of its last step in `seconds`."""
 
     seconds = 0.0
 

@@ -28,7 +28,7 @@ def attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
 
 
 def alibi_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-    """A score falls with the distance, by a slope for each head (ALiBi, Press et al. 2022)."""
+    """Attends with scores that fall with the distance, by a slope for each head (ALiBi, Press et al. 2022)."""
     places, slopes = torch.arange(q.shape[2]), 0.25 ** torch.arange(q.shape[1])
     distance = places[:, None] - places
     bias = (-slopes.view(1, -1, 1, 1) * distance).masked_fill(distance < 0, -torch.inf)

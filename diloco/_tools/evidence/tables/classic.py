@@ -13,7 +13,7 @@ FIFTHS, HALF = tuple(STEPS * i / 5 for i in range(5)), STEPS / 2
 
 
 def kills(*moments: float) -> tuple[Action, ...]:
-    """Learner 1 is killed at the first moment, learner 2 at the second, ..."""
+    """Returns actions that kill learner 1 at the first moment, learner 2 at the second, and so on."""
     return tuple((moment, "kill", learner) for learner, moment in enumerate(moments, start=1))
 
 

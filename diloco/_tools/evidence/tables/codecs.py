@@ -20,7 +20,7 @@ def rebase(codec: str) -> str:
 
 
 def regained(codec: str) -> Quantity:
-    """Half of what the loss is above that of f32 without feedback, less what it is above it with feedback."""
+    """Returns a quantity that is positive if error feedback regains over half of the codec's loss against f32."""
 
     def quantity(results: Results) -> list[float]:
         without, with_it = excess(codec, "f32")(results), excess(feedback(codec), "f32")(results)

@@ -80,7 +80,7 @@ class Starvation:
 def account(
     cluster: VirtualCluster, learner: int, merges: list[Merge], since: float, spec: LearnerSpec
 ) -> dict[str, Any]:
-    """Of one learner; `joined` and effective H of the rounds after `since`."""
+    """Sums up one learner's work. `joined` and the effective H are those of the rounds after `since`."""
     ledger = cluster.ledger(learner)
     rounds = [merge for merge in merges if merge.at > since]
     own = [member for merge in rounds for member in merge.members if member.learner == spec.id]
@@ -115,7 +115,7 @@ def worst(results: Results) -> list[float]:
 
 
 def starved(results: Results) -> list[str]:
-    """Learners on a working link with less than LEAST of their work merged, one sentence each."""
+    """Returns a sentence for each learner on a working link that has less than LEAST of its work merged."""
     return [
         f"{name}, seed {seed}: {learner['id']} ({learner['step_s'] / STEP_S:g} times the step) has only "
         f"{learner['merged']:.1%} of its work merged"
