@@ -13,7 +13,7 @@ from diloco._base.errors import code_of, with_code
 from diloco._base.interruptible import interruptible
 from diloco._base.light import light
 
-# Orders about one learner go to the shards that know it.
+# Commands about one learner go to the shards that know it.
 _TO_SOME: dict[str, Callable[[shard_status.Status, str], bool]] = {
     "drain": lambda status, name: any(row["id"] == name and row["state"] != "gone" for row in status["learners"]),
     "readmit": lambda status, name: name in status["sent_away"],

@@ -132,7 +132,7 @@ class Learner:
     @property
     def finished(self) -> bool:
         """Whether the budget is spent. Then leave the loop and call `close(finish=True)`."""
-        return self._runtime.closing.sees_the_end()
+        return self._runtime.closing.budget_is_spent()
 
     def recover(
         self,

@@ -55,7 +55,7 @@ def flatten(stats: Mapping[str, Any], status: Mapping[str, Any] | None = None, *
 
 def _of_syncer(status: Mapping[str, Any]) -> Metrics:
     ledger, learners = status["ledger"], status["learners"]
-    figures = {name: figure["value"] for name, figure in status.get("figures", {}).items()}
+    reported = {name: metric["value"] for name, metric in status.get("figures", {}).items()}
     return {
         "outer/rounds_merged": float(status["rounds_merged"]),
         "outer/rounds_open": float(len(status["rounds"])),
@@ -66,12 +66,12 @@ def _of_syncer(status: Mapping[str, Any]) -> Metrics:
         "sync/syncer_bytes_in": float(status["bytes"]["in"]),
         "sync/syncer_bytes_out": float(status["bytes"]["out"]),
         "sync/syncer_rss_bytes": float(status["memory"]["rss_bytes"]),
-        **{f"figures/{name}": math.nan if value is None else float(value) for name, value in figures.items()},
+        **{f"figures/{name}": math.nan if value is None else float(value) for name, value in reported.items()},
     }
 
 
-def _ratio(part: float, whole: float) -> float:
-    return float(part) / float(whole) if whole else 0.0
+def _ratio(part: float, total: float) -> float:
+    return float(part) / float(total) if total else 0.0
 
 
 class _SummaryWriter(Protocol):

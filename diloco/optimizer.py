@@ -20,8 +20,15 @@ from diloco._learner.recovery.positions import Loader
 from diloco._learner.recovery.save import check, check_format, counters_only
 from diloco._learner.runtime import Runtime
 from diloco._model.claimed import refuse_claimed
-from diloco._model.combined_optimizer import Several, clear_gradients, inner_ones
-from diloco._model.nested_optimizers import all_ones, groups_with_modes, in_eval_mode, rated, tensors_of, to_train_mode
+from diloco._model.combined_optimizer import Several, clear_gradients, inner_optimizers
+from diloco._model.nested_optimizers import (
+    all_optimizers,
+    groups_with_modes,
+    in_eval_mode,
+    rated,
+    tensors_of,
+    to_train_mode,
+)
 from diloco._model.optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
 from diloco._model.optim.inner_state import InnerReset, is_initialising_call
 from diloco._model.optim.outer_state import OuterState
@@ -100,9 +107,9 @@ class DiLoCoOptimizer(Optimizer):
         ours = {id(p) for p in tensors_of(optimizer)}
         self._names = {id(p.tensor) if id(p.tensor) in ours else id(p.in_model): p.name for p in parameters}
         me = weakref.ref(self)
-        for one in inner_ones(optimizer):
+        for one in inner_optimizers(optimizer):
             _wrapped[one] = me
-        for one in dict.fromkeys([*inner_ones(optimizer), *(nested for _, nested in all_ones(optimizer))]):
+        for one in dict.fromkeys([*inner_optimizers(optimizer), *(nested for _, nested in all_optimizers(optimizer))]):
             if not hasattr(one, "_optimizer_step_post_hooks"):
                 continue  # a wrapper that has not called Optimizer.__init__
             self._handles.append(one.register_step_post_hook(partial(_was_stepped, me)))
@@ -115,7 +122,7 @@ class DiLoCoOptimizer(Optimizer):
         self._tokens = None
         self._pending_tokens = 0
         self._counts_tokens = False
-        self._told_tokens = False
+        self._warned_of_tokens = False
         self._alone: set[int] = set()  # trained and not synchronised
         self._handles: list[Any] = []  # of the hooks on the inner optimizers
         self._stepping = False
@@ -129,7 +136,7 @@ class DiLoCoOptimizer(Optimizer):
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         if not torch.compiler.is_compiling():
-            refuse_second_division(caller(1), inner_ones(self._inner))
+            refuse_second_division(caller(1), inner_optimizers(self._inner))
         return self._inner.param_groups
 
     @param_groups.setter
@@ -171,9 +178,9 @@ class DiLoCoOptimizer(Optimizer):
         """
         self._inner.add_param_group(param_group)
         if self._learner is not None:
-            self._take_in(self._inner.param_groups[-1]["params"])
+            self._synchronise_new(self._inner.param_groups[-1]["params"])
 
-    def _take_in(self, tensors: list[torch.Tensor]) -> None:
+    def _synchronise_new(self, tensors: list[torch.Tensor]) -> None:
         """Synchronises the tensors that are newly trained. A warning tells, once, how many cannot be synchronised."""
         new = [p for p in tensors if p.requires_grad and id(p) not in self._names and id(p) not in self._alone]
         if not new:
@@ -261,10 +268,10 @@ class DiLoCoOptimizer(Optimizer):
         if self._learner is None:
             return
         if self._forgotten:
-            self._say_fresh_window()
+            self._warn_of_dropped_work()
         result = self._runtime.step(self._take_tokens(), self._lr())
         if self._runtime.completed_sync:
-            self._look_at_groups()
+            self._check_groups()
         if result.reset:
             refused = set(result.reset)
             outcome = self._reset.apply([p for p in self._runtime.replica.parameters if p.tensor in refused])
@@ -272,7 +279,7 @@ class DiLoCoOptimizer(Optimizer):
                 "contribution-refused", f"a contribution was refused; the global weights were reloaded and {outcome}"
             )
 
-    def _look_at_groups(self) -> None:
+    def _check_groups(self) -> None:
         """Checks that the synchronised parameters are the trained ones. That is too slow for every step."""
         tensors = tensors_of(self._inner)
         trained = {id(p) for p in tensors}
@@ -282,7 +289,7 @@ class DiLoCoOptimizer(Optimizer):
                 f"the optimizer has lost {counted(len(lost), 'synchronised parameter')} ({name_list(lost)}); expected "
                 "the same parameters all along. Make the optimizer from the model as it is now, and wrap it again"
             )
-        self._take_in(tensors)
+        self._synchronise_new(tensors)
 
     def _lr(self) -> float:
         """Returns the first group's rate for the syncer to compare, or 0 if it has none that is on the host."""
@@ -297,8 +304,8 @@ class DiLoCoOptimizer(Optimizer):
         if self._counts_tokens:
             tokens, self._pending_tokens = self._pending_tokens, 0
             return tokens
-        if not self._told_tokens:
-            self._told_tokens = True
+        if not self._warned_of_tokens:
+            self._warned_of_tokens = True
             log_warning(
                 "tokens-not-counted",
                 "neither tokens= nor add_tokens() is used: every step counts as one token, so learners with different "
@@ -380,7 +387,7 @@ class DiLoCoOptimizer(Optimizer):
             self._learner.close(flush_s, finish=finish)
             for handle in self._handles:
                 handle.remove()
-            for one in inner_ones(self._inner):
+            for one in inner_optimizers(self._inner):
                 _wrapped.pop(one, None)
 
     def __enter__(self) -> DiLoCoOptimizer:
@@ -477,7 +484,7 @@ class DiLoCoOptimizer(Optimizer):
         replica.weights.rewritten(complete=False)
         self._runtime.loads.due = True  # the weights of the same checkpoint may have been copied into the model
 
-    def _say_fresh_window(self) -> None:
+    def _warn_of_dropped_work(self) -> None:
         self._forgotten = False
         self._runtime.session.warn(
             "work-dropped",

@@ -90,11 +90,11 @@ class ProgressLR(LRScheduler):
 
     def get_lr(self) -> list[float | Tensor]:
         if self._learner.max_tokens == 0:
-            self._say_no_budget()
+            self._check_unknown_budget()
         factor = self.factor(self._learner.progress)
         return [base * factor for base in self.base_lrs]
 
-    def _say_no_budget(self) -> None:
+    def _check_unknown_budget(self) -> None:
         if self._learner.stats()["adoptions"] > 0:
             raise ValueError(
                 "ProgressLR follows the token budget of the run, and this run has none; start the syncer with "

@@ -59,12 +59,12 @@ class _Leave:
 
     def __call__(self, number: int, _: FrameType | None) -> None:
         islands = exit.ask_islands_to_finish(self._flush_s)
-        if islands or exit.one_is_closing():
+        if islands or exit.any_is_closing():
             signal.signal(number, lambda *_: None)
             exit.after_close = self._leave_after_the_last_island
             threading.Thread(target=self._watch, args=[self._meet_s if islands else 0.0], daemon=True).start()
             return
-        if self._deadline is None and not in_a_step() and exit.one_holds_other_values():
+        if self._deadline is None and not in_a_step() and exit.any_has_swapped_weights():
             self._wait_for_a_step()
             return
         # A launched rank may get one signal from Slurm and one from torchrun, and is killed if it takes too long.

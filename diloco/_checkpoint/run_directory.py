@@ -125,10 +125,9 @@ class RunDirectory:
         return os.path.exists(self.stop_file)
 
     def of_timeline(self, timeline: str) -> RunDirectory:
-        """Returns where the learners of a joined site keep their state, so that none of it survives when the run goes
-        back.
+        """Returns where the learners of a joined site keep their state.
 
-        It stays when the run is taken over.
+        None of it survives when the run goes back, but it stays when the run is taken over.
         """
         return RunDirectory(self.path / f"timeline-{re.sub('[.].*|[^0-9a-z]', '', timeline)}")
 

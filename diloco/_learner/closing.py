@@ -59,7 +59,7 @@ class Closing:
         """
         session = self._session
         freely = not (session.closed or sys.exc_info()[1] or self._leave_within_s is not None)
-        tells = freely and launched() and not self.sees_the_end()
+        tells = freely and launched() and not self.budget_is_spent()
         if tells and (finish or (session.progress.steps and not session.budget()[1])):
             report("finished", session)
         self.close(flush_s, finish)
@@ -67,7 +67,7 @@ class Closing:
         if freely and finish and session.syncer and "[refused-tokens]" in (refusal := session.native.refusal()):
             raise with_code("refused-tokens", ValueError(refusal))
 
-    def sees_the_end(self) -> bool:
+    def budget_is_spent(self) -> bool:
         """Returns whether the budget is spent. What a script does once it knows that is no hang."""
         tokens, budget = self._session.budget()
         if spent := 0 < budget <= tokens:
@@ -87,7 +87,7 @@ class Closing:
         self._session.native.ask_ranks_to_finish(within_s)
         return True
 
-    def holds_other_values(self) -> bool:
+    def has_swapped_weights(self) -> bool:
         return not self._session.closed and bool(self._replica.weights.swapped())
 
     def close_at_exit(self) -> None:

@@ -17,11 +17,11 @@ class Stoppable(Protocol):
     def stop(self, shutdown_s: float | None = None) -> object: ...
 
 
-class ClosesInChild(Protocol):
+class OpenLearner(Protocol):
     def close_at_exit(self) -> None: ...
     def after_fork(self) -> None: ...
     def ask_ranks_to_finish(self, within_s: float) -> bool: ...
-    def holds_other_values(self) -> bool: ...
+    def has_swapped_weights(self) -> bool: ...
     def leave(self, within_s: float) -> None: ...
 
 
@@ -29,12 +29,12 @@ after_step: Callable[[], None] | None = None  # called by learners at the end of
 after_close: Callable[[], None] | None = None  # and when they have closed
 after_open: Callable[[], None] | None = None  # and when they are made
 
-_learners: WeakSet[ClosesInChild] = WeakSet()
+_learners: WeakSet[OpenLearner] = WeakSet()
 _syncers: WeakSet[Stoppable] = WeakSet()
 _closing: list[None] = []  # one for each close() that is under way
 
 
-def close_learner_at_exit(learner: ClosesInChild) -> None:
+def close_learner_at_exit(learner: OpenLearner) -> None:
     _learners.add(learner)
     if after_open is not None:
         after_open()
@@ -69,13 +69,13 @@ def closing() -> Iterator[None]:
             after_close()
 
 
-def one_is_closing() -> bool:
+def any_is_closing() -> bool:
     return bool(_closing)
 
 
-def one_holds_other_values() -> bool:
+def any_has_swapped_weights() -> bool:
     """Returns whether a learner's parameters have changed since its last step boundary."""
-    return any(learner.holds_other_values() for learner in list(_learners))
+    return any(learner.has_swapped_weights() for learner in list(_learners))
 
 
 def ask_islands_to_finish(within_s: float) -> int:

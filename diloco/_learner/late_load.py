@@ -13,7 +13,7 @@ from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._model.values.jumps import JumpWatch
 
-_ORDER = "Load the model first, then wrap the optimizer"
+_ADVICE = "Load the model first, then wrap the optimizer"
 _ROUNDING = 1e-2  # of a parameter's norm: what an optimizer's modes or a constraint may change before the first step
 
 
@@ -22,8 +22,8 @@ class LateLoads:
         self._session, self._replica = session, replica
         self._jumps = JumpWatch()
         self._unjoined = False  # weights were loaded before the global ones came
-        self._said_jump = self._merged_before = self.loaded = False
-        self._right = replica.weights.sample()  # what the next step should begin with
+        self._warned_of_jump = self._merged_before = self.loaded = False
+        self._expected = replica.weights.sample()  # what the next step should begin with
         self.due = True  # settle() has to look before the next step
         model, self._handles = replica.model, []
         for module in model.modules() if isinstance(model, nn.Module) else ():
@@ -36,7 +36,7 @@ class LateLoads:
         self._merged_before = session.ranks.of_leader(lambda: any(n for _, n in session.native.stats()["versions"]))
         if self._unjoined and session.ever_adopted():
             self._meet_run()
-        self._right, self.loaded, self.due = replica.weights.sample(), False, True
+        self._expected, self.loaded, self.due = replica.weights.sample(), False, True
 
     def notice(self, module: nn.Module) -> None:
         session, replica = self._session, self._replica
@@ -49,7 +49,7 @@ class LateLoads:
             session.warn(
                 "weights-loaded-late",
                 "weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
-                f"they count as its update in a new run, and give way to the global weights in a trained one. {_ORDER}",
+                f"they count as its update in a new run, and give way to the global weights in a trained one. {_ADVICE}",
             )
         self.loaded = self.due = True
 
@@ -61,7 +61,7 @@ class LateLoads:
         """
         weights, loaded = self._replica.weights, self.loaded
         self.loaded = self.due = False
-        then, now = self._right.by_parameter(), weights.sample().by_parameter()
+        then, now = self._expected.by_parameter(), weights.sample().by_parameter()
         pairs = [(then[at], now[at]) for at in then if len(then[at]) and then[at].shape == now[at].shape]
         changed = sum(not (new - old).norm() <= (0 if loaded else _ROUNDING) * old.norm() for old, new in pairs)
         if changed > (0 if loaded else len(pairs) / 2):
@@ -72,18 +72,18 @@ class LateLoads:
         loaded, self.loaded, self.due = self.loaded, False, False
         if not loaded:
             return
-        back = self._jumps.stepped(self._right, self._replica.weights.sample()) or self._jumps.evaluate()
+        back = self._jumps.stepped(self._expected, self._replica.weights.sample()) or self._jumps.evaluate()
         if back or self._session.progress.steps == 0:
             self._undo()
 
     def stepped(self) -> None:
         """Warns if the weights have jumped back. Call it when Weights has seen the step, before the adoptions."""
         weights = self._replica.weights
-        if self._jumps.stepped(self._right, weights.newest(), now=weights.has_read):
-            self._say_jump()
+        if self._jumps.stepped(self._expected, weights.newest(), now=weights.has_read):
+            self._warn_of_jump()
 
     def after_boundary(self, *, adopted: bool) -> None:
-        self._right = self._replica.weights.newest()
+        self._expected = self._replica.weights.newest()
         if adopted and self._unjoined:
             self._meet_run()
 
@@ -95,7 +95,7 @@ class LateLoads:
         for handle in self._handles:
             handle.remove()
         if self._jumps.evaluate():
-            self._say_jump()
+            self._warn_of_jump()
 
     def _undo(self) -> None:
         session, replica = self._session, self._replica
@@ -104,7 +104,7 @@ class LateLoads:
             self._take_global()
         else:
             self._unjoined = not joined
-        self._right = replica.weights.sample()
+        self._expected = replica.weights.sample()
 
     def _meet_run(self) -> None:
         """Undoes a load from before the global weights came, if the run is trained.
@@ -117,23 +117,23 @@ class LateLoads:
         # Only rank 0 of an island knows the versions.
         if stats["run_tokens"] > stats["tokens"] if session.ranks.island else any(n for _, n in stats["versions"]):
             self._take_global()
-            self._right = replica.weights.sample()
+            self._expected = replica.weights.sample()
 
     def _take_global(self) -> None:
         self._replica.weights.take_global()
         self._session.warn(
             "weights-loaded-late",
             "the weights that were loaded after joining would set the run back, so the global weights have replaced "
-            f"them. {_ORDER}",
+            f"them. {_ADVICE}",
         )
 
-    def _say_jump(self) -> None:
-        if not self._said_jump:
-            self._said_jump = True
+    def _warn_of_jump(self) -> None:
+        if not self._warned_of_jump:
+            self._warned_of_jump = True
             self._session.warn(
                 "weights-loaded-late",
                 "the weights have jumped in one of the last steps, as if older ones had been copied into the model, "
-                f"which sets the run back unless the syncer refuses it. {_ORDER}",
+                f"which sets the run back unless the syncer refuses it. {_ADVICE}",
             )
 
 

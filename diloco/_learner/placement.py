@@ -31,7 +31,7 @@ class Placement:
         self._session, self._replica, self._options = session, replica, options
         self._devices = replica.weights.devices
         self._home = _first_accelerator(self._devices)
-        self._said_slow = False
+        self._warned_of_slow_path = False
         self._capturing = _capture_check(self._home)
 
     def refuse_graph_capture(self) -> None:
@@ -54,7 +54,7 @@ class Placement:
             replica.buffers.move_mirrors(self._home)
         if others := [str(one) for one in devices if one.type != "cpu" and one != self._home]:
             why = f"its ring is on {self._home}" if self._options else "collective mode chooses its device at the start"
-            self._say_slow(f"parameters have moved to {' and '.join(others)}, but {why}")
+            self._warn_of_slow_path(f"parameters have moved to {' and '.join(others)}, but {why}")
         self._devices, self._capturing = devices, _capture_check(device)
 
     def _make_ring(self, device: torch.device, options: RingOptions) -> None:
@@ -64,13 +64,15 @@ class Placement:
         if session.ranks.island is not None and (split := session.ranks.island.split) is not None:
             ring_bytes = split.ring_bytes(ring_bytes)
             if not split.move(session.native, device):
-                self._say_slow(f"the process group of split_replicas cannot move tensors that are on {device.type}")
+                self._warn_of_slow_path(
+                    f"the process group of split_replicas cannot move tensors that are on {device.type}"
+                )
         session.native.make_ring(ring_bytes, own["staging_threads"], options.with_kernels)
         logger.info("[%s] the model has moved to %s: %s", session.learner_id, device, session.native.describe())
 
-    def _say_slow(self, why: str) -> None:
-        if not self._said_slow:
-            self._said_slow = True
+    def _warn_of_slow_path(self, why: str) -> None:
+        if not self._warned_of_slow_path:
+            self._warned_of_slow_path = True
             self._session.warn(
                 "slow-device-path",
                 f"{why}, so training waits while they are copied through host memory. Move the model to its device "

@@ -1,4 +1,4 @@
-"""What a learner does in its life: recovers or resumes, crosses step boundaries, grows, and closes."""
+"""What a learner does from start to end: it recovers or resumes, crosses step boundaries, grows, and closes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.keeper import Keeper
 from diloco._learner.recovery.load import Replay, load
 from diloco._learner.recovery.positions import continue_loaders
-from diloco._learner.recovery.recover import check_travels, recover
+from diloco._learner.recovery.recover import check_serialisable, recover
 from diloco._learner.recovery.save import account_of_rank, save, save_together
 from diloco._learner.script import Script
 from diloco._learner.starting_over import warn_if_starting_over
@@ -243,7 +243,7 @@ class Runtime:
             self.replica.untrained.after_sync(self.session.warn)
 
     def _leave_on_request(self, within_s: float) -> NoReturn:
-        if not self.closing.sees_the_end():
+        if not self.closing.budget_is_spent():
             report("stopped", self.session)
         self.closing.leave(within_s)
         who = "diloco launch or `diloco ctl drain`" if launched() else "`diloco ctl drain`"
@@ -302,7 +302,7 @@ class Runtime:
     ) -> Recovery:
         context, session, closing, timing = self.context, self.session, self.closing, self.context.timing
         for name, holder in [*shared.items(), *own.items()]:
-            check_travels(name, holder)
+            check_serialisable(name, holder)
         self.replica.state.hold(shared, own)
         start = time.perf_counter() - timing.blocked_s
         try:

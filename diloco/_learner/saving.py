@@ -11,7 +11,7 @@ from diloco._base.errors import name_list
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.template.hints import hints_of
-from diloco._model.dtensor import whole
+from diloco._model.dtensor import unsharded
 from diloco._model.island import Island
 from diloco._model.parameters import Named, named_tensors, storage_key, without_wrappers
 
@@ -21,7 +21,7 @@ def copy_of_state(model: Named, island: Island | None) -> dict[str, Any]:
     state = model.state_dict() if isinstance(model, nn.Module) else dict(named_tensors(model))
     tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
     once = {storage_key(tensor): tensor for tensor in tensors.values()}
-    copies = {key: whole(tensor.detach()) for key, tensor in once.items()}
+    copies = {key: unsharded(tensor.detach()) for key, tensor in once.items()}
     own = {name: copies[storage_key(tensor)] for name, tensor in tensors.items()}
     state.update(island.of_all_stages(own) if island else own)
     return state

@@ -41,7 +41,7 @@ class Script:
             self.is_due = False
             now = {name: ascii(text)[1:-1][:_LONGEST] for name, text in self._described().items() if text}
             self._session.native.report_script(dict(list(now.items())[:_MOST]))
-            self._say_changes(now | self._shared_settings())
+            self._warn_of_changes(now | self._shared_settings())
 
     def _described(self) -> dict[str, str]:
         session, state = self._session, self._state
@@ -64,7 +64,7 @@ class Script:
         values = ((name, *item) for name, state in states.items() if isinstance(state, dict) for item in state.items())
         return {f"{key} of '{name}'": str(value) for name, key, value in values if isinstance(value, int | float)}
 
-    def _say_changes(self, now: dict[str, str]) -> None:
+    def _warn_of_changes(self, now: dict[str, str]) -> None:
         now.pop("constants", "")  # They have a message of their own.
         if not (run := of_this_learner()):
             return

@@ -130,7 +130,7 @@ class Several(Optimizer):
         Optimizer.__setstate__(self, {})
 
 
-def inner_ones(optimizer: Optimizer | None) -> list[Optimizer]:
+def inner_optimizers(optimizer: Optimizer | None) -> list[Optimizer]:
     """Returns the optimizers that a user made."""
     if optimizer is None:
         return []
@@ -154,8 +154,7 @@ def _check(optimizers: Sequence[Optimizer]) -> None:
 
 
 def clear_gradients(optimizer: Optimizer, set_to_none: bool) -> None:
-    """Calls zero_grad(). Some fused optimizers, such as Apex's, take no argument, and decide by an option of their own.
-    """
+    """Calls zero_grad(). Some fused optimizers, such as Apex's, take no argument, and decide by an option of their own."""
     try:
         optimizer.zero_grad(set_to_none=set_to_none)
     except TypeError:

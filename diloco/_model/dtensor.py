@@ -20,7 +20,7 @@ def local(tensor: Tensor) -> Tensor:
     return tensor._local_tensor if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
 
 
-def whole(tensor: Tensor) -> Tensor:
+def unsharded(tensor: Tensor) -> Tensor:
     """Returns a copy of all of it, on the CPU. The ranks that hold parts of a DTensor call this together."""
     if mesh := getattr(tensor, "device_mesh", None):  # NCCL cannot gather shards that are offloaded to the CPU.
         tensor = tensor.to(mesh.device_type)

@@ -176,11 +176,11 @@ def make_island(
             talk, {"learner_id": learner_id, "settings": settings} | _describe(model, parameters, buffers)
         )
         _check_agreement(everybody)
-        whole = IslandModel([Holding.from_json(sent["holding"]) for sent in everybody])
-        replicas = ReplicaCheck(talk, whole.copies(), parameters)
+        layout = IslandModel([Holding.from_json(sent["holding"]) for sent in everybody])
+        replicas = ReplicaCheck(talk, layout.copies(), parameters)
         learner_id, differing = everybody[0]["learner_id"], replicas.differing()
-        _say_differences(differing, whole, learner_id)
-        held = IslandBuffers([Holding.from_json(sent["buffers"]) for sent in everybody], whole.stage_of)
+        _check_differences(differing, layout, learner_id)
+        held = IslandBuffers([Holding.from_json(sent["buffers"]) for sent in everybody], layout.stage_of)
         if held.unequal:
             log_warning(
                 "buffers-local",
@@ -197,21 +197,21 @@ def make_island(
             apart = apart or ("they hold different parts of the model" if len(set(held.boxes)) > 1 else "")
             mirrors = [buffer.mirror for buffer in buffers]
             split = _split_or_warn(
-                apart or split_work(group, talk, whole, parameters, mirrors, device_buffer_bytes), learner_id
+                apart or split_work(group, talk, layout, parameters, mirrors, device_buffer_bytes), learner_id
             )
         own = {parameter.name for parameter in parameters}
-        foreign = [spec for spec in whole.specs if spec.name not in own]
+        foreign = [spec for spec in layout.specs if spec.name not in own]
         others = [spec for spec in held.specs if spec.name not in by_name]
         names = (
             [one.name for one in parameters] + [one.name for one in buffers] + [one.name for one in foreign + others]
         )
-        specs, rank = whole.specs + held.specs, meeting.rank
-        boxes = [first + second for first, second in zip(whole.boxes, held.boxes, strict=True)]
-        native = _native(meeting, whole, specs, boxes, names, split)
+        specs, rank = layout.specs + held.specs, meeting.rank
+        boxes = [first + second for first, second in zip(layout.boxes, held.boxes, strict=True)]
+        native = _native(meeting, layout, specs, boxes, names, split)
     holders = sorted(set(map(boxes.index, boxes)))
     places = {spec.name: (box, spec.shape) for spec, box in zip(specs, boxes[rank], strict=True) if box}
     return Island(
-        rank, meeting.size, native, learner_id, talk, whole, foreign, replicas, split, buffers, others, holders, places
+        rank, meeting.size, native, learner_id, talk, layout, foreign, replicas, split, buffers, others, holders, places
     )
 
 
@@ -254,14 +254,14 @@ def _check_agreement(everybody: list[dict[str, Any]]) -> None:
                 )
 
 
-def _say_differences(copies: list[Copy], whole: IslandModel, learner_id: str) -> None:
+def _check_differences(copies: list[Copy], layout: IslandModel, learner_id: str) -> None:
     """Warns of replicas that differ, and raises ValueError if they are in different stages.
 
     Two stages may share a name if the tensor is tied. One that differs between them is two tensors.
     """
-    if between := [copy for copy in copies if whole.spans_stages(copy)]:
+    if between := [copy for copy in copies if layout.spans_stages(copy)]:
         ranks = between[0].ranks
-        other = next(rank for rank in ranks if whole.stage_of[rank] != whole.stage_of[ranks[0]])
+        other = next(rank for rank in ranks if layout.stage_of[rank] != layout.stage_of[ranks[0]])
         raise collision(list(dict.fromkeys(copy.name for copy in between)), ranks[0], other)
     if copies:
         text = "[%s] %s, which the run's weights will replace. If each rank is a worker of its own, pass island=False"
@@ -283,7 +283,7 @@ def _split_or_warn(split: Split | str, learner_id: str) -> Split | None:
 
 def _native(
     meeting: Meeting,
-    whole: IslandModel,
+    layout: IslandModel,
     specs: list[Spec],
     held: list[tuple[Box | None, ...]],
     names: list[str],
@@ -302,8 +302,8 @@ def _native(
         part=part,
         parts=parts,
         replica=replicas[0] != meeting.rank,
-        stage=whole.stage_of[meeting.rank],
-        stages=whole.stages,
+        stage=layout.stage_of[meeting.rank],
+        stages=layout.stages,
         order=[index[spec.name] for spec in specs],
         shapes=[spec.shape for spec in specs],
         held=split.boxes if split else kinds[part] if parts > 1 else (),

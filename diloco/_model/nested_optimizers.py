@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._model.combined_optimizer import inner_ones
+from diloco._model.combined_optimizer import inner_optimizers
 
 
 def tensors_of(optimizer: Optimizer) -> list[Tensor]:
@@ -19,18 +19,18 @@ def is_torchs(optimizer: Optimizer) -> bool:
     return type(optimizer).__module__.startswith("torch.optim")
 
 
-def local_ones(optimizer: Optimizer | None) -> list[Optimizer]:
+def local_optimizers(optimizer: Optimizer | None) -> list[Optimizer]:
     """Returns the optimizers that the user made, with this rank's own in place of a ZeroRedundancyOptimizer."""
     found = []
-    for one in inner_ones(optimizer):
+    for one in inner_optimizers(optimizer):
         own = getattr(one, "optim", None) if hasattr(one, "consolidate_state_dict") else None
         found.append(own if isinstance(own, Optimizer) else one)
     return found
 
 
-def all_ones(optimizer: Optimizer | None) -> list[tuple[str, Optimizer]]:
+def all_optimizers(optimizer: Optimizer | None) -> list[tuple[str, Optimizer]]:
     """Returns the local optimizers with the prefix "", and those in their attributes with prefixes like "base/"."""
-    found = [("", one) for one in local_ones(optimizer)]
+    found = [("", one) for one in local_optimizers(optimizer)]
     for prefix, one in found:  # the list grows, so that deeper levels are visited too
         for name, value in vars(one).items():
             for member in _members(value) if name not in ("state", "param_groups") else []:
@@ -48,7 +48,7 @@ def rated(optimizer: Optimizer) -> list[Optimizer]:
     if has_rates(optimizer):
         return [optimizer]
     found, taken = [], set[Tensor]()
-    for _, one in all_ones(optimizer):
+    for _, one in all_optimizers(optimizer):
         if has_rates(one) and taken.isdisjoint(tensors_of(one)):
             found.append(one)
             taken.update(tensors_of(one))
@@ -76,5 +76,5 @@ def to_train_mode(optimizer: Optimizer | None) -> None:
 
 
 def _with_modes(optimizer: Optimizer | None) -> list[Any]:
-    ones = inner_ones(optimizer)
+    ones = inner_optimizers(optimizer)
     return [one for one in ones if hasattr(one, "train") and all("train_mode" in group for group in one.param_groups)]

@@ -45,10 +45,10 @@ class Span(Tensor):
             return (0,) * len(shape)
         return (self.start // shape[1:].numel(), *(0 for _ in shape[1:]))
 
-    def state_from(self, whole: Tensor) -> Span:
+    def state_from(self, moment: Tensor) -> Span:
         """Returns a copy of this rank's part of a moment."""
         start, stop = self.state_range.start, self.state_range.stop
-        return Span(whole.reshape(-1)[start:stop].clone(), start, self.shape)
+        return Span(moment.reshape(-1)[start:stop].clone(), start, self.shape)
 
     def full_tensor(self) -> Tensor:
         """Gathers the tensor from all ranks, which call it together. A scalar is on every rank already."""

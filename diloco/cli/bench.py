@@ -84,8 +84,8 @@ def _memory(
         cells = [f"{one[name]['best']:.1f} ({one[name]['median']:.1f})" for one in found.values()]
         lines.append(f"{name:<20}" + "".join(f"{cell:>18}" for cell in cells))
     values = {str(count): one for count, one in found.items()}
-    whole = report("memory", [], gigabytes_per_s=values, megabytes=megabytes, turns=turns)
-    return _give(whole, "\n".join(lines), json_file)
+    result = report("memory", [], gigabytes_per_s=values, megabytes=megabytes, turns=turns)
+    return _give(result, "\n".join(lines), json_file)
 
 
 @app.command("merge")

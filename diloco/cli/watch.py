@@ -69,9 +69,9 @@ def _print_lines(views: Iterator[View], console: Console) -> None:
         states = ", ".join(f"{learner['id']} {learner['state']}" for learner in view["learners"])
         if (states, view["limit"]["cause"]) != before or time.monotonic() >= due:
             before, due = (states, view["limit"]["cause"]), time.monotonic() + _LINE_EVERY_S
-            rates = (f"{name} {text}" for name, text, _ in _figures(view))
-            figures = [_progress(view), view.get("reported"), *rates, states]
-            known = "; ".join(filter(None, figures)) + ". " if view["shards"] else ""
+            rates = (f"{name} {text}" for name, text, _ in _metrics(view))
+            metrics = [_progress(view), view.get("reported"), *rates, states]
+            known = "; ".join(filter(None, metrics)) + ". " if view["shards"] else ""
             console.print(f"{time.strftime('%T')} {known}{view['limit']['sentence']}", soft_wrap=True)
 
 
@@ -83,12 +83,12 @@ def picture(view: View, *, ascii_only: bool = False) -> RenderableType:
         return limit
     progress = Table.grid(padding=(0, 2))
     progress.add_row(_progress(view), ProgressBar(view["budget"], view["tokens"], _CELLS) if view["budget"] else "")
-    figures = Table.grid(padding=(0, 2))
-    for name, text, key in _figures(view):
-        figures.add_row(name, text, "" if ascii_only else _chart(view["history"], key))
+    metrics = Table.grid(padding=(0, 2))
+    for name, text, key in _metrics(view):
+        metrics.add_row(name, text, "" if ascii_only else _chart(view["history"], key))
     span = f"The timeline covers {units.duration(view['history'][-1]['at_s'])}."
     omitted = f" {view['learners_omitted']} more learners are not shown." if view["learners_omitted"] else ""
-    return Group(limit, progress, "", figures, "", _learners(view), Text(f"{span}{omitted}\n{_LEGEND}", style="dim"))
+    return Group(limit, progress, "", metrics, "", _learners(view), Text(f"{span}{omitted}\n{_LEGEND}", style="dim"))
 
 
 def _number(value: float | None, form: str) -> str:
@@ -100,7 +100,7 @@ def _progress(view: View) -> str:
     return units.tokens_of_budget(view["tokens"], view["budget"]) + left
 
 
-def _figures(view: View) -> list[tuple[str, str, str]]:
+def _metrics(view: View) -> list[tuple[str, str, str]]:
     """Returns the name of each metric, its present value, and its key in the history."""
     now = view["history"][-1]
     rates = [now["bytes_in_per_s"], now["bytes_out_per_s"]]

@@ -43,7 +43,7 @@ except ModuleNotFoundError as error:
     raise missing("transformers", error) from None
 
 _PRINTED = ("sync/connected", "sync/contributions_merged", "goodput/fraction")
-_NO_FIGURE = re.compile(r"^epoch$|_(runtime|time|per_second|num_tokens|tokens_seen)$|_mem_[cg]pu")
+_NO_METRIC = re.compile(r"^epoch$|_(runtime|time|per_second|num_tokens|tokens_seen)$|_mem_[cg]pu")
 
 
 def join(
@@ -246,13 +246,13 @@ class DiLoCoCallback(TrainerCallback):
         self._has_run_weights = False  # With several datasets, evaluate() calls itself.
         try:
             with on_global_weights(self.optimizer, self._model):
-                figures = evaluate(*arguments, **options)
+                metrics = evaluate(*arguments, **options)
         finally:
             self._has_run_weights = True
-        for name in sorted(figures or (), key=lambda name: not name.endswith("loss")):  # The run keeps only a few.
-            if isinstance(figures[name], Real) and not _NO_FIGURE.search(name):
-                self.optimizer.report(name, float(figures[name]))
-        return figures
+        for name in sorted(metrics or (), key=lambda name: not name.endswith("loss")):  # The run keeps only a few.
+            if isinstance(metrics[name], Real) and not _NO_METRIC.search(name):
+                self.optimizer.report(name, float(metrics[name]))
+        return metrics
 
     def _save_global(self, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         """Saves a checkpoint with the global weights.

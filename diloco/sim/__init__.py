@@ -4,7 +4,7 @@
 
     cluster = VirtualCluster(
         [LearnerSpec("a"), LearnerSpec("b", step_s=1.5)],
-        model=lambda learner: Net(),                # the module of one life of a learner
+        model=lambda learner: Net(),                # the module of one incarnation of a learner
         begin=lambda learner, module: ...,          # make its optimizer
         step=lambda learner, module: ...,           # one inner step; returns its tokens
         sync_every=24, num_fragments=4,

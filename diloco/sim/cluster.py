@@ -111,7 +111,7 @@ class VirtualCluster:
         for learner in range(len(self.specs)):
             self._to_cluster(learner)
         try:
-            self.cluster.run_until(t, self._begin_life, self._train if self._step else None)
+            self.cluster.run_until(t, self._begin_incarnation, self._train if self._step else None)
         finally:
             for learner in range(len(self.specs)):
                 self._from_cluster(learner)
@@ -135,7 +135,7 @@ class VirtualCluster:
         if self.cluster.learner_alive(learner):
             raise ValueError(f"learner {learner} is alive; kill it first")
         self._let_go(learner)
-        self.cluster.start_learner(learner, self._begin_life)
+        self.cluster.start_learner(learner, self._begin_incarnation)
 
     def freeze_learner(self, learner: int, frozen: bool = True) -> None:
         """Simulates SIGSTOP or SIGCONT. A frozen learner is silent, with its connections open."""
@@ -192,7 +192,7 @@ class VirtualCluster:
         self.records()
         merges = []
         for line, told in zip(self._merge_lines, self.cluster.merges(), strict=True):
-            fragment, version, at, life, reason, lost, members = told
+            fragment, version, at, syncer_life, reason, lost, members = told
             merges.append(
                 Merge(
                     fragment=fragment,
@@ -201,7 +201,7 @@ class VirtualCluster:
                     clock=line["clock"],
                     reason=reason,
                     delta_norm=line["delta_norm"],
-                    syncer_life=life,
+                    syncer_life=syncer_life,
                     lost=lost != 0,
                     share=line["share"],
                     members=tuple(
@@ -296,7 +296,7 @@ class VirtualCluster:
         for parameter, array in self._copied[learner]:
             parameter.data.copy_(array)
 
-    def _begin_life(self, learner: int, views: list[Tensor]) -> None:
+    def _begin_incarnation(self, learner: int, views: list[Tensor]) -> None:
         held: Parameters
         self._copied[learner] = []
         if self._model is not None:

@@ -35,7 +35,7 @@ def main() -> None:
 
     Its arguments are the descriptor on which they come, and modules to import. Only forks return from here.
     """
-    orders = socket.socket(fileno=int(sys.argv[1]))
+    requests = socket.socket(fileno=int(sys.argv[1]))
     for module in sys.argv[2:]:
         importlib.import_module(module)
     if threading.active_count() > 1:
@@ -44,18 +44,18 @@ def main() -> None:
     gc.enable()
     server = os.getpid()
     print(json.dumps({"event": "ready"}), flush=True)
-    line, *fds = _serve(orders)
-    order = _become(server, line, fds)
-    (_run_and_end_quickly if order["end_quickly"] else _run)(order["words"])
+    line, *fds = _serve(requests)
+    request = _become(server, line, fds)
+    (_run_and_end_quickly if request["end_quickly"] else _run)(request["words"])
 
 
-def _serve(orders: socket.socket) -> list[int]:
-    """Forks for each order and tells exit statuses. It returns in each fork, with the descriptors of its order."""
+def _serve(requests: socket.socket) -> list[int]:
+    """Forks for each request and tells exit statuses. It returns in each fork, with the descriptors of its request."""
     wake, woken = os.pipe2(os.O_NONBLOCK)
     signal.set_wakeup_fd(woken, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     events = select.poll()
-    events.register(orders, select.POLLIN)
+    events.register(requests, select.POLLIN)
     events.register(wake, select.POLLIN)
     lines: dict[int, int] = {}
     while True:
@@ -63,9 +63,9 @@ def _serve(orders: socket.socket) -> list[int]:
         if wake in ready:
             os.read(wake, 4096)
             _reap(lines)
-        if orders.fileno() not in ready:
+        if requests.fileno() not in ready:
             continue
-        _, fds, _, _ = socket.recv_fds(orders, 16, _MOST_FDS)
+        _, fds, _, _ = socket.recv_fds(requests, 16, _MOST_FDS)
         if not fds:
             os._exit(0)
         if (pid := os.fork()) == 0:
@@ -75,7 +75,7 @@ def _serve(orders: socket.socket) -> list[int]:
             os.close(fd)
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    for fd in (orders.detach(), wake, woken, *lines.values()):
+    for fd in (requests.detach(), wake, woken, *lines.values()):
         os.close(fd)
     return fds
 
@@ -89,27 +89,27 @@ def _reap(lines: dict[int, int]) -> None:
 
 
 def _become(server: int, line: int, fds: list[int]) -> dict[str, Any]:
-    """Gives this process what a newly started one would have. Returns its order."""
+    """Gives this process what a newly started one would have. Returns its request."""
     _libc.prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
     if os.getppid() != server:
         os._exit(1)
     os.setsid()
     with socket.socket(fileno=line) as caller, caller.makefile() as text:
-        order: dict[str, Any] = json.loads(text.readline())
+        request: dict[str, Any] = json.loads(text.readline())
         caller.sendall(f"pid {os.getpid()}\n".encode())
-    _renumber(fds, order["fds"])
-    for name, value in order["env"].items():
+    _renumber(fds, request["fds"])
+    for name, value in request["env"].items():
         if value is None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
-    os.chdir(order["cwd"])
-    if order["network"]:
-        enter(order["network"])
+    os.chdir(request["cwd"])
+    if request["network"]:
+        enter(request["network"])
     torch.default_generator.seed()  # The module `random` does so by itself.
     if numpy_random := sys.modules.get("numpy.random"):
         numpy_random.seed()
-    return order
+    return request
 
 
 def _renumber(fds: list[int], numbers: list[int]) -> None:

@@ -85,12 +85,12 @@ def _part_of(stored: Stored | None, entry: Entry) -> Stored:
         raise ValueError(f"expected a tensor '{entry.source}' of shape {entry.shape} among the weights, got {got}")
     if not entry.part:
         return stored
-    (whole,) = stored.ranges
+    (source,) = stored.ranges
     (first, length, block), numel = entry.part, math.prod(stored.shape)
     if not 0 < first + length <= block <= numel or numel % block or numel // block * length != math.prod(entry.shape):
         raise ValueError(f"expected a part of '{entry.source}' with the shape {entry.shape}, got {entry.part}")
-    first, length, block = (count * len(whole) // numel for count in entry.part)
-    return stored._replace(shape=entry.shape, ranges=[range(at, at + length) for at in whole[first::block]])
+    first, length, block = (count * len(source) // numel for count in entry.part)
+    return stored._replace(shape=entry.shape, ranges=[range(at, at + length) for at in source[first::block]])
 
 
 def _to_checkpoint(kind: str, weights: Path, made: Path) -> None:

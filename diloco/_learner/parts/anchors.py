@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from diloco._learner.parts.session import Session
-from diloco._model.dtensor import whole
+from diloco._model.dtensor import unsharded
 from diloco._model.parameters import Parameter
 from diloco._model.values.buffers import Buffer, Buffers
 
@@ -65,10 +65,10 @@ class Anchors:
         others: dict[str, Sequence[str]] = {parameter.name: parameter.aliases for parameter in self._parameters}
         for index, parameter in enumerate(self._parameters):
             values = parameter.as_parameter(self.of(index))
-            once[parameter.name] = whole(values) if full else values
+            once[parameter.name] = unsharded(values) if full else values
         for buffer, numbers in self.of_buffers() if buffers else ():
             values, others[buffer.name] = buffer.as_in_model(numbers), buffer.aliases
-            once[buffer.name] = whole(values) if full else values
+            once[buffer.name] = unsharded(values) if full else values
         if full and (island := self._session.ranks.island) is not None:
             once = island.of_all_stages(once)
             others |= {spec.name: spec.aliases for spec in (*island.foreign, *island.foreign_buffers)}

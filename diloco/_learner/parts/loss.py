@@ -17,8 +17,8 @@ _EVERY_S = 0.5
 def is_loss(value: object) -> bool:
     if isinstance(value, Tensor):
         # A rank has only a term of a partial DTensor, and the ranks do not read their means at the same step.
-        whole = all(placement.is_replicate() for placement in getattr(value, "placements", ()))
-        return whole and value.numel() == 1 and not value.is_complex()
+        is_replicated = all(placement.is_replicate() for placement in getattr(value, "placements", ()))
+        return is_replicated and value.numel() == 1 and not value.is_complex()
     return isinstance(value, numbers.Real)
 
 

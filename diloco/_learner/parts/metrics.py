@@ -82,7 +82,7 @@ class Metrics:
     def _start(self) -> None:
         if self._thread is not None:
             return
-        self._thread = threading.Thread(target=self._deliver_all, name="diloco-figures", daemon=False)
+        self._thread = threading.Thread(target=self._deliver_all, name="diloco-metrics", daemon=False)
         try:
             self._thread.start()
         except RuntimeError:  # An interpreter that is ending starts no thread.

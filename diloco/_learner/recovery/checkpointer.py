@@ -29,7 +29,7 @@ from diloco._learner.parts.trained import tokens_of_this_life
 from diloco._learner.recovery.plan import run_version
 from diloco._learner.recovery.positions import KeptPosition
 from diloco._learner.recovery.standby import Standby
-from diloco._model.combined_optimizer import inner_ones
+from diloco._model.combined_optimizer import inner_optimizers
 from diloco._model.state.serialise import as_tensor, pack
 from diloco._model.state.state import has_nan
 
@@ -62,7 +62,7 @@ class Checkpointer:
         self._every = (
             min(_MOST_STEPS, sync_every or _MOST_STEPS) if any(session.ranks.gather(bool(self._due_at))) else 0
         )
-        self._watches = [_StepWatch(one) for one in inner_ones(replica.state.optimizer)]
+        self._watches = [_StepWatch(one) for one in inner_optimizers(replica.state.optimizer)]
         self._thread: threading.Thread | None = None
         self._thread_of_all: threading.Thread | None = None
         self._saves = self._adoptions = 0

@@ -17,7 +17,7 @@ import torch
 from diloco._base.errors import log_warning
 from diloco._learner.recovery.pool import Pool, byte_count
 from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, quantise
-from diloco._learner.recovery.room import Room
+from diloco._learner.recovery.warm_buffers import WarmBuffers
 from diloco._model.dist.island_model import Box
 from diloco._model.dist.parallelism import real_box_of
 from diloco._model.dtensor import is_sharded
@@ -32,10 +32,10 @@ _SMALL = (b"index", b"schedule")  # objects of a donation that hold no moments
 
 
 @dataclass
-class _Kept:
+class _Cut:
     """The objects of a snapshot, until they are collected."""
 
-    colour: int
+    snapshot_id: int
     objects: dict[bytes, _C.Buffer | str]  # text: why there is none
 
 
@@ -44,12 +44,12 @@ class Donor:
         self._state = state
         self.use(native, island)
         self.pool = Pool(state, island)  # while it is active, after_step() is due at every step
-        self._room: Room | None = None  # as long as a donation lasts
-        self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
+        self._buffers: WarmBuffers | None = None  # as long as a donation lasts
+        self.kept: _Cut | None = None  # while there is one, after_step() is due at every step
         self._resets = 0
 
     def use(self, native: _C.Learner, island: Island | None) -> None:
-        self._c, self._island, self._split = native, island, island.split if island else None
+        self._native, self._island, self._split = native, island, island.split if island else None
 
     def note_reset(self) -> None:
         """Notes that the optimizer's state is about to start afresh."""
@@ -63,9 +63,9 @@ class Donor:
         self.pool.after_step()
         if self.kept and b"schedule" not in self.kept.objects:  # a step after the cut: schedulers have followed it
             self.kept.objects[b"schedule"] = _packed(self._state.schedule)
-        if self.kept and not self._c.snapshot_goes_on(self.kept.colour):
+        if self.kept and not self._native.snapshot_goes_on(self.kept.snapshot_id):
             self.kept = None
-        if cut := self._c.take_cut():
+        if cut := self._native.take_cut():
             self._keep(cut, account([settled for settled, _ in cut[1]]))
         if self.pool.divided:
             self._answer_together(step)
@@ -73,37 +73,40 @@ class Donor:
 
     def answer_while_held(self, step: int) -> None:
         """Answers while a boundary is blocked. The ranks cannot collect divided state then."""
-        for ticket, _, colour in self._c.wanted_objects() if self.pool.divided else ():
-            if colour == 0:
+        for ticket, _, snapshot_id in self._native.wanted_objects() if self.pool.divided else ():
+            if snapshot_id == 0:
                 self._give(ticket, "its optimizer state is divided among ranks, which cannot collect it in lockstep")
         self.answer(step)
 
     def answer(self, step: int) -> None:
         """Answers the open requests. It copies moments for one at most, which is all that a step pays."""
-        for ticket, name, colour in self._c.wanted_objects():
-            if colour == 0 and self.pool.conflict:
+        for ticket, name, snapshot_id in self._native.wanted_objects():
+            if snapshot_id == 0 and self.pool.conflict:
                 self._give(ticket, self.pool.conflict)
-            elif colour == 0 and not self.pool.divided and self._ready_for(name):
-                allocate = self._room.take if self._room and name.startswith(b"[") else _C.Buffer
+            elif snapshot_id == 0 and not self.pool.divided and self._ready_for(name):
+                allocate = self._buffers.take if self._buffers and name.startswith(b"[") else _C.Buffer
                 return self._give(ticket, _packed(partial(self._donation, name, step), allocate))
-            if self.kept and self.kept.colour == colour and name in self.kept.objects:
+            if self.kept and self.kept.snapshot_id == snapshot_id and name in self.kept.objects:
                 self._give(ticket, self.kept.objects[name])
         return None
 
     def _give(self, ticket: int, content: _C.Buffer | str) -> None:
         if isinstance(content, str):
             log_warning(
-                "donor-failed", "[%s] cannot give the state that it is asked for: %s", self._c.learner_id(), content
+                "donor-failed",
+                "[%s] cannot give the state that it is asked for: %s",
+                self._native.learner_id(),
+                content,
             )
-            self._c.decline_object(ticket, content)
+            self._native.decline_object(ticket, content)
         else:
-            self._c.give_object(ticket, content)
+            self._native.give_object(ticket, content)
 
     # ---- to a learner that returns ----
 
     def _answer_together(self, step: int) -> None:
         """Answers with divided state. Only rank 0 hears of requests, and the other ranks have most of the state."""
-        wanted = [(ticket, name) for ticket, name, colour in self._c.wanted_objects() if colour == 0]
+        wanted = [(ticket, name) for ticket, name, snapshot_id in self._native.wanted_objects() if snapshot_id == 0]
         name = self.pool.announce(wanted[0][1] if wanted else None)
         if name is None:
             return
@@ -114,11 +117,11 @@ class Donor:
 
     def _donation(self, name: bytes, step: int, pooled: Moments | None = None) -> Any:
         if name == b"schedule":  # asked for last
-            self._room = None
+            self._buffers = None
             return self._state.schedule() | {"step": step - 1}
         moments = self._state.moments() if pooled is None else pooled
         quantised = name.startswith(QUANTISED.encode())
-        budget = chunk_budget(self._c.largest_fragment(), quantised=quantised)
+        budget = chunk_budget(self._native.largest_fragment(), quantised=quantised)
         if name == b"index":
             items = [
                 (parameter, keys, byte_count([values[key] for key in keys]))
@@ -140,20 +143,23 @@ class Donor:
         """Returns whether the answer has a buffer. That is made after the index, a step before the first moments."""
         if name == b"schedule":
             return True
-        if self._room is None:  # a tensor that is split among fragments is still one object
-            largest = max([self._c.largest_fragment(), *(one.real.numel() for one in self._state.parameters)])
-            self._room = Room(4 * largest + _HEAD_BYTES)
-        return self._room.ready() or name == b"index"
+        if self._buffers is None:  # a tensor that is split among fragments is still one object
+            largest = max([self._native.largest_fragment(), *(one.real.numel() for one in self._state.parameters)])
+            self._buffers = WarmBuffers(4 * largest + _HEAD_BYTES)
+        return self._buffers.ready() or name == b"index"
 
     # ---- into a snapshot ----
 
     def _keep(self, cut: Any, account: dict[str, Any]) -> None:
-        colour, fragments, tensors = cut
+        snapshot_id, fragments, tensors = cut
         own = self._own_of_all_ranks()
         moments = self.pool.collect(None, values=True) if self.pool.divided else self._state.moments()
         if why := moments if isinstance(moments, str) else self.pool.conflict:
             log_warning(
-                "state-not-kept", "[%s] the snapshot has none of its optimizer state: %s", self._c.learner_id(), why
+                "state-not-kept",
+                "[%s] the snapshot has none of its optimizer state: %s",
+                self._native.learner_id(),
+                why,
             )
             moments = {}
         if not tensors:
@@ -164,7 +170,7 @@ class Donor:
         def state() -> dict[str, Any]:
             return {
                 "account": account,
-                "life_tokens": self._c.tokens_under_way(lambda: None) + self._c.stats()["tokens"],
+                "life_tokens": self._native.tokens_under_way(lambda: None) + self._native.stats()["tokens"],
                 "fragments": fragments,
                 "work": self._work(tensors),
                 "outline": self._state.outline(),
@@ -172,7 +178,7 @@ class Donor:
                 "own": own,
             }
 
-        self.kept = _Kept(colour, {b"state": own if isinstance(own, str) else _packed(state)})
+        self.kept = _Cut(snapshot_id, {b"state": own if isinstance(own, str) else _packed(state)})
 
     def _work(self, tensors: Any) -> dict[str, dict[str, Any]]:
         work: dict[str, dict[str, Any]] = {}

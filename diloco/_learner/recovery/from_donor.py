@@ -114,7 +114,7 @@ class Donations:
         self._missing = names if self._state.optimizer and with_moments else set()
         self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
         self._trouble: dict[str, str] = {}  # by learner
-        self._at_first = self._standing()
+        self._first_session = self._session_id()
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         if self._session.native.stats()["state"] == "connecting":
@@ -122,7 +122,7 @@ class Donations:
             return
         while donor := self._next_donor():
             name = donor["learner"]
-            self._failed[donor["incarnation"]] = self._standing()
+            self._failed[donor["incarnation"]] = self._session_id()
             try:
                 with ExitStack() as stack:
                     clients = [
@@ -137,7 +137,7 @@ class Donations:
         trouble = "; ".join(f"'{name}': {why}" for name, why in self._trouble.items())
         yield {"trouble": trouble or "no other learner is training"}
 
-    def _standing(self) -> tuple[int, int]:
+    def _session_id(self) -> tuple[int, int]:
         """Identifies the session.
 
         A failed donor gets another turn in a new one, as the syncer may have been at fault.
@@ -157,10 +157,10 @@ class Donations:
             except ConnectionError as error:
                 self._trouble["the syncer"] = str(error)
             else:
-                offers = [one for one in offers if self._failed.get(one["incarnation"]) != self._standing()]
+                offers = [one for one in offers if self._failed.get(one["incarnation"]) != self._session_id()]
                 self._trouble |= {one["learner"]: one["unfit"] for one in offers}
                 fit = [one for one in offers if not one["unfit"]]
-                if fit or (not offers and self._standing() == self._at_first):
+                if fit or (not offers and self._session_id() == self._first_session):
                     return max(fit, key=lambda one: (not _is_far(self._session, one), one["steps"]), default=None)
             time.sleep(_LOOK_AGAIN_S)
         return None

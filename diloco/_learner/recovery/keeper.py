@@ -64,10 +64,10 @@ class Keeper:
         return self._alone_with == self._session.native.anchor_changes()
 
     def after_step(self, checkpointer: Checkpointer | None) -> None:
-        colour = self._donor.kept.colour if self._donor.kept else 0
-        if self._snapshot not in (0, colour):  # The snapshot has freed its memory.
+        snapshot_id = self._donor.kept.snapshot_id if self._donor.kept else 0
+        if self._snapshot not in (0, snapshot_id):  # The snapshot has freed its memory.
             self._due_at = 0.0
-        self._snapshot = colour
+        self._snapshot = snapshot_id
         if self._session.progress.steps % _AGREE_EVERY or self._replica.weights.replays:
             return
         due, away = self._agree(is_busy=bool(checkpointer and checkpointer.holds_a_copy))
@@ -190,7 +190,7 @@ class _Weights:
         """Describes the copy, or returns None if the weights are untrained."""
         session = self._session
         places = session.ranks.island.places.items() if session.ranks.island else ()
-        metadata = {"places": {name: [offset, whole] for name, ((offset, shape), whole) in places if shape != whole}}
+        metadata = {"places": {name: [offset, full] for name, ((offset, shape), full) in places if shape != full}}
         if session.ranks.rank > 0:
             return metadata
         versions = session.native.stats()["versions"]

@@ -47,7 +47,7 @@ def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
     if "weights" not in state:
         return Replay(state, [])
     if session.ranks.of_leader(session.has_global_weights):
-        return Replay(state, _take_up(learner, state))
+        return Replay(state, _restore_unmerged(learner, state))
     _restore_masters(replica, state)
     if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
         session.warn(
@@ -99,12 +99,12 @@ def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) 
     return ([0] * steps + window)[-steps:] if steps else []
 
 
-def _take_up(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
+def _restore_unmerged(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
     """Puts unmerged work back. Returns the token counts of the steps that count again."""
     session, replica = learner.session, learner.replica
-    seen, certain = _settle(learner, state)
+    status, certain = _settle(learner, state)
     stats = session.ranks.of_leader(session.native.stats)
-    known = _account(seen, session, state)
+    known = _account(status, session, state)
     merged, processed = known or (0, 0)
     session.progress.before.merged = merged - stats["tokens_merged"]
     session.progress.before.processed = processed - stats["tokens"] * len(stats["versions"])
@@ -114,7 +114,7 @@ def _take_up(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
         return []
     nothing_merged = known is not None and known[0] == state["merged"]
     dropped = _put_back(session, replica, state, certain=certain, nothing_merged=nothing_merged)
-    again = steps_again(state, stats, seen.get("mode"))
+    again = steps_again(state, stats, status.get("mode"))
     if dropped:
         session.warn(
             "work-dropped",
@@ -122,7 +122,7 @@ def _take_up(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
             f"{len(replica.parameters) + len(replica.state.foreign)} tensors "
             f"({name_list(dropped)}): they have been merged since, or may be",
         )
-        return [0] * len(again) if seen.get("mode") == "lockstep" else []
+        return [0] * len(again) if status.get("mode") == "lockstep" else []
     logger.log(
         logging.INFO if again else logging.DEBUG,  # accelerate loads a new optimizer's own state into it
         "[%s] resumed: the checkpoint's unmerged updates of %d steps (%d tokens) were applied on top of the global "
@@ -140,26 +140,26 @@ def _settle(learner: LearnerContext, state: dict[str, Any]) -> tuple[dict[str, A
     That holds if it sent nothing, or if the syncer has no contribution and all its versions have arrived here.
     """
     session, deadline = learner.session, time.monotonic() + _SETTLE_S
-    seen: dict[str, Any] = {}
+    status: dict[str, Any] = {}
 
     def behind() -> bool:
         # A run that has grown has fragments that a learner may not have.
-        pairs = zip(session.native.stats()["versions"], seen["fragments"], strict=False)
+        pairs = zip(session.native.stats()["versions"], status["fragments"], strict=False)
         return any(tuple(have) < tuple(fragment["version"]) for have, fragment in pairs)
 
     def look() -> tuple[dict[str, Any], bool] | None:
         """Returns the result, or None if it is not known yet."""
-        nonlocal seen
-        if not seen or not behind():
+        nonlocal status
+        if not status or not behind():
             try:
-                seen = session.status(_SETTLE_S)
+                status = session.status(_SETTLE_S)
             except ConnectionError:
-                return seen, False
-            if _sent_nothing_since(seen, _account(seen, session, state), state):
-                return seen, True
-        if not behind() and seen["ledger"]["in_flight"] == 0:
-            return seen, True
-        return (seen, False) if time.monotonic() >= deadline else None
+                return status, False
+            if _sent_nothing_since(status, _account(status, session, state), state):
+                return status, True
+        if not behind() and status["ledger"]["in_flight"] == 0:
+            return status, True
+        return (status, False) if time.monotonic() >= deadline else None
 
     while (found := session.ranks.of_leader(look)) is None:
         learner.join(_POLL_S)
@@ -167,18 +167,18 @@ def _settle(learner: LearnerContext, state: dict[str, Any]) -> tuple[dict[str, A
     return found
 
 
-def _sent_nothing_since(seen: dict[str, Any], known: tuple[int, int] | None, state: dict[str, Any]) -> bool:
+def _sent_nothing_since(status: dict[str, Any], known: tuple[int, int] | None, state: dict[str, Any]) -> bool:
     """Returns whether nothing was sent after the save. A staged copy may be sent even without another step."""
-    settings = seen["settings"]
+    settings = status["settings"]
     on_demand = settings["mode"] != "lockstep" or settings["overlap_steps"] != "0"
     if state["under_way"] or (on_demand and not state["closed"]):
         return False
     return known is not None and known[1] == state["processed"]
 
 
-def _account(seen: dict[str, Any], session: Session, state: dict[str, Any]) -> tuple[int, int] | None:
+def _account(status: dict[str, Any], session: Session, state: dict[str, Any]) -> tuple[int, int] | None:
     """Returns this id's merged and processed tokens, or None if it is unknown or the state is of another id."""
-    for row in seen.get("learners", ()):
+    for row in status.get("learners", ()):
         if row["id"] == session.learner_id == state["learner_id"]:
             return row["ledger"]["merged"], row["ledger"]["processed"]
     return None

@@ -198,7 +198,7 @@ def _find_snapshots(
     return stored
 
 
-def check_travels(name: str, holder: Any) -> None:
+def check_serialisable(name: str, holder: Any) -> None:
     """Raises TypeError unless the object's state can be serialised, so that this shows before anybody needs it."""
     if not (hasattr(holder, "state_dict") and hasattr(holder, "load_state_dict")):
         raise TypeError(f"recover: expected state_dict() and load_state_dict() of '{name}', a {type(holder).__name__}")

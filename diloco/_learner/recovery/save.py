@@ -14,7 +14,7 @@ from torch import Tensor
 
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
-from diloco._model.dtensor import is_sharded, like, local, whole
+from diloco._model.dtensor import is_sharded, like, local, unsharded
 from diloco._model.parameters import Parameter, describe_tensor
 
 FORMAT = 2
@@ -45,7 +45,7 @@ def save_together(session: Session, replica: Replica, pending_tokens: int, *, fu
         own | account | {"anchors": _anchors(replica, short=False)} | _work(session, replica, together=True)
     )
     for kind in _TENSORS:
-        state[kind] = {name: whole(tensor) if full else tensor.clone() for name, tensor in state[kind].items()}
+        state[kind] = {name: unsharded(tensor) if full else tensor.clone() for name, tensor in state[kind].items()}
         if full and session.ranks.island:
             state[kind] = session.ranks.island.of_all_stages(state[kind])
     return state

@@ -19,14 +19,14 @@ _AUTO_CLASSES = {"CAUSAL_LM": "AutoPeftModelForCausalLM", "SEQ_2_SEQ_LM": "AutoP
 
 
 def describe(subject: Subject, others: Path) -> Template:
-    template = (_adapter if getattr(subject.module, "peft_config", None) else _whole)(subject, others)
+    template = (_adapter if getattr(subject.module, "peft_config", None) else _full_model)(subject, others)
     tokenizer = _only_tokenizer(subject.module) if subject.tokenizer is None else subject.tokenizer
     if tokenizer is not None:
         tokenizer.save_pretrained(others)
     return template
 
 
-def _whole(subject: Subject, others: Path) -> Template:
+def _full_model(subject: Subject, others: Path) -> Template:
     model = subject.module
     if getattr(model, "hf_quantizer", None):
         raise ValueError("expected an adapter or unquantised weights, got a quantised model")

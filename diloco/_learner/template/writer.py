@@ -24,7 +24,7 @@ from diloco._learner.parts.session import Session
 from diloco._learner.template.frameworks import framework_of
 from diloco._learner.template.hints import given_tokenizer, hints_of
 from diloco._learner.template.subject import Describe, Subject, saved_tensors
-from diloco._model.dtensor import is_sharded, whole
+from diloco._model.dtensor import is_sharded, unsharded
 from diloco._model.parameters import Parameter, cleanly_named, without_wrappers
 from diloco._model.values.digests import digests
 from diloco._model.values.untrained import is_readable
@@ -108,7 +108,7 @@ class _Writer:
         found = digests([Parameter(*pair) for pair in tensors.items()], [], session.ranks.gather)
         file = self._folder / f"form-{hashlib.sha256(str(sorted(found.items())).encode()).hexdigest()[:16]}.safetensors"
         if not session.ranks.of_leader(file.exists):
-            gathered = (whole(one) if is_sharded(one) else one for one in tensors.values())
+            gathered = (unsharded(one) if is_sharded(one) else one for one in tensors.values())
             if session.ranks.rank == 0:
                 with self._or_warning():
                     self._written_sha256 = _write_tensors(file, tensors, gathered)

@@ -122,9 +122,9 @@ def describe(copies: list[Copy]) -> str:
 
 def _column_sums(values: Tensor) -> Tensor:
     flat = values.detach().reshape(-1)
-    whole = len(flat) - len(flat) % _COLUMNS
-    sums = flat[:whole].reshape(-1, _COLUMNS).sum(dim=0, dtype=torch.float32)
-    sums[: len(flat) - whole] += flat[whole:]
+    in_rows = len(flat) - len(flat) % _COLUMNS
+    sums = flat[:in_rows].reshape(-1, _COLUMNS).sum(dim=0, dtype=torch.float32)
+    sums[: len(flat) - in_rows] += flat[in_rows:]
     return sums
 
 

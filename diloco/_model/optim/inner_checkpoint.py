@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from diloco._base.errors import Warn, name_list
 from diloco._model.dtensor import local
-from diloco._model.nested_optimizers import is_torchs, local_ones, tensors_of
+from diloco._model.nested_optimizers import is_torchs, local_optimizers, tensors_of
 from diloco._model.parameters import Parameter, has_plain_storage
 
 
@@ -100,14 +100,17 @@ def load_keeping_precision(
     """
     synchronised = {parameter.tensor for parameter in parameters}
     before = {
-        t: dict(state) for one in local_ones(optimizer) for t, state in one.state.items() if isinstance(state, dict)
+        t: dict(state)
+        for one in local_optimizers(optimizer)
+        for t, state in one.state.items()
+        if isinstance(state, dict)
     }
-    has_own_dtypes = same_model and not all(map(is_torchs, local_ones(optimizer)))
+    has_own_dtypes = same_model and not all(map(is_torchs, local_optimizers(optimizer)))
     saved = dict(state_dict.get("state", {}))
     # ZeroRedundancyOptimizer deletes the other ranks' state from the dictionary that it is given.
     optimizer.load_state_dict(state_dict | {"state": dict(saved)} if "state" in state_dict else state_dict)
     numbers = [number for group in state_dict.get("param_groups", ()) for number in group["params"]]
-    loaded = {tensor: state for one in local_ones(optimizer) for tensor, state in one.state.items()}
+    loaded = {tensor: state for one in local_optimizers(optimizer) for tensor, state in one.state.items()}
     for tensor, number in zip(tensors_of(optimizer), numbers, strict=False):
         state = loaded.get(tensor, {})
         for key, value in (saved.get(number) or {}).items():

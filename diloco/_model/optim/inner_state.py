@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from diloco._base.errors import name_list
 from diloco._model.dtensor import is_sharded, local
 from diloco._model.island import Island
-from diloco._model.nested_optimizers import all_ones, is_torchs, local_ones
+from diloco._model.nested_optimizers import all_optimizers, is_torchs, local_optimizers
 from diloco._model.parameters import Parameter, has_plain_storage
 
 _NOT_ZERO_AT_FIRST = {"step_size", "mu_product", "eta"}  # in the state of Rprop, NAdam and ASGD
@@ -54,7 +54,7 @@ class InnerReset:
         # An optimizer that makes its state in the constructor does not make it again.
         self._eager = [
             one
-            for _, one in all_ones(optimizer)
+            for _, one in all_optimizers(optimizer)
             if one.state and not is_torchs(one) and all(_is_fresh(state) for state in one.state.values())
         ]
 
@@ -62,8 +62,8 @@ class InnerReset:
         """Returns what was achieved, as the end of a sentence."""
         masters = {master for p in parameters for master in (p.tensor, *self._copies_of(p))}
         tensors = masters | {parameter.in_model for parameter in parameters}
-        ones = [one for _, one in all_ones(self._optimizer)]
-        found = any(one.state for one in ones) or all(is_torchs(one) for one in local_ones(self._optimizer))
+        ones = [one for _, one in all_optimizers(self._optimizer)]
+        found = any(one.state for one in ones) or all(is_torchs(one) for one in local_optimizers(self._optimizer))
         for one in ones:
             reset_inner_state(one, tensors, masters, in_place=any(one is eager for eager in self._eager))
         names, kind = name_list(parameter.name for parameter in parameters), type(self._optimizer).__name__
@@ -120,9 +120,7 @@ def _is_fresh(state: Any) -> bool:
 
 
 def _not_finite(optimizer: Optimizer) -> list[str]:
-    """Returns the names of attributes and group entries that hold NaN, as an adaptive step size does after a NaN
-    gradient.
-    """
+    """Names the attributes and group entries that hold NaN, as an adaptive step size does after a NaN gradient."""
     holders = [vars(optimizer), *optimizer.param_groups]
     return sorted({str(key) for holder in holders for key, value in holder.items() if _is_nan(value)})
 

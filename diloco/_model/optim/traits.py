@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._model.nested_optimizers import all_ones, tensors_of
+from diloco._model.nested_optimizers import all_optimizers, tensors_of
 
 _ORTHOGONAL = re.compile("muon|dion|scion|gluon|polargrad|shampoo|soap", re.IGNORECASE)
 _NORMALISED = re.compile("adam|ademamix|adabelief|adagrad|adan|adopt|lion|rmsprop|soap|yogi", re.IGNORECASE)
@@ -23,7 +23,7 @@ class Traits:
     """Of the optimizers that train these tensors. Without `optimizer`, those of the process are searched."""
 
     def __init__(self, tensors: Sequence[Tensor], optimizer: Optimizer | None = None) -> None:
-        ones = _search(tensors) if optimizer is None else [one for _, one in all_ones(optimizer)]
+        ones = _search(tensors) if optimizer is None else [one for _, one in all_optimizers(optimizer)]
         self.orthogonal = any(_orthogonalises(one, group) for one in ones for group in one.param_groups)
         self._ones = [weakref.ref(one) for one in ones]
 

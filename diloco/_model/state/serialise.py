@@ -107,11 +107,11 @@ def joined(parts: Sequence[Any]) -> Any:
         return first
     if sum(part.values.numel() for part in parts) < math.prod(first.shape):
         raise ValueError(f"its ranks' shards do not add up to a tensor of shape {tuple(first.shape)}")
-    whole = first.values.new_zeros(tuple(first.shape))
+    full = first.values.new_zeros(tuple(first.shape))
     for part in parts:
         box = tuple(slice(at, at + size) for at, size in zip(part.offset, part.values.shape, strict=True))
-        (whole.view(-1) if part.values.dim() == 1 else whole)[box] = part.values
-    return whole
+        (full.view(-1) if part.values.dim() == 1 else full)[box] = part.values
+    return full
 
 
 def tensors_in(tree: Any) -> Iterator[Tensor]:

@@ -12,10 +12,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._base.errors import Warn, log_warning, name_list
-from diloco._model.combined_optimizer import inner_ones
+from diloco._model.combined_optimizer import inner_optimizers
 from diloco._model.dist.parallelism import part_of
 from diloco._model.dtensor import is_sharded, like, local
-from diloco._model.nested_optimizers import all_ones, is_torchs, local_ones, tensors_of
+from diloco._model.nested_optimizers import all_optimizers, is_torchs, local_optimizers, tensors_of
 from diloco._model.optim.inner_checkpoint import load_keeping_precision
 from diloco._model.parameters import Parameter, has_plain_storage
 from diloco._model.span import Span
@@ -120,16 +120,16 @@ class State:
     def _holders(self) -> Iterator[tuple[str, Optimizer, dict[Tensor, str]]]:
         """Yields each optimizer that has its own state, with its prefix and the names of its tensors."""
         names, seen = self._names(), set()
-        for prefix, one in reversed(all_ones(self.optimizer)):  # a wrapper may expose the state of its inner one
+        for prefix, one in reversed(all_optimizers(self.optimizer)):  # a wrapper may expose the state of its inner one
             if id(one.state) not in seen:
                 seen.add(id(one.state))
                 own = set(tensors_of(one))
-                shared = any(one.state is outer.state for outer in local_ones(self.optimizer))
+                shared = any(one.state is outer.state for outer in local_optimizers(self.optimizer))
                 yield "" if shared else prefix, one, {t: name for t, name in names.items() if t in own}
 
     def is_known(self) -> bool:
         """Returns whether all state is where torch.optim keeps it."""
-        return all(is_torchs(one) for one in inner_ones(self.optimizer))
+        return all(is_torchs(one) for one in inner_optimizers(self.optimizer))
 
     def fitted(self, moments: Moments) -> Moments:
         """Cuts this rank's part out of whole tensors, and leaves out the parameters that it lacks."""
@@ -142,7 +142,7 @@ class State:
     def check(self, moments: Moments) -> None:
         """Raises ValueError for whole tensors that a step must not be made with."""
         shapes = {p.name: p.tensor.shape for p in self.parameters}
-        known = all(is_torchs(one) for one in local_ones(self.optimizer))
+        known = all(is_torchs(one) for one in local_optimizers(self.optimizer))
         for name, values in moments.items():
             for key, value in values.items():
                 if isinstance(value, Wrapped):
@@ -196,7 +196,9 @@ class State:
         )
 
     def _is_stateless(self) -> bool:
-        return all(type(one) is torch.optim.SGD and not one.defaults["momentum"] for one in local_ones(self.optimizer))
+        return all(
+            type(one) is torch.optim.SGD and not one.defaults["momentum"] for one in local_optimizers(self.optimizer)
+        )
 
     def schedule(self) -> dict[str, Any]:
         """Returns the shared state. Inside a step, that is the state with which to make this step."""
@@ -211,8 +213,8 @@ class State:
     def _counters(self) -> dict[str, dict[str, Any]]:
         """Returns what optimizers outside torch.optim keep in their groups, such as step counts, by group label."""
         found, names = {}, self._names()
-        for one in inner_ones(self.optimizer):
-            for group in [] if is_torchs(local_ones(one)[0]) else one.param_groups:
+        for one in inner_optimizers(self.optimizer):
+            for group in [] if is_torchs(local_optimizers(one)[0]) else one.param_groups:
                 found[_label(group, names)] = {
                     key: value
                     for key, value in group.items()
@@ -224,7 +226,7 @@ class State:
         """Returns what must be alike in two learners for the state of one to fit the other."""
         names = self._names()
         return {
-            "optimizer": self._kind(local_ones(self.optimizer)),
+            "optimizer": self._kind(local_optimizers(self.optimizer)),
             "masters": list(self.copies.places),
             "pipeline": bool(self.foreign),
             "shared": {name: type(holder).__name__ for name, holder in self.shared.items()},
@@ -234,7 +236,10 @@ class State:
     def check_outline(self, theirs: dict[str, Any]) -> None:
         """Raises ValueError for the first difference that matters to this learner."""
         ours = self.outline()
-        if self.optimizer and theirs["optimizer"] not in (ours["optimizer"], self._kind(inner_ones(self.optimizer))):
+        if self.optimizer and theirs["optimizer"] not in (
+            ours["optimizer"],
+            self._kind(inner_optimizers(self.optimizer)),
+        ):
             raise ValueError(f"it trains with {theirs['optimizer']}, this learner with {ours['optimizer']}")
         for name, kind in ours["shared"].items():
             if (other := theirs["shared"].get(name, "nothing")) != kind:

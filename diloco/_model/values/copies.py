@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._model.dtensor import local
-from diloco._model.nested_optimizers import all_ones, tensors_of
+from diloco._model.nested_optimizers import all_optimizers, tensors_of
 from diloco._model.parameters import Parameter, describe_tensor, has_plain_storage
 from diloco._model.values.samples import Sample, window
 
@@ -135,7 +135,7 @@ class Copies:
 
     def _candidates(self) -> dict[str, Place]:
         places: dict[str, list[Place]] = {}
-        for prefix, one in all_ones(self.optimizer):
+        for prefix, one in all_optimizers(self.optimizer):
             for name, place in _places_of(one):
                 places.setdefault(prefix + name, []).append(place)
         for parameter in self._parameters:

@@ -20,9 +20,7 @@ Masters: TypeAlias = Mapping[Any, Tensor] | Callable[[Tensor], Tensor | None] | 
 
 
 def paired(model: Named, masters: Masters, optimizer: Optimizer | None = None) -> dict[Tensor, Tensor]:
-    """Returns the masters by the model's parameter: those of a mapping, or else the copies that `optimizer` was made
-    over.
-    """
+    """Returns the masters by parameter, from a mapping, or else from the copies that `optimizer` was made over."""
     pairs = named_tensors(model)
     if isinstance(masters, Mapping):
         return _given(pairs, masters)

@@ -48,7 +48,7 @@ class Untrained:
         self._sort(tied.values(), parameters)
         self._mask_digests = digests(self.masks, [])
         self._rounds = 0
-        _say_cost(self.buffers, parameters)
+        _warn_of_cost(self.buffers, parameters)
 
     def _persistent(self) -> Iterator[_Found]:
         for name, module, key in _registered(self._model):
@@ -185,7 +185,7 @@ def _is_mask(tensor: Tensor) -> bool:
     return bool(tensor[..., 0, 1:].any() or tensor[..., 1:, 0].any())  # a running covariance begins as the identity
 
 
-def _say_cost(buffers: list[Buffer], parameters: list[Parameter]) -> None:
+def _warn_of_cost(buffers: list[Buffer], parameters: list[Parameter]) -> None:
     numel = sum(buffer.mirror.numel() for buffer in buffers)
     if numel > max(_COSTLY, _COSTLY_SHARE * sum(parameter.tensor.numel() for parameter in parameters)):
         log_warning(

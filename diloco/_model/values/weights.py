@@ -187,13 +187,13 @@ class Weights:
         now = self._latest
         if adopted:
             self._buffers.write()
-            self.propagate(self._adopted_ones() if self.copies.places else None)
+            self.propagate(self._adopted_parameters() if self.copies.places else None)
             now = self._sampler.take()
             if self._undo is not None:
                 self._undo.adopted(self._earlier, self._latest, now)
         self._guard.trained = now
 
-    def _adopted_ones(self) -> list[Parameter]:
+    def _adopted_parameters(self) -> list[Parameter]:
         """Returns the parameters that the boundary may have changed.
 
         Only an adoption into a 16-bit tensor on the CPU is sure to raise the tensor's version counter.
@@ -245,7 +245,7 @@ class Weights:
     # ---- trained values and others ----
 
     def swapped(self) -> list[str]:
-        """Names the parameters whose trained values the user has replaced."""
+        """Names the parameters whose trained values the user has replaced, and that cannot be put back."""
         if self._refusal:
             return [parameter.name for parameter in self._parameters]
         if self._aside is not None or in_eval_mode(self.copies.optimizer):
@@ -253,7 +253,7 @@ class Weights:
         return self._guard.swapped(lossy=bool(groups_with_modes(self.copies.optimizer)))
 
     def may_use(self, consequence: str) -> bool:
-        """Returns whether the parameters have their trained values. If not, a warning names them and the `consequence`."""
+        """Returns whether the parameters have their trained values, and otherwise warns of the `consequence`."""
         if names := self.swapped():
             self._warn(
                 "weights-swapped",

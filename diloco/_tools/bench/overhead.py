@@ -116,11 +116,13 @@ def _kill(syncer: SyncerProcess, stays: LearnerProcess, victim: LearnerProcess) 
     again = _start(syncer, VICTIM, 1)
     started_at = time.monotonic()
     ready = again.wait_for("ready", timeout_s=ANSWER_S)
-    life = syncer.wait_for("join", lambda join: join["pid"] == again.pid, start=mark, timeout_s=ANSWER_S)["incarnation"]
+    incarnation = syncer.wait_for("join", lambda join: join["pid"] == again.pid, start=mark, timeout_s=ANSWER_S)[
+        "incarnation"
+    ]
     # Not by its name: what the killed one had sent is still merged.
     syncer.wait_for(
         "merge",
-        lambda merge: any(one["incarnation"] == life for one in merge["members"]),
+        lambda merge: any(one["incarnation"] == incarnation for one in merge["members"]),
         start=mark,
         timeout_s=ANSWER_S,
     )

@@ -25,11 +25,11 @@ from diloco.testing import ForkServer, Process
 
 PATIENCE_S = 60.0  # far above what anything takes: a slow machine violates nothing
 POLL_S = 0.01
-DURABILITIES = ("merge", "async")  # lives of the syncer take turns
+DURABILITIES = ("merge", "async")  # incarnations of the syncer take turns
 
 
 @dataclass
-class Life:
+class Incarnation:
     process: Process
     expected: int | None = None  # the status that it was made to end with
 
@@ -56,9 +56,9 @@ class Shard:
 
     index: int
     log: LiveLog
-    process: Process = field(init=False)  # the newest life
+    process: Process = field(init=False)  # the newest incarnation
     port: int = 0
-    lives: int = 0
+    incarnations: int = 0
     up: bool = False
 
 
@@ -74,8 +74,8 @@ class Cluster:
         self.record, self.network = record, network
         self.disk = Disk(record.state, record.shards)
         self.shards = [Shard(index, LiveLog(path)) for index, path in enumerate(record.event_logs)]
-        self.learners: dict[str, Life] = {}  # the newest life of each
-        self.syncer_lives = asyncio.Lock()  # no shard is killed while another fault holds it
+        self.learners: dict[str, Incarnation] = {}  # the newest incarnation of each
+        self.syncer_stays_up = asyncio.Lock()  # no shard is killed while another fault holds it
         self._forks = forks
         self._seed, self._speed_variance = seed, speed_variance
         self._routes: dict[str, tuple[str, str]] = {}
@@ -114,7 +114,7 @@ class Cluster:
 
     def start_syncer(self, shard: Shard) -> None:
         count = len(self.shards)
-        turn = shard.lives if count == 1 else self._seed  # the shards of a run must have the same settings
+        turn = shard.incarnations if count == 1 else self._seed  # the shards of a run must have the same settings
         options = job.settings(self.record.preset) | {
             "durability": DURABILITIES[turn % len(DURABILITIES)],
             "event-log": str(self.record.event_logs[shard.index]),
@@ -122,7 +122,7 @@ class Cluster:
             "capture": str(self.record.capture),
             "shard": f"{shard.index}/{count}",
         }
-        shard.lives += 1
+        shard.incarnations += 1
         bind = self.network.bind_options(shard.port)
         shard.process, endpoint = start_syncer(options, *bind, name=self._name(shard), place=self.network.syncer_host)
         shard.up, shard.port = True, int(endpoint.rsplit(":", 1)[1])
@@ -147,7 +147,7 @@ class Cluster:
         address, host = self._routes[name]
         config = LearnerConfig(
             learner=name,
-            life=self._starts[name],
+            incarnation=self._starts[name],
             seed=self._seed,
             speed_variance=self._speed_variance,
             syncer=address,
@@ -158,15 +158,15 @@ class Cluster:
         argv = [sys.executable, "-m", "diloco._tools.chaos.learner", json.dumps(asdict(config))]
         process = Process(argv, name=name, stderr_copy=self.record.folder / f"{name}.log", forks=self._forks)
         process.wait_for("born")  # From now on it takes its signals between two steps.
-        self.learners[name] = Life(process)
+        self.learners[name] = Incarnation(process)
 
     async def end_learner(self, name: str, number: int) -> None:
         """Sends SIGKILL or SIGTERM, and waits until the learner has ended accordingly."""
-        life = self.learners[name]
-        life.expected = 0 if number == signal.SIGTERM else -number
-        life.send(number)
-        await self.until(lambda: life.status is not None, f"{name} (pid {life.pid}) to end")
-        life.process.close()
+        incarnation = self.learners[name]
+        incarnation.expected = 0 if number == signal.SIGTERM else -number
+        incarnation.send(number)
+        await self.until(lambda: incarnation.status is not None, f"{name} (pid {incarnation.pid}) to end")
+        incarnation.process.close()
 
     async def check_status(self) -> None:
         """Checks that the status has all fragments and learners. Call it when all are back."""
@@ -192,8 +192,8 @@ class Cluster:
     def close(self) -> None:
         for shard in self.shards:
             self.kill_syncer(shard)
-        for life in self.learners.values():
-            life.process.close()
+        for incarnation in self.learners.values():
+            incarnation.process.close()
         self.disk.close()
 
     async def until(self, holds: Callable[[], bool], what: str, invariant: str = "progress") -> None:
@@ -234,10 +234,10 @@ class Cluster:
         """Takes in what the syncer has logged, and sees who has ended."""
         for shard in self.shards:
             shard.log.read()
-        for life in self.learners.values():
-            if life.status not in (None, life.expected):
-                life.process.wait()  # for the rest of its output
-                raise Violated("no_crash", life.process.tail(10))
+        for incarnation in self.learners.values():
+            if incarnation.status not in (None, incarnation.expected):
+                incarnation.process.wait()  # for the rest of its output
+                raise Violated("no_crash", incarnation.process.tail(10))
         for shard in self.shards:
             if shard.up and not shard.process.running:
                 raise Violated("no_crash", shard.process.tail())

@@ -66,10 +66,10 @@ async def train_on(cluster: Cluster, names: Iterable[str], fault: Fault) -> None
     """Lets a fault last its time, and then until these learners, if they are training, have made further steps."""
     await asyncio.sleep(fault.lasts_s)
     cluster.look()
-    lives = [cluster.learners[name] for name in names]
-    goals = [(life, life.steps + REPORT_EVERY) for life in lives if life.steps]
+    incarnations = [cluster.learners[name] for name in names]
+    goals = [(incarnation, incarnation.steps + REPORT_EVERY) for incarnation in incarnations if incarnation.steps]
     await cluster.until(
-        lambda: all(life.steps >= goal or life.status is not None for life, goal in goals),
+        lambda: all(incarnation.steps >= goal or incarnation.status is not None for incarnation, goal in goals),
         f"learners to train on during the {fault.kind} of {fault.target}",
         "nobody_waits",
     )
@@ -98,12 +98,12 @@ async def stop_learner(cluster: Cluster, fault: Fault) -> None:
 
 async def poison(cluster: Cluster, fault: Fault) -> None:
     await cluster.merged(fault.target)
-    life = cluster.learners[fault.target]
+    incarnation = cluster.learners[fault.target]
     with logged(cluster, "nan", fault.target):
-        before = cluster.refusals(life.pid, "nonfinite")
-        life.send(SPOILERS["nan"])
+        before = cluster.refusals(incarnation.pid, "nonfinite")
+        incarnation.send(SPOILERS["nan"])
         await cluster.until(
-            lambda: cluster.refusals(life.pid, "nonfinite") > before,
+            lambda: cluster.refusals(incarnation.pid, "nonfinite") > before,
             f"the NaN of {fault.target} to be refused",
             "quarantine",
         )
@@ -115,18 +115,18 @@ async def spoil(cluster: Cluster, fault: Fault) -> None:
 
     Outliers are found by comparison, so the syncer must have seen other learners since it started.
     """
-    async with cluster.syncer_lives:
+    async with cluster.syncer_stays_up:
         await cluster.until(
             lambda: sum(len(shard.log.compared) for shard in cluster.shards) == job.FRAGMENTS, "rounds of two learners"
         )
         await cluster.merged(fault.target, more=job.FRAGMENTS)
-        life = cluster.learners[fault.target]
+        incarnation = cluster.learners[fault.target]
         with logged(cluster, fault.kind, fault.target):
-            before = cluster.refusals(life.pid, "outlier", "norm")
+            before = cluster.refusals(incarnation.pid, "outlier", "norm")
             for _ in range(SPOIL_ATTEMPTS):
-                life.send(SPOILERS[fault.kind])
+                incarnation.send(SPOILERS[fault.kind])
                 await cluster.merged(fault.target, more=4 * job.FRAGMENTS)
-                if cluster.refusals(life.pid, "outlier", "norm") > before:
+                if cluster.refusals(incarnation.pid, "outlier", "norm") > before:
                     return
             raise Violated("quarantine", f"the {fault.kind} of {fault.target} was not refused")
 
@@ -199,7 +199,7 @@ async def others_merge_on(cluster: Cluster) -> None:
     await cluster.until(
         lambda: (
             all(log.published > count for log, count in before)
-            or not any(life.steps and life.status is None for life in cluster.learners.values())
+            or not any(incarnation.steps and incarnation.status is None for incarnation in cluster.learners.values())
         ),
         "the other shards to merge while one is dead",
     )
@@ -242,13 +242,13 @@ async def fill_disk(cluster: Cluster, fault: Fault) -> None:
 
 
 async def kill_syncer(cluster: Cluster, fault: Fault) -> None:
-    async with cluster.syncer_lives, killed_in_a_round(cluster, fault):
+    async with cluster.syncer_stays_up, killed_in_a_round(cluster, fault):
         await others_merge_on(cluster)
     cluster.start_syncer(cluster.shards[fault.shard])
 
 
 async def kill_on_full_disk(cluster: Cluster, fault: Fault) -> None:
-    async with cluster.syncer_lives, disk_full(cluster, fault), killed_in_a_round(cluster, fault):
+    async with cluster.syncer_stays_up, disk_full(cluster, fault), killed_in_a_round(cluster, fault):
         pass
     cluster.start_syncer(cluster.shards[fault.shard])
 

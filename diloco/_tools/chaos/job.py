@@ -33,7 +33,7 @@ _ALWAYS = {
     "num-fragments": str(FRAGMENTS),
     "heartbeat-interval-s": "0.25",
     "heartbeat-timeout-s": str(HEARTBEAT_TIMEOUT_S),
-    "max-bad-payloads": "100",  # the script may poison one life several times
+    "max-bad-payloads": "100",  # the script may poison one incarnation several times
 }
 
 

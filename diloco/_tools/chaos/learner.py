@@ -1,4 +1,4 @@
-"""One life of a learner: a plain training loop. SIGTERM ends it in order, and other signals spoil its weights."""
+"""A learner process: a plain training loop. SIGTERM ends it in order, and other signals spoil its weights."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ REPORT_EVERY = 4  # steps
 @dataclass(frozen=True)
 class LearnerConfig:
     learner: str
-    life: int
+    incarnation: int
     seed: int
     speed_variance: float
     syncer: str
@@ -48,7 +48,7 @@ def spoil(model: ByteModel, number: int) -> None:
 def train(config: LearnerConfig) -> None:
     if config.host:
         enter(config.host)
-    dice = random.Random(f"{config.seed} {config.learner} {config.life}")
+    dice = random.Random(f"{config.seed} {config.learner} {config.incarnation}")
     text = load_part(job.LEARNERS.index(config.learner), len(job.LEARNERS))
     data = batches(text, dice.getrandbits(32), job.BATCH, job.CONTEXT)
     model = job.make_model(config.seed)

@@ -1,4 +1,4 @@
-"""Follows the event log that all lives of a shard of the syncer append to."""
+"""Follows the event log that all incarnations of a shard of the syncer append to."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class LiveLog:
         self._tail = Tail(path)
         self._pids: dict[str, int] = {}  # by incarnation
         self.open_rounds: dict[int, str] = {}  # round: "collecting" or "storing"
-        self.compared: set[int] = set()  # fragments with a round of several learners, in the present life
+        self.compared: set[int] = set()  # fragments with a round of several learners, in the present incarnation
         self.published = 0
         self.tokens = 0.0
         self.joins: Counter[int] = Counter()

@@ -50,7 +50,7 @@ class Tape:
     def __init__(self, record: Record) -> None:
         self._replay = _C.Replay(str(record.capture), 1)
         self._shard = 0
-        self._begun: dict[int, set[int]] = {}  # by shard: fragments that have weights in its newest life
+        self._begun: dict[int, set[int]] = {}  # by shard: fragments that have weights in its newest incarnation
 
     def take(self, event: Event) -> str:
         """Replays an event. Returns why its version is not reproduced bit for bit, or ""."""
@@ -64,8 +64,8 @@ class Tape:
 
     def weights(self) -> dict[str, torch.Tensor]:
         """Returns the replayed weights, or none unless every fragment has some."""
-        whole = sum(map(len, self._begun.values())) == job.FRAGMENTS
-        return {name: tensor for name, tensor, *_ in self._replay.weights()} if whole else {}
+        is_complete = sum(map(len, self._begun.values())) == job.FRAGMENTS
+        return {name: tensor for name, tensor, *_ in self._replay.weights()} if is_complete else {}
 
 
 def weights_as_of(record: Record, events: list[Event], at: int) -> dict[str, torch.Tensor]:

@@ -56,7 +56,7 @@ class Fault:
     kind: str  # see the tables at the end of faults.py
     target: str  # a learner's id, or SYNCER
     lasts_s: float  # at least; of a kill: until the process is started again
-    again_s: float | None = None  # of a learner's kill: its next life is killed as well, so long after its start
+    again_s: float | None = None  # of a learner's kill: its successor is killed as well, so long after its start
     shard: int = 0  # of the syncer: the one that is hit
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from diloco._tools.demo.plan import FREE_STEPS
-from diloco._tools.demo.record import Kill, Life, Record, Step
+from diloco._tools.demo.record import Kill, ProcessRecord, Record, Step
 
 # Share by which the held-out loss may exceed that of data-parallel training. The baseline learns from every token, also
 # from those that the kill destroyed and those that were not merged yet at the end.
@@ -69,7 +69,7 @@ def better_than_alone(record: Record) -> Check:
 
 
 def slowest(record: Record) -> str:
-    return max(record.lives, key=lambda life: life.slowdown).learner
+    return max(record.processes, key=lambda process: process.slowdown).learner
 
 
 def nobody_starved(record: Record) -> Check:
@@ -84,7 +84,7 @@ def nobody_starved(record: Record) -> Check:
 
 def peers_steps(record: Record, kill: Kill, during: bool) -> list[Step]:
     """Returns the steps of the learners that were not killed, during the outage or before it."""
-    steps = (step for life in record.lives if life.learner != kill.learner for step in life.steps)
+    steps = (step for process in record.processes if process.learner != kill.learner for step in process.steps)
     return [step for step in steps if (kill.at_s <= step.t <= kill.back_at_s if during else step.t < kill.at_s)]
 
 
@@ -112,9 +112,13 @@ def kill_unnoticed(record: Record) -> Check:
     kill = record.kill
     if kill is None:
         return Check("kill_unnoticed", False, None, record.fragments, "no learner was killed")
-    others = [life for life in record.lives if life.learner != kill.learner]
-    fewest = min(record.fragments_with(life, kill.at_s, kill.back_at_s) for life in others)
-    stood = [life.learner for life in others if not any(kill.at_s <= step.t <= kill.back_at_s for step in life.steps)]
+    others = [process for process in record.processes if process.learner != kill.learner]
+    fewest = min(record.fragments_with(process, kill.at_s, kill.back_at_s) for process in others)
+    stood = [
+        process.learner
+        for process in others
+        if not any(kill.at_s <= step.t <= kill.back_at_s for step in process.steps)
+    ]
     text = (
         f"{rounds_between(record, kill.at_s, kill.back_at_s)} rounds during the outage merged each of the others into"
         f" {fewest} of {record.fragments} fragments"
@@ -150,9 +154,9 @@ def ledger_exact(record: Record) -> Check:
     return Check("ledger_exact", bool(audit["ok"]) and not errors and ledger["processed"] > 0, len(errors), 0, text)
 
 
-def blocked_share(lives: Iterable[Life]) -> float:
+def blocked_share(processes: Iterable[ProcessRecord]) -> float:
     """Returns the share of the training threads' busy time (deliberate sleep left out) spent in DiLoCo calls."""
-    steps = [step for life in lives for step in life.steps]
+    steps = [step for process in processes for step in process.steps]
     busy = sum(step.busy_s for step in steps)
     return sum(step.inside_s for step in steps) / busy if busy else math.nan
 

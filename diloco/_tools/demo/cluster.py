@@ -16,7 +16,7 @@ from typing import Any
 
 from diloco._checkpoint.atomic import replace_text
 from diloco._tools.demo.plan import PRESET, REFERENCE, SLOWDOWN
-from diloco._tools.demo.record import DataParallelConfig, LearnerConfig, Life
+from diloco._tools.demo.record import DataParallelConfig, LearnerConfig, ProcessRecord
 from diloco._tools.workload.syncer import start_syncer
 from diloco.testing import ForkServer, Process, ProcessError
 
@@ -55,16 +55,16 @@ class Cluster:
         self._all.append(child)
         return child, endpoint
 
-    def start_learner(self, name: str, life: int, now: float) -> tuple[Life, Path]:
+    def start_learner(self, name: str, restarts: int, now: float) -> tuple[ProcessRecord, Path]:
         """Starts an incarnation of a learner, and returns its record and its progress file."""
         number = sorted(SLOWDOWN).index(name)
         config = LearnerConfig(
             learner=name,
             shard=number,
             model_seed=self.seed,
-            data_seed=1000 * (10 * self.seed + number) + life,
+            data_seed=1000 * (10 * self.seed + number) + restarts,
             slowdown=SLOWDOWN[name],
-            progress=str(self.folder / f"{name}.{life}.progress"),
+            progress=str(self.folder / f"{name}.{restarts}.progress"),
             pace=str(self.pace_file),
             stop=str(self.stop_file),
             syncer=self.endpoint,
@@ -74,9 +74,9 @@ class Cluster:
         if name == REFERENCE:
             self._reference = config
         # A learner that comes back is a new interpreter, so that it is away for as long as after a real crash.
-        child = self.start_python(f"{name}.{life}", "learner_process", asdict(config), fork=life == 0)
+        child = self.start_python(f"{name}.{restarts}", "learner_process", asdict(config), fork=restarts == 0)
         self._streams.append((config.shard, config.data_seed))
-        return Life(name, child.pid, now, SLOWDOWN[name]), Path(config.progress)
+        return ProcessRecord(name, child.pid, now, SLOWDOWN[name]), Path(config.progress)
 
     def start_alone(self, steps: int) -> tuple[Process, Path]:
         """Starts the reference learner once more, without a syncer."""
@@ -141,21 +141,21 @@ class Cluster:
         """Tells the deliberately slow learners the time of a step. It is atomic, since they may read at any time."""
         replace_text(self.pace_file, repr(seconds), durable=False)
 
-    def kill(self, life: Life) -> int:
+    def kill(self, process: ProcessRecord) -> int:
         """Kills a learner, and returns the wait status."""
-        life.returncode = code = self._running.pop(life.pid).kill()
+        process.returncode = code = self._running.pop(process.pid).kill()
         return -code if code < 0 else code << 8
 
-    def check_alive(self, lives: list[Life]) -> None:
+    def check_alive(self, processes: list[ProcessRecord]) -> None:
         """Raises ProcessError if a learner ended by itself, or before it was asked to."""
         asked = self.stop_file.exists()
-        for life in lives:
-            child = self._running.get(life.pid)
+        for process in processes:
+            child = self._running.get(process.pid)
             if child is not None and child.returncode not in ((None, 0) if asked else (None,)):
-                raise ProcessError(f"{life.learner} ended with {child.returncode}:\n{last_words(child)}")
+                raise ProcessError(f"{process.learner} ended with {child.returncode}:\n{last_words(child)}")
 
-    def ended(self, lives: list[Life]) -> bool:
-        for life in lives:
-            if life.returncode is None:
-                life.returncode = self._running[life.pid].returncode
-        return all(life.returncode is not None for life in lives)
+    def ended(self, processes: list[ProcessRecord]) -> bool:
+        for process in processes:
+            if process.returncode is None:
+                process.returncode = self._running[process.pid].returncode
+        return all(process.returncode is not None for process in processes)

@@ -31,7 +31,9 @@ PAIRS, QUICK_PAIRS = 60, 30
 BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both baselines over that of the training
 
 
-def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Screen, whole: bool = True) -> Record:
+def run_experiment(
+    seed: int, steps: int, quick: bool, folder: Path, screen: Screen, all_baselines: bool = True
+) -> Record:
     """Makes one run, and returns its record. Whatever happens, no child is alive afterwards.
 
     Without `whole`, the data-parallel baseline and the paired run are left out.
@@ -41,7 +43,7 @@ def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Scr
     with ForkServer(env=ONE_THREAD) as forks:
         experiment = Experiment(seed, steps, quick, folder, screen, forks)
         try:
-            return experiment.run(whole)
+            return experiment.run(all_baselines)
         finally:
             # A second signal must not cut this short.
             with handling(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM):
@@ -82,7 +84,7 @@ class Experiment:
         self.threads.append(thread)
         return thread
 
-    def run(self, whole: bool) -> Record:
+    def run(self, all_baselines: bool) -> Record:
 
         record = self.record
         syncer, self.cluster.endpoint = self.cluster.start_syncer("syncer", "--event-log", str(self.cluster.events))
@@ -96,8 +98,8 @@ class Experiment:
         self.finish_syncer(syncer)
         curve.finish()
         self.audit()
-        self.baselines(whole)
-        if whole:
+        self.baselines(all_baselines)
+        if all_baselines:
             self.paired()
         self.final_losses()
         record.wall_s = self.watcher.now()
@@ -127,12 +129,12 @@ class Experiment:
         self.cluster.stop_file.touch()
         self.record.trained_s = self.watcher.now()
         deadline = time.monotonic() + CLOSE_PATIENCE_S
-        while not self.cluster.ended(self.record.lives):
+        while not self.cluster.ended(self.record.processes):
             if time.monotonic() > deadline:
                 raise ProcessError(f"a learner did not end within {CLOSE_PATIENCE_S:.0f} s of being asked to")
             time.sleep(POLL_S)
         self.watcher.poll()
-        self.cluster.check_alive(self.record.lives)
+        self.cluster.check_alive(self.record.processes)
         self.complete_kill()
 
     def until(self, text: str, steps: int, poller: StatusPoller) -> None:
@@ -140,18 +142,18 @@ class Experiment:
         every fragment since the call. How long that takes depends on the machine. If it never comes, a check fails."""
         began, record = self.watcher.now(), self.record
         self.watch(text, poller, lambda: self.reference_steps() >= steps)
-        running = [life for life in record.lives if life.ended_s is None]
+        running = [process for process in record.processes if process.ended_s is None]
         deadline = time.monotonic() + MERGE_PATIENCE_S
 
         def all_merged() -> bool:
-            return all(record.fragments_with(life, began) == record.fragments for life in running)
+            return all(record.fragments_with(process, began) == record.fragments for process in running)
 
         self.watch(text, poller, lambda: all_merged() or time.monotonic() > deadline)
 
     def watch(self, text: str, poller: StatusPoller, done: Callable[[], bool]) -> None:
         seen, since = self.reference_steps(), time.monotonic()
         while not done():
-            self.cluster.check_alive(self.record.lives)
+            self.cluster.check_alive(self.record.processes)
             if self.reference_steps() > seen:
                 seen, since = self.reference_steps(), time.monotonic()
             elif time.monotonic() - since > STEP_PATIENCE_S:
@@ -163,34 +165,34 @@ class Experiment:
             time.sleep(POLL_S)
 
     def tell_pace(self) -> None:
-        recent = self.record.lives_of(REFERENCE)[0].steps[-PACE_STEPS:]
+        recent = self.record.processes_of(REFERENCE)[0].steps[-PACE_STEPS:]
         if recent:
             self.cluster.tell_pace(sum(step.busy_s for step in recent) / len(recent))
 
     def rest_s(self) -> float | None:
         """Estimates the seconds until the whole demo ends."""
-        done = self.record.lives_of(REFERENCE)[0].steps
+        done = self.record.processes_of(REFERENCE)[0].steps
         if len(done) < 8:
             return None
         pace = (done[-1].t - done[0].t) / (len(done) - 1)
         return pace * max(0, self.record.steps - len(done)) + BASELINES_SHARE * pace * self.record.steps
 
     def kill(self, name: str) -> None:
-        life = self.record.lives_of(name)[-1]
+        process = self.record.processes_of(name)[-1]
         at = self.watcher.now()
-        status = self.cluster.kill(life)
-        life.ended_s, life.state = at, "killed"
-        self.record.kill = Kill(name, life.pid, int(signal.SIGKILL), status, at, at)
-        self.screen.say(f"{name} (pid {life.pid}) is killed with SIGKILL after {at:.0f} s")
+        status = self.cluster.kill(process)
+        process.ended_s, process.state = at, "killed"
+        self.record.kill = Kill(name, process.pid, int(signal.SIGKILL), status, at, at)
+        self.screen.say(f"{name} (pid {process.pid}) is killed with SIGKILL after {at:.0f} s")
 
     def complete_kill(self) -> None:
         kill = self.record.kill
-        life = self.record.lives_of(VICTIM)[-1]
-        if kill is None or life.joined_s is None:
+        process = self.record.processes_of(VICTIM)[-1]
+        if kill is None or process.joined_s is None:
             raise ProcessError(f"{VICTIM} was started again but never joined")
-        again = min((one.t for one in self.record.rounds_with(life.incarnation)), default=None)
+        again = min((one.t for one in self.record.rounds_with(process.incarnation)), default=None)
         self.record.kill = replace(
-            kill, back_at_s=life.joined_s, back_incarnation=life.incarnation, merged_again_at_s=again
+            kill, back_at_s=process.joined_s, back_incarnation=process.incarnation, merged_again_at_s=again
         )
 
     def finish_syncer(self, syncer: Process) -> None:

@@ -22,7 +22,7 @@ def measure_margin(options: DemoOptions, folder: Path) -> int:
         place = folder / f"seed-{seed}"
         place.mkdir(parents=True, exist_ok=True)
         with make_screen(options.plain) as screen:
-            record = run_experiment(seed, options.step_count(), options.quick, place, screen, whole=False)
+            record = run_experiment(seed, options.step_count(), options.quick, place, screen, all_baselines=False)
         losses = record.losses
         results.append({"seed": seed, "end": losses.end, "alone": losses.alone, "margin": losses.alone - losses.end})
         print(f"seed {seed}: global {losses.end:.4f}, alone {losses.alone:.4f}, margin {losses.alone - losses.end:.4f}")
@@ -33,8 +33,8 @@ def measure_margin(options: DemoOptions, folder: Path) -> int:
     )
     if options.json:
         command = f"{options.command()} --margin-seeds {options.margin_seeds}"
-        whole = {**common(report.SCHEMA, command, options.seed), "steps": options.step_count(), **values}
-        write_json(finite(whole), options.json, indent=1)
+        result = {**common(report.SCHEMA, command, options.seed), "steps": options.step_count(), **values}
+        write_json(finite(result), options.json, indent=1)
     return 0 if values["ratio"] >= LEAST_RATIO else 1
 
 

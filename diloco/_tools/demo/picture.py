@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from diloco._tools.demo.record import Kill, Life, LossPoint, Record
+from diloco._tools.demo.record import Kill, LossPoint, ProcessRecord, Record
 from diloco._tools.report import save_picture
 
 COLOURS = ("#2a6fbb", "#d1495b", "#3a9e78", "#8d6ab8", "#c98b2b", "#5a6672")
@@ -109,10 +109,10 @@ def timeline(axis: Any, record: Record) -> None:
     axis.set_title("Learners and rounds: each dot is a contribution that was merged")
     for row, name in enumerate(names):
         colour = COLOURS[row % len(COLOURS)]
-        for life in record.lives_of(name):
-            end = life_end(life)
-            begin = life.joined_s if life.joined_s is not None else end
-            axis.barh(row, end - life.started_s, left=life.started_s, height=0.56, color=colour, alpha=0.08, lw=0)
+        for process in record.processes_of(name):
+            end = process_end(process)
+            begin = process.joined_s if process.joined_s is not None else end
+            axis.barh(row, end - process.started_s, left=process.started_s, height=0.56, color=colour, alpha=0.08, lw=0)
             axis.barh(row, end - begin, left=begin, height=0.56, color=colour, alpha=0.22, lw=0)
         dots = [(r.t, spread(r.fragment, record)) for r in record.rounds if any(m.learner == name for m in r.members)]
         axis.scatter([t for t, _ in dots], [row + dy for _, dy in dots], s=5, color=colour, lw=0)
@@ -147,14 +147,14 @@ def kill_marks(axis: Any, record: Record, names: list[str]) -> None:
 
 
 def label_of(record: Record, name: str) -> str:
-    slowdown = record.lives_of(name)[0].slowdown
+    slowdown = record.processes_of(name)[0].slowdown
     return name if slowdown == 1 else f"{name} ({slowdown:g}x slower)"
 
 
-def life_end(life: Life) -> float:
-    if life.ended_s is not None:
-        return life.ended_s
-    return life.steps[-1].t if life.steps else life.started_s
+def process_end(process: ProcessRecord) -> float:
+    if process.ended_s is not None:
+        return process.ended_s
+    return process.steps[-1].t if process.steps else process.started_s
 
 
 def spread(fragment: int, record: Record) -> float:

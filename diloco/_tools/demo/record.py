@@ -54,7 +54,7 @@ class Step:
 
 
 @dataclass
-class Life:
+class ProcessRecord:
     """One process of a learner."""
 
     learner: str
@@ -140,7 +140,7 @@ class Record:
     steps: int
     fragments: int = 0
     reference: str = ""  # the fastest learner
-    lives: list[Life] = field(default_factory=list)
+    processes: list[ProcessRecord] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
     kill: Kill | None = None
     losses: Losses = field(default_factory=Losses)
@@ -154,26 +154,28 @@ class Record:
     wall_s: float = 0.0
 
     def learners(self) -> list[str]:
-        return sorted({life.learner for life in self.lives})
+        return sorted({process.learner for process in self.processes})
 
-    def lives_of(self, learner: str) -> list[Life]:
-        return [life for life in self.lives if life.learner == learner]
+    def processes_of(self, learner: str) -> list[ProcessRecord]:
+        return [process for process in self.processes if process.learner == learner]
 
     def steps_of(self, learner: str) -> list[Step]:
-        return [step for life in self.lives_of(learner) for step in life.steps]
+        return [step for process in self.processes_of(learner) for step in process.steps]
 
     def tokens(self, until: float = math.inf) -> int:
         """Returns the tokens that all learners together had processed by then, merged or not."""
-        return sum(max((step.tokens for step in life.steps if step.t <= until), default=0) for life in self.lives)
+        return sum(
+            max((step.tokens for step in process.steps if step.t <= until), default=0) for process in self.processes
+        )
 
     def rounds_with(self, incarnation: str) -> list[Round]:
         return [one for one in self.rounds if any(member.incarnation == incarnation for member in one.members)]
 
-    def fragments_with(self, life: Life, start: float, end: float = math.inf) -> int:
+    def fragments_with(self, process: ProcessRecord, start: float, end: float = math.inf) -> int:
         """Returns into how many fragments this process was merged between two times."""
-        return len({one.fragment for one in self.rounds_with(life.incarnation) if start <= one.t < end})
+        return len({one.fragment for one in self.rounds_with(process.incarnation) if start <= one.t < end})
 
     def batch_order(self) -> list[int]:
-        """Returns the index in `lives` of the process that made each step, in the order of time."""
-        made = sorted((step.t, index) for index, life in enumerate(self.lives) for step in life.steps)
+        """Returns the index in `processes` of the process that made each step, in the order of time."""
+        made = sorted((step.t, index) for index, process in enumerate(self.processes) for step in process.steps)
         return [index for _, index in made]

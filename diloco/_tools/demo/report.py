@@ -49,7 +49,7 @@ def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
         "merged_fraction": {
             name: one["merged_fraction"] for name, one in sorted(record.audit.get("learners", {}).items())
         },
-        "blocked_fraction": blocked_share(record.lives),
+        "blocked_fraction": blocked_share(record.processes),
         "paired": {"overhead": overhead, "standard_error": error, "pairs": len(record.paired.bare_s)},
         "kill": kill_values(record),
         "fragment_versions": [f["version"] for f in record.status.get("fragments", ())],
@@ -92,15 +92,15 @@ def kill_values(record: Record) -> dict[str, Any] | None:
 
 
 def learner_values(record: Record, name: str) -> dict[str, Any]:
-    lives = record.lives_of(name)
+    processes = record.processes_of(name)
     return {
         "learner": name,
-        "slowdown": lives[0].slowdown,
-        "steps": sum(len(life.steps) for life in lives),
-        "tokens": sum(life.steps[-1].tokens for life in lives if life.steps),
+        "slowdown": processes[0].slowdown,
+        "steps": sum(len(process.steps) for process in processes),
+        "tokens": sum(process.steps[-1].tokens for process in processes if process.steps),
         "rounds": sum(any(m.learner == name for m in r.members) for r in record.rounds),
-        "blocked_fraction": blocked_share(lives),
-        "lives": len(lives),
+        "blocked_fraction": blocked_share(processes),
+        "lives": len(processes),
     }
 
 

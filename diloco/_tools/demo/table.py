@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from diloco._base.display.terminal import LiteralConsole
-from diloco._tools.demo.record import Life, LossPoint, Record
+from diloco._tools.demo.record import LossPoint, ProcessRecord, Record
 
 ROUNDS_SHOWN = 8
 PLAIN_EVERY_S = 5.0
@@ -33,21 +33,21 @@ class Phase:
     rest_s: float | None = None
 
 
-def tokens_per_s(life: Life) -> float:
-    recent = life.steps[-RATE_OVER_STEPS - 1 :]
+def tokens_per_s(process: ProcessRecord) -> float:
+    recent = process.steps[-RATE_OVER_STEPS - 1 :]
     if len(recent) < 2 or recent[-1].t <= recent[0].t:
         return 0.0
     return (recent[-1].tokens - recent[0].tokens) / (recent[-1].t - recent[0].t)
 
 
-def shown_state(life: Life, status: dict[str, Any]) -> str:
+def shown_state(process: ProcessRecord, status: dict[str, Any]) -> str:
     """Returns the state that the process reports, unless it is killed or the syncer sees it stalled."""
-    if life.returncode is not None and life.returncode < 0:
-        return f"killed (signal {-life.returncode})"
+    if process.returncode is not None and process.returncode < 0:
+        return f"killed (signal {-process.returncode})"
     for seen in status.get("learners", ()):
-        if seen["incarnation"] == life.incarnation and seen["state"] == "stalled":
+        if seen["incarnation"] == process.incarnation and seen["state"] == "stalled":
             return "stalled"
-    return life.state
+    return process.state
 
 
 def progress_text(phase: Phase) -> str:
@@ -113,17 +113,17 @@ def learner_table(record: Record) -> Table:
     table = Table(expand=False, title_justify="left")
     for column in ("learner", "speed", "state", "step", "tokens/s", "loss", "merged rounds"):
         table.add_column(column, justify="left" if column in ("learner", "state") else "right")
-    for life in record.lives:
-        last = life.steps[-1] if life.steps else None
-        merged = len(record.rounds_with(life.incarnation))
-        state = shown_state(life, record.status)
+    for process in record.processes:
+        last = process.steps[-1] if process.steps else None
+        merged = len(record.rounds_with(process.incarnation))
+        state = shown_state(process, record.status)
         style = "red" if state.startswith("killed") else "yellow" if state in ("stalled", "away") else None
         table.add_row(
-            life.learner,
-            "full" if life.slowdown == 1 else f"1/{life.slowdown:g}",
+            process.learner,
+            "full" if process.slowdown == 1 else f"1/{process.slowdown:g}",
             state,
             str(last.step) if last else "-",
-            f"{tokens_per_s(life):.0f}" if life.returncode is None else "-",
+            f"{tokens_per_s(process):.0f}" if process.returncode is None else "-",
             f"{last.loss:.3f}" if last else "-",
             str(merged),
             style=style,

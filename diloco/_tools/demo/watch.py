@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import diloco
-from diloco._tools.demo.record import Life, Member, Record, Round, Step
+from diloco._tools.demo.record import Member, ProcessRecord, Record, Round, Step
 from diloco._tools.workload.tail import Tail
 
 
@@ -21,7 +21,7 @@ class Watcher:
         self.origin = time.monotonic()
         self._events = Tail(event_log)
         self._syncer_start: float | None = None
-        self._lives: list[tuple[Life, Tail]] = []
+        self._processes: list[tuple[ProcessRecord, Tail]] = []
 
     def syncer_is_up_for(self, uptime_s: float) -> None:
         """Places the event log's clock, which starts with the syncer, on the run's. Events are read from now on."""
@@ -30,39 +30,39 @@ class Watcher:
     def now(self) -> float:
         return time.monotonic() - self.origin
 
-    def follow(self, life: Life, progress: Path) -> None:
-        self.record.lives.append(life)
-        self._lives.append((life, Tail(progress)))
+    def follow(self, process: ProcessRecord, progress: Path) -> None:
+        self.record.processes.append(process)
+        self._processes.append((process, Tail(progress)))
 
     def poll(self) -> None:
-        for life, tail in self._lives:
+        for process, tail in self._processes:
             for line in tail.read():
-                self._progress(life, line)
+                self._progress(process, line)
         if self._syncer_start is not None:
             for event in self._events.read():
                 self._event(event, event["t"] + self._syncer_start)
 
-    def _progress(self, life: Life, line: dict[str, Any]) -> None:
+    def _progress(self, process: ProcessRecord, line: dict[str, Any]) -> None:
         t, kind = line["t"] - self.origin, line["event"]
         if kind == "step":
-            life.steps.append(
+            process.steps.append(
                 Step(t, line["step"], line["tokens"], line["loss"], line["busy_s"], line["inside_s"], line["gap_s"])
             )
         elif kind == "joined":
-            life.joined_s, life.state = t, line["state"]
+            process.joined_s, process.state = t, line["state"]
         elif kind == "state":
-            life.state = line["state"]
+            process.state = line["state"]
         elif kind == "closed":
-            life.ended_s, life.state = t, "closed"
+            process.ended_s, process.state = t, "closed"
 
     def _event(self, event: dict[str, Any], t: float) -> None:
         kind = event["event"]
         if kind == "plan":
             self.record.fragments = len(event["fragments"])
         elif kind == "join":
-            for life in self.record.lives:
-                if life.learner == event["learner"] and life.pid == event["pid"]:
-                    life.incarnation = event["incarnation"]
+            for process in self.record.processes:
+                if process.learner == event["learner"] and process.pid == event["pid"]:
+                    process.incarnation = event["incarnation"]
         elif kind == "merge":
             self.record.rounds.append(round_of(event, t))
 

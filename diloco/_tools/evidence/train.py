@@ -305,7 +305,7 @@ def goodput(records: list[str], fastest_step_s: float) -> float:
     for line in map(json.loads, records):
         if line["event"] != "open":
             continue
-        if opened and line["t"] < opened[-1]["t"]:  # another life of the syncer
+        if opened and line["t"] < opened[-1]["t"]:  # another incarnation of the syncer
             opened.clear()
         opened.append(line)
     if len(opened) < 2 or opened[-1]["t"] == opened[0]["t"]:

@@ -20,7 +20,7 @@ class Field:
     low: float = 0.0
     high: float = math.inf
     above: bool = False  # `low` itself is not allowed
-    whole: bool = False
+    is_count: bool = False
     choices: tuple[str, ...] = ()
     unit: str = ""
     help: str = ""
@@ -28,7 +28,7 @@ class Field:
     def range(self) -> str:
         if self.choices:
             return "one of " + ", ".join(self.choices)
-        kind = "a whole number " if self.whole else ""
+        kind = "a whole number " if self.is_count else ""
         low = f"above {self.low:g}" if self.above else f"at least {self.low:g}"
         return kind + (low if math.isinf(self.high) else f"{low} and at most {self.high:g}")
 
@@ -37,15 +37,15 @@ class Field:
             return given in self.choices
         if isinstance(given, bool) or not isinstance(given, int | float) or not math.isfinite(given):
             return False
-        if self.whole and given != int(given):
+        if self.is_count and given != int(given):
             return False
         return (given > self.low if self.above else given >= self.low) and given <= self.high
 
 
 FIELDS: dict[str, dict[str, Field]] = {
     "fleet": {
-        "chips": Field(None, 1, 1e9, whole=True, help="accelerators of all islands together"),
-        "chips_per_slice": Field(8, 1, 1e6, whole=True, help="chips that fail and return together, such as a host"),
+        "chips": Field(None, 1, 1e9, is_count=True, help="accelerators of all islands together"),
+        "chips_per_slice": Field(8, 1, 1e6, is_count=True, help="chips that fail and return together, such as a host"),
         "mtbi_chip_s": Field(
             value("mtbi_chip_s"), above=True, unit="s", help="mean time between interruptions of one chip"
         ),
@@ -60,16 +60,16 @@ FIELDS: dict[str, dict[str, Field]] = {
     },
     "model": {
         "parameters": Field(None, 1, 1e14, help="trainable parameters"),
-        "layers": Field(32, 1, 10000, whole=True, help="layers, for the data-parallel comparison"),
+        "layers": Field(32, 1, 10000, is_count=True, help="layers, for the data-parallel comparison"),
         "step_s": Field(1.0, above=True, high=86400, unit="s", help="duration of an inner step"),
         "tokens_per_step": Field(None, 1, 1e12, help="tokens of all islands together, without failures"),
     },
     "run": {
-        "learners": Field(8, 1, 256, whole=True, help="islands: M"),
-        "min_quorum": Field(1, 1, 256, whole=True, help="K"),
-        "sync_every": Field(value("sync_every"), low=1, high=100000, whole=True, unit="steps", help="H"),
-        "num_fragments": Field(value("num_fragments"), low=1, high=1000, whole=True, help="P"),
-        "overlap_steps": Field(value("overlap_steps"), high=1000, whole=True, unit="steps", help="tau"),
+        "learners": Field(8, 1, 256, is_count=True, help="islands: M"),
+        "min_quorum": Field(1, 1, 256, is_count=True, help="K"),
+        "sync_every": Field(value("sync_every"), low=1, high=100000, is_count=True, unit="steps", help="H"),
+        "num_fragments": Field(value("num_fragments"), low=1, high=1000, is_count=True, help="P"),
+        "overlap_steps": Field(value("overlap_steps"), high=1000, is_count=True, unit="steps", help="tau"),
         "grace": Field("adaptive", choices=("adaptive", "auto", "none"), help="whether a merge waits for more than K"),
         "wire_bits": Field(16, 1, 32, help="uplink bits per parameter, such as 16 for bf16"),
     },
@@ -102,9 +102,8 @@ def read(path: Path) -> dict[str, Any]:
         raise ValueError(f"{path} is no TOML: {error}{advice}") from None
 
 
-def whole(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any]]:
-    """Checks the configuration, and fills in the defaults. Without `needed` those that have no default may be left out.
-    """
+def with_defaults(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any]]:
+    """Checks the configuration, and fills in the defaults. Without `needed` those that have no default may be left out."""
     for section, names in given.items():
         if section not in FIELDS:
             raise unknown("section", f"[{section}]", [f"[{one}]" for one in FIELDS])
@@ -126,12 +125,12 @@ def whole(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any
                 quoted = isinstance(found, str) and found.strip()[:1].isdigit()
                 advice = "; write a number without quotes" if quoted else ""
                 raise ValueError(f"[{section}] {name} must be {field.range()}, got {found!r}{advice}")
-            out[section][name] = int(found) if field.whole else found
-    combined(out)
+            out[section][name] = int(found) if field.is_count else found
+    check_combination(out)
     return out
 
 
-def combined(config: dict[str, dict[str, Any]]) -> None:
+def check_combination(config: dict[str, dict[str, Any]]) -> None:
     """Raises ValueError for fields that contradict each other."""
     run, fleet = config["run"], config["fleet"]
     if run["min_quorum"] > run["learners"]:

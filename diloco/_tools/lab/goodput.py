@@ -223,8 +223,8 @@ def controls(table: Table, seed: int, workers: int) -> list[Check]:
 def without_returns(cell: Cell, seed: int) -> Cell:
     chips, m, hours = cell["chips"], cell["learners"], cell["hours"]
     each = failures(chips / m, returns=False)
-    lives = [goodput(each, 3600.0 * hours, seed_of(seed, chips, m, i))["goodput"] for i in range(m)]
-    percent = 100.0 * sum(lives) / m
+    goodputs = [goodput(each, 3600.0 * hours, seed_of(seed, chips, m, i))["goodput"] for i in range(m)]
+    percent = 100.0 * sum(goodputs) / m
     return {
         "system": cell["system"],
         "learners": m,

@@ -7,7 +7,7 @@ from typing import Any
 
 from diloco._base.display.command import exits
 from diloco._tools.lab.bandwidth import GRID, METHODS, fragment_gbit, needed, utilisations
-from diloco._tools.lab.config import read, whole
+from diloco._tools.lab.config import read, with_defaults
 from diloco._tools.lab.core import Spec, goodput, percents, run_all
 from diloco._tools.lab.goodput import seed_of
 from diloco._tools.lab.trace import analyse_trace, trace_text
@@ -257,7 +257,7 @@ def run_own(
     if trace and picture:
         raise ValueError("--picture goes with --config alone, not with --trace")
     given = read(config_file) if config_file else {}
-    report = analyse_trace(trace, given, seed, workers) if trace else analyse(whole(given), seed, workers)
+    report = analyse_trace(trace, given, seed, workers) if trace else analyse(with_defaults(given), seed, workers)
     publish(trace_text(report) if trace else text(report), finite(report), json_file, SCHEMA, seed)
     if picture:
         from diloco._tools.lab.picture import of_run

@@ -1,4 +1,4 @@
-"""Pictures: goodput against chips, the lives of the learners, utilisation against bandwidth, and bars for the rest."""
+"""Pictures: goodput against chips, the learners' timelines, utilisation against bandwidth, and bars for the rest."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def draw_goodput(axes: Axes, table: Table, key: str) -> None:
     axes.legend(fontsize="small")
 
 
-def draw_lives(axes: Axes, learners: list[Spec], horizon_s: float, title: str) -> None:
+def draw_timelines(axes: Axes, learners: list[Spec], horizon_s: float, title: str) -> None:
     """Draws a timeline for each learner. They have failures and a seed, as in csrc/diloco/lab/lab_json.h."""
     for i, learner in enumerate(learners):
         spec = {"failures": learner["failures"], "horizon_s": horizon_s, "seed": learner["seed"]}
@@ -69,7 +69,7 @@ def draw_rows(axes: Axes, table: Table, key: str) -> None:
     axes.legend(fontsize="small")
 
 
-def of_table(table: Table, key: str, lives: list[Spec]) -> Figure:
+def of_table(table: Table, key: str, learners: list[Spec]) -> Figure:
     cells: list[Cell] = table.cells
     if "gbit_per_s" in cells[0]:
         made, panels = figure(len(published.MODELS))
@@ -78,14 +78,16 @@ def of_table(table: Table, key: str, lives: list[Spec]) -> Figure:
     elif table.name in ("1a", "1b"):
         made, panels = figure(2)
         draw_goodput(panels[0], table, key)
-        draw_lives(panels[1], lives, TIMELINE_S, f"M = {len(lives)} at 2.4 million chips, the first 10 minutes")
+        draw_timelines(
+            panels[1], learners, TIMELINE_S, f"M = {len(learners)} at 2.4 million chips, the first 10 minutes"
+        )
     else:
         made, panels = figure(1)
         draw_rows(panels[0], table, key)
     return made
 
 
-def of_run(report: dict[str, Any], lives: list[Spec], horizon_s: float) -> Figure:
+def of_run(report: dict[str, Any], learners: list[Spec], horizon_s: float) -> Figure:
     """Draws the user's cluster: goodput by learners, timelines, what to improve, and utilisation by bandwidth."""
     made, panels = figure(4, 5.0)
     by_learners = report["by_learners"]
@@ -96,7 +98,7 @@ def of_run(report: dict[str, Any], lives: list[Spec], horizon_s: float) -> Figur
     panels[0].axhline(report["goal"]["goodput"], color="grey", linestyle=":", label="goal")
     panels[0].set(xscale="log", xlabel="learners", ylabel="%", title="goodput by learners")
     panels[0].legend(fontsize="small")
-    draw_lives(panels[1], lives, min(TIMELINE_S, horizon_s), "the first 10 minutes")
+    draw_timelines(panels[1], learners, min(TIMELINE_S, horizon_s), "the first 10 minutes")
     gains = report["sensitivity"]
     panels[2].barh([row["change"] for row in gains], [row["gain"] for row in gains])
     panels[2].set(xlabel="points of goodput", title="what to improve first")

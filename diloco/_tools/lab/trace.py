@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from diloco import audit
-from diloco._tools.lab.config import FIELDS, GIVEN_TO_TRACE, combined, unknown, whole
+from diloco._tools.lab.config import FIELDS, GIVEN_TO_TRACE, check_combination, unknown, with_defaults
 from diloco._tools.lab.core import Spec, percents, run_all
 
 SETTINGS = ("sync_every", "num_fragments", "overlap_steps", "min_quorum", "grace", "grace_gamma", "grace_s", "adopt")
@@ -68,19 +68,19 @@ def lines_of(path: Path) -> list[dict[str, Any]]:
     return events
 
 
-def longest_life(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def longest_incarnation(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Returns the events of the syncer's longest incarnation. Each begins with `start`, and has its own clock."""
-    lives: list[list[dict[str, Any]]] = []
+    incarnations: list[list[dict[str, Any]]] = []
     for event in events:
         if event["event"] == "start":
-            lives.append([])
-        lives[-1].append(event)
-    return max(lives, key=lambda life: life[-1]["t"])
+            incarnations.append([])
+        incarnations[-1].append(event)
+    return max(incarnations, key=lambda incarnation: incarnation[-1]["t"])
 
 
-def learners_of(path: Path, life: list[dict[str, Any]]) -> dict[str, Recorded]:
+def learners_of(path: Path, incarnation: list[dict[str, Any]]) -> dict[str, Recorded]:
     learners: dict[str, Recorded] = {}
-    for event in life:
+    for event in incarnation:
         kind, at = event["event"], float(event["t"])
         try:
             if kind == "join":
@@ -101,8 +101,10 @@ def learners_of(path: Path, life: list[dict[str, Any]]) -> dict[str, Recorded]:
     return learners
 
 
-def spec_of(life: list[dict[str, Any]], learners: dict[str, Recorded], settings: dict[str, str], seed: int) -> Spec:
-    horizon = float(life[-1]["t"])
+def spec_of(
+    incarnation: list[dict[str, Any]], learners: dict[str, Recorded], settings: dict[str, str], seed: int
+) -> Spec:
+    horizon = float(incarnation[-1]["t"])
     specs = []
     answers = [answer for learner in learners.values() for answer in learner.answers]
     for learner in learners.values():
@@ -131,8 +133,8 @@ def spec_of(life: list[dict[str, Any]], learners: dict[str, Recorded], settings:
     }
 
 
-def as_recorded(life: list[dict[str, Any]]) -> dict[str, str]:
-    written = life[0].get("settings", {})
+def as_recorded(incarnation: list[dict[str, Any]]) -> dict[str, str]:
+    written = incarnation[0].get("settings", {})
     return {name: written[name] for name in SETTINGS if name in written}
 
 
@@ -141,7 +143,7 @@ def others(given: dict[str, Any], recorded: dict[str, str], learners: int) -> tu
     for section in given:
         if section not in GIVEN_TO_TRACE:
             raise unknown("with --trace, section", f"[{section}]", [f"[{one}]" for one in sorted(GIVEN_TO_TRACE)])
-    config = whole(given, needed=False)
+    config = with_defaults(given, needed=False)
     run, network = given.get("run", {}), given.get("network", {})
     if "learners" in run:
         raise ValueError(f"[run] learners must be left out with --trace, which has {learners}")
@@ -155,7 +157,7 @@ def others(given: dict[str, Any], recorded: dict[str, str], learners: int) -> tu
     if not 1 <= quorum <= learners:
         raise ValueError(f"[run] min_quorum must be from 1 to the learners of the trace, {learners}, got {quorum}")
     steps = {name: int(settings[name]) for name in ("sync_every", "overlap_steps")}
-    combined({"run": {**steps, "min_quorum": quorum, "learners": learners}, "fleet": {}})
+    check_combination({"run": {**steps, "min_quorum": quorum, "learners": learners}, "fleet": {}})
     return settings, {name: network[name] for name in network if name in FIELDS["network"]}
 
 
@@ -171,11 +173,11 @@ def row(name: str, settings: dict[str, str], result: Spec, horizon_s: float) -> 
 
 
 def analyse_trace(path: Path, given: dict[str, Any], seed: int, workers: int) -> dict[str, Any]:
-    life = longest_life(lines_of(path))
-    learners = learners_of(path, life)
-    recorded = as_recorded(life)
-    merges = [event for event in life if event["event"] == "merge"]
-    same = spec_of(life, learners, recorded, seed)
+    incarnation = longest_incarnation(lines_of(path))
+    learners = learners_of(path, incarnation)
+    recorded = as_recorded(incarnation)
+    merges = [event for event in incarnation if event["event"] == "merge"]
+    same = spec_of(incarnation, learners, recorded, seed)
     settings, network = others(given, recorded, len(same["learners"]))
     specs = [same]
     if given:

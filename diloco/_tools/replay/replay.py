@@ -47,8 +47,8 @@ def replay(
 
 def text(report: dict[str, Any], capture: str) -> str:
     """Formats the verdict for a terminal."""
-    lives = f" of {report['lives']} syncer processes" if report["lives"] > 1 else ""
-    lines = [f"{report['versions']} versions{lives} made again, bit for bit"]
+    incarnations = f" of {report['lives']} syncer processes" if report["lives"] > 1 else ""
+    lines = [f"{report['versions']} versions{incarnations} made again, bit for bit"]
     trouble = report["trouble"]
     if trouble is None:
         return lines[0]

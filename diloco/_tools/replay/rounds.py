@@ -42,7 +42,7 @@ def as_of(events: list[Event], at: int) -> list[Event]:
     return [event for i, event in enumerate(events) if (times[i], i) <= (times[at], at)]
 
 
-def life_around(events: list[Event], at: int) -> list[Event]:
+def incarnation_around(events: list[Event], at: int) -> list[Event]:
     """Returns the events of the syncer process that wrote the event at `at`."""
     starts = [i for i, event in enumerate(events) if event["event"] == "start"]
     begin = max((i for i in starts if i <= at), default=0)
@@ -52,10 +52,12 @@ def life_around(events: list[Event], at: int) -> list[Event]:
 def explain(events: list[Event], at: int, cosines: list[float] | None = None) -> dict[str, Any]:
     """Explains the merge at `at`. `cosines` are those of its members, from the replay."""
     merge = events[at]
-    life = life_around(events, at)
+    incarnation = incarnation_around(events, at)
     fragment, closed = merge["fragment"], merge["t"] - merge["merge_s"]
     opened = closed - merge["wait_s"] - merge["quorum_s"]
-    openings = [event["pulled"] for event in life if event["event"] == "open" and event["round"] == merge["round"]]
+    openings = [
+        event["pulled"] for event in incarnation if event["event"] == "open" and event["round"] == merge["round"]
+    ]
     members = [
         {
             "learner": member["learner"],
@@ -71,7 +73,7 @@ def explain(events: list[Event], at: int, cosines: list[float] | None = None) ->
     ]
     inside = {member["learner"] for member in members}
     asked = {*merge["pulled"], *chain(*openings)} - inside
-    here = {e["learner"] for e in life if e["event"] == "join" and e["t"] <= closed}
+    here = {e["learner"] for e in incarnation if e["event"] == "join" and e["t"] <= closed}
     return {
         "round": merge["round"],
         "epoch": merge["version"][0],
@@ -81,25 +83,25 @@ def explain(events: list[Event], at: int, cosines: list[float] | None = None) ->
         "reason": merge["reason"],
         **{key: merge[key] for key in ("quorum_s", "wait_s", "grace_s", "merge_s", "delta_norm")},
         "members": members,
-        "others": [fate(life, name, fragment, opened, closed) for name in sorted(asked)]
+        "others": [fate(incarnation, name, fragment, opened, closed) for name in sorted(asked)]
         + [
             {"learner": name, "late_s": None, "why": "not asked: it had nothing new, or made no steps"}
             for name in sorted(here - inside - asked)
-            if not gone(life, name, opened)
+            if not gone(incarnation, name, opened)
         ],
     }
 
 
-def gone(life: list[Event], learner: str, when: float) -> bool:
+def gone(incarnation: list[Event], learner: str, when: float) -> bool:
     """Returns whether it was away at that time."""
-    before = [event["event"] for event in life if event.get("learner") == learner and event["t"] <= when]
+    before = [event["event"] for event in incarnation if event.get("learner") == learner and event["t"] <= when]
     changes = [kind for kind in before if kind in ("join", "leave")]
     return not changes or changes[-1] == "leave"
 
 
-def fate(life: list[Event], learner: str, fragment: int, opened: float, closed: float) -> dict[str, Any]:
+def fate(incarnation: list[Event], learner: str, fragment: int, opened: float, closed: float) -> dict[str, Any]:
     """Returns what became of the answer of one that was asked and is not in."""
-    for event in life:
+    for event in incarnation:
         if event.get("learner") != learner or event["t"] < opened:
             continue
         if event["event"] == "late" and event["fragment"] == fragment and event["t"] >= closed:

@@ -19,6 +19,6 @@ class Tail:
         with self._path.open("rb") as file:
             file.seek(self._offset)
             fresh = file.read()
-        whole = fresh[: fresh.rfind(b"\n") + 1]
-        self._offset += len(whole)
-        return [event for line in whole.splitlines() if (event := parse_event(line))]  # a kill may have torn one
+        complete = fresh[: fresh.rfind(b"\n") + 1]
+        self._offset += len(complete)
+        return [event for line in complete.splitlines() if (event := parse_event(line))]  # a kill may have torn one

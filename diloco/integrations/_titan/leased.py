@@ -45,15 +45,15 @@ class _Packed(IterableDataset[Any]):
 class LeasedData:
     """Replaces a loader for rank 0 of 1 by leased data. Each dataset of a mixture has a lease of its own."""
 
-    def __init__(self, whole: Any, ranks: tuple[int, int]) -> None:
-        if not isinstance(whole, DataLoader) or not whole.batch_size:
+    def __init__(self, original: Any, ranks: tuple[int, int]) -> None:
+        if not isinstance(original, DataLoader) or not original.batch_size:
             raise ValueError(
-                f"expected a DataLoader with a batch_size to divide among the sites, got a {type(whole).__name__}. "
+                f"expected a DataLoader with a batch_size to divide among the sites, got a {type(original).__name__}. "
                 "Pass --data-ranks FIRST/TOTAL: this site's first data-parallel rank, and their number at all sites"
             )
-        self._whole, self._size = whole.dataset, whole.batch_size
-        self._options = {name: getattr(whole, name) for name in _OPTIONS}
-        self._datasets = getattr(self._whole, "_datasets", [self._whole])
+        self._dataset, self._size = original.dataset, original.batch_size
+        self._options = {name: getattr(original, name) for name in _OPTIONS}
+        self._datasets = getattr(self._dataset, "_datasets", [self._dataset])
         is_mixture = len(self._datasets) > 1
         size, options = (1, self._options | {"collate_fn": list}) if is_mixture else (self._size, self._options)
         self.loaders = [
@@ -75,7 +75,7 @@ class LeasedData:
         return bool(getattr(self._datasets[at], "infinite", False)) or self.loaders[at].epoch == 0
 
     def _mixed(self) -> Iterator[Any]:
-        mixture: Any = self._whole
+        mixture: Any = self._dataset
         draw, numbers = random.Random(self.seed), range(len(self.loaders))
         loops = [iter(loader) for loader in self.loaders]
         while (all if mixture._stopping_strategy == "on_first_exhausted" else any)(map(self._goes_on, numbers)):

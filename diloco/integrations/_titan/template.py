@@ -25,21 +25,21 @@ def describe(subject: Subject, _: Path) -> Template:
     return Template("dcp", entries, "torchtitan's --checkpoint.enable --checkpoint.initial-load-path PATH")
 
 
-def _split_by(hook: Any, module: nn.Module, prefix: str, name: str, whole: Entry) -> Mapping[str, Entry]:
+def _split_by(hook: Any, module: nn.Module, prefix: str, name: str, fused: Entry) -> Mapping[str, Entry]:
     """Returns the entries that a state_dict hook makes of a weight.
 
     torchtitan saves a fused weight as its parts. The hook gets the numbers of the rows, and shows where they go.
     """
-    width = whole.shape[-1] if len(whole.shape) > 1 else 1
-    narrow = torch.Size([*whole.shape[:-1], 1] if len(whole.shape) > 1 else whole.shape)
+    width = fused.shape[-1] if len(fused.shape) > 1 else 1
+    narrow = torch.Size([*fused.shape[:-1], 1] if len(fused.shape) > 1 else fused.shape)
     state = {name: torch.arange(narrow.numel(), device="cpu").view(narrow)}
     try:
         hook(module, state, prefix, {})
     except KeyError:  # It is the hook of another weight.
-        return {name: whole}
+        return {name: fused}
     return {
         key: Entry(
-            whole.source,
+            fused.source,
             [*rows.shape[:-1], *(size * width for size in rows.shape[-1:])],
             [count * width for count in _period_of(key, rows.flatten(), narrow.numel())],
         )

@@ -42,7 +42,7 @@ class EngineOptimizer(DiLoCoOptimizer):
         )
         if self.learner.rank == 0:  # the view of the model is never called
             self._runtime.context.telemetry.first_inputs = FirstInputs(engine.module)
-        self._reset = _WholeReset(self._partitions)
+        self._reset = _FullReset(self._partitions)
         vars(self)["_opt_called"] = True  # or torch's schedulers warn that step() was not called
         self._runtime.resumed(engine.global_steps)
         self._update_model()
@@ -162,7 +162,7 @@ class _EngineLearner(Learner):
             self._update_model()
 
 
-class _WholeReset(InnerReset):
+class _FullReset(InnerReset):
     """Resets the state of all parameters.
 
     The parameters of a flat master share one step count, and empty moments under a high count make large steps.

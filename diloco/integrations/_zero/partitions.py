@@ -124,11 +124,11 @@ def _each_cut(parameters: list[Any], flat: Tensor) -> Iterator[Piece]:
         at += size
 
 
-def _cut_as_one(parameters: list[Tensor], whole: Tensor, master: Tensor) -> Iterator[Piece]:
+def _cut_as_one(parameters: list[Tensor], flat: Tensor, master: Tensor) -> Iterator[Piece]:
     """Yields the pieces of stages 1 and 2, which give every rank an equal part of a group's flat tensor."""
-    size = len(whole) // dist.get_world_size()
+    size = len(flat) // dist.get_world_size()
     for parameter in parameters:
-        first = int(parameter.storage_offset() - whole.storage_offset())
+        first = int(parameter.storage_offset() - flat.storage_offset())
         at = max(0, first - dist.get_rank() * size)
         yield Piece(parameter, parameter.shape, _ranges(first, parameter.numel(), size), master, at)
 

@@ -37,9 +37,9 @@ def model_view(model: nn.Module, masters: Mapping[Tensor, Tensor]) -> nn.Module:
         )
         return view
 
-    whole = view_of(model)
-    hints_of(whole).original = model
-    return whole
+    root = view_of(model)
+    hints_of(root).original = model
+    return root
 
 
 def optimizer_view(partitions: Partitions, masters: Mapping[Tensor, Tensor]) -> Optimizer:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from diloco._tools.demo.plan import FREE_STEPS
-from diloco._tools.demo.record import Kill, Life, Losses, LossPoint, Member, Paired, Record, Round, Step
+from diloco._tools.demo.record import Kill, Losses, LossPoint, Member, Paired, ProcessRecord, Record, Round, Step
 
 FRAGMENTS, STEPS, TOKENS = 4, 60, 1024
 KILLED_S, BACK_S = 20.0, 32.0
@@ -14,8 +14,8 @@ def steps_of(start: float, end: float, period: float) -> list[Step]:
     return [Step(start + i * period, i, i * TOKENS, 3.0 - 0.01 * i, 1.0, 0.0001, period) for i in range(1, count + 1)]
 
 
-def life(learner: str, number: int, start: float, end: float, slowdown: float, code: int = 0) -> Life:
-    return Life(
+def process(learner: str, number: int, start: float, end: float, slowdown: float, code: int = 0) -> ProcessRecord:
+    return ProcessRecord(
         learner=learner,
         pid=100 + number,
         started_s=start - 1,
@@ -29,35 +29,37 @@ def life(learner: str, number: int, start: float, end: float, slowdown: float, c
     )
 
 
-def rounds_of(lives: list[Life]) -> list[Round]:
+def rounds_of(processes: list[ProcessRecord]) -> list[Round]:
     rounds = []
     for i in range(2, 61):
         members = tuple(
-            Member(one.learner, one.incarnation, 100, 0.25) for one in lives if one.steps[0].t < i <= one.steps[-1].t
+            Member(one.learner, one.incarnation, 100, 0.25)
+            for one in processes
+            if one.steps[0].t < i <= one.steps[-1].t
         )
         rounds.append(Round(float(i), i, i % FRAGMENTS, (1, i // FRAGMENTS), members, 0.01))
     return rounds
 
 
 def good_record() -> Record:
-    lives = [
-        life("learner-0", 1, 0.0, 60.0, 1.0),
-        life("learner-1", 2, 0.0, KILLED_S, 1.0, -9),
-        life("learner-2", 3, 0.0, 60.0, 1.5),
-        life("learner-3", 4, 0.0, 60.0, 3.0),
-        life("learner-1", 5, BACK_S, 60.0, 1.0),
+    processes = [
+        process("learner-0", 1, 0.0, 60.0, 1.0),
+        process("learner-1", 2, 0.0, KILLED_S, 1.0, -9),
+        process("learner-2", 3, 0.0, 60.0, 1.5),
+        process("learner-3", 4, 0.0, 60.0, 3.0),
+        process("learner-1", 5, BACK_S, 60.0, 1.0),
     ]
     curve = [LossPoint(float(t), t, 3 * t * TOKENS, 2.2 + 3.4 * 0.93**t) for t in range(0, 61, 4)]
     alone = [LossPoint(70.0 + t, t, t * TOKENS, 2.3 + 3.3 * 0.94**t) for t in range(0, 61, 4)]
     together = [LossPoint(70.0 + t, t, 3 * t * TOKENS, 2.19 + 3.4 * 0.92**t) for t in range(0, 61, 4)]
-    rounds = rounds_of(lives)
+    rounds = rounds_of(processes)
     fractions = {"learner-0": 0.99, "learner-1": 0.9, "learner-2": 0.98, "learner-3": 0.94}
     return Record(
         seed=0,
         steps=STEPS,
         fragments=FRAGMENTS,
         reference="learner-0",
-        lives=lives,
+        processes=processes,
         rounds=rounds,
         kill=Kill("learner-1", 102, 9, 9, KILLED_S, BACK_S, f"{5:016x}", 34.0),
         losses=Losses(5.5, 2.22, 2.31, 2.2, curve, alone, together),

@@ -23,9 +23,9 @@ def test_all_hold_on_a_good_run() -> None:
 
 
 def slow_call(record: Record, learner: int, at: float, seconds: float) -> None:
-    life = record.lives[learner]
-    index = min(range(len(life.steps)), key=lambda i: abs(life.steps[i].t - at))
-    life.steps[index] = replace(life.steps[index], inside_s=seconds)
+    process = record.processes[learner]
+    index = min(range(len(process.steps)), key=lambda i: abs(process.steps[i].t - at))
+    process.steps[index] = replace(process.steps[index], inside_s=seconds)
 
 
 def no_kill(record: Record) -> None:
@@ -72,7 +72,7 @@ def one_fragment_never(record: Record) -> None:
 
 
 def stood_still(record: Record) -> None:
-    record.lives[2].steps = [step for step in record.lives[2].steps if not KILLED_S <= step.t <= BACK_S]
+    record.processes[2].steps = [step for step in record.processes[2].steps if not KILLED_S <= step.t <= BACK_S]
 
 
 def rounds_stopped(record: Record) -> None:
@@ -164,7 +164,7 @@ def test_a_slow_machine_fails_no_check() -> None:
     record = good_record()
     slow_call(record, 0, (KILLED_S + BACK_S) / 2, 5.0)
     record.paired = replace(record.paired, wrapped_s=(1.0,) * 30)
-    assert checks.blocked_share(record.lives) > 0.02
+    assert checks.blocked_share(record.processes) > 0.02
     assert all(check.ok for check in checks.run_checks(record))
 
 
@@ -183,6 +183,6 @@ def test_the_killed_learners_own_calls_do_not_count() -> None:
 
 def test_deliberate_sleep_is_left_out_of_the_blocked_share() -> None:
     record = good_record()
-    slow = [life for life in record.lives if life.slowdown == 3.0]
+    slow = [process for process in record.processes if process.slowdown == 3.0]
     assert checks.blocked_share(slow) == pytest.approx(0.0001)
     assert math.isnan(checks.blocked_share([]))

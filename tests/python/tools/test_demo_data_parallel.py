@@ -29,16 +29,19 @@ def configs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Configs
     """What a run tells two learners, one of them restarted, and its baseline. No process is started."""
     monkeypatch.setattr(Cluster, "start", lambda *_: SimpleNamespace(pid=0))
     cluster = Cluster(tmp_path, 7, None)
-    lives = [("learner-0", 0), ("learner-1", 0), ("learner-1", 1)]
-    for name, life in lives:
-        cluster.start_learner(name, life, 0.0)
+    processes = [("learner-0", 0), ("learner-1", 0), ("learner-1", 1)]
+    for name, restarts in processes:
+        cluster.start_learner(name, restarts, 0.0)
     cluster.start_data_parallel([0, 1, 0, 2, 0], steps=3)
 
     def told(name: str) -> Any:
         return json.loads((tmp_path / f"{name}.config.json").read_text())
 
     threads = torch.get_num_threads()
-    yield [LearnerConfig(**told(f"{name}.{life}")) for name, life in lives], DataParallelConfig(**told("data-parallel"))
+    yield (
+        [LearnerConfig(**told(f"{name}.{restarts}")) for name, restarts in processes],
+        DataParallelConfig(**told("data-parallel")),
+    )
     torch.set_num_threads(threads)
 
 
@@ -81,5 +84,5 @@ def test_the_averaged_gradient_is_that_of_the_whole_batch() -> None:
 def test_the_order_of_batches_follows_the_time_of_all_steps() -> None:
     record = good_record()
     order = record.batch_order()
-    assert [order.count(index) for index in range(5)] == [len(life.steps) for life in record.lives]
+    assert [order.count(index) for index in range(5)] == [len(process.steps) for process in record.processes]
     assert order[:9] == [0, 1, 2, 0, 1, 0, 1, 2, 3]

@@ -67,7 +67,7 @@ def test_an_outlier_does_not_move_the_paired_overhead() -> None:
 
 
 def test_the_report_of_a_broken_run_is_still_json() -> None:
-    record = replace(Record(seed=0, steps=60), reference="learner-0", lives=good_record().lives)
+    record = replace(Record(seed=0, steps=60), reference="learner-0", processes=good_record().processes)
     values = built(record)
     assert values["ok"] is False and values["kills"] == 0 and values["kill"] is None
     assert values["loss"]["end"] is None
@@ -134,10 +134,10 @@ def test_the_live_table_shows_learners_rounds_and_loss() -> None:
 
 
 def test_tokens_per_s() -> None:
-    life = good_record().lives[0]
-    assert table.tokens_per_s(life) == pytest.approx(1024)
-    life.steps.clear()
-    assert table.tokens_per_s(life) == 0.0
+    process = good_record().processes[0]
+    assert table.tokens_per_s(process) == pytest.approx(1024)
+    process.steps.clear()
+    assert table.tokens_per_s(process) == 0.0
 
 
 @pytest.mark.parametrize(

@@ -93,8 +93,8 @@ def test_end_all_reaps_even_what_ignores_sigterm(tmp_path: Path) -> None:
 
 def test_kill_gives_the_wait_status(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 0, forks())
-    life, _ = cluster.start_learner("learner-1", 0, 0.0)
-    status = cluster.kill(life)
+    process, _ = cluster.start_learner("learner-1", 0, 0.0)
+    status = cluster.kill(process)
     cluster.end_all()
     assert os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGKILL
-    assert life.returncode == -signal.SIGKILL
+    assert process.returncode == -signal.SIGKILL

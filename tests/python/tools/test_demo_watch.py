@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from diloco._tools.demo.record import Life, Record
+from diloco._tools.demo.record import ProcessRecord, Record
 from diloco._tools.demo.watch import Watcher
 from diloco._tools.workload.tail import Tail
 
@@ -31,15 +31,15 @@ def test_tail_gives_whole_lines_once(tmp_path: Path) -> None:
     assert tail.read() == [{"event": "b"}]
 
 
-def watched(tmp_path: Path) -> tuple[Watcher, Life]:
+def watched(tmp_path: Path) -> tuple[Watcher, ProcessRecord]:
     watcher = Watcher(Record(seed=0, steps=60), tmp_path / "events")
-    life = Life("a", 7, 0.0, 1.0)
-    watcher.follow(life, tmp_path / "progress")
-    return watcher, life
+    process = ProcessRecord("a", 7, 0.0, 1.0)
+    watcher.follow(process, tmp_path / "progress")
+    return watcher, process
 
 
 def test_progress_becomes_steps(tmp_path: Path) -> None:
-    watcher, life = watched(tmp_path)
+    watcher, process = watched(tmp_path)
     at = watcher.origin
     step = {"event": "step", "loss": 3.0, "busy_s": 0.1, "inside_s": 0.001, "gap_s": 0.1}
     append(
@@ -50,17 +50,17 @@ def test_progress_becomes_steps(tmp_path: Path) -> None:
         {"event": "state", "t": at + 3, "state": "away"},
     )
     watcher.poll()
-    assert life.joined_s == pytest.approx(1) and life.state == "away"
-    assert [(s.step, s.tokens) for s in life.steps] == [(1, 10), (2, 20)]
-    assert life.steps[1].t == pytest.approx(3)
+    assert process.joined_s == pytest.approx(1) and process.state == "away"
+    assert [(s.step, s.tokens) for s in process.steps] == [(1, 10), (2, 20)]
+    assert process.steps[1].t == pytest.approx(3)
     assert [watcher.record.tokens(until=t) for t in (0.5, 2.5, 9.0)] == [0, 10, 20]
     append(tmp_path / "progress", {"event": "closed", "t": at + 4})
     watcher.poll()
-    assert life.ended_s == pytest.approx(4) and life.state == "closed"
+    assert process.ended_s == pytest.approx(4) and process.state == "closed"
 
 
 def test_events_become_rounds_on_the_runs_clock(tmp_path: Path) -> None:
-    watcher, life = watched(tmp_path)
+    watcher, process = watched(tmp_path)
     member = {"learner": "a", "incarnation": "0f", "from": 10, "to": 40, "steps": 3, "clock": 9, "weight": 1.0}
     append(
         tmp_path / "events",
@@ -84,7 +84,7 @@ def test_events_become_rounds_on_the_runs_clock(tmp_path: Path) -> None:
     watcher.syncer_is_up_for(watcher.now() - 1.0)
     watcher.poll()
     assert watcher.record.fragments == 3
-    assert life.incarnation == "0f"
+    assert process.incarnation == "0f"
     (merged,) = watcher.record.rounds
     assert merged.t == pytest.approx(5.0, abs=0.01)
     assert (merged.version, merged.members[0].tokens, merged.wait_s) == ((1, 1), 30, 0.25)

@@ -15,7 +15,7 @@ from diloco._model.native import _C
 from diloco._tools.evidence.failures import FailureConfig
 from diloco._tools.lab import bandwidth, goodput, hetero, parameters, published, scavenge
 from diloco._tools.lab.command import TABLES, run_table
-from diloco._tools.lab.config import FIELDS, whole
+from diloco._tools.lab.config import FIELDS, with_defaults
 from diloco._tools.lab.fleet import fleet_failures, pauses
 from diloco._tools.lab.goodput import closed_form
 from diloco._tools.lab.table import text
@@ -299,13 +299,13 @@ def test_a_network_that_is_too_slow_is_said(tmp_path: Path) -> None:
 def test_an_impossible_cluster_is_refused_with_the_range(changes: dict[str, dict[str, Any]], words: str) -> None:
     config = {name: OWN.get(name, {}) | changes.get(name, {}) for name in {**OWN, **changes}}
     with pytest.raises(ValueError, match=r"\[") as refused:
-        whole(config)
+        with_defaults(config)
     assert words in str(refused.value)
 
 
 def test_what_is_missing_is_named_and_everything_has_help() -> None:
     with pytest.raises(ValueError, match=r"\[fleet\] chips is missing; expected a whole number at least 1"):
-        whole({})
+        with_defaults({})
     assert all(field.help for fields in FIELDS.values() for field in fields.values())
 
 

@@ -10,7 +10,7 @@ from diloco._model.native import _C
 from diloco._model.state.serialise import as_tensor
 
 
-class Room:
+class WarmBuffers:
     def __init__(self, size: int) -> None:
         self._size, self._pool = size, _C.BufferPool(size)
         self._touching: Thread | None = None
@@ -20,7 +20,7 @@ class Room:
         if self._pool.idle_bytes() > 0:
             return True
         if not (self._touching and self._touching.is_alive()):
-            self._touching = Thread(target=self._touch, name="diloco-room")
+            self._touching = Thread(target=self._touch, name="diloco-buffers")
             self._touching.start()
         return False
 
