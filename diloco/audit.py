@@ -349,8 +349,7 @@ class Lineage:
         return "abandoned" if version <= self._abandoned.get(branch, (0, 0)) else "void"
 
     def _ancestry(self, branch: int) -> Iterator[tuple[int, Version]]:
-        """Yields the branches that the end of this one descends from, each with its last version that is an ancestor.
-        """
+        """Yields the branches that the end of this one descends from, each with its last ancestor version."""
         yield branch, (2**64, 0)
         while branch:
             origin = self._origins[branch - 1]

@@ -33,7 +33,9 @@ def copy_missing(source: Source, target: Path, names: Iterable[str] | None = Non
 
 
 class OnDisk:
-    """Offers files with their stamps. A copy on the same disk is a hard link, which pins the object and takes no room.
+    """Offers files with their stamps.
+
+    A copy on the same disk is a hard link, which pins the object and takes no room.
     """
 
     def __init__(self, stamps: Mapping[Path, int]) -> None:

@@ -40,6 +40,8 @@ def read_checkpoint(path: Path) -> Checkpoint:
 
 @dataclass(frozen=True)
 class Store:
+    """Lists and removes the checkpoints in one directory. A `Writer` adds them."""
+
     path: Path
 
     def checkpoints(self, on_damage: Callable[[str], None] = lambda _: None) -> list[Checkpoint]:

@@ -30,6 +30,8 @@ _AGREE_S = 0.5  # the ranks have at least this long to agree, however long deliv
 
 
 class Closing:
+    """Delivers the last work, stores the state, and releases the parts of a learner in order."""
+
     def __init__(self, context: LearnerContext, loads: LateLoads) -> None:
         self._context, self._loads = context, loads
         self._session, self._replica = context.session, context.replica

@@ -13,11 +13,13 @@ from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._model.values.jumps import JumpWatch
 
-_ADVICE = "Load the model first, then wrap the optimizer"
+_ORDER = "Load the model first, then wrap the optimizer"
 _ROUNDING = 1e-2  # of a parameter's norm: what an optimizer's modes or a constraint may change before the first step
 
 
 class LateLoads:
+    """Notices weights that are loaded after joining, and undoes a load that would set the run back."""
+
     def __init__(self, session: Session, replica: Replica) -> None:
         self._session, self._replica = session, replica
         self._jumps = JumpWatch()
@@ -49,7 +51,7 @@ class LateLoads:
             session.warn(
                 "weights-loaded-late",
                 "weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
-                f"they count as its update in a new run, and give way to the global weights in a trained one. {_ADVICE}",
+                f"they count as its update in a new run, and give way to the global weights in a trained one. {_ORDER}",
             )
         self.loaded = self.due = True
 
@@ -124,7 +126,7 @@ class LateLoads:
         self._session.warn(
             "weights-loaded-late",
             "the weights that were loaded after joining would set the run back, so the global weights have replaced "
-            f"them. {_ADVICE}",
+            f"them. {_ORDER}",
         )
 
     def _warn_of_jump(self) -> None:
@@ -133,7 +135,7 @@ class LateLoads:
             self._session.warn(
                 "weights-loaded-late",
                 "the weights have jumped in one of the last steps, as if older ones had been copied into the model, "
-                f"which sets the run back unless the syncer refuses it. {_ADVICE}",
+                f"which sets the run back unless the syncer refuses it. {_ORDER}",
             )
 
 

@@ -52,6 +52,8 @@ def stand_in(
 
 
 def _blank(shape: list[int], dtype: torch.dtype) -> torch.Tensor:
-    """Returns a stand-in's first values. Only a buffer that begins with an infinity may hold one, as the run's might.
+    """Returns a stand-in's first values.
+
+    Only a buffer that begins with an infinity may hold one, as the run's might.
     """
     return from_numbers(torch.full(shape, 0.0 if dtype in INTEGERS else torch.inf), dtype)

@@ -154,7 +154,7 @@ def _check(optimizers: Sequence[Optimizer]) -> None:
 
 
 def clear_gradients(optimizer: Optimizer, set_to_none: bool) -> None:
-    """Calls zero_grad(). Some fused optimizers, such as Apex's, take no argument, and decide by an option of their own."""
+    """Calls zero_grad(). Some fused optimizers, such as Apex's, take no argument, and decide by their own option."""
     try:
         optimizer.zero_grad(set_to_none=set_to_none)
     except TypeError:

@@ -124,7 +124,9 @@ def _fate_of_tokens(status: dict[str, Any]) -> str:
 
 
 def _lost(learner: dict[str, Any], fragments: int) -> int:
-    """Returns the unmerged tokens of its processes that are gone. No process reports these, so they stay outstanding.
+    """Returns the unmerged tokens of its processes that are gone.
+
+    No process reports these, so they stay outstanding.
     """
     ledger = learner["ledger"]
     unmerged: int = ledger["processed"] - ledger["merged"] - sum(ledger["discarded"].values())

@@ -22,7 +22,9 @@ PIECE_ELEMENTS = light.PIECE_BYTES // 4
 
 
 class Sink(NamedTuple):
-    """Receives downloaded tensors. Each shard's thread calls `held` and `write` with a tensor's name and a byte in it.
+    """Receives downloaded tensors.
+
+    Each shard's thread calls `held` and `write` with a tensor's name and a byte in it.
     """
 
     specs: Mapping[str, Spec]

@@ -11,7 +11,7 @@ _ANSWER_S = 5.0
 
 
 def tokens_of_earlier_lives(session: Session, key: str = "trained") -> int:
-    """Returns their part of that key of the status. Call it on rank 0. ConnectionError if a shard does not answer."""
+    """Asks for the tokens of earlier incarnations under that key of the status, on rank 0. Raises ConnectionError."""
     counts = []
     for _, status, *_ in shard_status.ask(session.syncer, _ANSWER_S, session.keys, need_all=True):
         own = (row for row in status["learners"] if int(row["incarnation"], 16) == session.native.incarnation())

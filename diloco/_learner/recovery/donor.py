@@ -40,6 +40,8 @@ class _Cut:
 
 
 class Donor:
+    """Answers other learners' requests for optimizer state, and holds this learner's part of a snapshot."""
+
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
         self._state = state
         self.use(native, island)

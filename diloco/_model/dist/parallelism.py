@@ -11,10 +11,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 
-from diloco._model.dtensor import is_sharded, local
 from diloco._model.dist.island_model import Box
-from diloco._model.span import Span
+from diloco._model.dtensor import is_sharded, local
 from diloco._model.parameters import Named, Parameter
+from diloco._model.span import Span
 
 
 def box_of(parameter: Parameter) -> Box:

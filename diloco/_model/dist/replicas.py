@@ -15,9 +15,9 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import ProcessGroup
 
+from diloco._base.errors import name_list
 from diloco._model.dist.island_model import KEEP_NAMES, Copy
 from diloco._model.download import Download
-from diloco._base.errors import name_list
 from diloco._model.parameters import Parameter
 
 _EVERY = 16  # steps between two checks, after checks at steps 1, 2, 4 and 8

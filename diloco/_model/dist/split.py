@@ -28,7 +28,9 @@ class Split:
     exchange_bytes: int
 
     def ring_bytes(self, buffer_bytes: int) -> int:
-        """Returns the size of this rank's ring. A fragment that is a row range of one tensor may lie on one rank alone.
+        """Returns the size of this rank's ring.
+
+        A fragment that is a row range of one tensor may lie on one rank alone.
         """
         return min(buffer_bytes - self.exchange_bytes, max(buffer_bytes // self.group.size(), 2 * self.largest_bytes))
 

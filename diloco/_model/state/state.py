@@ -78,6 +78,8 @@ class Recovery(NamedTuple):
 
 @dataclass
 class State:
+    """Reads and loads the optimizer's moments, the shared schedule and the script's own objects."""
+
     parameters: list[Parameter]
     copies: Copies
     optimizer: Optimizer | None = None

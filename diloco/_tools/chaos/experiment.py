@@ -47,7 +47,9 @@ async def run_both(
 
 
 async def run(cluster: Cluster, script: list[Fault], tokens: float) -> None:
-    """Runs until the script is over, everybody is back, and `tokens` are merged. What ends it earlier is in the record.
+    """Runs until the script is over, everybody is back, and `tokens` are merged.
+
+    What ends it earlier is in the record.
     """
     record = cluster.record
     try:

@@ -37,8 +37,7 @@ class Network:
         return ["--bind", f"0.0.0.0:{port}", "--insecure"] if self.syncer_host else ["--bind", f"127.0.0.1:{port}"]
 
     async def route(self, learner: str, ports: list[int]) -> tuple[str, str]:
-        """Returns the addresses at which a learner finds the shards that listen on `ports`, and its namespace, or "".
-        """
+        """Returns the addresses at which a learner finds the shards on `ports`, and its namespace, or ""."""
         link = self.links[learner]
         if isinstance(link, Relay):
             link.close()  # what led to an earlier run

@@ -61,9 +61,9 @@ class Fault:
 
 
 def draw(kills: int, seed: int, model: FailureModel, learners: Sequence[str], shards: int = 1) -> list[Fault]:
-    """Draws faults in order of time, with exactly `kills` kills: a tenth of them of the syncer, a tenth of learners
-    that have only just been started, the rest of learners that have been merged.
+    """Draws faults in order of time, with exactly `kills` kills.
 
+    A tenth of them hit the syncer, a tenth hit learners that have only just started, and the rest hit merged learners.
     The kills of the syncer go round its shards, and so do its other faults.
     """
     dice = random.Random(seed)

@@ -29,7 +29,9 @@ PATIENCE_S = 60.0  # for steps that take milliseconds
 
 
 def steps_without_syncer(optimizer: diloco.DiLoCoOptimizer, syncer_pid: int) -> int:
-    """Counts how many of FREE_STEPS end while the syncer is stopped. It is continued if they do not, which ends a wait.
+    """Counts how many of FREE_STEPS end while the syncer is stopped.
+
+    It is continued if they do not, which ends a wait.
     """
     continued = threading.Event()
 

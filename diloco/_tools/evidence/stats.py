@@ -26,7 +26,9 @@ class Interval:
 
 
 def bootstrap(values: Sequence[float], level: float = LEVEL) -> Interval:
-    """Returns the percentile interval of the mean. With one value it is unbounded: one seed tells nothing about others.
+    """Returns the percentile interval of the mean.
+
+    With one value it is unbounded: one seed tells nothing about others.
     """
     if not values:
         raise ValueError("expected at least one value, got none")

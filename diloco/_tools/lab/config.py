@@ -103,7 +103,10 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def with_defaults(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any]]:
-    """Checks the configuration, and fills in the defaults. Without `needed` those that have no default may be left out."""
+    """Checks the configuration, and fills in the defaults.
+
+    Without `needed` those that have no default may be left out.
+    """
     for section, names in given.items():
         if section not in FIELDS:
             raise unknown("section", f"[{section}]", [f"[{one}]" for one in FIELDS])
