@@ -8,14 +8,14 @@ import torch
 
 from diloco._base.config import launched
 from diloco._learner.parts.session import Session
-from diloco._learner.parts.trained import tokens_of_earlier_lives
+from diloco._learner.parts.trained import earlier_tokens
 
 
 def tokens_before_restart(session: Session) -> int:
     """Asks the syncer for a launched learner's earlier tokens. That waits, so it must not be part of a step."""
     if launched() and session.ranks.rank == 0 and not _is_new_or_away(session):
         with suppress(ConnectionError, ValueError):
-            return tokens_of_earlier_lives(session)
+            return earlier_tokens(session)
     return 0
 
 
@@ -23,7 +23,7 @@ def _is_new_or_away(session: Session) -> bool:
     return session.run_is_new() or session.native.stats()["state"] not in ("training", "joining")
 
 
-def warn_if_starting_over(session: Session, optimizer: torch.optim.Optimizer | None, earlier_tokens: int) -> None:
+def warn_if_starting_over(session: Session, optimizer: torch.optim.Optimizer | None, tokens: int) -> None:
     """Warns in the first step if a restarted script repeats its schedule.
 
     The script may have loaded its optimizer's state before it wrapped it.
@@ -36,7 +36,7 @@ def warn_if_starting_over(session: Session, optimizer: torch.optim.Optimizer | N
     if not any(isinstance(step, int | float | torch.Tensor) and (torch.as_tensor(step) > 1).any() for step in steps):
         session.warn(
             "schedule-restarts",
-            f"it had trained on {earlier_tokens:,} tokens and starts again at step 0, so a script that counts steps "
+            f"it had trained on {tokens:,} tokens and starts again at step 0, so a script that counts steps "
             "repeats its whole schedule on the trained model. Resume from a checkpoint in $DILOCO_LEARNER_DIR, or use "
             "--max-tokens with diloco.ProgressLR",
         )

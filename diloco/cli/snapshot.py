@@ -15,7 +15,7 @@ import typer
 
 import diloco
 from diloco._base.display.command import CommandError, exits, handling, say
-from diloco._base.display.figures import nearest_text
+from diloco._base.display.metrics import nearest_text
 from diloco._base.errors import counted
 from diloco._base.light import light
 from diloco._checkpoint.collect import snapshot

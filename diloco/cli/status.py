@@ -11,7 +11,7 @@ from rich.table import Column, Table
 import diloco
 from diloco._base.display import units
 from diloco._base.display.command import exits
-from diloco._base.display.figures import figures_text
+from diloco._base.display.metrics import metrics_text
 from diloco._base.display.terminal import LiteralConsole
 from diloco._base.errors import counted
 from diloco._base.shard_status import written_off
@@ -90,7 +90,7 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     if budget := int(status["settings"].get("max_tokens", 0)):
         lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
     if figures := status.get("figures"):
-        lines.append(f"figures: {figures_text(figures, most=len(figures))}")
+        lines.append(f"figures: {metrics_text(figures, most=len(figures))}")
     if device := status.get("merge_device"):
         lines.append(f"merges: {units.device_merges(device)}")
     if kept := status.get("capture"):

@@ -17,7 +17,7 @@ from rich.text import Text
 
 from diloco._base import shard_status
 from diloco._base.display import units
-from diloco._base.display.figures import figures_text
+from diloco._base.display.metrics import metrics_text
 from diloco._base.display.terminal import LiteralConsole
 from diloco._base.light import light
 
@@ -47,7 +47,7 @@ def _views(syncer: str, timeout_s: float, keys: tuple[str, str]) -> Iterator[Vie
     answers = shard_status.ask(syncer, timeout_s, keys, need_all=False)
     while True:
         texts = [(json.dumps(answer.status) if answer.status else "", answer.error) for answer in answers]
-        reported = figures_text(answers[0].status.get("figures", {}))
+        reported = metrics_text(answers[0].status.get("figures", {}))
         yield json.loads(view.update(texts, time.monotonic())) | {"reported": reported}
         time.sleep(light.pause_between_statuses(max(len(status) for status, _ in texts)))
         try:

@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from diloco._base.display import units
-from diloco._base.display.figures import figures_text
+from diloco._base.display.metrics import metrics_text
 from diloco._base.display.terminal import LiteralConsole
 from diloco._base.light import light
 from diloco._base.shard_status import Status
@@ -72,7 +72,7 @@ def details_of(status: Status, budget: int) -> str:
     plans = {row.get("script", {}).get("planned epochs") for row in status["learners"] if row["state"] != "gone"}
     if clauses and (epochs := max(filter(None, plans), default="")):
         clauses[0] += f", and the script plans {epochs} epoch{'s' * (epochs != '1')}"
-    return "; ".join(filter(None, [*clauses, figures_text(status.get("figures", {}))]))
+    return "; ".join(filter(None, [*clauses, metrics_text(status.get("figures", {}))]))
 
 
 class _Console(LiteralConsole):

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from diloco._base.display import units
-from diloco._base.display.figures import nearest_text
+from diloco._base.display.metrics import nearest_text
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status

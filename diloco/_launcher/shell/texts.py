@@ -7,7 +7,7 @@ import socket
 from collections.abc import Iterable, Iterator
 
 from diloco._base.display import units
-from diloco._base.display.figures import figures_text
+from diloco._base.display.metrics import metrics_text
 from diloco._base.errors import coded, counted
 from diloco._base.shard_status import Status, written_off
 from diloco._launcher.clusters.cores import Cores
@@ -123,7 +123,7 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
 
 
 def last_figures(status: Status) -> str:
-    return f"The scripts last reported {figures_text(status['figures'])}." if status.get("figures") else ""
+    return f"The scripts last reported {metrics_text(status['figures'])}." if status.get("figures") else ""
 
 
 def without_model(options: LaunchOptions, sites: list[str], status: int) -> str:

@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from diloco._base.display.command import CommandError
-from diloco._base.display.figures import snapshot_texts
+from diloco._base.display.metrics import snapshot_texts
 from diloco._base.light import light
 from diloco._checkpoint.export.extra_files import copy_extra_files
 from diloco._checkpoint.run_directory import Origin

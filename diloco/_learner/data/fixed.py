@@ -13,7 +13,7 @@ from diloco._learner.data.journal import Mark
 from diloco._learner.data.lease_line import LeaseLine, next_token
 from diloco._learner.data.share_reports import ShareReports, mark_of_share
 from diloco._learner.data.source import Data, Record, Source
-from diloco._learner.parts.trained import tokens_of_earlier_lives, tokens_of_this_life
+from diloco._learner.parts.trained import earlier_tokens, tokens_of_incarnation
 
 _AGREE_EVERY = 16  # steps, after which the ranks of an island hear whether they must go back
 _NOT_REPEATED = (
@@ -153,7 +153,7 @@ class FixedShare(Source):
     def _samples_trained(self, cutter: Cutter) -> int:
         session = self._session
         try:
-            session.progress.trained_before = tokens_of_earlier_lives(session, "counted_tokens")
+            session.progress.trained_before = earlier_tokens(session, "counted_tokens")
         except ConnectionError as error:
             session.warn(
                 "data-position",
@@ -161,7 +161,7 @@ class FixedShare(Source):
                 "its share of the data",
             )
             return 0
-        trained = session.progress.trained_before + tokens_of_this_life(session)
+        trained = session.progress.trained_before + tokens_of_incarnation(session)
         return round(trained / self._tokens_of_a_sample(cutter)) if trained else 0
 
     def _trained(self) -> None:

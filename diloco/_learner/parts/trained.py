@@ -10,7 +10,7 @@ from diloco._learner.parts.session import Session
 _ANSWER_S = 5.0
 
 
-def tokens_of_earlier_lives(session: Session, key: str = "trained") -> int:
+def earlier_tokens(session: Session, key: str = "trained") -> int:
     """Asks for the tokens of earlier incarnations under that key of the status, on rank 0. Raises ConnectionError."""
     counts = []
     for _, status, *_ in shard_status.ask(session.syncer, _ANSWER_S, session.keys, need_all=True):
@@ -19,7 +19,7 @@ def tokens_of_earlier_lives(session: Session, key: str = "trained") -> int:
     return int(max(0, *counts))
 
 
-def tokens_of_this_life(session: Session) -> int:
+def tokens_of_incarnation(session: Session) -> int:
     """Returns this process's tokens, including those that the syncer has not heard of yet. Call it on rank 0."""
     return int(session.native.tokens_under_way(session.write_log) + session.native.stats()["tokens"])
 

@@ -25,7 +25,7 @@ from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import QUIET_S, Store, Writer
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
-from diloco._learner.parts.trained import tokens_of_this_life
+from diloco._learner.parts.trained import tokens_of_incarnation
 from diloco._learner.recovery.plan import run_version
 from diloco._learner.recovery.positions import KeptPosition
 from diloco._learner.recovery.standby import Standby
@@ -174,7 +174,7 @@ class Checkpointer:
         if session.ranks.rank > 0:
             return {}
         position = {"step": session.progress.total_steps(), "version": run_version(session.native.stats()["versions"])}
-        trained = {"trained": self._trained + tokens_of_this_life(session)} if OPTIMIZER in contents else {}
+        trained = {"trained": self._trained + tokens_of_incarnation(session)} if OPTIMIZER in contents else {}
         return {**self._origin, **position, **trained}
 
     def _start(self, contents: Contents, after: Callable[[], None] = lambda: None) -> None:

@@ -12,7 +12,7 @@ from torchtitan.trainer import Trainer
 
 from diloco._base.config import variable
 from diloco._base.errors import logger
-from diloco._learner.parts.trained import tokens_of_earlier_lives
+from diloco._learner.parts.trained import earlier_tokens
 from diloco._learner.template.hints import hints_of
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
@@ -84,7 +84,7 @@ class LearnerTrainer(Trainer):
         self.optimizers.recover(
             data=self.dataloader.loaders if self._leases else (), own=self._own, patience_s=patience_s
         )
-        self._catch_up(session.ranks.of_leader(lambda: tokens_of_earlier_lives(session)))
+        self._catch_up(session.ranks.of_leader(lambda: earlier_tokens(session)))
         runtime.resumed(self.step)
         if session.ranks.rank == 0 and not self.optimizers.learner.max_tokens:
             session.warn(

@@ -15,7 +15,7 @@ from launched import until
 from watching import ODD_IDS, QUICK, fetch, installed, two_shards, url_of, view_at
 
 import diloco
-from diloco._base.display.figures import snapshot_texts
+from diloco._base.display.metrics import snapshot_texts
 from diloco._base.light import light
 from diloco._launcher.shell.display import Display, details_of
 from diloco._learner.parts.metrics import Metrics

@@ -1,4 +1,4 @@
-"""The figures that scripts report, as text for a terminal."""
+"""The metrics that scripts report, as text for a terminal."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-Figures = Mapping[str, Mapping[str, Any]]  # by name, the `tokens` and the `value`, as a status has them
+Metrics = Mapping[str, Mapping[str, Any]]  # by name, the `tokens` and the `value`, as a status has them
 
 
-def figures_text(figures: Figures, most: int = 3) -> str:
+def metrics_text(metrics: Metrics, most: int = 3) -> str:
     """Formats the first few metrics. Losses come first, as on the page."""
-    names, parts = sorted(figures, key=lambda name: (not name.endswith("loss"), name)), []
+    names, parts = sorted(metrics, key=lambda name: (not name.endswith("loss"), name)), []
     for name in names[:most]:
-        value, tokens = figures[name]["value"], figures[name]["tokens"]
+        value, tokens = metrics[name]["value"], metrics[name]["tokens"]
         parts.append(f"{name} {'not finite' if value is None else format(value, '.4g')} at {tokens:,} tokens")
     return ", ".join(parts) + (f" and {len(names) - most} more" if len(names) > most else "")
 
@@ -23,17 +23,17 @@ def figures_text(figures: Figures, most: int = 3) -> str:
 def nearest_text(status: Mapping[str, Any], tokens: int) -> str:
     """Formats the value of each metric that is nearest to these tokens, at which a snapshot was just taken."""
     nearest = {}
-    for name, figure in status.get("figures", {}).items():
-        points = [*figure["recent"], (figure["tokens"], figure["value"])]
+    for name, metric in status.get("figures", {}).items():
+        points = [*metric["recent"], (metric["tokens"], metric["value"])]
         at, value = min(points, key=lambda point: abs(point[0] - tokens))
         nearest[name] = {"tokens": at, "value": value}
-    return figures_text(nearest)
+    return metrics_text(nearest)
 
 
 def snapshot_texts(run: Path, folders: list[Path]) -> list[str]:
-    """Returns each path, with the nearest figures that the run's history has for it."""
+    """Returns each path, with the nearest metrics that the run's history has for it."""
     known: dict[Path, str] = {}
     with suppress(OSError, ValueError, KeyError, TypeError):  # The syncer warns of a damaged history.
         rows = json.loads((run / "history.json").read_bytes())["curves"]["snapshots"]
-        known = {run / row["path"]: figures_text(row["figures"]) for row in rows}
+        known = {run / row["path"]: metrics_text(row["figures"]) for row in rows}
     return [f"{folder} ({known[folder]})" if known.get(folder) else str(folder) for folder in folders]
