@@ -125,7 +125,7 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
                                         const std::vector<PyTensorSpec>& layout,
                                         const std::vector<PyLearnerSpec>& learners, std::uint64_t seed, double delay_s,
                                         double bytes_per_s, double merge_s, std::uint64_t payload_memory_bytes,
-                                        double learning_rate, bool with_training, bool keeps_state) {
+                                        double learning_rate, bool with_training, bool keeps_state, std::uint32_t shards) {
   sim::ClusterOptions options;
   options.settings = Settings::from_map(settings);
   options.settings.validate();
@@ -140,6 +140,7 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
   }
   options.seed = seed;
   options.keeps_state = keeps_state;
+  options.shards = shards;
   options.delay_s = delay_s;
   options.bytes_per_s = bytes_per_s;
   options.merge_s = merge_s;
@@ -196,7 +197,7 @@ void bind_cluster(py::module_& m) {
   py::class_<PyCluster>(m, "VirtualCluster")
       .def(py::init(&make_cluster), py::arg("settings"), py::arg("layout"), py::arg("learners"), py::arg("seed"),
            py::arg("delay_s"), py::arg("bytes_per_s"), py::arg("merge_s"), py::arg("payload_memory_bytes"),
-           py::arg("learning_rate"), py::arg("with_training"), py::arg("keeps_state"))
+           py::arg("learning_rate"), py::arg("with_training"), py::arg("keeps_state"), py::arg("shards") = 1)
       .def("run_until", &PyCluster::run_until, py::arg("t"), py::arg("begin"), py::arg("step"))
       .def("now", [](PyCluster& self) { return self.get().now(); })
       .def("kill_learner", on_learner(&Cluster::kill_learner), py::arg("learner"))
@@ -211,8 +212,8 @@ void bind_cluster(py::module_& m) {
            },
            py::arg("learner"), py::arg("request"))
       .def("poison", on_learner(&Cluster::poison), py::arg("learner"))
-      .def("kill_syncer", [](PyCluster& self) { self.get().kill_syncer(); })
-      .def("start_syncer", [](PyCluster& self) { self.get().start_syncer(); })
+      .def("kill_syncer", [](PyCluster& self, std::uint32_t shard) { self.get().kill_syncer(shard); }, py::arg("shard") = 0)
+      .def("start_syncer", [](PyCluster& self, std::uint32_t shard) { self.get().start_syncer(shard); }, py::arg("shard") = 0)
       .def("stop_syncer", [](PyCluster& self, double s) { self.get().stop_syncer(s); }, py::arg("give_up_after_s"))
       .def("syncer_alive", [](PyCluster& self) { return self.get().syncer() != nullptr; })
       .def("learner_alive",

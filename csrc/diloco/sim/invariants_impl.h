@@ -83,6 +83,7 @@ struct CreditBooks {
 
 struct SessionBooks {
   TimePoint caught_up_at = -1.0;  // when it first lacked no change, since it joined or was last disturbed
+  std::size_t rounds_overdue = 0;  // that were merged after it should have caught up
   SessionId id = 0;
   PeerId control = 0;
   LifeBooks* life = nullptr;

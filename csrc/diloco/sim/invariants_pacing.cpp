@@ -40,10 +40,17 @@ bool is_long(const std::vector<std::pair<LifeBooks*, Copy>>& members, const Merg
   });
 }
 
+// Whole fragments get a third of the link's time.
+Seconds time_to_catch_up(const ClusterOptions& options) {
+  const double rate = options.link_of(options.learners.front()).down_bytes_per_s;
+  return rate > 0.0 ? 3.0 * static_cast<double>(sizeof(float) * options.layout.numel()) / rate : 0.0;
+}
+
 }  // namespace
 
 // A learner that was in the last two rounds of a fragment is in this one, if the run has been undisturbed since. A disturbance
-// lasts until the learner has caught up on the changes that it missed, since rounds do not wait for that.
+// lasts until the learner has caught up on the changes that it missed, since rounds do not wait for that. It has the time of
+// the download for it, and four syncs.
 void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
   FragmentBooks& books = fragments[p];
   const auto& members = books.closing->members;
@@ -53,6 +60,11 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     const auto missed_change = [this, &held = session.adopted](FragmentId q) { return held[q].n + 1 < fragments[q].newest.n; };
     if (session.caught_up_at < well_since && std::ranges::none_of(this->own, missed_change)) session.caught_up_at = now;
     LifeBooks& life = *session.life;
+    const bool is_overdue = settings.sends_changes() && session.caught_up_at < well_since && now > well_since + time_to_catch_up(options);
+    session.rounds_overdue = is_overdue ? session.rounds_overdue + 1 : 0;
+    if (session.rounds_overdue > 4 * this->own.size() && rounds_can_be_complete(options)) {
+      fail("complete_rounds", fmt::format("{} has not caught up {:.0f} s after the last disturbance", life.id, now - well_since));
+    }
     Share& own = share(life, p);
     if (std::ranges::any_of(members, [&](const auto& member) { return member.first == &life; })) {
       own.in_rounds_since[0] = own.in_rounds_since[1];

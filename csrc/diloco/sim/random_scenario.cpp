@@ -186,12 +186,11 @@ void choose_fit(Scenario& s) {
   s.matrices = 4;
   s.settings["num_fragments"] = "8";  // With few fragments, the preset's long interval would leave little but steps to check.
   if (!slow) return;
-  // The model is large rather than the link narrow, since below 1000 bytes a second the reports of steps alone can fill it.
   s.rows = s.cols = 48;
   s.settings["sync_every"] = "4";
   s.settings["chunk_bytes"] = "256";
   s.settings.erase("credit_window_bytes");
-  const auto rate = [&] { return std::round(log_uniform(random, 1000.0, 2000.0)); };
+  const auto rate = [&] { return std::round(log_uniform(random, 300.0, 2000.0)); };
   const Link link{0.01, 0.0, rate(), rate()};
   for (LearnerSpec& learner : s.learners) learner.link = link;
 }

@@ -14,7 +14,7 @@ import pytest
 import torch
 from launch import run_diloco
 from launched import events, logs, until
-from readers import Life, covered, one_call, written_off
+from readers import Life, Tally, one_call, written_off
 from streams import Files, Remembering
 
 import diloco
@@ -268,7 +268,7 @@ def test_a_site_touches_only_its_own_files_of_a_map_style_dataset(syncer, life):
 
 @pytest.mark.parametrize("stream", [lambda: Files([100] * 60), lambda: Remembering(6000)], ids=["files", "sequence"])
 def test_a_stream_is_covered_through_a_kill_and_an_outage(stored, syncer, life, stream, tmp_path):
-    run, seen = stored(), []
+    run, seen, life = stored(), [], partial(life, tally=(tally := Tally()))
     lives = {speed: life(run, f"l{speed}", ShareLoader(stream(), "lease", 4)) for speed in (1, 2, 3)}
 
     def train_up_to(share, state="training"):
@@ -285,7 +285,7 @@ def test_a_stream_is_covered_through_a_kill_and_an_outage(stored, syncer, life, 
     run = syncer(bind=run.endpoint, options=["--state-dir", str(tmp_path / "state")], sync_every=SYNC)
     train_up_to(1.02)
     train_up_to(1.02 + written_off(run) / 6000)
-    assert covered(seen, 6000, written_off(run)) >= 0.95
+    assert tally.covered(lives.values(), 6000) >= 0.95
 
 
 def test_workers_read_several_files_and_a_loop_ends_with_the_epoch(syncer, life):

@@ -16,7 +16,7 @@ import pytest
 import torch
 from launch import SUPPORT, run_diloco
 from launched import logs, until
-from readers import covered, let_replies_arrive, written_off
+from readers import Life, Tally, let_replies_arrive, written_off
 from test_data import Stream
 from toys import small_model
 
@@ -75,38 +75,39 @@ def test_spans_behave_like_sets() -> None:
 
 
 def test_an_epoch_is_covered_with_three_speeds_a_joiner_a_kill_and_a_syncer_restart(
-    syncer, reader, tap, record_property
+    syncer, cleanup, tap, record_property
 ) -> None:
-    samples, seen, first = 20_000, [], syncer(preset="pretrain")
+    def reader(at: Any, name: str) -> Life:
+        loader = ShareLoader(range(samples), "lease", 4)
+        return Life(cleanup, at, name, loader, lambda learner, _: loader.resume(learner), tally)
+
+    samples, seen, first, tally = 20_000, [], syncer(preset="pretrain"), Tally()
     cable = tap(first)
-    speeds = {reader(at, f"speed-{n}", samples): n for at, n in [(first, 1), (first, 3), (cable, 2)]}
+    speeds = {reader(at, f"speed-{n}"): n for at, n in [(first, 1), (first, 3), (cable, 2)]}
     *_, killed = speeds
 
-    def train_up_to(fraction: float) -> None:
+    def train_up_to(fraction: float, state: str = "training") -> None:
+        until(lambda: all(one.learner.stats()["state"] == state for one in speeds))
         while len(seen) < fraction * samples:
             for one, speed in speeds.items():
                 seen.extend(one.train(speed))
 
     train_up_to(0.15)
-    speeds[reader(first, "joiner", samples)] = 2
+    speeds[reader(first, "joiner")] = 2
     train_up_to(0.3)
     cable.close()  # The learner says nothing more, as after SIGKILL.
     del speeds[killed]
     train_up_to(0.45)
-    lost = written_off(first) / TOKENS
+    lost = written_off(first)
     first.kill()
-    for one in speeds:
-        one.becomes("away")
-    train_up_to(0.6)
+    train_up_to(0.6, "away")
     second = syncer(bind=first.endpoint, preset="pretrain")
-    for one in speeds:
-        one.becomes("training")
     train_up_to(1.02)
-    lost += written_off(second) / TOKENS
+    lost += written_off(second)
     train_up_to(1.02 + lost / samples)
 
-    record_property("covered", covered(seen, samples, lost))
-    assert covered(seen, samples, lost) >= 0.95
+    record_property("covered", covered := tally.covered(speeds, samples))
+    assert covered >= 0.95
 
 
 def test_the_lease_of_a_lost_learner_is_read_before_the_next_epoch(syncer, reader, tap) -> None:

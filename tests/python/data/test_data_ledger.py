@@ -52,11 +52,14 @@ def refuse(run, learner, seconds):
 
 
 def restart_syncer(run, learner, seconds, others=()):
-    run.cluster.kill_syncer()
+    shards = range(run.shards) if others else [learner % run.shards]
+    for shard in shards:
+        run.cluster.cluster.kill_syncer(shard)
     for other in others:
         run.cluster.kill_learner(other)
     run.wait(seconds / 8)
-    run.cluster.start_syncer()
+    for shard in shards:
+        run.cluster.cluster.start_syncer(shard)
     for other in others:
         run.cluster.start_learner(other)
 
@@ -72,8 +75,8 @@ def suffer(run, seed):
 
 
 def most_repeated(faults):
-    """Three syncs for each fault. Some fragments may also keep an outage of max_carry_steps, which is four syncs."""
-    return (3 * len(faults) + 4 * faults.count(cut)) * ONE_SYNC
+    """Three syncs for each fault."""
+    return 3 * len(faults) * ONE_SYNC
 
 
 @pytest.mark.parametrize("kind", KINDS, ids="-".join)
@@ -84,8 +87,9 @@ def test_a_healthy_run_trains_every_sample_once(start, kind):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", KINDS, ids="-".join)
-def test_after_any_faults_every_sample_is_in_the_weights(start, kind, seed):
-    run = start(*kind, seed=seed)
+@pytest.mark.parametrize("shards", [1, 2])
+def test_after_any_faults_every_sample_is_in_the_weights(start, kind, seed, shards):
+    run = start(*kind, seed=seed, shards=shards)
     faults = suffer(run, f"{kind} {seed}")
     counts = run.finish()
     assert not missing(counts)
@@ -93,8 +97,9 @@ def test_after_any_faults_every_sample_is_in_the_weights(start, kind, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_after_any_faults_the_budget_is_met_in_merged_tokens(start, seed):
-    run = start(seed=seed, max_tokens=2000)
+@pytest.mark.parametrize("shards", [1, 2])
+def test_after_any_faults_the_budget_is_met_in_merged_tokens(start, seed, shards):
+    run = start(seed=seed, shards=shards, max_tokens=2000)
     faults = suffer(run, seed)
     merged = run.finish().sum(1)
     assert 2000 <= merged.min() <= merged.max() <= 2000 + most_repeated(faults)
@@ -107,6 +112,28 @@ def test_what_a_long_outage_repeats_does_not_grow_with_it(start, kind):
     cut(run, 1, 150)
     counts = run.finish()
     assert not missing(counts) and repeated(counts) <= 3 * ONE_SYNC
+
+
+@pytest.mark.parametrize("steps", range(20, 36, 2))
+def test_all_fragments_keep_or_drop_an_outage_of_about_max_carry_steps(start, steps):
+    run = start(max_tokens=800)
+    run.wait(21)
+    cut(run, 0, steps)
+    assert repeated(run.finish()) <= ONE_SYNC
+
+
+@pytest.mark.parametrize("shard", [0, 1])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_no_sample_is_lost_while_one_shard_is_away(start, shard, is_killed):
+    run = start("indexed", "fixed", shards=2)
+    run.wait(21)
+    run.cluster.cluster.kill_syncer(shard)
+    run.wait(60)
+    if is_killed:
+        kill(run, 0, 1)
+    run.cluster.cluster.start_syncer(shard)
+    counts = run.finish()
+    assert not missing(counts) and repeated(counts) <= is_killed * (60 * BATCH + 3 * ONE_SYNC)
 
 
 def test_work_that_is_about_to_be_dropped_does_not_end_the_run(start):

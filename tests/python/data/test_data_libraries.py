@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from launch import run_diloco
 from launched import logs
-from readers import Life, covered, written_off
+from readers import Life, Tally, written_off
 from stream_ranks import continued, island, job, samples
 
 from diloco.data import ShareLoader
@@ -131,9 +131,13 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
     stream = stream.shuffle(1, buffer_size=20) if shuffled else stream
     read, trained, seen, lives = {1: [], 2: [], 3: []}, {1: 0, 2: 0, 3: 0}, [], {}
 
+    tally = Tally()
+
     def start(*speeds):
         for speed in speeds:
-            lives[speed] = Life(cleanup, run, f"l{speed}", ShareLoader(counting(stream, read[speed]), "lease", 2))
+            lives[speed] = Life(
+                cleanup, run, f"l{speed}", ShareLoader(counting(stream, read[speed]), "lease", 2), tally=tally
+            )
 
     def train_up_to(share):
         while len(seen) < share * len(ALL):
@@ -156,9 +160,9 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
     run = syncer(options=["--state-dir", str(tmp_path)], preset="pretrain")
     start(2, 3, 1)
     train_up_to(1.02 + written_off(run) / len(ALL))
-    record_property("covered", covered(seen, len(ALL), written_off(run)))
+    record_property("covered", covered := tally.covered(lives.values(), len(ALL)))
     record_property("read over trained", most := max(len(read[speed]) / trained[speed] for speed in read))
-    assert covered(seen, len(ALL), written_off(run)) >= 0.95 and 1 < most <= 1.2
+    assert covered >= 0.95 and 1 < most <= 1.2
 
 
 def test_shuffled_files_have_orders_of_their_own_and_no_pause_between_them(stream, syncer, cleanup, monkeypatch):

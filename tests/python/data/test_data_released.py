@@ -74,7 +74,7 @@ def test_an_honest_leap_of_the_tokens_is_merged(syncer):
     assert run.status()["run_tokens"] == 400_001
 
 
-@pytest.mark.parametrize("budget", [0, 10**9])
+@pytest.mark.parametrize("budget", [0, 10**9, 4 * 10**6])
 def test_one_bad_token_count_costs_only_its_contribution(syncer, budget):
     run = syncer(max_tokens=budget, max_tokens_per_step=100, sync_every=4)
     with diloco.Learner(small_model(), run.endpoint) as learner:

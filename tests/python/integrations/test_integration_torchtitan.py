@@ -198,7 +198,14 @@ def test_a_run_with_sites_leases_its_data(run, config):
     options = f"--listen 127.0.0.1:0 --learners 1 --ranks 2 --max-tokens {60 * LENGTH}"
     killed_at(run, 14, options, f"{config} --checkpoint.enable --checkpoint.interval 5")
     documents = [tuple(row["document"]) for rank in range(2) for row in run.steps(0, rank)]
-    assert len(set(documents)) >= 56 and "[data-position]" not in logs(run.out), "only lost steps are repeated"
+    merges = [(merge["fragment"], member) for merge in events(run.out, "merge") for member in merge["members"]]
+    killed = events(run.out, "join")[0]["incarnation"]
+    merged_to = {0: 0, 1: 0} | {at: member["to"] for at, member in merges if member["incarnation"] == killed}
+    kept = min(merged_to.values()) // (2 * LENGTH)  # steps before the kill that both fragments have
+    lasting = [
+        tuple(row["document"]) for rank in range(2) for row in run.steps(0, rank)[:kept] + run.steps(0, rank)[14:]
+    ]
+    assert len(set(lasting)) >= max(56, len(lasting) - 6) and "[data-position]" not in logs(run.out)
     assert all(line == 0 or (file, line - 1) in documents for file, line in documents)
     assert any(file >= 100 for file, _ in documents) == (config == "mixture")
 

@@ -191,8 +191,18 @@ def other_sites_are_forgotten_with_the_state(choose, *arguments, **facts):
     return choose(*arguments, **facts | {"has_invited": False})
 
 
+def the_last_rounds_are_not_awaited(go_on, site, view):
+    return False
+
+
 # Each mistake has the method that it replaces, the rule that it breaks, and a life that shows it.
 MISTAKES = {
+    the_last_rounds_are_not_awaited: (
+        (FirstSite, "_last_rounds_go_on"),
+        "a sample is not in the model once",
+        (0, 1, 1, "asks", 0, False, None, True),
+        [(0, "TRAINING", 6, "run_is_stopped", 0), (0, "TRAINING", 7, "rank_dies", 0)],
+    ),
     a_failed_folder_is_only_printed: (
         (FolderExport, "observe"),
         "status 0 with an old folder",

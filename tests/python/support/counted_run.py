@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from itertools import chain, repeat
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +17,7 @@ from torch import Tensor
 from diloco._learner.data.lease_line import LeaseLine
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.session import Session
+from diloco._model.native import _C
 from diloco.data import ShareLoader
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -68,6 +70,8 @@ class CountedRun:
         patch.setattr("diloco._learner.data.source.LeaseLine", _Line)
         patch.setattr("diloco._learner.data.lease.time", SimpleNamespace(monotonic=lambda: self.cluster.now))
         self._loader, self.budget = loader, options.get("max_tokens", 0)
+        self.shards = options.pop("shards", 1)
+        patch.setattr(_C, "VirtualCluster", partial(_C.VirtualCluster, shards=self.shards))
         self.answers = True  # whether requests about data reach the syncer
         self.spoils: Callable[[int, list[int]], bool] = lambda index, samples: False
         self.visits, self.warnings = Counter[int](), list[str]()

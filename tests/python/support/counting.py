@@ -39,3 +39,20 @@ def missing(counts: Tensor) -> list[int]:
 def repeated(counts: Tensor) -> int:
     """Returns the most repetitions that any part has."""
     return int((counts - 1).clamp(min=0).sum(1).max())
+
+
+class BatchCounter(torch.nn.Module):
+    """Has a weight for each batch that any process of a run trains on, in each of `parts` tensors."""
+
+    def __init__(self, batches: int, parts: int = 4) -> None:
+        super().__init__()
+        self.counts = torch.nn.ParameterList(torch.zeros(batches) for _ in range(parts))
+
+    def forward(self, number: int) -> Tensor:
+        """Returns a loss that moves only the weights of that batch."""
+        return -sum(part[number] for part in self.counts)
+
+
+def batches_in(weights: Mapping[str, Tensor]) -> list[set[int]]:
+    """Returns the numbers of the batches that each part of a BatchCounter has."""
+    return [set(part.nonzero().flatten().tolist()) for _, part in sorted(weights.items())]

@@ -3,6 +3,7 @@
 import threading
 from itertools import chain, islice, repeat
 
+from counting import BatchCounter, batches_in
 from toys import small_model
 
 import diloco
@@ -25,8 +26,9 @@ def attach(learner, loader):
 
 
 class Life:
-    def __init__(self, cleanup, at, name, loader, begin=attach):
-        self.learner = diloco.Learner(small_model(), getattr(at, "endpoint", at), learner_id=name, join_timeout_s=100)
+    def __init__(self, cleanup, at, name, loader, begin=attach, tally=None):
+        self.model, self._tally = BatchCounter(Tally.MOST) if tally else small_model(), tally
+        self.learner = diloco.Learner(self.model, getattr(at, "endpoint", at), learner_id=name, join_timeout_s=100)
         cleanup.callback(self.learner.close, 0.1)
         begin(self.learner, loader)
         self.loader, self.batches = loader, chain.from_iterable(repeat(loader))
@@ -35,6 +37,8 @@ class Life:
         seen = []
         for batch in islice(self.batches, steps):
             seen += (numbers := (batch["id"] if isinstance(batch, dict) else batch).tolist())
+            if self._tally:
+                self._tally.count(self.model, numbers)
             self.learner.step(len(numbers))
             let_replies_arrive()
         return seen
@@ -53,11 +57,32 @@ def written_off(run):
     return shard_status.written_off(run.status())
 
 
-def covered(seen, samples, given_back):
-    """The share of the samples that were trained on before more than 1 % were repeated without need."""
+class Tally:
+    """Finds out from the weights which samples its learners have trained on."""
+
+    MOST = 8192  # batches
+
+    def __init__(self):
+        self._batches = []
+
+    def count(self, model, samples):
+        for part in model.counts:
+            part.data[len(self._batches)] += 1
+        self._batches.append(samples)
+
+    def covered(self, lives, samples):
+        """Stops the learners, and returns the least coverage of any part of the final weights."""
+        for one in lives:
+            one.stop()
+        parts = batches_in(one.model.state_dict())
+        return min(_covered(chain(*(self._batches[at] for at in sorted(part))), samples) for part in parts)
+
+
+def _covered(seen, samples):
+    """Returns the share of the samples that came before more than 1 % were repeated."""
     distinct = set()
     for count, sample in enumerate(seen, 1):
         distinct.add(sample)
-        if count - len(distinct) > 0.01 * samples + given_back:
+        if count - len(distinct) > 0.01 * samples:
             break
     return len(distinct) / samples

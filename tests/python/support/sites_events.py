@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable
@@ -52,6 +53,7 @@ def kill_learner(world: World, dice: Random) -> None:
 def kill_shard(world: World, dice: Random) -> None:
     """It stores in the background, so a version that no learner has adopted yet may go down with it."""
     shard = dice.randrange(SHARDS)
+    world.note_outage(of_one_shard=True)
     kill(world, f"shard {shard}", lambda: world.first.shard(shard))
     world.look()
     for fragment in world.published:
@@ -67,6 +69,20 @@ def fail_script(world: World, dice: Random) -> None:
     world.until(lambda: not learner or site.learner(name) != learner, f"{name} to fail")
 
 
+def fail_all_scripts(world: World, dice: Random) -> None:
+    """No learner is left that could give its state to another."""
+    names = [name for site in world.sites for name in site.learners if name not in world.retired]
+    pids = {world.until(lambda name=name: world.rank(name), f"{name} to train") for name in names}
+    for pid in pids:
+        world.order(f"fail-{pid}")
+    world.until(lambda: pids.isdisjoint(map(world.rank, names)), "all scripts to fail")
+
+
+def cut_for_long(world: World, dice: Random) -> None:
+    """It outlasts max_carry_steps and the site's leases."""
+    unplug(world, dice.choice(world.joined), dice.uniform(12, 20))
+
+
 def cut(world: World, dice: Random) -> None:
     """It lasts less or more than the heartbeat's timeout."""
     unplug(world, dice.choice(world.joined), dice.uniform(1, 8))
@@ -74,6 +90,7 @@ def cut(world: World, dice: Random) -> None:
 
 def unplug(world: World, site: Site, seconds: float) -> None:
     world.tell(f"{site.name} is cut off for {seconds:.1f} s")
+    world.note_outage()
     site.cable.unplug()
     site.cut_until = time.monotonic() + seconds
 
@@ -81,6 +98,8 @@ def unplug(world: World, site: Site, seconds: float) -> None:
 def send(world: World, site: Site, number: signal.Signals, *also: int) -> None:
     world.tell(f"the launcher of {site.name} gets {number.name}")
     site.expected = {-number if number == signal.SIGKILL else 128 + number, *also}
+    if site is world.first:
+        world.note_outage()
     site.launcher.send_signal(number)
     world.await_end(site)
 
@@ -91,6 +110,59 @@ def carry_on(world: World, dice: Random) -> None:
 
 def kill_launcher(world: World, dice: Random) -> None:
     send(world, dice.choice(world.sites), signal.SIGKILL)
+
+
+def power_off(world: World, *sites: Site) -> None:
+    """Kills all their processes at once. The first site is among them, and may lose the versions that it is storing."""
+    world.note_outage()
+    pids = [site.launcher.pid for site in sites] + [pid for site in sites for pid in site.processes()]
+    while pids:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        pids = [pid for site in sites for pid in site.processes()]
+    for site in sites:
+        site.expected = {-signal.SIGKILL}
+    for site in sites:
+        world.await_end(site)
+    world.published = {fragment: steps - 1 for fragment, steps in world.published.items()}
+
+
+def kill_everything(world: World, dice: Random) -> None:
+    power_off(world, *world.sites)
+
+
+def lose_the_state(world: World, dice: Random) -> None:
+    """The learners of the other sites bring the weights back."""
+    world.heal()
+    power_off(world, world.first)
+    shutil.rmtree(world.first.out / "state")
+    world.first.options.pop("from-snapshot", None)
+    world.seen.forgotten_before = len(world.seen.batches)
+
+
+def take_over(world: World, dice: Random) -> None:
+    """The first site is lost, and the others give up on it. It later joins its successor."""
+    world.heal()
+    power_off(world, world.first)
+    for site in world.joined:
+        site.expected = {1}
+        site.launcher.terminate()
+    world.await_end(*world.joined)
+    continue_at(world, dice.choice(world.joined))
+
+
+def move_the_syncer(world: World, dice: Random) -> None:
+    stop_run(world, dice)
+    continue_at(world, dice.choice(world.joined))
+
+
+def continue_at(world: World, heir: Site) -> None:
+    world.until(lambda: all(site.cut_until is None for site in world.sites), "the cuts to end")
+    earlier = len(world.seen.beginnings)
+    world.hand_over(heir)
+    world.heal()
+    world.seen.inherited_steps = sum(steps for _, steps, _ in world.seen.beginnings[earlier:])
 
 
 def signal_launcher(world: World, dice: Random) -> None:
@@ -192,6 +264,7 @@ def spend_budget(world: World, dice: Random) -> None:
     world.order("tokens", world.first.options["max-tokens"] // 100)
     world.await_end(*world.sites)
     world.order("tokens", 0)
+    world.seen.spent.append((world.first.options["max-tokens"], world.counted, world.batches_in_model()))
 
 
 def spend_and_raise_budget(world: World, dice: Random) -> None:
@@ -213,10 +286,22 @@ def false_start(world: World) -> None:
 
 
 # The numbers are the relative frequencies.
-BLOWS: dict[Event, int] = {kill_rank: 2, kill_learner: 2, kill_shard: 3, fail_script: 1, cut: 2}
+BLOWS: dict[Event, int] = {
+    kill_rank: 2,
+    kill_learner: 2,
+    kill_shard: 3,
+    fail_script: 1,
+    fail_all_scripts: 1,
+    cut: 2,
+    cut_for_long: 2,
+}
 TURNS: dict[Event, int] = {
     carry_on: 3,
     kill_launcher: 4,
+    kill_everything: 3,
+    lose_the_state: 2,
+    take_over: 2,
+    move_the_syncer: 1,
     signal_launcher: 3,
     interrupt_a_start: 2,
     stop_site: 2,
@@ -230,13 +315,32 @@ TURNS: dict[Event, int] = {
 LAST_TURNS: dict[Event, int] = {spend_budget: 2, stop_run: 1}
 
 
+# Lives that have shown a fault keep their acts when the tables change.
+KEPT: dict[int, list[list[Event]]] = {
+    11: [
+        [kill_rank, cut, kill_launcher],
+        [signal_while_storage_fails],
+        [kill_shard, cut, finish_learner],
+        [kill_rank, stop_run],
+    ],
+}
+
+
+def has_trainer(seed: int) -> bool:
+    return seed % 4 == 2
+
+
 def draw(seed: int, acts: int = 4) -> list[list[Event]]:
+    if seed in KEPT:
+        return KEPT[seed]
     dice = Random(f"acts {seed}")
 
     def some(table: dict[Event, int], count: int) -> list[Event]:
         return dice.choices(list(table), list(table.values()), k=count)
 
-    return [some(BLOWS, dice.randint(0, 2)) + some(turns, 1) for turns in [TURNS] * (acts - 1) + [LAST_TURNS]]
+    due = list(TURNS)[seed % len(TURNS)]  # so that a row of seeds has the rare ones too
+    tables = [TURNS] * (acts - 2) + [{due: 1}, LAST_TURNS]
+    return [some(BLOWS, dice.randint(0, 2)) + some(turns, 1) for turns in tables]
 
 
 def live(seed: int, folder: Path) -> Evidence:
@@ -245,7 +349,7 @@ def live(seed: int, folder: Path) -> Evidence:
     dice, acts = Random(seed), draw(seed)
     shapes = [(1, 2), (2, 1), (1, 1)][: dice.choice([2, 3])]
     with ExitStack() as stack, suppress(BrokenOff):
-        world = World(folder, dice.sample(shapes, len(shapes)), stack)
+        world = World(folder, dice.sample(shapes, len(shapes)), stack, has_trainer(seed))
         stack.callback(world.close)
         if any(stop_run_without_a_site in act for act in acts):
             world.first.options["stop-s"] = 8  # It waits five times as long for that site.
@@ -255,10 +359,14 @@ def live(seed: int, folder: Path) -> Evidence:
             world.heal()
             if violations(world.seen):
                 raise BrokenOff
+            if act is acts[-1]:
+                world.read_lost_samples()
             world.command(dice.choice(world.sites), "status")
             for event in act:
                 world.pass_time(dice.choice([0, dice.random()]))
                 world.tell(f"-- {event.__name__}")
                 event(world, Random(dice.random()))
+        world.end_outages()
+        world.seen.parts = world.batches_in_model()
         world.seen.audit = audit.audit_files([site.out for site in world.sites])
     return world.seen

@@ -1,36 +1,31 @@
-"""What the sites of sites_world.py train: the tiny language model of `diloco chaos`, under FSDP2 in an island.
+"""What the sites of sites_world.py train: a model that counts its batches, in a loop or in a Hugging Face Trainer.
 
-Each rank appends what it does to notes.jsonl, and the test steers it through files in orders/.
+Each rank appends what it does to notes.jsonl and batches.jsonl, and the test steers it through files in orders/.
 """
 
 import json
 import os
+import sys
 import time
-from itertools import chain, repeat
 from pathlib import Path
 
 import torch
+from counting import BatchCounter
 from torch import distributed
 
 import diloco
-from diloco._tools.chaos import job
-from diloco._tools.workload.model import ByteModel, loss_of
+from diloco._learner.data.order import permutation
 
 NAME, RANK, ISLAND = os.environ["DILOCO_LEARNER_ID"], int(os.environ["RANK"]), os.environ["WORLD_SIZE"] != "1"
 PAUSE_S = 0.05  # It leaves the cores to the launchers.
+BATCHES, BATCH, TOKENS = 40_000, 2, 256
+SAMPLES = permutation(BATCHES * BATCH, 0).argsort().tolist()  # Each is its own position in the shuffled epoch.
+RATE, FINAL = 0.01, 0.5
 
 
-def note(event: str) -> None:
-    with open("notes.jsonl", "a") as notes:
-        notes.write(json.dumps({"event": event, "learner": NAME, "rank": RANK, "pid": os.getpid()}) + "\n")
-
-
-def note_batch(samples: list[int]) -> None:
-    stats = optimizer.stats()
-    row = {"life": stats["incarnation"], "step": stats["steps"], "timeline": os.environ["DILOCO_RUN_ID"]}
-    merges = stats["contributions_merged"] if RANK == 0 and stats["state"] == "training" else None
-    with open("batches.jsonl", "a") as batches:
-        batches.write(json.dumps(row | {"event": "batch", "merges": merges, "samples": samples}) + "\n")
+def note(event: str, file: str = "notes.jsonl", **more: object) -> None:
+    with open(file, "a") as notes:
+        notes.write(json.dumps({"event": event, "learner": NAME, "rank": RANK, "pid": os.getpid()} | more) + "\n")
 
 
 def order(name: str) -> int:
@@ -46,33 +41,65 @@ def fail_if_ordered() -> None:
         raise RuntimeError("the test has ordered this error")
 
 
-model = ByteModel(width=8, blocks=1, heads=1) if order("mistake") else job.make_model(0)
-if ISLAND:
+class Model(BatchCounter):
+    steps = 0
+
+    def forward(self, input_ids: torch.Tensor, samples: torch.Tensor) -> dict[str, torch.Tensor]:
+        fail_if_ordered()
+        if not self.steps:
+            note("trains")
+        self.steps += 1
+        with open("numbers", "ab", buffering=0) as numbers:
+            numbers.write(b".")
+            number = numbers.tell() - 1
+        scheduled = round(order("budget") * (1 - adam.param_groups[0]["lr"] / RATE) / (1 - FINAL))
+        facts = {"number": number, "samples": samples.tolist(), "tokens": input_ids.numel(), "scheduled": scheduled}
+        note("batch", "batches.jsonl", **facts)
+        time.sleep(PAUSE_S)
+        return {"loss": super().forward(number)}
+
+
+def collate(samples: list[int]) -> dict[str, torch.Tensor]:
+    return {"input_ids": torch.zeros(1).expand(1, order("tokens") or TOKENS), "samples": torch.tensor(samples)}
+
+
+def train_in_a_loop() -> None:
+    loader = diloco.data.ShareLoader(SAMPLES, diloco.data.share(), BATCH, collate_fn=collate)
+    optimizer = diloco.DiLoCoOptimizer(adam, model)
+    schedule = diloco.ProgressLR(optimizer, 0, "linear", FINAL)
+    optimizer.recover(data=loader)
+    for batch in loader:
+        if optimizer.finished or order(f"finish-{os.getpid()}"):
+            break
+        optimizer.zero_grad()
+        model(**batch)["loss"].backward()
+        optimizer.add_tokens(batch["input_ids"].numel())
+        optimizer.step()
+        schedule.step()
+    optimizer.close(finish=True)
+
+
+def train_in_a_trainer() -> None:
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Finish(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop |= bool(order(f"finish-{os.getpid()}"))
+
+    schedule = {"lr_scheduler_type": "polynomial", "lr_scheduler_kwargs": {"lr_end": FINAL * RATE}}
+    plain = {"use_cpu": True, "disable_tqdm": True, "save_strategy": "no", "remove_unused_columns": False}
+    arguments = TrainingArguments("out", per_device_train_batch_size=BATCH, seed=0, **schedule, **plain)
+    Trainer(model, arguments, collate, SAMPLES, callbacks=[Finish()], optimizers=(adam, None)).train()
+
+
+model, has_trainer = Model(BATCHES - order("mistake")), "trainer" in sys.argv
+if ISLAND and not has_trainer:
     from torch.distributed.fsdp import fully_shard
 
     distributed.init_process_group("gloo")
     fully_shard(model)
-text = torch.frombuffer(bytearray(Path(os.__file__).read_bytes()), dtype=torch.uint8).long()
-rows = text.unfold(0, job.CONTEXT + 1, 1)
-loader = diloco.data.ShareLoader(range(10**8), diloco.data.share(), batch_size=8, shuffle=False)
-optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), lr=job.LEARNING_RATE), model)
-optimizer.recover(data=loader)
-
-for step, samples in enumerate(chain.from_iterable(repeat(loader))):
-    fail_if_ordered()
-    if optimizer.finished or order(f"finish-{os.getpid()}"):
-        break
-    if step == 0:
-        note("trains")
-    note_batch(samples.tolist())
-    batch = rows[samples * 7919 % len(rows)]
-    optimizer.zero_grad()
-    loss_of(model, batch[:, :-1], batch[:, 1:]).backward()
-    optimizer.add_tokens(order("tokens") or len(batch) * job.CONTEXT)
-    optimizer.step()
-    time.sleep(PAUSE_S)
-
-optimizer.close(finish=True)
+adam = torch.optim.Adam(model.parameters(), RATE, betas=(0.0, 0.0))  # A momentum would bring dropped batches back.
+train_in_a_trainer() if has_trainer else train_in_a_loop()
 note("finished")
 for _ in range(10 * order("afterwork")):  # It is as idle as a script that waits for a service.
     time.sleep(0.1)

@@ -16,17 +16,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from counting import batches_in
 from launch import SUPPORT, forks
+from safetensors.torch import load_file
 from sites_rules import FIRST, Ending, Evidence, Steps
 
 from diloco._model.native import _C
-from diloco._tools.chaos import job
 from diloco._tools.weights_file import write_safetensors
 from diloco._tools.workload.tail import Tail
 from diloco.testing import Host, Link, Process, connect
 
 SHARDS = 2
-HANG_S = 8
+SETTINGS = 'num_fragments = 4\nweights = "equal"\n'  # Beside the large last steps, others would be rounded away.
+HANG_S, STOP_S = 8, 30
 PATIENCE_S = 200.0
 
 
@@ -87,7 +89,8 @@ def checksum(file: Path) -> str:
 class World:
     """`shapes` has the learners and ranks of each site. A third site reaches the first through a SOCKS proxy."""
 
-    def __init__(self, folder: Path, shapes: list[tuple[int, int]], stack: ExitStack) -> None:
+    def __init__(self, folder: Path, shapes: list[tuple[int, int]], stack: ExitStack, has_trainer: bool) -> None:
+        self._script = ["--trainer"] * has_trainer + [SUPPORT / "sites_script.py"] + ["trainer"] * has_trainer
         self.folder, self._stack, self._began = folder, stack, time.monotonic()
         self.seen, self.sites = Evidence(), []
         self.retired: set[str] = set()  # learners whose loops have ended before the budget
@@ -95,29 +98,57 @@ class World:
         self.shard_of: dict[int, int] = {}  # by fragment
         self._merges: Counter[tuple[int, int]] = Counter()  # by the pid of a learner's rank 0, and by shard
         self._pids: dict[str, int] = {}  # by incarnation
+        self.counted = 0  # the run's tokens when it last ended
+        self._open_outages: list[tuple[list[range], int]] = []
         self._notes = Tail(folder / "notes.jsonl")
         self._batches = Tail(folder / "batches.jsonl")
         (folder / "orders").mkdir()
-        for name, (learners, ranks) in zip((FIRST, "lyon", "oslo"), shapes, strict=False):
-            ids = [f"{name}.learner-{index}".removeprefix(f"{FIRST}.") for index in range(learners)]
-            options = {"learners": learners, "ranks": ranks, "gpus": 0, "hang-s": HANG_S, "stop-s": 30, "out": name}
+        for name, (learners, ranks) in zip(("paris", "lyon", "oslo"), shapes, strict=False):
+            ids = [f"{name}.learner-{index}".removeprefix("paris.") for index in range(learners)]
+            options = {"learners": learners, "ranks": ranks, "gpus": 0, "hang-s": HANG_S, "stop-s": STOP_S, "out": name}
             self.sites.append(Site(name, ids, ranks, folder / name, stack.enter_context(Host(name)), options))
         self.first, *self.joined = self.sites
         self._connect()
+        (folder / "settings.toml").write_text(SETTINGS)
         self.first.options |= {"preset": "pretrain", "shards": SHARDS, "max-tokens": 10**8}
-        self.first.options["setting"] = f"num_fragments={job.FRAGMENTS}"
+        self.first.options["config"] = "settings.toml"
         self.follow_new_logs()
 
     def _connect(self) -> None:
         for site in self.joined:
             site.cable = self._stack.enter_context(connect(site.host, self.first.host))
             site.options["join"] = f"{site.name}.invite"
+            site.options.pop("proxy", None)
+            (self.folder / site.options["join"]).unlink(missing_ok=True)
         public = self.joined[0].cable.address(self.first.host)
         self.first.options["listen"] = f"{public}:0"
         for site in self.joined[1:]:
             site.host.run("ip", "route", "add", public, "dev", site.cable.device(site.host))
             proxy = self._start(site, SUPPORT / "socks_proxy.py", "127.0.0.1", public)
             site.options["proxy"] = proxy.wait_line(":", stream="stdout")
+
+    def hand_over(self, heir: Site) -> None:
+        """Gives all sites the commands with which `heir` takes the run over. The settings come from its copy."""
+        of_first = {name: self.first.options[name] for name in ("shards", "max-tokens", "stop-s")}
+        for site in self.sites:
+            site.options = {name: site.options[name] for name in ("learners", "ranks", "gpus", "hang-s", "out")}
+            site.options["stop-s"] = STOP_S
+            site.learners = [f"{site.name}.learner-{index}" for index in range(len(site.learners))]
+        self.first, self.joined = heir, [site for site in self.sites if site is not heir]
+        self._connect()
+        heir.options |= of_first | {"take-over": None}
+        self.retired, self.seen.went_back = set(), False
+        self.seen.notes.append({"event": "renewed"})
+        self.follow_new_logs()
+
+    def note_outage(self, of_one_shard: bool = False) -> None:
+        kinds = [self.seen.outages] + [self.seen.shard_outages] * of_one_shard
+        self._open_outages += [(kind, len(self.seen.batches)) for kind in kinds]
+
+    def end_outages(self) -> None:
+        while self._open_outages:
+            kind, start = self._open_outages.pop()
+            kind.append(range(start, len(self.seen.batches)))
 
     def follow_new_logs(self) -> None:
         self._logs = [Tail(self.first.out / f"events-{shard}.jsonl") for shard in range(SHARDS)]
@@ -146,8 +177,9 @@ class World:
         self.tell(f"{site.name} is launched")
         site.expected, site.trained, site.script_failed_late = set(), False, False
         site.inherited = {name: site.written_at(name) for name in ("address", "model.safetensors", "result.json")}
-        options = (f"--{name}={value}" for name, value in site.options.items())
-        words = "-m", "diloco", "launch", *options, SUPPORT / "sites_script.py"
+        self.order("budget", self.first.options["max-tokens"])
+        options = (f"--{name}={value}".removesuffix("=None") for name, value in site.options.items())
+        words = "-m", "diloco", "launch", *options, *self._script
         site.launcher = self._start(site, *words, LAUNCHED_AT=str(site.out))
 
     def close(self) -> None:
@@ -183,12 +215,31 @@ class World:
                 self.command(self.first, "invite", site.name)
             if not site.launcher:
                 self.launch(site)
-        before = self._merges.copy()
+        before, start = self._merges.copy(), len(self.seen.batches)
         for site in self.sites:
             for name in sorted(set(site.learners) - self.retired):
                 self.until(lambda name=name: self._is_merged(name, before), f"{name} to be merged")
             site.trained = True
+        self.seen.recoveries.append(range(start, len(self.seen.batches)))
+        self.end_outages()
         self.tell("all sites train")
+
+    def read_lost_samples(self) -> None:
+        """Returns when the run has read, without a gap, as many samples as it has begun so far."""
+        begun = len({sample for row in self.seen.batches for sample in row["samples"]})
+        self.until(
+            lambda: (read := self._read())[:1] == [0] and read[1] >= begun, f"the first {begun} samples to be read"
+        )
+
+    def _read(self) -> list[int]:
+        """Returns the spans of samples that the stored run counts as read."""
+        with suppress(FileNotFoundError, LookupError):
+            stored = json.loads((self.first.out / f"state/shard-0-of-{SHARDS}/manifest.json").read_text())
+            return json.loads(stored["manifest"]["data"])["datasets"][0]["read"]
+        return []
+
+    def batches_in_model(self) -> list[set[int]]:
+        return batches_in(load_file(self.first.out / "model.safetensors"))
 
     def _is_merged(self, learner: str, before: Counter[tuple[int, int]]) -> bool:
         """A learner that is about to end may still get one contribution into each fragment."""
@@ -199,7 +250,8 @@ class World:
         for site in sites:
             self.until(lambda site=site: not site.launcher, f"{site.name} to end")
         if len(sites) == len(self.sites):
-            self.seen.joint_endings.append({end.site: end for end in self.seen.endings})
+            last = {end.site: end for end in self.seen.endings}
+            self.seen.joint_endings.append({FIRST: last.pop(self.first.name), **last})
 
     def pass_time(self, seconds: float) -> None:
         end = time.monotonic() + seconds
@@ -236,6 +288,8 @@ class World:
             self._pids[event["incarnation"]] = event["pid"]
         elif event["event"] == "merge":
             self._merges.update((self._pids[member["incarnation"]], shard) for member in event["members"])
+        elif event["event"] == "end":
+            self.counted = event["tokens"]
         elif event["event"] in ("init", "published"):
             fragment, steps = event["fragment"], event["version"][1]
             if event["event"] == "init":
@@ -256,11 +310,7 @@ class World:
         if site is self.first and end.status >= 0:
             end.published = dict(self.published)
             end.stored, end.stored_model = self.stored()
-            for file in site.out.glob("state/shard-0-*/manifest.json"):
-                for dataset in json.loads(json.loads(file.read_text())["manifest"].get("data", "{}")).get(
-                    "datasets", ()
-                ):
-                    self.seen.read = dataset["read"]
+            self.seen.read = self._read()
         self.tell(f"{site.name} has ended with status {end.status}")
         self.seen.endings.append(end)
         self._keep_output(site)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from matplotlib.image import imread
 from demo_record import FRAGMENTS, good_record
 
 from diloco._tools.demo import checks, picture, report, table
@@ -105,6 +106,7 @@ def test_the_picture_shows_both_baselines() -> None:
 
 def test_the_picture_of_an_empty_run_is_drawn(tmp_path: Path) -> None:
     picture.draw(Record(seed=0, steps=60), str(tmp_path / "picture.png"))
+    assert imread(tmp_path / "picture.png")[..., :3].std() > 0
 
 
 def test_plain_lines_have_no_control_codes(capsys: pytest.CaptureFixture[str]) -> None:

@@ -49,6 +49,25 @@ bool Adoptions::wants_adoption(FragmentId p) const {
   return adopts_on_schedule(fragment);  // in lockstep the adoption step is the scheduled one
 }
 
+// Whether a fragment's work since that step is too old to keep. The work of an outage stays if any fragment delivers it, and its age
+// then counts from the end of the outage.
+bool Adoptions::exceeds_carry(std::uint64_t from_steps, std::uint64_t back_at_step) const {
+  const auto is_old = [this](std::uint64_t step) { return steps() - step > settings().carry_limit_steps(); };
+  const auto delivers = [&](const LearnerFragment& one) { return one.pull || !is_old(one.ledger.sent_steps()); };
+  return is_old(from_steps) && (is_old(back_at_step) || std::ranges::none_of(fragments_, delivers));
+}
+
+// The run trains dropped work again, so a fragment that kept it would have it twice.
+void Adoptions::drop_in_all_fragments() {
+  for (LearnerFragment& fragment : fragments_) {
+    if (!fragment.readopt && !fragment.adopted.none()) fragment.readopt = DiscardReason::kCarryLimit;
+  }
+  if (std::exchange(said_carry_limit_, true)) return;
+  log(LogLevel::kInfo, fmt::format("work that stayed unmerged for more than max_carry_steps = {} is dropped. "
+                                   "stats()[\"discarded\"] counts this and later cases",
+                                   settings().carry_limit_steps()));
+}
+
 AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   const LearnerFragment& fragment = fragments_[p];
   AdoptPlan how;
@@ -74,19 +93,19 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   // done on them meanwhile stays, whatever the formula, and is not too old however much it is.
   const bool new_life = image.version.epoch > fragment.adopted.epoch;
   const bool renamed = new_life && image.version.n == fragment.adopted.n && settings().mode == Mode::kDecoupled;
-  // The run has not moved on without this learner, however long its round took on a slow link.
-  const bool in_step = settings().max_carry_steps == 0 && how.merged && !new_life && image.version.n == fragment.adopted.n + 1;
+  // The run has not moved on without this learner, however long its round took on a slow link or over a restart of the syncer.
+  const bool in_step = settings().max_carry_steps == 0 && (how.merged || new_life) && image.version.n == fragment.adopted.n + 1;
   if (fragment.readopt) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = fragment.readopt;
-    how.reset = true;
+    how.reset = fragment.is_poisoned();
   } else if (renamed) {
     how.formula = AdoptFormula::kRebase;
   } else if (how.formula == AdoptFormula::kOverwrite) {
     how.drop = DiscardReason::kOverwritten;
   } else if (how.formula == AdoptFormula::kBlend) {
     how.drop = DiscardReason::kBlended;
-  } else if (!fragment.adopted.none() && !in_step && steps() - from_steps > settings().carry_limit_steps()) {
+  } else if (!fragment.adopted.none() && !in_step && exceeds_carry(from_steps, new_life ? steps() : links_.of(p).back_at_step)) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = DiscardReason::kCarryLimit;
   }
@@ -146,16 +165,11 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
       [&](const SentImage& sent) { return (sent.gone && sent.staged.to <= merged_to) || sent.staged.base.epoch < image.version.epoch; });
   // What the old life held went down with it.
   if (image.version.epoch > fragment.adopted.epoch) fragments_.discard(fragments_[p].ledger.shrink_limbo(DiscardReason::kOverwritten));
-  if (how.drop == DiscardReason::kCarryLimit && !std::exchange(said_carry_limit_, true)) {
-    log(LogLevel::kInfo, fmt::format("fragment {}: work that stayed unmerged for more than max_carry_steps = {} is dropped. "
-                                     "stats()[\"discarded\"] counts this and later cases",
-                                     p, settings().carry_limit_steps()));
-  }
-  if (how.drop) fragments_.drop_local_work(p, *how.drop);
-  if (how.reset) {
-    fragment.readopt.reset();
-    staging_.forget_poison();
-  }
+  if (how.drop == DiscardReason::kCarryLimit && !fragment.readopt) drop_in_all_fragments();
+  if (how.drop) drop(p, *how.drop, how.reset);
+  links_.of(p).merged_to = fragments_.merged_to(links_.of(p));
+  // A restarted syncer asks for nothing until it has chosen its weights, so the outage lasts until now.
+  if (image.version.epoch > fragment.adopted.epoch) links_.of(p).back_at_step = steps();
   fragment.staged.reset();
   fragment.merged_table = image.merged;
   fragment.adopted = image.version;
@@ -168,18 +182,23 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
   emit(std::move(action));
 }
 
-// The local values are poison: take the anchor again, with fresh inner state.
-void Adoptions::readopt(FragmentId p) {
+// An island's plan may be older than a verdict, which then still needs its `reset` of the inner state.
+void Adoptions::drop(FragmentId p, DiscardReason reason, bool reset) {
+  fragments_.drop_local_work(p, reason);
+  if (reset || fragments_[p].readopt == DiscardReason::kCarryLimit) fragments_[p].readopt.reset();
+  if (reset) staging_.forget_poison();
+}
+
+// Takes the anchor again, because the local values are poison or too old.
+void Adoptions::readopt(FragmentId p, bool reset) {
   LearnerFragment& fragment = fragments_[p];
-  fragments_.drop_local_work(p, *fragment.readopt);
-  fragment.readopt.reset();
-  staging_.forget_poison();
+  drop(p, *fragment.readopt, reset);
   fragment.adopting = true;
   AdoptFragment action;
   action.fragment = p;
   action.version = fragment.adopted;
   action.formula = AdoptFormula::kOverwrite;
-  action.reset_inner_state = true;
+  action.reset_inner_state = reset;
   emit(std::move(action));
 }
 
@@ -192,8 +211,14 @@ void Adoptions::adopt_ready(bool at_once) {
       prepare(p, *fragment.ready, adoption_of(p, *fragment.ready));
     else if (wanted && !fragment.staging)
       adopt(p);
-    else if (fragment.readopt && !fragment.anchor_sending && !fragment.staging)
-      readopt(p);
+  }
+  readopt_due();
+}
+
+void Adoptions::readopt_due() {
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    const LearnerFragment& fragment = fragments_[p];
+    if (fragment.readopt && !fragment.adopting && !fragment.anchor_sending && !fragment.staging) readopt(p, fragment.is_poisoned());
   }
 }
 

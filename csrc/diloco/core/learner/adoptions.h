@@ -20,12 +20,16 @@ class Adoptions : Component {
   void adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan& how);
   bool announces(FragmentId p) const;  // its adoption is announced one boundary ahead
   void prepare(FragmentId p, const ReadyImage& image, const AdoptPlan& how);
-  void readopt(FragmentId p);
+  void readopt(FragmentId p, bool reset);
+  void readopt_due();
   void adopt_ready(bool at_once);
   void on_adopts_done();
   std::uint64_t count() const { return count_; }
 
  private:
+  bool exceeds_carry(std::uint64_t from_steps, std::uint64_t back_at_step) const;
+  void drop_in_all_fragments();
+  void drop(FragmentId p, DiscardReason reason, bool reset);
   AdoptFragment action_of(FragmentId p, const ReadyImage& image, const AdoptPlan& how) const;
 
   Staging& staging_;

@@ -58,6 +58,7 @@ void Boundaries::on_recheck() {
     if (fragment.pull && !fragment.staging) staging_.stage(p);
     if (!fragment.staging && !fragment.adopting && adoptions_.wants_adoption(p)) adoptions_.adopt(p);
   }
+  if (context().finish_by()) adoptions_.readopt_due();
 }
 
 std::string Boundaries::holding_for() const {

@@ -2,7 +2,17 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+
 namespace diloco::learner_core {
+
+std::uint64_t FragmentTable::merged_to(const ShardLink& link) const {
+  std::uint64_t least = tokens();
+  for (FragmentId p = 0; p < model_.plan()->cycle(); ++p) {
+    if (links_.owns(link, p)) least = std::min(least, fragments_[p].ledger.merged_to());
+  }
+  return least;
+}
 
 void FragmentTable::take_plan(const Welcome& welcome) {
   model_.say_alone(welcome);

@@ -25,6 +25,7 @@ struct LearnerFragment : HeldVersions {
   explicit LearnerFragment(FragmentId p) : ledger(p) {}
   // Of the weights that it will hold until it is sent others. It is 0 while others are still waiting to be adopted.
   Digest lasting_digest() const { return (ready && ready->digest != digest) || (pending && pending->digest != digest) ? 0 : digest; }
+  bool is_poisoned() const { return readopt && readopt != DiscardReason::kCarryLimit; }
 
   TokenLedger ledger;
   Digest digest = 0;         // of the adopted version, as the syncer said
@@ -50,6 +51,8 @@ class FragmentTable : InContext {
   std::size_t size() const { return fragments_.size(); }
   auto begin() { return fragments_.begin(); }
   auto end() { return fragments_.end(); }
+  // Returns the token up to which all fragments of that shard have come back merged.
+  std::uint64_t merged_to(const ShardLink& link) const;
   void take_plan(const Welcome& welcome);
   void discard(const TokenLedger::Discards& discards);
   void drop_local_work(FragmentId p, DiscardReason reason);

@@ -27,7 +27,7 @@ IslandOrders IslandLead::orders(bool plan_known) {
       order.adopt = fragment.pending->version;
       order.prepare = adoptions_.announces(p) && (order.stage || fragment.prepared_step != steps());
     } else if (fragment.readopt && !fragment.anchor_sending) {
-      fragment.ordered = AdoptPlan{AdoptFormula::kOverwrite, {}, fragment.readopt, true, true};
+      fragment.ordered = AdoptPlan{AdoptFormula::kOverwrite, {}, fragment.readopt, fragment.is_poisoned(), true};
       order.back = true;
     }
     if (const auto& how = fragment.ordered) {
@@ -83,7 +83,7 @@ void IslandLead::adopt_planned() {
     const auto how = std::exchange(fragments_[p].ordered, std::nullopt);
     if (!how || !plan_now->go(p)) continue;
     if (how->back) {
-      adoptions_.readopt(p);
+      adoptions_.readopt(p, how->reset);
     } else if (plan_now->orders.fragments[p].prepare) {
       adoptions_.prepare(p, *fragments_[p].pending, *how);
     } else {

@@ -23,6 +23,9 @@ void Leaving::on_finish(const FinishEvent& event) {
 void Leaving::on_finish_ack(ShardLink& link, const ChannelFrame& frame) {
   if (!context().finish_by() || frame.header.offset != steps()) return;  // it is not about all the work there is
   link.let_go = true;
+  for (auto& other : links_) {
+    if (&other != &link) links_.report(other);  // They learn that this shard lacks nothing.
+  }
   if ((frame.header.flags & kFinishSettled) == 0) return;
   link.settled.emplace(reinterpret_cast<const char*>(frame.payload.data()), frame.payload.size());
   if ((frame.header.flags & kFinishRunEnded) == 0) return;

@@ -43,7 +43,12 @@ void LinkTable::send(ShardLink& link, Channel channel, const Header& header, std
 void LinkTable::report(ShardLink& link) {
   if (!link.up()) return;
   std::erase_if(link.unreported, [&](const Adopted& one) { return !serves(link, one.fragment); });  // of another session
-  send(link, Channel::kControl, {.type = MessageType::kStep}, encode(Step{clock(), steps(), tokens(), link.unreported}));
+  std::uint64_t others_lack = 0;
+  for (const ShardLink& other : links_) {
+    if (&other != &link && !other.let_go) others_lack = std::max(others_lack, tokens() - other.merged_to);
+  }
+  send(link, Channel::kControl, {.type = MessageType::kStep, .offset = others_lack},
+       encode(Step{clock(), steps(), tokens(), link.unreported}));
   link.unreported.clear();
 }
 

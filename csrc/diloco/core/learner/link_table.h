@@ -26,6 +26,8 @@ struct ShardLink {
   bool told_away = false, told_stale = false;
   bool ever_joined = false;
   std::uint64_t reconnects = 0;
+  std::uint64_t heard_at_step = 0, back_at_step = 0;  // of the last frame, and of the last one that ended an outage
+  std::uint64_t merged_to = 0;                        // in all of the shard's fragments
 
   SessionId session = 0;        // 0: not WELCOMEd since the last loss
   std::uint32_t fragments = 0;  // of the last WELCOME's plan; a syncer without state may have fewer than are known here

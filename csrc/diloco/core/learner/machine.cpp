@@ -137,6 +137,7 @@ void Machine::on_frame(const ChannelFrame& frame) {
   // A restarted syncer learns the run's tokens with the weights, which can overtake its heartbeat. Later, bulk frames may be outdated.
   if (frame.channel == Channel::kControl || (header.type == MessageType::kBegin && steps() == 0))
     context().hear_progress(link.shard, header);
+  if (steps() - std::exchange(link.heard_at_step, steps()) > settings().sync_every) link.back_at_step = steps();
   on_message(link, frame);
 }
 

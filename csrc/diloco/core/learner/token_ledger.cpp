@@ -12,6 +12,8 @@ TokenLedger::Discards TokenLedger::begin_at(std::uint64_t tokens, std::uint64_t 
   return out;
 }
 
+std::uint64_t TokenLedger::sent_steps() const { return std::max(from_steps_, sent_.empty() ? 0 : sent_.back().steps_at_to); }
+
 void TokenLedger::copy_has_left(std::uint64_t tag) {
   constexpr std::ptrdiff_t kKept = 2;  // the one that the syncer holds, and the one that may replace it
   for (SentImage& copy : sent_) copy.gone = copy.gone || copy.tag == tag;

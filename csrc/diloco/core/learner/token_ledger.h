@@ -42,6 +42,8 @@ class TokenLedger {
   bool in_limbo() const { return limbo_from_ < limbo_to_; }
   const ConstBufferPtr& residual() const { return residual_; }  // error feedback: what merged copies have left out; null: nothing
   const std::vector<SentImage>& sent() const { return sent_; }
+  // Returns the step up to which the work is settled or sent.
+  std::uint64_t sent_steps() const;
   // The sent copy of the work from from() to `to`; null if there is none.
   const SentImage* copy_until(std::uint64_t to) const { return copy_of(from_, to); }
 

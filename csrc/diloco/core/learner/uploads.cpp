@@ -46,7 +46,7 @@ void Uploads::on_verdict(const Verdict& verdict) {
 void Uploads::answer(FragmentId p) {
   LearnerFragment& fragment = fragments_[p];
   ShardLink& link = links_.of(p);
-  if (!fragment.pull || !fragment.staged || !link.up() || fragment.adopting) return;
+  if (!fragment.pull || !fragment.staged || !link.up() || fragment.adopting || fragment.readopt == DiscardReason::kCarryLimit) return;
   const Staged staged = *std::exchange(fragment.staged, std::nullopt);
   Begin begin = contribution_for(*fragment.pull, staged.base, staged.steps);
   begin.from = staged.from;

@@ -62,7 +62,10 @@ Budget::Doubt Budget::check_tokens(Incarnation incarnation, const Hello& hello, 
   for (const std::uint64_t step : {increase(hello.largest_step, tokens) / other_steps, hello.largest_step}) {
     const bool may_be_new = step <= increase(counted, tokens);
     const std::string why = sizes.doubt(step, settings(), invited);
-    if (may_be_new && !why.empty()) return doubt(hello.learner_id, std::max(step, hello.largest_step), why);
+    if (may_be_new && !why.empty()) {
+      const bool is_slip = !invited && increase(counted, tokens) / 2 < hello.largest_step;
+      return doubt(hello.learner_id, std::max(step, hello.largest_step), why, is_slip);
+    }
     sizes.believe(step);
   }
   sizes_ = sizes;
@@ -76,7 +79,9 @@ Budget::Doubt Budget::check_tokens(Session& session, const Step& step) {
   RisingSteps& own = session.budget.steps_;
   own.add(tokens);
   const std::string& learner = session.account->learner;
-  if (const auto why = sizes_.doubt(tokens, settings(), session.account->invited); !why.empty()) return doubt(learner, tokens, why);
+  if (const auto why = sizes_.doubt(tokens, settings(), session.account->invited); !why.empty()) {
+    return doubt(learner, tokens, why, !session.account->invited && session.account->miscounted_to == 0);
+  }
   if (const auto why = sizes_.doubt_rise(tokens, settings(), own); !why.empty() && !is_alone(learner)) {
     return {doubt(learner, tokens, why).why, true};
   }
@@ -108,13 +113,16 @@ bool Budget::is_alone(const std::string& learner) const {
          std::ranges::all_of(ledger_.accounts(), [&](const auto& entry) { return entry.second.learner == learner; });
 }
 
-Budget::Doubt Budget::doubt(const std::string& learner, std::uint64_t tokens, const std::string& why) const {
+// A large count spoils the learner's own schedule. It survives one such slip, unless that makes it take the budget for spent.
+Budget::Doubt Budget::doubt(const std::string& learner, std::uint64_t tokens, const std::string& why, bool is_slip) const {
   constexpr std::uint64_t kHarmlessPart = 100, kSafeToSum = std::uint64_t{1} << 48;
   if (why.empty()) return {};
+  const std::uint64_t budget = settings().max_tokens, harmless = budget / kHarmlessPart;
+  const std::uint64_t bearable = std::max(harmless, is_slip ? increase(context().counted().tokens, budget - harmless) : 0);
   return {fmt::format("learner '{}' has counted {} tokens for one step; {}. Count only the tokens of the step itself, or "
                       "set the syncer's max_tokens_per_step to the largest real step",
                       learner, tokens, why),
-          tokens > kSafeToSum || (settings().max_tokens > 0 && tokens > settings().max_tokens / kHarmlessPart)};
+          tokens > kSafeToSum || (budget > 0 && tokens > bearable)};
 }
 
 }  // namespace diloco::syncer_core

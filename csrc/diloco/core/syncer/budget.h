@@ -33,7 +33,7 @@ class Budget : InContext {
   bool is_leap(std::uint64_t tokens) const { return sizes_.is_leap(tokens, settings()); }
 
  private:
-  Doubt doubt(const std::string& learner, std::uint64_t tokens, const std::string& why) const;
+  Doubt doubt(const std::string& learner, std::uint64_t tokens, const std::string& why, bool is_slip = false) const;
   bool is_alone(const std::string& learner) const;
 
   Ledger& ledger_;

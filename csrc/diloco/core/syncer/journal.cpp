@@ -17,6 +17,12 @@ SampleSpans numbers_of_marks(const Batch& batch) {
   return numbers;
 }
 
+std::size_t bytes_of(const Batch& batch) {
+  std::size_t sum = sizeof(Batch) + (batch.read.size() * sizeof(std::uint64_t));
+  for (const Mark& mark : batch.marks) sum += sizeof(Mark) + mark.state.size() + mark.name.size();
+  return sum;
+}
+
 }  // namespace
 
 void Retries::count(const SampleSpans& samples, bool refused) {
@@ -36,17 +42,20 @@ SampleSpans Retries::used_up_among(const SampleSpans& samples, bool refused) con
   return samples.without(refused ? retried.without(refused_) : retried);
 }
 
-void Journal::take(const Lease& report, bool room) {
-  if (report.rewinds < rewinds || report.after > heard) return;
+std::size_t Journal::take(const Lease& report, bool room) {
+  if (report.rewinds < rewinds || report.after > heard) return 0;
   if (report.rewinds > rewinds) batches.clear();  // The stored record is older than that rewind.
   rewinds = report.rewinds;
+  std::size_t gained = 0;
   for (const Batch& batch : report.batches) {
     if (batch.id <= heard) continue;
     heard = batch.id;
     for (Mark& mark : batches.emplace_back(batch).marks) {
       if (!room) mark.state = std::string();
     }
+    gained += bytes_of(batches.back());
   }
+  return gained;
 }
 
 bool Journal::settle(const TokenFates& fates, Retries& retries, const Visit& read) {
@@ -88,10 +97,7 @@ void Journal::for_each_expected(const TokenFates& fates, const Visit& visit) con
 
 std::size_t Journal::bytes() const {
   std::size_t sum = sizeof(Journal);
-  for (const Batch& batch : batches) {
-    sum += sizeof(Batch) + (batch.read.size() * sizeof(std::uint64_t));
-    for (const Mark& mark : batch.marks) sum += sizeof(Mark) + mark.state.size() + mark.name.size();
-  }
+  for (const Batch& batch : batches) sum += bytes_of(batch);
   return sum;
 }
 

@@ -36,8 +36,8 @@ struct Journal {
   std::uint64_t heard = 0, rewinds = 0;
   std::deque<Batch> batches = {};
 
-  // Appends the batches that are new. Without `room`, it leaves out their states.
-  void take(const Lease& report, bool room);
+  // Appends the batches that are new. Without `room`, it leaves out their states. Returns the bytes that it has gained.
+  std::size_t take(const Lease& report, bool room);
   // Removes the batches whose fate is final, and visits what is read for good. Returns whether it has given up on lost samples.
   bool settle(const TokenFates& fates, Retries& retries, const Visit& read);
   // Visits what is merged or under way.

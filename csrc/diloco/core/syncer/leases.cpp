@@ -15,10 +15,10 @@ namespace diloco::syncer_core {
 
 namespace {
 
-constexpr std::size_t kMostLeasedNames = 16, kMostDatasets = 1024, kMostVariants = 1024;
+constexpr std::size_t kMostLeasedNames = 16, kMostDatasets = 1024, kMostVariants = 1024, kCheckedFiles = 8;
 constexpr int kDataFormat = 1;
 constexpr std::size_t kMostStateBytes = std::size_t{32} << 20, kMostStateBytesOfReply = std::size_t{2} << 20;
-constexpr Seconds kHoldersAwaitedS = 30.0;
+constexpr Seconds kHoldersAwaitedS = 30.0, kRecountEveryS = 1.0;
 
 LeaseGrant lease_refusal(std::string why) { return {LeaseGrant::Outcome::kRefused, std::move(why)}; }
 
@@ -190,9 +190,13 @@ Leases::Dataset& Leases::find_or_add(const Lease& request) {
 
 // When memory runs short, states are left out. After that, batches wait at their learner until its earlier ones are settled.
 void Leases::take_batches(Dataset& dataset, const Lease& request, Journal& journal, LeaseGrant& reply) {
-  std::size_t bytes = 0;
-  for (const Dataset& one : datasets_) bytes += one.bytes();
-  if (bytes < 2 * kMostStateBytes || (journal.batches.empty() && !journal.invited)) journal.take(request, bytes < kMostStateBytes);
+  if (now() >= recount_at_) {
+    recount_at_ = now() + kRecountEveryS;
+    bytes_ = 0;
+    for (const Dataset& one : datasets_) bytes_ += one.bytes();
+  }
+  if (bytes_ < 2 * kMostStateBytes || (journal.batches.empty() && !journal.invited))
+    bytes_ += journal.take(request, bytes_ < kMostStateBytes);
   dataset.trained = dataset.trained || !request.batches.empty();
   settle(dataset, journal);
   reply.heard = journal.heard;
@@ -252,6 +256,11 @@ LeaseGrant Leases::recall(const Lease& request, const Account& account) {
     if (mark.at != request.share) reply.marks.back().state.clear();
   }
   for (const auto& [file, mark] : record.files) reply.marks.push_back({file, 0, mark.taken, "", ""});
+  // By a few names, with the last among them, the learner checks that the files are still in their places.
+  const std::size_t stride = (record.file_names.size() + kCheckedFiles - 1) / kCheckedFiles;
+  for (std::size_t later = record.file_names.size(); const auto& [file, name] : record.file_names) {
+    if (--later % stride == 0 && request.share == 0) reply.marks.push_back({file, 0, 0, "", name});
+  }
   for (const Journal& journal : record.journals) {
     if (journal.incarnation == account.incarnation && journal.share == request.share) reply.rewinds = journal.rewinds;
   }

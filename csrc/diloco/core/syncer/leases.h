@@ -76,6 +76,8 @@ class Leases : Component {
   void take_last_report(const Lease& request, const FrameEvent& frame);
 
   std::list<Dataset> datasets_;  // The oldest comes first.
+  std::size_t bytes_ = 0;        // of their states and journals. What is freed shows at the next recount.
+  TimePoint recount_at_ = 0.0;
 };
 
 }  // namespace diloco::syncer_core

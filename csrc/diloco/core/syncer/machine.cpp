@@ -164,7 +164,7 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
   std::string why;
   switch (header.type) {
     case MessageType::kStep:
-      if (const auto step = decode_step(frame.payload, &why)) return presence_.on_step(session, *step);
+      if (const auto step = decode_step(frame.payload, &why)) return presence_.on_step(session, *step, header.offset);
       break;
     case MessageType::kHeartbeat:
       if (own) return;  // a sign of life is all it is

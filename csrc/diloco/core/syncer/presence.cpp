@@ -6,7 +6,7 @@
 
 namespace diloco::syncer_core {
 
-void Presence::on_step(Session& session, const Step& step) {
+void Presence::on_step(Session& session, const Step& step, std::uint64_t other_shards_lack) {
   Account& account = *session.account;
   if (const auto doubt = budget_.check_tokens(session, step); !doubt.why.empty()) {
     log(LogLevel::kWarning, "refused-tokens", doubt.why);
@@ -17,6 +17,7 @@ void Presence::on_step(Session& session, const Step& step) {
   session.pace.on_step(step, now());
   account.steps = session.pace.steps();
   ledger_.count_tokens(account, session.pace.tokens());
+  write_offs_.on_other_shards(account, other_shards_lack);
   account.clock = session.pace.clock();
   context().progress().clock = std::max(context().progress().clock, session.pace.clock());
   for (const auto& [fragment, version] : step.adopted) {

@@ -14,7 +14,7 @@ class Presence : Component {
  public:
   Presence(const Component& base, Publisher& publisher, Verdicts& verdicts) : Component(base), publisher_(publisher), verdicts_(verdicts) {}
 
-  void on_step(Session& session, const Step& step);
+  void on_step(Session& session, const Step& step, std::uint64_t other_shards_lack);
   void on_heartbeat(Session& session, const Heartbeat& heartbeat);
   void on_bytes(PeerId peer);
   void watch();

@@ -23,8 +23,8 @@ std::uint64_t steps_in(std::uint64_t tokens, double steps_per_token) {
 // Returns how far all fragments have come. Overwriting and blending drop some of every fragment's steps by design, so there one is enough.
 // Fragments that were added later do not count, since not every learner has them.
 template <class F>
-std::uint64_t WriteOffs::reach(const F& end_in_fragment) const {
-  std::uint64_t least = TokenFates::kAll, most = 0;
+std::uint64_t WriteOffs::reach(const Row& row, const F& end_in_fragment) const {
+  std::uint64_t least = row.elsewhere_to, most = 0;
   for (FragmentId p = 0; p < fragments_.plan().cycle(); ++p) {
     if (!fragments_.owns(p)) continue;
     const std::uint64_t end = end_in_fragment(p);
@@ -55,7 +55,7 @@ void WriteOffs::on_joined(const Account& account) {
   Row& row = rows_[account.incarnation];
   row.learner = account.learner;
   row.missed.clear();
-  const std::uint64_t merged = std::min(account.tokens, reach([&](FragmentId p) { return account.merged_to[p]; }));
+  const std::uint64_t merged = std::min(account.tokens, reach(row, [&](FragmentId p) { return account.merged_to[p]; }));
   bool is_behind = false;
   for (FragmentId p = 0; p < account.adopted.size(); ++p) is_behind = is_behind || fragments_[p].version().n > account.adopted[p].n;
   if (is_behind && has_weights() && exceeds_carry(account, account.tokens - merged)) {
@@ -66,14 +66,30 @@ void WriteOffs::on_joined(const Account& account) {
   review();
 }
 
+void WriteOffs::on_left(const Account& account) {
+  Row& row = rows_[account.incarnation];
+  if (!row.overdue_from) row.elsewhere_to = row.reported_elsewhere_to;
+  open_.insert(account.incarnation);
+}
+
+void WriteOffs::on_other_shards(const Account& account, std::uint64_t lacking) {
+  if (options().shards == 1) return;
+  Row& row = rows_[account.incarnation];
+  row.reported_elsewhere_to = lacking == 0 ? TokenFates::kAll : account.tokens - std::min(account.tokens, lacking);
+  if (lacking > 0 || !account.finished) return;
+  row.elsewhere_to = TokenFates::kAll;  // No further merge may come.
+  open_.insert(account.incarnation);
+}
+
 void WriteOffs::on_merged(const Account& account, const Begin& begin) {
   Row& row = rows_[account.incarnation];
   row.learner = account.learner;
   if (row.overdue_from && begin.to >= *row.overdue_from) row.overdue_from.reset();
   open_.insert(account.incarnation);
   const std::uint64_t before = account.merged_to[begin.fragment];
-  if (begin.from <= before || fragments_.added(begin.fragment)) return;
-  if (settings().adopt == Adopt::kRebase || exceeds_carry(account, begin.from - before)) drop(account, before, begin.from);
+  const bool has_gap = begin.from > before && !fragments_.added(begin.fragment);
+  if (has_gap && (settings().adopt == Adopt::kRebase || exceeds_carry(account, begin.from - before))) drop(account, before, begin.from);
+  row.elsewhere_to = row.reported_elsewhere_to;
 }
 
 void WriteOffs::on_refused(const Account& account, std::uint64_t from, std::uint64_t to) {
@@ -85,8 +101,9 @@ void WriteOffs::on_refused(const Account& account, std::uint64_t from, std::uint
 
 // A learner drops the unmerged work of all fragments, although the others show that only at their next merge.
 void WriteOffs::drop(const Account& account, std::uint64_t from, std::uint64_t to) {
-  if (has_weights()) from = std::min(from, reach([&](FragmentId p) { return account.merged_to[p]; }));
-  SampleSpans& dropped = rows_[account.incarnation].fates.dropped;
+  Row& row = rows_[account.incarnation];
+  if (has_weights()) from = std::min(from, reach(row, [&](FragmentId p) { return account.merged_to[p]; }));
+  SampleSpans& dropped = row.fates.dropped;
   dropped.add(from + 1, to + 1);
   dropped.keep_lowest(kMostDroppedRuns);
   open_.insert(account.incarnation);
@@ -120,10 +137,10 @@ bool WriteOffs::review(Incarnation incarnation, Row& row) {
     });
   }
   const bool is_held = !held_to.empty();
-  if (has_weights()) fates.merged_to = reach([&](FragmentId p) { return ledger_.merged_to(incarnation, p); });
+  if (has_weights()) fates.merged_to = reach(row, [&](FragmentId p) { return ledger_.merged_to(incarnation, p); });
   fates.expected_to = is_expected ? TokenFates::kAll : fates.merged_to;
   if (is_held && !row.overdue_from) {
-    fates.expected_to = reach([&](FragmentId p) { return std::max(ledger_.merged_to(incarnation, p), held_to[p]); });
+    fates.expected_to = reach(row, [&](FragmentId p) { return std::max(ledger_.merged_to(incarnation, p), held_to[p]); });
   }
   row.steps_per_token = steps_per_token(incarnation, row);
   row.tokens = ledger_.counted_tokens(incarnation);
@@ -209,7 +226,8 @@ void WriteOffs::add_to(nlohmann::json& status) const {
 void WriteOffs::store_in(nlohmann::json& record, bool is_last) const {
   for (const auto& [incarnation, row] : rows_) {
     if (ledger_.counted_tokens(incarnation) == 0) continue;
-    record["incarnations"].push_back({incarnation, row.learner, steps_per_token(incarnation, row), row.fates.dropped.edges()});
+    record["incarnations"].push_back(
+        {incarnation, row.learner, steps_per_token(incarnation, row), row.fates.dropped.edges(), row.elsewhere_to});
   }
   for (const auto& [learner, sums] : retired_) record["retired"].push_back({learner, sums.lost, sums.counted_steps});
   if (lost_ > 0) record["written_off"] = lost_;  // for readers that are no syncer
@@ -226,8 +244,9 @@ void WriteOffs::take_up(const nlohmann::json& record) {
     Row& row = rows_[incarnation];
     row.learner = one.at(1);
     row.steps_per_token = one.at(2);
+    row.elsewhere_to = row.reported_elsewhere_to = one.size() > 4 ? one.at(4).get<std::uint64_t>() : TokenFates::kAll;
     row.fates.dropped = SampleSpans(one.at(3).get<std::vector<std::uint64_t>>());
-    row.fates.merged_to = reach([&](FragmentId p) { return stored[p][incarnation]; });
+    row.fates.merged_to = reach(row, [&](FragmentId p) { return stored[p][incarnation]; });
     open_.insert(incarnation);
   }
   for (const auto& one : record.value("retired", nlohmann::json::array())) {

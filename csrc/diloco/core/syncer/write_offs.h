@@ -21,7 +21,9 @@ class WriteOffs : InContext {
       : InContext(context), fragments_(fragments), ledger_(ledger), sessions_(sessions), rounds_(rounds) {}
 
   void on_joined(const Account& account);
-  void on_left(const Account& account) { open_.insert(account.incarnation); }
+  void on_left(const Account& account);
+  // The learner says how many of its last tokens some other shard lacks.
+  void on_other_shards(const Account& account, std::uint64_t lacking);
   // Call it before the account's merged_to moves.
   void on_merged(const Account& account, const Begin& begin);
   void on_refused(const Account& account, std::uint64_t from, std::uint64_t to);
@@ -52,13 +54,15 @@ class WriteOffs : InContext {
     std::optional<std::uint64_t> overdue_from;
     std::vector<Version> missed;         // by fragment, the version that it found when it came back with overdue work
     std::uint64_t tokens = 0, lost = 0;  // as of the last review
+    // How far the other shards have merged. A report counts from the next merge here, which shows whether they have passed over a gap.
+    std::uint64_t elsewhere_to = TokenFates::kAll, reported_elsewhere_to = TokenFates::kAll;
   };
   struct Sums {
     std::uint64_t lost = 0, counted_steps = 0;
   };
 
   template <class F>
-  std::uint64_t reach(const F& end_in_fragment) const;
+  std::uint64_t reach(const Row& row, const F& end_in_fragment) const;
   bool has_weights() const;
   bool exceeds_carry(const Account& account, std::uint64_t tokens) const;
   double steps_per_token(Incarnation incarnation, const Row& row) const;

@@ -3,6 +3,7 @@
 from diloco._launcher.core.timeline import choose_timeline, taken_over
 
 from . import rules
+from .ledger import samples_in
 from .syncer import Shard
 
 
@@ -10,13 +11,16 @@ class Directory:
     def __init__(self, world):
         self.world, self.syncer = world, world.syncer
         self.timeline = self.remembered = ""  # in the state, and beside the keys
-        self.snapshot = dict.fromkeys(range(world.plan.shards), 1), 1  # its weights and tokens
+        self.snapshot = dict.fromkeys(range(world.plan.shards), 1)
         self.went_back = self.has_lost_merges = False
         self.was_lost = False  # until the weights are back, or a person has given them up
 
     def lose(self):
         """Only the keys are left."""
         syncer, first = self.syncer, self.world.first
+        for weights in (syncer.rescued or syncer.stored).values():
+            self.world.ledger.destroyed.update(samples_in(weights))
+        self.world.ledger.saved_tokens = 0
         self.was_lost = bool(self.remembered and self.world.invited)
         syncer.stored, syncer.rescued, self.timeline, self.went_back = {}, {}, "", False
         first.model, first.folder, first.served, self.world.goes_back = None, None, (), False
@@ -24,24 +28,27 @@ class Directory:
 
     def take_over(self, copy):
         syncer = self.syncer
-        syncer.stored, syncer.stored_tokens, self.was_lost = dict(copy.weights), copy.tokens, False
+        syncer.stored, self.was_lost = dict(copy.weights), False
+        self.world.ledger.go_back_to(syncer.stored)
         self.has_lost_merges = False
         self.timeline = taken_over(str(next(self.world.numbers)), copy.timeline)
 
     def go_back(self):
         syncer, first = self.syncer, self.world.first
-        syncer.stored, syncer.stored_tokens, syncer.rescued = dict(self.snapshot[0]), self.snapshot[1], {}
+        syncer.stored, syncer.rescued = dict(self.snapshot), {}
+        self.world.ledger.go_back_to(syncer.stored)
         first.model = first.folder = None
         self.timeline, self.went_back, self.world.goes_back, self.was_lost = "", True, False, False
 
     def restore_rescued(self):
         syncer = self.syncer
         syncer.stored = max(syncer.rescued, syncer.stored, key=lambda steps: sum(steps.values()))
-        syncer.stored_tokens, syncer.rescued = max(syncer.stored_tokens, syncer.rescued_tokens), {}
+        syncer.rescued = {}
 
     def open(self):
         world, syncer = self.world, self.syncer
         rules.the_shards_start_on_the_wanted_state(world.first)
+        world.ledger.delivered = set()
         world.first.served = world.first.served if world.first.model else ()
         syncer.budget, syncer.timeline, syncer.awaits_weights = world.budget, self.timeline, False
         if not self.timeline:
@@ -55,7 +62,7 @@ class Directory:
     def forget(self, timeline):
         syncer, first = self.syncer, self.world.first
         if not (syncer.rescued or any(syncer.stored.values())):
-            syncer.stored, syncer.stored_tokens, syncer.trained = {}, 0, frozenset()
+            syncer.stored, syncer.trained = {}, frozenset()
             self.has_lost_merges |= self.world.merged_at > 0
             first.reports, first.has_finished = {}, {}
             if timeline and not syncer.awaits_weights:

@@ -16,12 +16,16 @@ class Learner:
         self.incarnation, self.ranks, self.judge = str(next(self.world.numbers)), Ranks(), None
         self.stage, self.since = "starting", self.world.now  # then training, leaving and afterwards
         self.step, self.held, self.sent, self.timeline = 0, {}, {}, None
-        self.tokens = 0  # of the run, in the weights that it holds
+        self.samples = []  # of its steps
         self.hangs = self.drained = self.terminated = self.done = False
 
     @property
     def connected(self):
         return self.stage in ("training", "leaving") and self.timeline == self.world.syncer.timeline
+
+    @property
+    def undelivered(self):
+        return self.samples[min(self.sent.get(index, 0) for index in range(self.world.syncer.count)) :]
 
     def terminate(self):
         self.terminated = self.terminated or self.world.now
@@ -79,6 +83,8 @@ class Learner:
             self._enter("leaving", "finished")
         elif len(self.held) == self.world.syncer.count:
             rules.finished_learner_stays_finished(self)
+            rules.the_schedule_has_not_gone_back(self, view)
+            self.samples.append(self.world.ledger.lease())
             self.step += 1
 
     def _leaving(self, view, waited_s):

@@ -1,7 +1,11 @@
 """What always holds. The rules judge by the world's own facts, and not by what the machine believes."""
 
+from collections import Counter
+
 from diloco._launcher.core.events import GoBack
 from diloco._launcher.core.view import lacking
+
+from .ledger import samples_in
 
 
 class BrokenRuleError(AssertionError):
@@ -77,6 +81,25 @@ def success_means_a_current_model(site):
         check(site.model == syncer.stored and not lacking(site.model, site.answered), "status 0 with an old model")
 
 
+def the_model_has_every_sample_once(site):
+    """Only a fault excuses a sample. tests/python/data/test_data_ledger.py bounds those, with the real syncer."""
+    if site.joins or site.exit.status or not site.model:
+        return
+    ledger, parts = site.world.ledger, [Counter(samples_in(weights)) for weights in site.model.values()]
+    for counts in parts:
+        owed = ledger.delivered.union(*parts) - ledger.destroyed.keys()
+        check(all(counts[sample] == 1 for sample in owed), "a sample is not in the model once")
+        check(
+            not site.exit.is_over or counts.total() + ledger.destroyed.total() >= site.syncer.budget,
+            "the budget is not met",
+        )
+    ledger.saved_tokens = min(counts.total() for counts in parts)
+
+
+def the_schedule_has_not_gone_back(learner, view):
+    check(not view or view.tokens >= learner.world.ledger.saved_tokens, "the schedule has gone back")
+
+
 def success_means_a_current_folder(site):
     check(site.exit.status or not site.new_model or site.folder == site.model, "status 0 with an old folder")
 
@@ -126,6 +149,7 @@ def no_process_is_left(site):
 
 AT_EXIT = [
     success_means_a_current_model,
+    the_model_has_every_sample_once,
     success_means_a_current_folder,
     a_site_without_the_model_is_named,
     a_waiting_site_gets_the_model,

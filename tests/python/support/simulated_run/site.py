@@ -15,6 +15,7 @@ from diloco._launcher.options import LaunchOptions
 
 from . import rules
 from .learner import Learner
+from .ledger import samples_in
 from .syncer import NO_ANSWER, Shard
 
 DONE, FAILED = Ending(Outcome.FINISHED), Ending(Outcome.FAILED, "no space left")
@@ -25,7 +26,6 @@ LIMITS = {"stop_s": 20, "hang_s": 40, "alone_s": 600, "snapshot_every_s": 5}
 class Copy(NamedTuple):
     timeline: str
     weights: dict
-    tokens: int
 
 
 class Site:
@@ -81,8 +81,22 @@ class Site:
         for shard in () if self.joins else self.syncer.shards.values():
             shard.terminated = True
 
+    def delete_pods(self):
+        self.world.ledger.destroyed.update(sample for one in self.learners.values() for sample in one.undelivered)
+        self.learners = {}
+
+    def _lost_with(self, name, how):
+        """Returns the samples that end with a process. A launcher that is left in peace must lose none with a shard."""
+        if name in self.learners:
+            return self.learners[name].undelivered
+        if name == FETCH or (how is Outcome.FINISHED and self.machine and not (self.signals or self.machine.failures)):
+            return []
+        index = self.options.shard_names.index(name)
+        return self.syncer.samples_of(index)[len(samples_in(self.syncer.stored.get(index))) :]
+
     def end(self, name, how):
         self.world.note(self, name, how)
+        self.world.ledger.destroyed.update(self._lost_with(name, how))
         if name in self.options.shard_names:
             del self.syncer.shards[self.options.shard_names.index(name)]
             self.syncer.view = None
@@ -101,7 +115,7 @@ class Site:
         for name, learner in list(self.learners.items()):
             how = learner.tick(view)
             if self.joins and (not view or learner.stage == "leaving") and not learner.hangs:
-                self._keep(Copy(learner.timeline, dict(learner.held), learner.tokens))
+                self._keep(Copy(learner.timeline, dict(learner.held)))
             if learner.ranks.finished:
                 self.reports[name] = None if learner.ranks.saw_the_budget else learner.task
             if how:
@@ -139,7 +153,7 @@ class Site:
         index, weights = len(self.fetch), self.syncer.weights
         if index == self.syncer.count:
             self._write_model(self.fetch)
-            self._keep(Copy(self.lineage.timeline, self.fetch, self.syncer.stored_tokens))
+            self._keep(Copy(self.lineage.timeline, self.fetch))
             self.end(FETCH, Outcome.FINISHED)
         elif view and not view.silent and index in weights:
             self.fetch[index] = weights[index]
@@ -164,7 +178,7 @@ class Site:
         elif not (syncer.view and syncer.view.has_weights):
             return FAILED
         elif all(syncer.weights.values()):
-            world.directory.snapshot = syncer.weights, syncer.view.tokens
+            world.directory.snapshot = syncer.weights
         return DONE
 
     def _prepare(self, action, work):
@@ -256,7 +270,7 @@ class Site:
             case events.Rescue():
                 if world.has("no spare disk") or len(syncer.awake) < syncer.count or world.loses(("orders", self.name)):
                     return FAILED
-                syncer.rescued, syncer.rescued_tokens = syncer.weights, max(one.tokens for one in syncer.awake)
+                syncer.rescued = syncer.weights
                 return DONE
             case events.WriteModel(current, rescued):
                 syncer.rescued = syncer.rescued if rescued else {}

@@ -4,6 +4,7 @@ from diloco._launcher.core.events import Silence
 from diloco._launcher.core.view import Member, View
 
 from . import rules
+from .ledger import merged, samples_in
 
 NO_ANSWER = Silence("no-answer", "nobody answers")
 
@@ -13,8 +14,8 @@ class Shard:
         self.syncer, self.index, self.world = syncer, index, syncer.world
         self.epoch, self.started_at = next(self.world.numbers), self.world.now
         self.steps = None  # until a learner has joined
-        self.tokens, self.rounds, self.gathered = syncer.stored_tokens, 0, 0
-        self.in_flight = self.paused = self.final = self.stopping = self.terminated = False
+        self.in_flight, self.rounds, self.gathered = [], 0, 0
+        self.paused = self.final = self.stopping = self.terminated = False
         self.members, self.heard_at, self.asked_at, self.confirmed = {}, {}, {}, {}
 
     @property
@@ -27,12 +28,12 @@ class Shard:
 
     def store(self):
         if self.unstored and not self.world.has("full disk"):
-            self.syncer.stored[self.index], self.syncer.stored_tokens = self.steps, self.tokens
+            self.syncer.stored[self.index] = self.steps
 
     def tick(self, learners):
         if not self.world.has("slow disk"):
             self.store()
-        here = {one.name for one in learners}
+        ledger, here = self.world.ledger, {one.name for one in learners}
         for name, member in self.members.items():
             if member.connected and name not in here:
                 self.members[name] = member._replace(connected=False)
@@ -43,18 +44,17 @@ class Shard:
                 self.steps = steps
                 rules.a_lost_run_does_not_begin_anew(self.world, learners)
         if self.in_flight and not self.paused:
-            self.in_flight, self.steps, self.rounds = False, self.steps + 1, self.rounds + 1
+            self.in_flight, self.steps, self.rounds = [], merged(self.steps, self.in_flight), self.rounds + 1
             self.world.progress_at = self.world.merged_at = self.world.now
         for one in learners:
             before = self.members.get(one.name)
             before = before if before and before.incarnation == one.incarnation else None
             if self.steps is not None:
-                self.in_flight |= one.step > one.sent.get(self.index, 0)
-                self.tokens += one.step - one.sent.get(self.index, 0)
+                self.in_flight += (new := one.samples[one.sent.get(self.index, 0) :])
+                (ledger.destroyed if self.paused else ledger.delivered).update(new)  # A late learner is told so.
                 one.sent[self.index], one.held[self.index] = one.step, self.steps
-                one.tokens = self.tokens
-            merged = bool(before and before.step and self.rounds)
-            self.members[one.name] = Member(one.incarnation, one.step, True, one.stage == "leaving", merged)
+            is_merged = bool(before and before.step and self.rounds)
+            self.members[one.name] = Member(one.incarnation, one.step, True, one.stage == "leaving", is_merged)
             self.heard_at[one.name] = self.world.now
 
 
@@ -62,7 +62,7 @@ class Syncer:
     def __init__(self, world, count):
         self.world, self.count = world, count
         self.shards = {}  # those that run
-        self.stored, self.stored_tokens, self.rescued, self.rescued_tokens = {}, 0, {}, 0
+        self.stored, self.rescued = {}, {}
         self.budget, self.timeline, self.trained = 0, "", frozenset()
         self.awaits_weights = False
         self.view = None  # what the shards that are awake would answer
@@ -74,6 +74,14 @@ class Syncer:
     @property
     def weights(self):
         return self.stored | {index: one.steps for index, one in self.shards.items() if one.steps is not None}
+
+    @property
+    def stored_tokens(self):
+        return max(map(len, map(samples_in, self.stored.values())), default=0)
+
+    def samples_of(self, index):
+        """Returns those that are merged or under way in that fragment."""
+        return [*samples_in(self.weights.get(index)), *(self.shards[index].in_flight if index in self.shards else ())]
 
     def tick(self, learners):
         shards = self.awake
@@ -105,7 +113,7 @@ class Syncer:
         storing = any(one.unstored for one in shards)
         return View(
             members=members,
-            tokens=max(one.tokens for one in shards),
+            tokens=max(len(self.samples_of(one.index)) for one in shards),
             budget=self.budget,
             max_learners=64,
             versions={one.index: (0, 0) if one.steps is None else (one.epoch, one.steps) for one in shards},

@@ -11,6 +11,7 @@ from diloco._launcher.core.opening import START_TRAINED_S
 
 from .directory import Directory
 from .faults import FAULTS
+from .ledger import Ledger
 from .rules import check
 from .site import Site
 from .syncer import Syncer
@@ -49,9 +50,9 @@ class World:
         self.was_stopped = self.changes_hands = False
         self.syncer, self.invited = Syncer(self, plan.shards), ["lyon", "oslo"][: plan.sites]
         self.sites = [Site(self, name) for name in ["", *self.invited]]
-        self.first, self.directory = self.sites[0], Directory(self)
+        self.first, self.directory, self.ledger = self.sites[0], Directory(self), Ledger(self)
         if plan.continued:
-            self.syncer.stored, self.syncer.stored_tokens = dict.fromkeys(range(plan.shards), 2), 2
+            self.syncer.stored = dict.fromkeys(range(plan.shards), 2)
         self._waiting, self._armed, self._ticks = list(events), [], 0
 
     def note(self, site, *what):
@@ -111,14 +112,15 @@ class World:
             self.sites.sort(key=lambda site: site.joins)
             old.was_first, self.invited = True, [site.name for site in self.sites[1:]]
             for site in self.sites:
-                site.learners = {}
+                site.delete_pods()
             self.happened.append(("a site takes over", None))
 
     def _launch_all(self):
         """Time passes faster while nothing happens."""
         pause_s = 1.0
         for site in self.sites:
-            site.wanted, site.learners = True, {}  # the Jobs of earlier pods are deleted
+            site.wanted = True
+            site.delete_pods()
         while not all(site.idle and not site.wanted for site in self.sites):
             told, self.now, self._ticks = len(self.story), self.now + pause_s, self._ticks + 1
             self._tick()
