@@ -89,7 +89,7 @@ class LaunchOptions:
 
     @property
     def state_folders(self) -> list[Path]:
-        """By shard."""
+        """The state directory of each shard."""
         folders = [f"shard-{index}-of-{self.shards}" for index in range(self.shards)] if self.shards > 1 else [""]
         return [self.state / folder for folder in folders]
 
@@ -99,7 +99,7 @@ class LaunchOptions:
 
     @cached_property
     def given_settings(self) -> dict[str, str]:
-        """Those of --config, the environment and the command line. The syncer explains a fault in the first two."""
+        """The settings of --config, the environment and the command line. The syncer explains faults in them."""
         given: dict[str, str] = {}
         with suppress(ValueError):
             if self.config:
@@ -126,7 +126,7 @@ def learner_name(index: int | str, site: str = "") -> str:
 
 
 def endpoints(addresses: str) -> list[tuple[str, int]]:
-    """The hosts and ports of a list that has been checked."""
+    """Returns the hosts and ports of a list that has been checked."""
     return [(host, int(port)) for host, _, port in (one.rpartition(":") for one in addresses.split(",") if one)]
 
 
@@ -144,7 +144,7 @@ def checked_address(
 
 
 def checked_device(given: str | None, on_cluster: bool) -> str:
-    """The syncer checks the name, but on a cluster that would be after the wait in the queue."""
+    """Returns the device's name. The syncer checks it too, but on a cluster only after the wait in the queue."""
     device = (given or "").strip().lower()
     if on_cluster and not re.fullmatch(r"|cpu|cuda(:\d+)?", device):
         raise CommandError(f"--merge-device: expected cuda, or a GPU to share such as cuda:0; got '{given}'")
@@ -152,7 +152,7 @@ def checked_device(given: str | None, on_cluster: bool) -> str:
 
 
 def checked_http(address: str, public: bool, shards: int) -> tuple[str, int]:
-    """The host and the first port."""
+    """Returns the host and the first port."""
     host, port = checked_address("--http", address, "0.0.0.0:9400", shards)
     if public and is_loopback(host):
         raise CommandError("--http-public has no effect on a loopback address; add --http 0.0.0.0:9400")
@@ -165,7 +165,7 @@ def checked_http(address: str, public: bool, shards: int) -> tuple[str, int]:
 
 
 def checked_settings(pairs: list[str], preset: str | None, max_tokens: str | None) -> dict[str, str]:
-    """The settings of the command line, as the syncer spells them."""
+    """Returns the settings of the command line, as the syncer spells them."""
     given = settings_from("--setting", pairs)
     for name in sorted({"merge_device", "merge_threads"} & given.keys()):
         raise CommandError(

@@ -20,8 +20,8 @@ class Cores(NamedTuple):
 
 
 def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool) -> Cores:
-    """The shards get half of the cores if only they compute on the CPU, else a quarter, and all if they are alone.
-    Each rank keeps one core, or OMP_NUM_THREADS."""
+    """Divides the cores. The shards get half of the cores if only they compute on the CPU, else a quarter, and all if
+    they are alone. Each rank keeps one core, or OMP_NUM_THREADS."""
     cores, given = len(os.sched_getaffinity(0)), os.environ.get("OMP_NUM_THREADS", "")
     free = cores - ranks * (int(given) if given.isdecimal() else 1)
     shards = options.shards_of_host

@@ -82,7 +82,7 @@ def update_allow_list(out: Path) -> str:
 
 
 def placement(options: LaunchOptions) -> Placement:
-    """Inside the pod of the launcher or of a shard."""
+    """Returns the placement as seen from the pod of the launcher or of a shard."""
     secrets = Path(os.environ["SYNCER_KEYS"])
     if options.join:
         return Placement([], keys=secrets, in_pod=True)
@@ -102,7 +102,7 @@ def placement(options: LaunchOptions) -> Placement:
 
 
 def _services(options: LaunchOptions, first: str) -> list[str]:
-    """By shard."""
+    """Returns the service of each shard."""
     return [f"{first}-{index}" if index and options.shard_nodes else first for index in range(options.shards)]
 
 
@@ -111,7 +111,8 @@ def _write_list(file: Path, items: list[Manifest]) -> None:
 
 
 def _name_and_keys(options: LaunchOptions) -> str:
-    """A new run is named after its key too. A run whose keys have no name beside them keeps the one of its volume."""
+    """Makes the run's keys and returns its name. A new run is named after its key too. A run whose keys have no name beside
+    them keeps the one of its volume."""
     words = re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())
     file = options.keys / "name"
     if not options.keys.exists() or (options.join and not file.exists()):
@@ -187,7 +188,7 @@ def _syncer(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
 
 
 def _load_balancer(options: LaunchOptions, app: str, shards: list[int]) -> Manifest:
-    """It leaves out the page, which has no keys."""
+    """Returns the load balancer for other sites. It leaves out the page, which has no keys."""
     public = endpoints(options.listen)
     ports = [{"name": f"shard-{at}", "port": public[at][1], "targetPort": _FIRST_PORT + at} for at in shards]
     spec = {"type": "LoadBalancer", "selector": {"app": app}, "ports": ports}
@@ -197,7 +198,7 @@ def _load_balancer(options: LaunchOptions, app: str, shards: list[int]) -> Manif
 
 
 def _of_joined_site(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
-    """Its launcher shows the progress and fetches the model."""
+    """Returns the manifests of a joined site, whose launcher shows the progress and fetches the model."""
     words = [replace(options, out=str(_RUN)).as_json()]
     return [_launcher(options, run, image, f"{run}-launcher", f"{run}-learners", words, {})]
 
@@ -220,7 +221,8 @@ def _launcher(
 
 
 def _learners(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
-    """The index of a Job counts the learners, or with --nodes the pods of one learner."""
+    """Returns the learners' manifests. The index of a Job counts the learners, or with --nodes the pods of one
+    learner."""
     if not options.learners:
         return []
     name, services = f"{run}-learners", _services(options, f"{run}-syncer")
@@ -273,7 +275,8 @@ def _most_failures(options: LaunchOptions) -> int:
 
 
 def _volume(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
-    """A claim that is listed in a file is deleted with it. One that a StatefulSet makes for its pod is kept."""
+    """Describes the run's volume. A claim that is listed in a file is deleted with it. One that a StatefulSet makes for
+    its pod is kept."""
     if options.claim:
         return []
     size = {"requests": {"storage": pods.requests_of(options)["storage"]}}
@@ -292,7 +295,7 @@ def _volume(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
 
 
 def _reader(options: LaunchOptions, run: str, image: str) -> Manifest:
-    """`kubectl cp` cannot read from a pod that has ended."""
+    """Describes a pod that mounts the volume, because `kubectl cp` cannot read from one that has ended."""
     pod = pods.pod(options, f"{run}-reader", image, ["sleep", "86400"], {})
     pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "100m", "memory": "128Mi"}}
     _mount_run(pod, options, run)

@@ -33,7 +33,7 @@ def placement(options: LaunchOptions) -> Placement:
 
 
 def _divide_gpus(options: LaunchOptions) -> tuple[list[list[str]], list[str]]:
-    """Those of each learner, and those of the shards, which are the last ones."""
+    """Returns the GPUs of each learner, and those of the shards, which are the last ones."""
     gpus = [] if (options.gpus == 0 or not options.learners) and not options.syncer_gpus else visible_gpus()
     if options.syncer_gpus and not gpus:
         raise CommandError("--merge-device cuda: expected a GPU, and none is visible; leave it out to merge on the CPU")

@@ -53,7 +53,7 @@ class Placement:
 
 
 def dialled_as(node: str) -> str:
-    """A node without an IPv4 address is named by its IPv6 address, in brackets."""
+    """Returns the name by which to dial a node. Without an IPv4 address, that is its IPv6 address in brackets."""
     found = socket.getaddrinfo(node, None)
     return node if any(family == socket.AF_INET for family, *_ in found) else f"[{found[0][4][0]}]"
 
@@ -61,7 +61,7 @@ def dialled_as(node: str) -> str:
 def variables_of_learner(
     options: LaunchOptions, index: int | str, syncer: str, keys: Path | None, out: Path | None
 ) -> dict[str, str]:
-    """`out` is the run's directory, if the learner can reach it."""
+    """Returns a learner's environment. `out` is the run's directory, if the learner can reach it."""
     variables = {
         "DILOCO_LAUNCHED": "1",
         "DILOCO_SYNCER": syncer,

@@ -33,7 +33,7 @@ def _extended_resource(pair: str) -> tuple[str, str]:
 
 
 def requests_of(options: LaunchOptions) -> dict[str, str]:
-    """The model's size is not known yet. A pod that requests nothing is the first to be evicted."""
+    """Returns a pod's requests. The model's size is not known yet, but a pod without any is evicted first."""
     ranks, shards, threads = (
         options.ranks,
         options.shards_of_host or 1,
@@ -74,7 +74,7 @@ def mount(template: Manifest, name: str, source: Manifest, path: Path, **how: An
 
 
 def mount_secret(template: Manifest, name: str, options: LaunchOptions) -> None:
-    """With fsGroup, the files of a Secret are readable by a group, which a key must not be. So they are copied."""
+    """Gives a pod copies of a Secret's files. With fsGroup, a group could read the keys in the originals."""
     secret = {"secret": {"secretName": name, "defaultMode": 0o400}}
     mount(template, "secrets", secret, SECRETS if options.run_as is None else MOUNTED, readOnly=True)
     if options.run_as is not None:

@@ -89,7 +89,7 @@ def _with_gpus_if_offered(options: LaunchOptions, sbatch: list[str], script: Pat
 
 
 def _listening_nodes(options: LaunchOptions) -> list[str]:
-    """By shard, the node that --listen names. Every job of the run asks for these, so that the address stays."""
+    """Returns each shard's node from --listen. Every job of the run asks for these, so that the address stays."""
     if not options.listen:
         return []
     known = [line.split() for line in _ask("sinfo", "--all", "-h", "-N", "-o", "%N %n %o").splitlines()]
@@ -111,7 +111,7 @@ def _listening_nodes(options: LaunchOptions) -> list[str]:
 
 
 def _nodes_of_syncer(options: LaunchOptions) -> int:
-    """How many it has to itself."""
+    """Returns how many nodes the syncer has to itself."""
     if options.shard_nodes:
         return options.shards
     return int(options.syncer_node or options.syncer_gpus > 0 or not options.learners)
@@ -140,7 +140,7 @@ def job_script(options: LaunchOptions, sbatch: list[str]) -> str:
 
 
 def placement(options: LaunchOptions) -> Placement:
-    """Inside the job."""
+    """Returns the placement as seen from inside the job."""
     nodes = _ask("scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"]).split()
     if len(nodes) < _nodes(options):
         raise CommandError(
@@ -192,14 +192,14 @@ def _address_of(node: str) -> str:
 
 
 def _preempted() -> bool:
-    """During a preemption's GraceTime, Slurm signals only the learners' steps."""
+    """Whether the job is being preempted. During the GraceTime, Slurm signals only the learners' steps."""
     with suppress(CommandError):
         return bool(re.search(r"\bPreemptTime=\d", _ask("scontrol", "show", "job", os.environ["SLURM_JOB_ID"])))
     return False
 
 
 def await_requeue(exit_status: int) -> None:
-    """Slurm may not requeue a preempted job that ends by itself. Its SIGTERM ends this wait."""
+    """Waits for Slurm's SIGTERM, since a preempted job that ends by itself may not be requeued."""
     while exit_status == 128 + signal.SIGTERM and _preempted():
         time.sleep(5)
 

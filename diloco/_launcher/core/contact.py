@@ -31,7 +31,7 @@ class Contact:
         self._silent_at = self._refused_at = math.inf
 
     def verdict(self, silence: Silence, patience_s: float, now: float) -> str:
-        """After a failed request: why the site gives up, or ""."""
+        """Notes a failed request, and returns why the site gives up, or ""."""
         self._silent_at = min(self._silent_at, now)
         self._refused_at = min(self._refused_at, now) if silence.code in _REFUSALS else math.inf
         if silence.code in _REFUSALS or now - self._silent_at < patience_s:

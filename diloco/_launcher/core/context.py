@@ -24,7 +24,7 @@ class Phase(enum.Enum):
 
 
 class Context:
-    """`in_pod` means that the cluster starts and restarts the learners."""
+    """Holds the last observation and collects actions. With `in_pod`, the cluster starts the learners."""
 
     def __init__(self, options: LaunchOptions, in_pod: bool) -> None:
         self.options, self.in_pod = options, in_pod
@@ -76,7 +76,7 @@ class Context:
         self.say_once("stop", f"stopping: {why}")
 
     def fail(self, code: str, text: str, log_of: str = "") -> None:
-        """The launch will end with this error. Only the first of each code is kept."""
+        """Records an error with which the launch will end. Only the first of each code is kept."""
         if all(failure.code != code for failure in self.failures):
             self.failures.append(Say(text, code, log_of))
 

@@ -110,7 +110,7 @@ class Kill:
 
 
 @dataclass(frozen=True)
-class Order:
+class Command:
     """`subject` is the learner of "drain", and the label of "confirm"."""
 
     verb: str
@@ -168,7 +168,7 @@ class Exit:
 
 _OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget
 _OfModel = WriteModel | ModelFromCopy | WriteFolder
-Action = _OfState | _OfModel | Open | Begin | Start | Terminate | Kill | Order | Cancel | Say | Exit
+Action = _OfState | _OfModel | Open | Begin | Start | Terminate | Kill | Command | Cancel | Say | Exit
 
 
 class Found(NamedTuple):

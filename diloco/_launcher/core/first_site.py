@@ -5,7 +5,7 @@ from __future__ import annotations
 from diloco._base.errors import counted
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import Begin, Forget, Open, Order, Say
+from diloco._launcher.core.events import Begin, Command, Forget, Open, Say
 from diloco._launcher.core.guests import Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
@@ -17,7 +17,7 @@ from diloco._launcher.core.view import Steps, View, lacking
 
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
 _LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
-_WORTH_A_WORD_S = 10.0
+_EXPLAIN_AFTER_S = 10.0
 
 
 class FirstSite:
@@ -46,7 +46,7 @@ class FirstSite:
 
     @property
     def _weights(self) -> Steps:
-        """A shard that no learner has joined holds the stored ones."""
+        """The run's newest weights. A shard that no learner has joined holds the stored ones."""
         return {**self._shards.stored, **self._shards.newest}
 
     @property
@@ -83,7 +83,7 @@ class FirstSite:
         context = self._context
         held = not self._shards.lost and self._learners.hold_weights()
         self._held.run_while(held)
-        if self._held.elapsed_s > _WORTH_A_WORD_S:
+        if self._held.elapsed_s > _EXPLAIN_AFTER_S:
             text = "The learners may have newer weights than the syncer, so they stay until it has taken those."
             context.say_once("held", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
         if held:
@@ -93,7 +93,7 @@ class FirstSite:
         self._learners.send_home(by_user=by_user, reachable=not self._shards.lost)
         if context.seen.stop_asked and (view := context.full_answer):
             if not view.stopping:  # so that other sites and pods know why their learners leave
-                context.do(Order("stop"))
+                context.do(Command("stop"))
             elif view.has_weights:
                 self._learners.drain(name for name in view.connected if name not in self._learners.processes)
 
@@ -187,13 +187,13 @@ class FirstSite:
         if view and self._last_rounds_go_on(view):
             return Phase.FINALISING
         if view and not view.paused:
-            context.do(Order("pause"))
+            context.do(Command("pause"))
             return Phase.FINALISING
         self._shards.settled = True
         return Phase.SAVING
 
     def _last_rounds_go_on(self, view: View) -> bool:
-        """What the learners have delivered is merged only after they have left. Others may keep sending."""
+        """Whether delivered work is still being merged. Other sites may keep sending, so this has a limit."""
         context = self._context
         if self._rounds_at_end is None:
             self._rounds_at_end = view.rounds_merged
@@ -208,10 +208,10 @@ class FirstSite:
         return view.in_flight and not (view.connected and (enough or waited_s > self._options.save_s / 2))
 
     def _hears_syncer(self) -> bool:
-        """A silent syncer may hold the only copy of the newest weights, so it is awaited for as long as it lives."""
+        """Whether the syncer answers. A silent one may have the newest weights, so it is awaited while it lives."""
         heard = self._shards.are_heard()
         self._unheard.run_while(not heard)
-        if self._unheard.elapsed_s > _WORTH_A_WORD_S:
+        if self._unheard.elapsed_s > _EXPLAIN_AFTER_S:
             text = "The syncer does not answer, and may have the newest weights, so the launcher waits for it."
             self._context.say_once("unheard", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
         return heard
@@ -224,13 +224,13 @@ class FirstSite:
             return Phase.SAVING
         if view is None:
             return Phase.SERVING
-        is_whole = not (view.silent or lacking({**shards.stored, **view.steps}, shards.newest))
-        if self._serves and is_whole and not view.final:
-            context.do(Order("finalise"))
+        has_newest = not (view.silent or lacking({**shards.stored, **view.steps}, shards.newest))
+        if self._serves and has_newest and not view.final:
+            context.do(Command("finalise"))
         return Phase.SERVING if self._safe.secure(view) else Phase.SAVING
 
     def serve(self) -> Phase:
-        """A shard that is restarted now merges again, so this checks all that the earlier phases have reached."""
+        """Waits for other sites and scripts. A restarted shard merges again, so it checks the earlier phases too."""
         context = self._context
         if (phase := self.save()) is not Phase.SERVING:
             return phase

@@ -21,5 +21,5 @@ def of_pod(stop_s: float) -> int:
 
 
 def of_earlier_launch(stop_s: float) -> int:
-    """The next launch waits this long for the processes of one that was killed."""
+    """Returns how long the next launch waits for the processes of one that was killed."""
     return of_pod(stop_s) + _MARGIN_S

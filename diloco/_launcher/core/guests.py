@@ -12,7 +12,7 @@ _SLOWEST_BYTES_PER_S = 1 << 18
 
 
 class Guests:
-    """It remembers what a restarted syncer has forgotten."""
+    """Tracks the other sites and the pods, which a restarted syncer has forgotten."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -24,7 +24,7 @@ class Guests:
         self._serving, self._awaiting_pods = context.timer(), context.timer()
 
     def begin(self, stored: Steps, over: bool) -> None:
-        """A run that is over is launched for the sites that lack its model. In another, some may still be training."""
+        """Notes the sites to expect: those that have trained, or in a run that is `over` all without its model."""
         seen = self._context.seen
         self._has = dict.fromkeys(seen.served, stored)
         self._expected |= set(seen.invited if over else map(site_of, self._context.view.trained)) - set(seen.served)
@@ -50,7 +50,7 @@ class Guests:
             self._came |= {name for name, one in view.members.items() if one.incarnation not in self._left_early}
 
     def may_train(self) -> bool:
-        """A learner that has vanished without finishing may be restarting, or cut off for a moment."""
+        """Whether a learner elsewhere may still train. One that has vanished may be restarting or cut off."""
         context = self._context
         recent = (name for name, at in self._vanished_at.items() if context.now - at < context.late_s)
         return any(context.view.confirmed.get(site_of(name)) != LEFT for name in recent)
@@ -59,7 +59,7 @@ class Guests:
         return {site: site in self._has and self._has[site] == model for site in self._context.seen.invited}
 
     def await_pods(self) -> bool:
-        """A pod that starts after the end learns of it only from the syncer. Without one it would keep its GPUs."""
+        """Whether to wait for late pods. They learn of the end only from the syncer, and would keep their GPUs."""
         context = self._context
         if late := sorted(set(context.options.names) - self._came) if context.in_pod and context.spent else []:
             text = f"The syncer stays for {context.late_s:g} s, in case {', '.join(late)} should still start."
@@ -68,7 +68,7 @@ class Guests:
         return bool(late) and self._awaiting_pods.elapsed_s < context.late_s
 
     def await_sites(self, model: Steps) -> bool:
-        """Those that still ask, and for a while those that were cut off."""
+        """Whether to wait for sites without the model: those that still ask, and for a while those cut off."""
         context, view = self._context, self._context.view
         self._serving.start()
         waited_s, limit_s = self._serving.elapsed_s, context.late_s + view.size / _SLOWEST_BYTES_PER_S

@@ -10,7 +10,7 @@ _SLOW_STEPS = 10
 
 
 class HangJudge:
-    """`view` is from before the learner's start, and times are seconds since then."""
+    """Decides whether a learner hangs. `view` is from before its start, and times are seconds since then."""
 
     def __init__(self, name: str, hang_s: float, stop_s: float, view: View) -> None:
         self._name, self._hang_s, self._stop_s = name, hang_s, stop_s
@@ -26,8 +26,8 @@ class HangJudge:
         return self._spent_at is not None
 
     def verdict(self, view: View | None, now: float, *, busy: bool, finished: bool) -> str:
-        """Why the learner counts as hung, or "". `view` is None while the syncer is away. Nothing tells how long a
-        script may wait once it has `finished` training."""
+        """Returns why the learner counts as hung, or "". `view` is None while the syncer is away. Nothing tells how
+        long a script may wait once it has `finished` training."""
         if busy:
             self._busy_at = now
         excused = self._follow(view, now) if view and not view.silent else not self.spent
@@ -64,6 +64,6 @@ class HangJudge:
 
 
 def _is_held(member: Member, view: View) -> bool:
-    """In lockstep, learners wait for the slowest one and for the syncer."""
+    """Whether the learner waits in lockstep for the slowest one or for the syncer."""
     clocks = [one.clock for one in view.members.values() if one.connected]
     return view.paused or view.rounds_wait or len(clocks) < view.quorum or member.clock > min(clocks)

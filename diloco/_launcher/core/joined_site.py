@@ -5,7 +5,7 @@ from __future__ import annotations
 from diloco._base.display import units
 from diloco._launcher.core.contact import TAKE_OVER, Contact, reason
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import FETCH, LEFT, Begin, ModelFromCopy, Order, Outcome, Say, Silence, StepDown
+from diloco._launcher.core.events import FETCH, LEFT, Begin, Command, ModelFromCopy, Outcome, Say, Silence, StepDown
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.process import Process, State
 from diloco._launcher.core.view import View, lacking
@@ -53,7 +53,7 @@ class JoinedSite:
 
     @property
     def _took_part(self) -> bool:
-        """A new site whose script fails at once waits neither for the syncer nor for a download."""
+        """Whether the site has taken part. A new one whose script fails at once waits for no download."""
         return self._begun and (self.trained or not self._context.failures)
 
     @property
@@ -77,7 +77,7 @@ class JoinedSite:
         self.trained = self.trained or self.merged
         self._run_trained |= any(context.view.steps.values())
         for action in context.seen.results:
-            if isinstance(action, Order) and action.verb == "confirm" and context.seen.succeeded(action):
+            if isinstance(action, Command) and action.verb == "confirm" and context.seen.succeeded(action):
                 self._confirmed = action.subject
         if ending := context.seen.ended.get(FETCH):
             self._fetch_ended(ending.outcome)
@@ -98,10 +98,10 @@ class JoinedSite:
         if view.final:  # the scripts may go on for longer than the syncer stays
             self._advance_fetch(view)
         if view.confirmed.get(self._options.site, "") != (label := self._confirmation(phase)):
-            context.do(Order("confirm", label))
+            context.do(Command("confirm", label))
 
     def _compare_with_copy(self, view: View) -> None:
-        """A syncer that crashes may lose its last versions, but one that lacks more was restored from a backup."""
+        """Warns if the syncer lacks more versions than a crash can cost, as when it comes from a backup."""
         kept = self._context.seen.kept.get(view.timeline, {})
         if view.has_weights and (syncs := lacking(view.steps, kept) // max(1, len(kept))) > _SYNCS_OF_A_CRASH:
             text = (
@@ -111,7 +111,7 @@ class JoinedSite:
             self._context.say_once("copy ahead", text, "copy-ahead")
 
     def _await_a_holder(self, view: View) -> None:
-        """Only a learner that has kept running can bring the weights back, and another site may still have one."""
+        """Waits for a running learner of any site to bring lost weights back, and gives up after --alone-s."""
         context = self._context
         self._no_holder.run_while(view.awaits_weights and not view.connected)
         waited_s = self._no_holder.elapsed_s - _BRIEF_S
@@ -122,7 +122,7 @@ class JoinedSite:
             context.stop("this site has lost the run")
 
     def _confirmation(self, phase: Phase) -> str:
-        """What the first site should know. It keeps waiting for a site whose learners have failed."""
+        """Returns what the first site should know. It keeps waiting for a site whose learners have failed."""
         if self._has_final:
             return self._fetched_at.label
         return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ""
@@ -145,7 +145,7 @@ class JoinedSite:
             self._lost = True
             context.fail(silence.code, why)
             if silence.code == "other-history":  # That syncer would wait for this site when it is stopped.
-                context.do(Order("confirm", LEFT))
+                context.do(Command("confirm", LEFT))
             if self._learners.running:
                 context.stop("this site has lost the run")
 
@@ -155,7 +155,7 @@ class JoinedSite:
         return self._options.alone_s if phase is Phase.TRAINING else self._context.late_s
 
     def send_home(self) -> None:
-        """This site cannot bring the syncer back, so its learners wait only for one that is there."""
+        """Ends the learners. This site cannot bring the syncer back, so they wait only for one that is there."""
         seen, away = self._context.seen, self._lost or self._away.elapsed_s > _BRIEF_S
         if not self._learners.hold_weights() or away:
             by_user = bool(seen.signals or seen.stop_asked or self._told_to_stop)
@@ -185,7 +185,7 @@ class JoinedSite:
             if obstacle and self._obstructed.elapsed_s > options.stop_s:
                 context.fail("cannot-join", obstacle)
                 if obstacle == _WEIGHTS_LOST:
-                    context.do(Order("confirm", LEFT))
+                    context.do(Command("confirm", LEFT))
             return Phase.STARTING
         self._begun, self.trained = True, view.has_trained(options.site)
         context.do(Begin(trains=not over))
@@ -194,7 +194,7 @@ class JoinedSite:
         return Phase.TRAINING
 
     def _obstacle(self, view: View) -> str:
-        """It may pass, since the learners of an earlier launch take a moment to leave."""
+        """Returns why the site cannot join, or "". That may pass, as the learners of an earlier launch leave."""
         if view.timeline in self._context.seen.kept and not view.has_model:
             return _WEIGHTS_LOST
         room, wanted = view.max_learners - len(view.connected), self._options.learners
@@ -220,7 +220,7 @@ class JoinedSite:
         return not (context.spent or context.stopping) or any(map(self._learners.is_connected, names))
 
     def finalise(self) -> Phase:
-        """If the whole run is ending, this waits until the first site has declared the weights final."""
+        """Waits until the first site has declared the weights final, if the whole run is ending."""
         context, view = self._context, self._context.view
         if self._lost or view.final or self._has_final or self._leaves_alone or not self._took_part:
             return Phase.SAVING
@@ -244,7 +244,7 @@ class JoinedSite:
         return Phase.SAVING
 
     def serve(self) -> Phase:
-        """The first site learns what this one has, so that it need not wait."""
+        """Tells the first site which model this one has, so that it need not wait."""
         context, label = self._context, self._confirmation(Phase.SERVING)
         if self._can_fetch and not self._lost:
             return Phase.SAVING

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import Order, Outcome, Say
+from diloco._launcher.core.events import Command, Outcome, Say
 from diloco._launcher.core.process import IN_A_ROW, Process, State
 from diloco._launcher.core.view import Member
 
@@ -32,7 +32,7 @@ class Learners:
         self._stopping = context.timer()
 
     def member(self, name: str) -> Member | None:
-        """What the syncer knows of the learner's present process."""
+        """Returns what the syncer knows of the learner's present process."""
         member = self._context.view.members.get(name)
         return member if member and member.incarnation != self._earlier.get(name) else None
 
@@ -45,7 +45,7 @@ class Learners:
 
     @property
     def training(self) -> bool:
-        """Until the budget is spent, a script that has closed its learner may still make another."""
+        """Whether any may still train. Until the budget is spent, a script may make another learner."""
         left = [name for name in self.finished if (member := self.member(name)) and not member.connected]
         return any(one.active and not (self._context.spent and name in left) for name, one in self.processes.items())
 
@@ -67,7 +67,7 @@ class Learners:
                 process.start()
 
     def observe(self, trained: bool) -> None:
-        """`trained` says whether the script has ever got a round merged in this run."""
+        """Handles endings and restarts. `trained` says whether the script has ever got a round merged in this run."""
         context = self._context
         self.finished = set(context.seen.finished)
         for name, process in self.processes.items():
@@ -89,7 +89,7 @@ class Learners:
                 context.say_once((name, "waits", process.restarts), text, "restarted", log_of=name)
 
     def drain(self, names: Iterable[str]) -> None:
-        """The order is repeated, since it may be lost on the way to the syncer or to the learner."""
+        """Asks these learners to deliver and leave. The command is repeated, since it may be lost on its way."""
         context = self._context
         for name in names:
             member = self.member(name)
@@ -97,7 +97,7 @@ class Learners:
                 continue
             if context.now >= self.drained_at.get(member.incarnation, -_DRAIN_AGAIN_S) + _DRAIN_AGAIN_S:
                 self.drained_at[member.incarnation] = context.now
-                context.do(Order("drain", name))
+                context.do(Command("drain", name))
 
     def drain_past_budget(self, names: Iterable[str]) -> None:
         """Ends the loop of a script that does not ask whether the budget is spent."""
@@ -120,7 +120,7 @@ class Learners:
         return any(self.is_connected(name) or waited_s < context.options.stop_s for name in holders)
 
     def send_home(self, *, by_user: bool, reachable: bool) -> None:
-        """Only a user ends a script that has finished training. A learner also delivers its work on SIGTERM."""
+        """Drains, terminates and at last kills the learners. Only a user ends a script that has finished training."""
         context = self._context
         self._stopping.start()
         overdue_s = self._stopping.elapsed_s - context.options.stop_s

@@ -14,8 +14,9 @@ from diloco._launcher.options import LaunchOptions
 
 
 class Machine:
-    """Every phase waits for a state that it can observe, and repeats its orders until then. So a lost answer or order
-    costs only time. What a phase waits for depends on whether the site has the syncer."""
+    """Leads a launch through its phases. Every phase waits for a state that it can observe, and repeats its commands
+    until then. So a lost answer or command costs only time. What a phase waits for depends on whether the site has the
+    syncer."""
 
     def __init__(self, options: LaunchOptions, in_pod: bool) -> None:
         self.phase = Phase.STARTING
@@ -59,7 +60,7 @@ class Machine:
             self._folder.update()
 
     def _next_phase(self, insists: bool) -> Phase:
-        """A user who `insists` gives up whatever is not saved."""
+        """Advances the present phase. A user who `insists` gives up whatever is not saved."""
         site = self._site
         if insists:
             return site.close(at_once=True)

@@ -1,4 +1,4 @@
-"""One process of a launch over all its lives: whether it runs, and how often and how soon it is restarted."""
+"""One process of a launch over all its incarnations: whether it runs, and how often and how soon it is restarted."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Process:
         self.name, self._context = name, context
         self.state = State.STOPPED
         self.restarts = 0
-        self.progress = 0.0  # of this life
+        self.progress = 0.0  # of this incarnation
         self.terminated = self.killed = False
         self.since_terminated = context.timer()
         self.awaits_syncer = context.timer()  # while its restart waits for an answer
@@ -49,14 +49,14 @@ class Process:
         self._context.do(Start(self.name))
 
     def note(self, progress: float) -> None:
-        """`progress` grows from 0 while the process works. The time in which it starts or hangs does not count."""
+        """Records `progress`, which grows from 0 while the process works. Starting and hanging do not count."""
         if progress > self.progress:
             self._first_work_at = self._first_work_at if self.progress else self._context.now
             self.progress = progress
             if self._context.now - self._first_work_at >= HEALTHY_S:
                 self._in_a_row = 0
 
-    def failed(self, how: str, *, patient: bool) -> bool:
+    def failed(self, outcome: str, *, patient: bool) -> bool:
         """Whether it will be restarted. Without --max-restarts, a `patient` one goes on after the quick restarts."""
         context, most = self._context, self._context.options.max_restarts
         self._failures, self._in_a_row = self._failures + 1, self._in_a_row + 1
@@ -64,12 +64,12 @@ class Process:
         pause_s, log = self._pause_s(), context.options.log(self.name)
         if used <= limit:
             row = " in a row" if most is None else ""
-            context.do(Say(f"{self.name} {how}; restart {used} of {limit}{row}; see {log}", "restarted"))
+            context.do(Say(f"{self.name} {outcome}; restart {used} of {limit}{row}; see {log}", "restarted"))
         elif most is None and patient and context.without_merge.elapsed_s < HOPELESS_S:
-            text = f"{self.name} {how} again. The run has trained, so it is restarted in {units.duration(pause_s)}"
+            text = f"{self.name} {outcome} again. The run has trained, so it is restarted in {units.duration(pause_s)}"
             context.do(Say(text, "keeps-failing", self.name if used == limit + 1 else ""))
         else:
-            self.give_up(f"{how}, and its {counted(used - 1, 'restart is', 'restarts are')} used up")
+            self.give_up(f"{outcome}, and its {counted(used - 1, 'restart is', 'restarts are')} used up")
             return False
         self.restart_after(pause_s)
         return True
@@ -96,7 +96,7 @@ class Process:
             self.state = State.STOPPED
 
     def terminate(self) -> None:
-        """Only once, since a second signal would cut the delivery short."""
+        """Sends SIGTERM, but only once, since a second signal would cut the delivery short."""
         if self.running and not self.terminated:
             self.terminated = True
             self.since_terminated.start()

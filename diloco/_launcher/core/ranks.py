@@ -15,7 +15,7 @@ class Ranks:
         self._learners: dict[tuple[int, int], str] = {}  # the last word, by process and object
 
     def take(self, who: int, word: str, detail: int) -> None:
-        """`who` is a rank for "ended", and otherwise a process."""
+        """Records a report. `who` is a rank for "ended", and otherwise a process."""
         if word == "signalled":
             self._signalled = True
         elif word == "ended":
@@ -35,8 +35,8 @@ class Ranks:
         """Whether the others would wait for a dead rank. After SIGTERM they deliver their work instead."""
         return bool(self.first_failure and self.first_failure[1] != -signal.SIGTERM and not self._signalled)
 
-    def how(self, succeeded: bool) -> Outcome:
-        """The errors of later ranks are only consequences of the first."""
+    def outcome(self, succeeded: bool) -> Outcome:
+        """Returns how the learner has ended. The errors of later ranks are only consequences of the first."""
         if succeeded:
             return Outcome.STOPPED if "stopped" in self._learners.values() else Outcome.FINISHED
         has_raised = self.first_failure and self.first_failure[1] > 0 and not self._signalled

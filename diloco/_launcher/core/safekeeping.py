@@ -44,7 +44,7 @@ class Safekeeping:
         return False
 
     def write_model(self) -> bool:
-        """False if there is nothing new to write."""
+        """Has the model written. Returns False if there is nothing new to write."""
         shards = self._shards
         rescued = lacking(self._rescued, shards.newest) < lacking(shards.stored, shards.newest)
         steps = self._rescued if rescued else shards.stored

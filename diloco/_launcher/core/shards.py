@@ -39,7 +39,7 @@ class Shards:
             process.forgive()
 
     def observe(self, trains_on: bool) -> None:
-        """A restarted shard may have older weights. They become the newest only if the run `trains_on` from them."""
+        """Notes the shards' weights. Older ones of a restarted shard count only if the run `trains_on` from them."""
         context = self._context
         if context.seen.stored is not None:
             self.stored = context.seen.stored

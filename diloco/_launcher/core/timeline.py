@@ -32,7 +32,7 @@ class Lineage:
         self.timeline = self._trained_in = ""
 
     def accepts(self, timeline: str, is_trained: bool, kept: Iterable[str]) -> bool:
-        """`kept` are the timelines of the site's copies, which matter only when the syncer's has changed."""
+        """Whether the site may follow that timeline. `kept` are those of its copies, which matter after a change."""
         if timeline != self.timeline:
             if not all(follows(timeline, old) for old in [self._trained_in, *kept] if old):
                 return False
@@ -51,7 +51,7 @@ def taken_over(name: str, before: str) -> str:
 
 
 def follows(new: str, old: str) -> bool:
-    """A site reaches a syncer that has taken over only through a new invitation."""
+    """Whether a site may go from `old` to `new`. It reaches a take-over only through a new invitation."""
     was_taken_over = new.partition(".")[2] not in ("", old.partition(".")[2])
     return new == old or was_taken_over or _went_back_at(new) > _went_back_at(old)
 

@@ -13,12 +13,12 @@ NO_LABEL = "none"  # A site that returns confirms this, since the syncer takes n
 
 
 def lacking(held: Steps, wanted: Steps) -> int:
-    """How many of the wanted outer steps are missing."""
+    """Returns how many of the wanted outer steps are missing."""
     return sum(max(0, steps - held.get(index, 0)) for index, steps in wanted.items())
 
 
 def site_of(learner: str) -> str:
-    """Empty for the first site."""
+    """Returns a learner's site, or "" for the first one."""
     return learner.partition(".")[0] if "." in learner else ""
 
 
@@ -88,7 +88,7 @@ class View(NamedTuple):
 
     @property
     def can_seed(self) -> bool:
-        """Otherwise a learner that started now would train alone, from weights of its own."""
+        """Whether a new learner would get the run's weights. Otherwise it would train alone, from its own."""
         return not (self.silent or self.awaits_weights)
 
     def has_trained(self, site: str) -> bool:
@@ -96,7 +96,7 @@ class View(NamedTuple):
 
     @property
     def label(self) -> str:
-        """It differs for different weights."""
+        """A short text that identifies the weights."""
         return f"{zlib.crc32(repr((self.timeline, self.versions, self.has_weights or self.tokens)).encode()):08x}"
 
 

@@ -34,8 +34,8 @@ from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.output import lossy_output
 from diloco._launcher.node.tied import tied
 from diloco._launcher.node.watchdog import Watchdog
-from diloco._launcher.sites.follower import FollowingLine
-from diloco._launcher.sites.line import Line
+from diloco._launcher.sites.client import SyncerClient
+from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF, Report, Reports, task_of
 
 _LIMITS = {"hang": 0, "stop": 60, "alone": 0}  # in seconds, for the manifests of a release that lacks one
@@ -49,12 +49,12 @@ def _say(text: str) -> None:
 
 
 def _run_directory() -> RunDirectory:
-    """A pod may have no lasting place."""
+    """Returns the run's directory, or a temporary one in a pod that has none."""
     return of_this_learner() or RunDirectory(Path(tempfile.gettempdir(), "diloco-learner"))
 
 
 def _keep_a_ledger() -> None:
-    """In the run's directory, unless the user has named another. On a full disk the training matters more."""
+    """Puts the ledger into the run's directory, unless the user has named another or the disk is full."""
     if (run := of_this_learner()) and not config.variable("DILOCO_LEDGER_DIR"):
         try:
             run.ledgers.mkdir(exist_ok=True)
@@ -91,14 +91,14 @@ def _joining_its_trainer(program: list[str], joined: bool) -> list[str]:
     return ["-P", "-m", "diloco.integrations._unchanged", "first" if is_first else "other", *program]
 
 
-def _wait_for_syncer(line: Line, by_service: bool) -> Status | None:
-    """A learner that started without its syncer would train alone, from weights of its own."""
-    deadline, shards = time.monotonic() + _WAIT_FOR_SYNCER_S, [one.rpartition(":") for one in line.address.split(",")]
+def _wait_for_syncer(client: SyncerClient, by_service: bool) -> Status | None:
+    """Returns the syncer's status once it can seed a learner, which would otherwise train alone."""
+    deadline, shards = time.monotonic() + _WAIT_FOR_SYNCER_S, [one.rpartition(":") for one in client.address.split(",")]
     for attempt in count():
         with suppress(socket.gaierror):
             if by_service:  # it may have only an IPv6 address
-                line.address = ",".join(f"{dialled_as(host)}:{port}" for host, _, port in shards)
-        os.environ["DILOCO_SYNCER"], answer = line.address, line.status()
+                client.address = ",".join(f"{dialled_as(host)}:{port}" for host, _, port in shards)
+        os.environ["DILOCO_SYNCER"], answer = client.address, client.status()
         if not isinstance(answer, Silence) and view_of(answer).can_seed:
             return answer
         why = answer.text if isinstance(answer, Silence) else answer["waiting"]
@@ -112,7 +112,7 @@ def _wait_for_syncer(line: Line, by_service: bool) -> Status | None:
 
 
 def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, pipe: str) -> int:
-    """0, 1 if a rank has failed, or 128 plus the signal that has ended it."""
+    """Returns 0, 1 if a rank has failed, or 128 plus the signal that has ended it."""
     # On a cluster only the node knows its cores. torchrun would give each rank one thread.
     os.environ.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // ranks)))
     hosts.choose_interface()
@@ -122,8 +122,8 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
     def stop_once(signum: int, frame: object) -> None:
-        """Linux may signal a launcher's death once for each of its threads. At the third signal torchrun would no
-        longer wait for the ranks, which are saving their state."""
+        """Raises only at the first signal. Linux may signal a launcher's death once for each of its threads. At the
+        third signal torchrun would no longer wait for the ranks, which are saving their state."""
         signal.signal(signum, lambda *_: None)
         raise api.SignalException("the learner is being stopped", signal.Signals(signum))
 
@@ -147,7 +147,7 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
 
 
 def _status_of_pod(status: int, name: str, watchdog: Watchdog) -> int:
-    """After a failure. Its Job counts failures to a limit, which must not end a run that has trained."""
+    """Returns a failed pod's exit status. Its Job's limit on failures must not end a run that has trained."""
     view = watchdog.view
     if watchdog.judge.spent or view.stopping or view.final:
         return NEVER_AGAIN
@@ -167,8 +167,12 @@ def main() -> int:
     name, in_pod, joined = os.environ["DILOCO_LEARNER_ID"], "--in-pod" in own, "--joined" in own
     hosts = nodes.of_this_process() if "--nodes" in own else nodes.Nodes([], 0, 0)
     address = os.environ["DILOCO_SYNCER"]
-    line = FollowingLine(address, None, own.get("--proxy", ""), of_this_learner()) if joined else Line(address, None)
-    status = _wait_for_syncer(line, in_pod and not joined)
+    client = (
+        FollowingClient(address, None, own.get("--proxy", ""), of_this_learner())
+        if joined
+        else SyncerClient(address, None)
+    )
+    status = _wait_for_syncer(client, in_pod and not joined)
     if status is None:
         return STATUS_OF[Outcome.LOST_THE_RUN] if joined else 1
     view, reports = view_of(status), Reports(_run_directory(), name, len(hosts.hosts) or 1)
@@ -178,32 +182,32 @@ def main() -> int:
         _say("the run is ending or this learner has finished, so the script is not started")
         return 0
 
-    def report(ranks: Ranks, how: Outcome | None = None) -> None:
+    def report(ranks: Ranks, outcome: Outcome | None = None) -> None:
         nonlocal failed_at
         if ranks.first_failure and not failed_at:  # at once, since srun kills this process when another host fails
-            failed_at, how = time.time(), watchdog.verdict or ranks.how(succeeded=False)
-        finished = ranks.finished or how is Outcome.FINISHED
+            failed_at, outcome = time.time(), watchdog.verdict or ranks.outcome(succeeded=False)
+        finished = ranks.finished or outcome is Outcome.FINISHED
         done = task if finished and not ranks.saw_the_budget else ""
-        reports.write(hosts.rank, Report(finished, done, how or "", failed_at or time.time()))
+        reports.write(hosts.rank, Report(finished, done, outcome or "", failed_at or time.time()))
 
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
         os.environ[config.GRACE_VARIABLE] = str(grace.of_ranks(stop_s))
-        watchdog = Watchdog(line, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0)
+        watchdog = Watchdog(client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0)
         with closing(listener), closing(watchdog):
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
             program = _joining_its_trainer(program, joined) if "--trainer" in own else program
             code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
         ranks = listener.ranks
-        how = watchdog.verdict or ranks.how(succeeded=code == 0)
+        outcome = watchdog.verdict or ranks.outcome(succeeded=code == 0)
         if ranks.first_failure and code == 1:
             who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")
-    report(ranks, how)
-    code = STATUS_OF.get(how, code)
-    if how not in (Outcome.FAILED, Outcome.KILLED, Outcome.HUNG):
+    report(ranks, outcome)
+    code = STATUS_OF.get(outcome, code)
+    if outcome not in (Outcome.FAILED, Outcome.KILLED, Outcome.HUNG):
         return code
     return NEVER_AGAIN if ranks.finished else _status_of_pod(code, name, watchdog) if in_pod else code
 

@@ -18,7 +18,8 @@ _END = b"\0"
 
 
 class Listener:
-    """Make it on the main thread. `changed` is called on another, when the ranks have finished or one has failed."""
+    """Reads the ranks' reports. Make it on the main thread. `changed` is called on another, when the ranks have
+    finished or one has failed."""
 
     def __init__(self, scratch: str, changed: Callable[[Ranks], None]) -> None:
         self.ranks = Ranks()

@@ -24,7 +24,7 @@ class Nodes(NamedTuple):
         return [f"--nnodes={len(self.hosts)}", f"--node-rank={self.rank}", *first]
 
     def choose_interface(self) -> None:
-        """Gloo would take the address of this host's name, which is often a loopback address."""
+        """Chooses Gloo's interface. It would take that of this host's name, which is often the loopback."""
         if not self.hosts:
             return
         with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
@@ -37,7 +37,8 @@ class Nodes(NamedTuple):
 
 
 def variables_of_nodes(hosts: dict[str, str], port: int, known_by: str) -> dict[str, str]:
-    """`hosts` has the address of each node, by the value that the cluster gives the variable `known_by` there."""
+    """Returns the variables by which the nodes meet. `hosts` has the address of each node, by the value that the
+    cluster gives the variable `known_by` there."""
     listed = ",".join(f"{name}={address}" for name, address in hosts.items())
     return {"LEARNER_NODES": f"{known_by} {port} {listed}"} if len(hosts) > 1 else {}
 

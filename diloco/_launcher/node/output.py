@@ -14,7 +14,7 @@ _PIPE_BYTES = 1 << 20  # one read of this size empties a pipe
 
 @contextmanager
 def lossy_output() -> Iterator[None]:
-    """If stdout and stderr are one file, they reach it through a pipe, and what cannot be written is dropped."""
+    """Drops output that cannot be written. It applies if stdout and stderr are one file."""
     if not (stat.S_ISREG(os.fstat(1).st_mode) and os.path.sameopenfile(1, 2)):
         yield
         return

@@ -64,24 +64,24 @@ class Activity:
 
 
 def _stat(folder: Path) -> list[bytes]:
-    """The fields behind the name."""
+    """Returns the fields behind the name."""
     return (folder / "stat").read_bytes().rpartition(b")")[2].split()
 
 
 def _cpu_s(stat: list[bytes]) -> float:
-    """With that of children that have ended, such as compilers."""
+    """Returns a process's CPU time, with that of children that have ended, such as compilers."""
     return sum(map(int, stat[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
 def _queued_s(folder: Path) -> float:
-    """How long the main thread has waited for a core. On a crowded machine a busy one gets little CPU time."""
+    """Returns how long the main thread has waited for a core. On a crowded machine a busy one gets little CPU time."""
     with suppress(OSError):
         return int((folder / "schedstat").read_text().split()[1]) / 1e9
     return 0.0
 
 
 def _moved(folder: Path) -> int:
-    """The bytes that it has read and written."""
+    """Returns the bytes that it has read and written."""
     with suppress(OSError):  # not every kernel counts them
         return sum(map(int, re.findall(r"[rw]char: (\d+)", (folder / "io").read_text())))
     return 0

@@ -9,13 +9,13 @@ _PR_SET_PDEATHSIG = 1
 
 
 def tied(command: list[str], number: signal.Signals, pipe: str = "") -> list[str]:
-    """`command`, to be started by the main thread of this process. A program that is tied by SIGINT is ended by that
-    signal alone: SIGTERM is blocked in it. With a `pipe` it is a rank, whose end is reported there."""
+    """Returns `command`, to be started by the main thread of this process. A program that is tied by SIGINT is ended by
+    that signal alone: SIGTERM is blocked in it. With a `pipe` it is a rank, whose end is reported there."""
     return [sys.executable, "-I", "-S", __file__, str(int(number)), str(os.getpid()), pipe, *command]
 
 
 def ended_by_sigint(command: list[str]) -> list[str]:
-    """As tied() with SIGINT, for a program that a cluster starts on another host."""
+    """Does what tied() does with SIGINT, for a program that a cluster starts on another host."""
     return [sys.executable, "-I", "-S", __file__, str(int(signal.SIGINT)), "0", "", *command]
 
 

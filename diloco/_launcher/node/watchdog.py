@@ -22,7 +22,7 @@ from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.view import View, view_of
 from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.processes import Activity, catches, descendants, kill_descendants
-from diloco._launcher.sites.line import Line
+from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.state.endings import STATUS_OF
 
 _LONGEST_POLL_S = 5.0
@@ -31,11 +31,18 @@ _KILL_S = 35.0  # a process that waits inside the kernel may never end
 
 
 class Watchdog:
-    """`alone_s` is 0 unless the learner is a pod of a joined site. Only the first node of a learner `leads`, and the
-    others may be idle while it writes a checkpoint."""
+    """Ends a learner that hangs or has lost its run. `alone_s` is 0 unless the learner is a pod of a joined site. Only
+    the first node of a learner `leads`, and the others may be idle while it writes a checkpoint."""
 
     def __init__(
-        self, line: Line, hang_s: float, stop_s: float, alone_s: float, view: View, listener: Listener, leads: bool
+        self,
+        client: SyncerClient,
+        hang_s: float,
+        stop_s: float,
+        alone_s: float,
+        view: View,
+        listener: Listener,
+        leads: bool,
     ) -> None:
         self.view, self._alone_s, self._listener, self._leads = view, alone_s, listener, leads
         self.verdict: Outcome | None = None  # set when it ends the learner
@@ -43,18 +50,18 @@ class Watchdog:
         self._poll_s = min(_LONGEST_POLL_S, max(1.0, min(hang_s or stop_s, stop_s)) / 4)
         self._hang_s, self._grace_s = hang_s, grace.of_learner(stop_s)
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._watch, args=[line], name="diloco-watchdog")
+        self._thread = threading.Thread(target=self._watch, args=[client], name="diloco-watchdog")
         self._thread.start()
 
     def close(self) -> None:
         self._ended.set()
         self._thread.join()
 
-    def _watch(self, line: Line) -> None:
+    def _watch(self, client: SyncerClient) -> None:
         activity, now = Activity(time.monotonic()), 0.0
         contact, idle_s = Contact(), 0.0
         while not self._ended.wait(self._poll_s):
-            answer, finished = line.status(), self._listener.ranks.finished
+            answer, finished = client.status(), self._listener.ranks.finished
             if isinstance(answer, Silence):
                 why = contact.verdict(answer, self._alone_s, time.monotonic())
                 if why and self._alone_s and not (finished or self.judge.spent):
@@ -89,7 +96,7 @@ class Watchdog:
         self._kill(Outcome.HUNG, "the learner is ended")
 
     def _send_home(self, why: str) -> None:
-        """torchrun passes the signal on, and the ranks keep what they hold."""
+        """Signals torchrun, which passes that on, so that the ranks store what they hold."""
         self.verdict = Outcome.LOST_THE_RUN
         if callable(signal.getsignal(signal.SIGTERM)):
             os.kill(os.getpid(), signal.SIGTERM)

@@ -21,7 +21,7 @@ _NOT_STARTED = 127
 
 
 class Child:
-    """It has a session of its own, so Ctrl-C reaches only the launcher, and it gets `ended_by` if the launcher dies."""
+    """A process in its own session, which Ctrl-C does not reach. It gets `ended_by` if the launcher dies."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class Child:
         self._log_from = self._read_to = log.stat().st_size if log.exists() else 0
 
     def start(self) -> None:
-        """A process that cannot be started has ended at once. One whose log cannot be opened runs without it."""
+        """Starts the process, if need be without its log. One that cannot be started has ended at once."""
         rotate(self.log)
         self.starts, self._process, self._rotated, output = self.starts + 1, None, False, subprocess.DEVNULL
         with suppress(OSError), ExitStack() as stack:
@@ -62,7 +62,7 @@ class Child:
         return self._process.poll() if self._process else _NOT_STARTED
 
     def take_end(self) -> int | None:
-        """The return code, once for each start."""
+        """Returns the return code, once for each start."""
         if self._ends_taken == self.starts or self.returncode is None:
             return None
         self._ends_taken = self.starts
@@ -78,7 +78,7 @@ class Child:
             self._process.wait()
 
     def new_lines(self) -> list[str]:
-        """The complete lines that it has written since the last call. This also keeps its log bounded."""
+        """Returns the complete lines that it has written since the last call. This also keeps its log bounded."""
         with suppress(OSError), self.log.open("rb") as log:
             truncated = os.fstat(log.fileno()).st_size < self._read_to
             log.seek(0 if truncated else self._read_to)
@@ -90,7 +90,7 @@ class Child:
         return []
 
     def last_output(self) -> str:
-        """The end of what it has written since it was last started."""
+        """Returns the end of what it has written since it was last started."""
         tail = b""
         for file in [older_part(self.log), self.log] if self._rotated else [self.log]:
             with suppress(OSError), file.open("rb") as log:
@@ -100,5 +100,5 @@ class Child:
 
 
 def module_child(name: str, words: list[str], options: LaunchOptions) -> Child:
-    """A module of diloco and its arguments, in a process of its own so that no failure of it reaches the run."""
+    """Returns a child that runs a module of diloco, so that no failure of that module reaches the run."""
     return Child(name, [sys.executable, "-P", "-m", *words], os.environ, options.log(name))

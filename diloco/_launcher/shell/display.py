@@ -38,7 +38,7 @@ class Row(NamedTuple):
 
 
 def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[Row]:
-    """The first site also shows the learners of the others."""
+    """Returns a row for each learner. The first site also shows the learners of the others."""
     known, rows = {row["id"]: row for row in status["learners"]}, []
     for name in dict.fromkeys([*options.names, *(sorted(known) if options.listen else ())]):
         row, process = known[name] if learners.member(name) else None, learners.processes.get(name)
@@ -66,7 +66,7 @@ def _state(name: str, row: Status | None, learners: Learners) -> str:
 
 
 def details_of(status: Status, budget: int) -> str:
-    """The scripts' figures. Without a budget, only the data show how far the run has come."""
+    """Returns the scripts' metrics. Without a budget, only the data show how far the run has come."""
     notes = [] if budget else light.data_notes(json.dumps(status.get("data", [])))[-1:]
     clauses = [note[0].lower() + note[1:].removesuffix(".") for note in notes]
     plans = {row.get("script", {}).get("planned epochs") for row in status["learners"] if row["state"] != "gone"}
@@ -81,7 +81,7 @@ class _Console(LiteralConsole):
 
 
 class Display:
-    """A terminal that goes away does not keep the run from being saved."""
+    """Shows the run's progress. A terminal that goes away does not keep the run from being saved."""
 
     def __init__(self) -> None:
         self._console = _Console()
@@ -119,7 +119,7 @@ class Display:
         return ", ".join(parts)
 
     def _rate(self, tokens: int) -> float:
-        """0 until it is known. Tokens come a whole step at a time, so it is measured from the end of a step."""
+        """Returns the tokens per second, or 0. Tokens come in whole steps, so it measures from the end of one."""
         now, samples = time.monotonic(), self._samples
         if self._tokens not in (None, tokens):
             samples.append((now, tokens))

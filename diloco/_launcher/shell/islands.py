@@ -36,7 +36,7 @@ class Islands:
         return children
 
     def prepare(self, name: str) -> None:
-        """Before any process is started."""
+        """Clears a learner's reports before its process is started."""
         if name in self._reports:
             self._reports[name].reset()
             self._returncodes[name] = None
@@ -46,10 +46,10 @@ class Islands:
         if name not in self._reports:
             return ending_of(returncode)
         self._returncodes[name] = returncode
-        return Ending(self._reports[name].how(returncode))
+        return Ending(self._reports[name].outcome(returncode))
 
     def finished(self, answer: View | Silence) -> set[str]:
-        """A report from an earlier launch counts only for the same task."""
+        """Returns the learners that have finished. An earlier launch's report counts only for the same task."""
         if isinstance(answer, View) and not self._task:
             self._task = task_of(self._options.program, answer)
         found = {name for name, code in self._returncodes.items() if code == NEVER_AGAIN}

@@ -15,7 +15,7 @@ _REBUILD = "pip install --force-reinstall --no-deps --no-cache-dir ."
 
 
 def missing_kernels(options: LaunchOptions, placement: Placement) -> str:
-    """The warning, or "" if there is no reason for one."""
+    """Returns the warning, or "" if there is no reason for one."""
     if light.CUDA_KERNELS or not (options.merge_device.startswith("cuda") or _trains_on_gpus(options, placement)):
         return ""
     cuda = torch_versions().get("cuda")

@@ -31,7 +31,7 @@ class Notices:
         self._storage_fails, self._storage_said_at = False, -math.inf
 
     def interval(self, status: Status, now: float) -> Iterator[str]:
-        """As soon as it is known, and again after a lasting change."""
+        """Reports the sync interval as soon as it is known, and again after a lasting change."""
         found, stated = forecast_of(status), self._stated
         if found is None or (stated and 1 / _CHANGE < found.steps / stated.steps < _CHANGE):
             self._held_at = now
@@ -40,7 +40,7 @@ class Notices:
             yield str(found)
 
     def storage(self, status: Status, now: float) -> Iterator[str]:
-        """This comes from the status, because the syncer's log may be on the full disk."""
+        """Reports storage errors from the status, because the syncer's log may be on the full disk."""
         error = status["storage"]["error"]
         if error and now - self._storage_said_at > (_AGAIN_S if self._storage_fails else _LASTS_S):
             self._storage_fails, self._storage_said_at = True, now
@@ -52,7 +52,7 @@ class Notices:
             yield "The weights are being stored again."
 
     def of_learner(self, learner: str, lines: Iterable[str], now: float) -> Iterator[str]:
-        """The warnings among lines of a learner's log. Those about its own end wait for `of_ending`."""
+        """Returns the warnings among lines of a learner's log. Those about its own end wait for `of_ending`."""
         for line in lines:
             if line.endswith(_OF_AN_ENDING):
                 self._held.setdefault(learner, []).append(line)
@@ -60,12 +60,12 @@ class Notices:
                 yield from self._pass_on(learner, [line], now, scope=learner)
 
     def of_ending(self, learner: str, now: float, *, has_died: bool) -> Iterator[str]:
-        """The launcher reports a death itself. What the other ranks say in their last moments only follows from it."""
+        """Returns a learner's last warnings, except after a death, of which they are only consequences."""
         held = self._held.pop(learner, [])
         return self._pass_on(learner, [] if has_died else held, now, scope=learner)
 
     def warnings(self, shard: str, lines: Iterable[str], now: float) -> Iterator[str]:
-        """Those among lines of a shard's log, and the preset's choices. What all shards say is passed on once."""
+        """Returns the warnings and the preset's choices in a shard's log. What all shards say comes once."""
         return self._pass_on(shard, lines, now, scope="")
 
     def summary(self) -> Iterator[str]:
@@ -98,5 +98,5 @@ class Notices:
 
 
 def _gist(text: str) -> str:
-    """A warning without its figures. Names in quotes keep their digits."""
+    """Returns a warning without its figures. Names in quotes keep their digits."""
     return re.sub(r"((?<!\w)'[^']*')|\d[\d.,e+-]*", r"\1", text)

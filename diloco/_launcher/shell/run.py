@@ -28,8 +28,8 @@ from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.shell.syncer import Syncer
 from diloco._launcher.shell.tasks import Task, Tasks
-from diloco._launcher.sites.follower import FollowingLine
-from diloco._launcher.sites.line import Line
+from diloco._launcher.sites.client import SyncerClient
+from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state import presence, site_copy
 from diloco._launcher.state.model_folder import write_folder
 from diloco._launcher.state.roles import check_role, step_down, survey
@@ -38,7 +38,7 @@ _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
-    """The exit status: 0, or 128 plus the signal that stopped the launch. CommandError for a failure."""
+    """Returns the exit status: 0, or 128 plus the signal that stopped the launch. CommandError for a failure."""
     options.make_directory()
     with (
         presence.alone_in(options.directory, options.stop_s),
@@ -65,7 +65,7 @@ class _Shell:
         self._machine, self._islands = Machine(options, placement.in_pod), Islands(options, placement)
         self._children: dict[str, Child] = {}
         self._kept_texts: dict[Say, str] = {}  # They quote the log of a process that was started again afterwards.
-        self._line: Line | None = None
+        self._client: SyncerClient | None = None
         self._first: Status = {}  # the status with which the launch began
         self._status: Status = {}
         self._trains = False
@@ -78,8 +78,8 @@ class _Shell:
         options = self._options
         if options.join and self._placement.keys:
             key_file = self._placement.keys / "learner.secret"
-            line = self._connect(FollowingLine(options.join, key_file, options.proxy, options.directory))
-            words = ["diloco._launcher.state.fetch", options.out, line.address, str(key_file)]
+            client = self._connect(FollowingClient(options.join, key_file, options.proxy, options.directory))
+            words = ["diloco._launcher.state.fetch", options.out, client.address, str(key_file)]
             self._children[events.FETCH] = module_child(events.FETCH, words, options)
         with closing(self._tasks):
             while True:
@@ -93,10 +93,10 @@ class _Shell:
                     ends = before in (Phase.STARTING, Phase.FINALISING, Phase.SAVING, Phase.CLOSING)
                     time.sleep(_ENDING_POLL_S if ends and self._syncer else _POLL_S if self._syncer else _FAR_POLL_S)
 
-    def _connect(self, line: Line) -> Line:
-        self._line = line
-        presence.announce(self._options.directory, line.address, **line.key_files)
-        return line
+    def _connect(self, client: SyncerClient) -> SyncerClient:
+        self._client = client
+        presence.announce(self._options.directory, client.address, **client.key_files)
+        return client
 
     def _observe(self) -> Observation:
         results = self._tasks.poll()
@@ -105,8 +105,8 @@ class _Shell:
             self._display.say("The job is being preempted.")
             self._signals.append(signal.SIGTERM)
         seen = Observation({name: self._islands.ending(name, code) for name, code in codes.items()}, results=results)
-        if self._line and self._machine.phase not in (Phase.CLOSING, Phase.EXPORTING):
-            if isinstance(status := self._line.status(), Silence):
+        if self._client and self._machine.phase not in (Phase.CLOSING, Phase.EXPORTING):
+            if isinstance(status := self._client.status(), Silence):
                 seen = seen._replace(answer=status)
             else:
                 self._status, seen = status, seen._replace(answer=view_of(status))
@@ -133,8 +133,8 @@ class _Shell:
                 self._children[name].terminate()
             case events.Kill(name):
                 self._children[name].kill()
-            case events.Order() if self._line:
-                obeyed = self._line.give(action, self._options.stop_s)
+            case events.Command() if self._client:
+                obeyed = self._client.send(action, self._options.stop_s)
                 tasks.report(action, Ending(Outcome.FINISHED if obeyed else Outcome.FAILED))
             case events.Cancel(other):
                 tasks.cancel(other)
@@ -172,7 +172,7 @@ class _Shell:
     def _open(self, syncer: Syncer) -> Task:
         yield from syncer.open()
         self._children |= {child.name: child for child in syncer.shards.children}
-        self._connect(syncer.shards.line)
+        self._connect(syncer.shards.client)
 
     def _write_folder(self) -> None:
         self._how_to_load = ""  # An earlier advice does not outlast a failure.
@@ -231,7 +231,7 @@ class _Shell:
                 summary, model = self._syncer.summary(self._first, self._status, rows, seconds)
             else:
                 summary, model = texts.site_summary(options, self._status, rows, seconds, end)
-            for line in filter(None, [summary, texts.last_figures(self._status), *self._notices.summary(), model]):
+            for line in filter(None, [summary, texts.last_metrics(self._status), *self._notices.summary(), model]):
                 say(line)
         if self._about_the_copy:
             say(self._about_the_copy)

@@ -15,7 +15,7 @@ from diloco._launcher.core.view import view_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.shards import start_shard
 from diloco._launcher.shell.signals import counted_signals
-from diloco._launcher.sites.line import FAR_S
+from diloco._launcher.sites.client import FAR_S
 from diloco._launcher.state.default_preset import with_default_preset
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.roles import with_inherited_settings

@@ -21,7 +21,7 @@ from diloco._launcher.core.timeline import Timeline
 from diloco._launcher.node.tied import ended_by_sigint
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
-from diloco._launcher.sites.line import NEAR_S, Line
+from diloco._launcher.sites.client import NEAR_S, SyncerClient
 from diloco._launcher.state.timeline_files import enter_timeline
 
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
@@ -41,7 +41,7 @@ class Ports(NamedTuple):
 def syncer_command(
     options: LaunchOptions, placement: Placement, index: int, ports: Ports, others: Sequence[Ports] = ()
 ) -> list[str]:
-    """With the ports of all `others`, this shard's page shows the whole run."""
+    """Returns a shard's command. With the ports of all `others`, this shard's page shows the whole run."""
     with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", options.merge_device]
     command = with_torch if options.merge_device else [str(_PROGRAM)]
     command += ["--merge-threads", str(placement.cores.of_shard)]
@@ -88,7 +88,7 @@ def _endpoint_file(options: LaunchOptions, index: int) -> Path:
 
 
 class Shards:
-    """A shard that is restarted takes its first port again."""
+    """The processes of the syncer. A shard that is restarted takes its first port again."""
 
     def __init__(self, options: LaunchOptions, placement: Placement) -> None:
         self._options, self._placement, self.timeline = options, placement, enter_timeline(options)
@@ -116,7 +116,7 @@ class Shards:
         self.urls = [f"http://{host}:{one.http}/" for host, one in zip(pages, ports, strict=True) if one.http]
         here = "127.0.0.1" if placement.bind in _LOOPBACK_OF else placement.bind
         key_file = placement.keys / "operator.secret" if placement.keys else ""
-        self.line = Line(self._at(_hosts(options, placement, here)), key_file, NEAR_S)
+        self.client = SyncerClient(self._at(_hosts(options, placement, here)), key_file, NEAR_S)
 
     def _at(self, hosts: list[str]) -> str:
         return ",".join(f"{host}:{one.syncer}" for host, one in zip(hosts, self._ports, strict=False))
@@ -125,7 +125,7 @@ class Shards:
         return syncer_command(options, self._placement, index, self._ports[index], () if index else self._ports[1:])
 
     def move(self, index: int, out: Path) -> None:
-        """From its next start on, this shard keeps its state and its event log there."""
+        """Makes a shard keep its state and its event log there, from its next start on."""
         self.children[index].command = self._command(replace(self._options, out=str(out)), index)
 
     def stop(self) -> None:

@@ -11,7 +11,7 @@ from diloco._base.display.command import handling
 
 @contextmanager
 def counted_signals() -> Iterator[list[int]]:
-    """The list grows by the number of each one. SIGHUP stays ignored under nohup."""
+    """Yields a list that gains the number of each signal. SIGHUP stays ignored under nohup."""
     received: list[int] = []
     numbers = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:

@@ -15,7 +15,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 @contextmanager
 def no_process_left(*, only_after_error: bool = False) -> Iterator[None]:
-    """Orphans among the descendants become children of this process, and all new children are killed at the end."""
+    """Adopts orphaned descendants, and kills all new children at the end of the block."""
     earlier = _children()  # a shell that became this process by exec may have had some
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     try:

@@ -25,7 +25,7 @@ from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.sites.admission import invited_sites, record_address
 from diloco._launcher.sites.keys import make_keys
 from diloco._launcher.state.changes import changes, settings_at_last
-from diloco._launcher.state.event_logs import EventLog, tended
+from diloco._launcher.state.event_logs import EventLog, maintained
 from diloco._launcher.state.going_back import (
     clear_untrained,
     forget_if_untrained,
@@ -59,7 +59,7 @@ class Syncer:
         self._about_the_model: str | None = None
 
     def close(self) -> None:
-        """If the launch has not begun, all files return to their places."""
+        """Stops the shards. If the launch has not begun, all files return to their places."""
         with self._undo:
             self._running.close()
 
@@ -115,8 +115,8 @@ class Syncer:
         """Returns the opening lines."""
         options = self._options
         self._undo.pop_all()
-        self._running.enter_context(tended(self._logs))
-        self.snapshots = Snapshots(options, self.shards.line.arguments, self._say)
+        self._running.enter_context(maintained(self._logs))
+        self.snapshots = Snapshots(options, self.shards.client.arguments, self._say)
         if options.from_snapshot is not None and not self._found.wants_snapshot:
             self._about_the_state.append(
                 f"The run has gone back to {options.from_snapshot} already, so it continues. To go back to it once "
@@ -126,7 +126,7 @@ class Syncer:
         return [*self._about_the_state, *texts.opening(options, self._placement, self.shards, status, trains, changed)]
 
     def prepare(self, name: str) -> None:
-        """Before any process is started."""
+        """Moves a shard that cannot write its state to another disk, before its process is started."""
         names = self._options.shard_names
         if name in names and (place := self._places.move_shard(names.index(name))):
             self.shards.move(names.index(name), place)
@@ -134,13 +134,15 @@ class Syncer:
             self._say(coded("state-moved", f"{text} launch ends. Make room, stop the run, and launch it again."))
 
     def rescue(self) -> Ending:
-        line, own = self.shards.line, learner_name("*", self._options.site)
-        if not (faults := self._places.rescue(partial(diloco.snapshot, line.address, learners=own, **line.key_files))):
+        client, own = self.shards.client, learner_name("*", self._options.site)
+        if not (
+            faults := self._places.rescue(partial(diloco.snapshot, client.address, learners=own, **client.key_files))
+        ):
             return Ending(Outcome.FINISHED)
         return Ending(
             Outcome.FAILED,
             f"Error: the newest weights cannot be stored anywhere ({'; '.join(faults)}). The syncer keeps them and "
-            f"waits until you make room for {self._options.state}. `diloco export {shlex.join(line.arguments)} FILE` "
+            f"waits until you make room for {self._options.state}. `diloco export {shlex.join(client.arguments)} FILE` "
             "copies them to another disk, and pressing Ctrl-C twice gives them up.",
         )
 
@@ -161,7 +163,7 @@ class Syncer:
             directory.remembered_timeline.unlink(missing_ok=True)
 
     def summary(self, first: Status, last: Status, rows: list[Row], seconds: float) -> tuple[str, str]:
-        """The lines about the run, and those about its files."""
+        """Returns the lines about the run, and those about its files."""
         self._running.close()
         if self._about_the_model is None:
             return "", ""

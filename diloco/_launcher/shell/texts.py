@@ -79,7 +79,7 @@ def _where_to_watch(urls: list[str], public: bool, placement: Placement) -> str:
 def summary(
     first: Status, last: Status, rows: list[Row], seconds: float, logs: list[EventLog] | None, restarted: bool = True
 ) -> str:
-    """`logs` are given if learners may have outlived a syncer, since its ledger then lacks the earlier merges."""
+    """Returns the run's summary. It needs `logs` if learners may have outlived a syncer and its ledger."""
     tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
     lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
     if ledger["processed"]:
@@ -113,7 +113,7 @@ def summary(
 
 
 def site_summary(options: LaunchOptions, status: Status, rows: list[Row], seconds: float, end: Exit) -> tuple[str, str]:
-    """The lines about the run, and the one about the model."""
+    """Returns the lines about the run, and the one about the model."""
     own = sum(tokens for name, tokens in status["counted_tokens"].items() if name.startswith(f"{options.site}."))
     restarts = counted(sum(row.restarts for row in rows), "learner restart")
     run = f"The run has trained on {status['run_tokens']:,} tokens, {own:,} of them at this site.\n"

@@ -26,7 +26,7 @@ def invited_sites(keys: Path) -> list[str]:
 
 
 def listens_at(keys: Path) -> str:
-    """The address that invitations name, or "" for a run without --listen."""
+    """Returns the address that invitations name, or "" for a run without --listen."""
     return (keys / "listen").read_text().strip() if (keys / "listen").exists() else ""
 
 

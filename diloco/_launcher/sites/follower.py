@@ -11,7 +11,7 @@ from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.events import Silence
 from diloco._launcher.core.timeline import Lineage
 from diloco._launcher.core.view import view_of
-from diloco._launcher.sites.line import Line
+from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.state.presence import write_record
 from diloco._launcher.state.site_copy import kept_steps, record_of
 
@@ -21,8 +21,8 @@ _OTHER_HISTORY = (
 )
 
 
-class FollowingLine(Line):
-    """`site` is its --out, which a pod may lack."""
+class FollowingClient(SyncerClient):
+    """The client of a joined site. `site` is its --out, which a pod may lack."""
 
     def __init__(self, address: str, key_file: Path | str | None, proxy: str, site: RunDirectory | None) -> None:
         super().__init__(address, key_file, proxy=proxy)
@@ -30,7 +30,7 @@ class FollowingLine(Line):
         self._lineage = Lineage()
 
     def status(self) -> Status | Silence:
-        """A syncer whose weights would replace trained ones counts as silent, unless a user has decided that."""
+        """Asks for the status. A syncer that would replace trained weights against the user's will is silent."""
         if isinstance(status := super().status(), Silence):
             return status
         view = view_of(status)

@@ -36,7 +36,7 @@ def read_public(file: Path) -> str:
 
 
 def read_pair(file: Path) -> tuple[str, str]:
-    """The public and the secret key."""
+    """Returns the public and the secret key."""
     try:
         return light.key_pair_in(_text_of(file), file)
     except ValueError as error:
@@ -51,7 +51,7 @@ def _text_of(file: Path) -> str:
 
 
 def mirrored(mounted: Path) -> Path:
-    """A copy that follows a file of a mounted Secret. The kubelet swaps a link, which the syncer would not notice."""
+    """Keeps a copy of a mounted Secret's file current. The kubelet swaps a link, which the syncer would miss."""
     copy = Path(tempfile.mkdtemp(prefix="diloco-keys-"), mounted.name)
     write_private(copy, mounted.read_text())
 
@@ -67,7 +67,7 @@ def mirrored(mounted: Path) -> Path:
 
 
 def make_keys(directory: Path, site: str = "") -> None:
-    """The directory appears whole or not at all, and a run that continues keeps the keys it has."""
+    """Makes the directory of keys atomically. A run that continues keeps the keys that it has."""
     if directory.exists():
         return
     with tempfile.TemporaryDirectory(dir=directory.parent) as scratch:

@@ -58,7 +58,7 @@ def new_keys(options: LaunchOptions) -> Iterator[Path]:
 
 
 def finish_new_keys(options: LaunchOptions) -> None:
-    """A crash may have come when the old keys were gone already."""
+    """Completes a change of keys that a crash has interrupted when the old ones were gone."""
     if _draft(options).exists() and not options.keys.exists():
         _draft(options).rename(options.keys)
         sync(options.keys.parent)

@@ -15,7 +15,7 @@ _BYTES = 1 << 18
 
 
 class Tunnel:
-    """It serves until the process ends. Without a proxy, `address` is the syncer's own."""
+    """Forwards through a proxy until the process ends. Without one, `address` is the syncer's own."""
 
     def __init__(self, syncer: str, proxy: str) -> None:
         self._proxy = proxy
@@ -53,7 +53,7 @@ class Tunnel:
 
 
 def _request(proxy: socket.socket, host: str, port: int) -> None:
-    """The proxy resolves names, since a node without a route out often has no name service either."""
+    """Asks the proxy to connect by name, since a node without a route out often has no name service."""
     proxy.sendall(b"\5\1\0")
     if _read(proxy, 2) != b"\5\0":
         raise OSError("expected SOCKS5 without a password, as `ssh -D` offers it")

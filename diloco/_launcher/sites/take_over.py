@@ -11,17 +11,17 @@ from diloco._base.errors import coded
 from diloco._launcher.core.events import Silence
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites import membership
+from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.keys import make_keys
-from diloco._launcher.sites.line import Line
 from diloco._launcher.state.roles import copy_to_take_over
 
 _RESTART_S = 4.0  # in which a launcher has restarted a syncer that died
 
 
 def take_over(options: LaunchOptions, *, sees_the_files: bool) -> None:
-    """On Kubernetes only the pods see the site's copy of the weights."""
+    """Gives the site a syncer's keys. On Kubernetes only the pods see the site's copy of the weights."""
     before = membership.of(options.keys)
-    if before.dials and _answers(Line(before.dials, options.keys / "learner.secret", proxy=before.proxy)):
+    if before.dials and _answers(SyncerClient(before.dials, options.keys / "learner.secret", proxy=before.proxy)):
         text = (
             f"--take-over: expected that the old syncer is gone, and it answers at {before.dials}. To move it on "
             "purpose, first give `diloco stop` at the first site"
@@ -37,7 +37,7 @@ def take_over(options: LaunchOptions, *, sees_the_files: bool) -> None:
 
 
 def _refuse_if_busy(host: str, port: int) -> None:
-    """Other errors mean nothing yet, since the address may be that of a gateway or a cluster."""
+    """Refuses a port in use. Other errors mean nothing yet, since the address may be a gateway's."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         socket.create_server((host.strip("[]"), port), family=family).close()
@@ -46,10 +46,10 @@ def _refuse_if_busy(host: str, port: int) -> None:
             raise CommandError(f"--listen: expected a free port, and {host}:{port} is in use; choose another") from None
 
 
-def _answers(line: Line) -> bool:
-    """A refusal is an answer too, unless it comes from the syncer of another run."""
+def _answers(client: SyncerClient) -> bool:
+    """Whether the old syncer answers. A refusal counts, unless it comes from the syncer of another run."""
     deadline = time.monotonic() + _RESTART_S
-    while isinstance(answer := line.status(), Silence) and answer.code not in ("key-not-admitted", "other-protocol"):
+    while isinstance(answer := client.status(), Silence) and answer.code not in ("key-not-admitted", "other-protocol"):
         if time.monotonic() > deadline:
             return False
         time.sleep(0.5)

@@ -13,7 +13,7 @@ from diloco._launcher.options import LaunchOptions, learner_name
 
 
 def settings_at_last(event: str, options: LaunchOptions) -> dict[str, str]:
-    """The settings that the syncer had started with when it last logged this event. Empty if no log tells."""
+    """Returns the settings that the syncer had started with when it last logged this event. Empty if no log tells."""
     newest = max(Path(options.out).glob("events*.jsonl"), key=lambda path: path.stat().st_mtime, default=None)
     return _settings_in(newest, event) or _settings_in(Path(f"{newest}.head"), event) if newest else {}
 
@@ -32,7 +32,7 @@ def _settings_in(path: Path, event: str) -> dict[str, str]:
 
 
 def changes(options: LaunchOptions, before: dict[str, str], status: Status) -> Iterator[str]:
-    """`before` are the settings of the last merge."""
+    """Describes what has changed. `before` are the settings of the last merge."""
     now = settings_at_last("start", options)
     if names := [name for name in before if now.get(name, before[name]) != before[name]]:
         listed = ", ".join(f"{name} from '{before[name]}' to '{now[name]}'" for name in names)
@@ -48,6 +48,6 @@ def changes(options: LaunchOptions, before: dict[str, str], status: Status) -> I
 
 
 def _has_only_leases(status: Status) -> bool:
-    """A run without records of its data may divide them in its script."""
+    """Whether all data are leased. A run without records of its data may divide them in its script."""
     datasets = status.get("data", ())
     return bool(datasets) and all(one["read"] if one["kind"] == "sequence" else not one["places"] for one in datasets)

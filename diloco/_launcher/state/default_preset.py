@@ -11,7 +11,7 @@ from diloco._launcher.state.changes import settings_at_last
 
 
 def with_default_preset(options: LaunchOptions) -> LaunchOptions:
-    """A new run gets auto, unless the user's settings contradict it. A stored run keeps the preset that it has."""
+    """Gives a new run the preset auto, unless the user's settings contradict it. A stored run keeps its own."""
     if not options.trainer or "preset" in options.given_settings:
         return options
     preset = {"preset": _stored_settings(options).get("preset", "auto")}
@@ -23,7 +23,7 @@ def with_default_preset(options: LaunchOptions) -> LaunchOptions:
 
 
 def _stored_settings(options: LaunchOptions) -> dict[str, str]:
-    """The event log still has them if the state is lost or damaged."""
+    """Returns the run's settings. The event log still has them if the state is lost or damaged."""
     for directory in filter(None, (str(options.state), options.from_snapshot)):
         with suppress(ValueError, OSError):
             if stored := light.stored_settings(directory):

@@ -64,17 +64,18 @@ class Reports:
     def read(self) -> list[Report]:
         return [report for report in map(_read, self._files) if report]
 
-    def how(self, returncode: int) -> Outcome:
-        """The host that failed first decides. srun kills the others, and ends with status 0 if a host is lost."""
+    def outcome(self, returncode: int) -> Outcome:
+        """Returns how the learner has ended. The host that failed first decides. srun kills the others, and ends with
+        status 0 if a host is lost."""
         reports = sorted(self.read(), key=lambda report: report.time)
-        hows = [Outcome(report.how) for report in reports if report.how]
-        if failures := [how for how in hows if STATUS_OF.get(how) != 0]:
+        outcomes = [Outcome(report.how) for report in reports if report.how]
+        if failures := [outcome for outcome in outcomes if STATUS_OF.get(outcome) != 0]:
             return Outcome.WENT_BACK if Outcome.WENT_BACK in failures else failures[0]
-        if len(hows) == len(self._files):
-            return Outcome.STOPPED if Outcome.STOPPED in hows else Outcome.FINISHED
-        if returncode == 0 and len(hows) < len(reports):
+        if len(outcomes) == len(self._files):
+            return Outcome.STOPPED if Outcome.STOPPED in outcomes else Outcome.FINISHED
+        if returncode == 0 and len(outcomes) < len(reports):
             return Outcome.KILLED
-        return next((how for how, status in STATUS_OF.items() if status == returncode), Outcome.KILLED)
+        return next((outcome for outcome, status in STATUS_OF.items() if status == returncode), Outcome.KILLED)
 
 
 def _read(file: Path) -> Report | None:

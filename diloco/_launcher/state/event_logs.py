@@ -17,7 +17,7 @@ _IN_HEAD = ("start", "epoch", "merge")  # the next syncer and the next launch as
 
 
 class EventLog:
-    """The syncer begins a new file when its log is renamed. Only one thread at a time may use this."""
+    """Reads and rotates a shard's event log, on one thread at a time. The syncer reopens a renamed log."""
 
     def __init__(self, path: Path, piece_bytes: int = PIECE_BYTES) -> None:
         self.rounds = self.merged_tokens = 0  # from now on; the tokens are summed over fragments
@@ -32,8 +32,8 @@ class EventLog:
             self._reading, self._offset = self._path, 0
         self._read_on()
 
-    def tend(self) -> None:
-        """OSError leaves every line in some file."""
+    def maintain(self) -> None:
+        """Reads new events, and rotates the log. OSError leaves every line in some file."""
         self.read()
         if self._reading != self._path:
             return
@@ -79,16 +79,16 @@ def _compress(piece: Path) -> None:
 
 
 @contextmanager
-def tended(logs: list[EventLog], every_s: float = 30.0) -> Iterator[None]:
-    """After the block they are read to their end. A full disk is left for the syncer to report."""
+def maintained(logs: list[EventLog], every_s: float = 30.0) -> Iterator[None]:
+    """Maintains the logs in a thread, and then reads them to their end. The syncer reports a full disk."""
 
-    def tend() -> None:
+    def maintain() -> None:
         while not stop.wait(every_s):
             for log in logs:
                 with suppress(OSError):
-                    log.tend()
+                    log.maintain()
 
-    stop, thread = threading.Event(), threading.Thread(target=tend, name="event logs", daemon=True)
+    stop, thread = threading.Event(), threading.Thread(target=maintain, name="event logs", daemon=True)
     thread.start()
     try:
         yield

@@ -30,7 +30,7 @@ from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import Store, Writer
 from diloco._checkpoint.weights import commit_copy, ranked_copies
 from diloco._launcher.core.events import Silence
-from diloco._launcher.sites.follower import FollowingLine
+from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state.kept_weights import KeptWeights
 from diloco._launcher.state.presence import write_record
 from diloco._launcher.state.site_copy import record_of
@@ -41,7 +41,7 @@ _FETCH_S = 7 * 86400  # The launcher ends this process when the syncer is lost.
 @exits("launch", {OSError: 1, ValueError: 1})
 def main(out: str, address: str, key_file: str) -> int:
     site = RunDirectory(Path(out))
-    line = FollowingLine(address, key_file, "", site)
+    line = FollowingClient(address, key_file, "", site)
     asking, download = started(line.status), Download(address, line.keys, _FETCH_S)
     if isinstance(status := result_of(asking), Silence):
         raise CommandError(status.text, 1)

@@ -41,7 +41,7 @@ def announce(run: RunDirectory, syncer: str = "", key_file: str = "", syncer_key
 
 @contextmanager
 def alone_in(run: RunDirectory, stop_s: float) -> Iterator[None]:
-    """Not every cluster's locks reach another host, so the launcher also touches its record every second."""
+    """Locks the directory. Not all locks reach another host, so it also touches its record every second."""
     ended = threading.Event()
 
     def beat() -> None:
@@ -70,14 +70,14 @@ def alone_in(run: RunDirectory, stop_s: float) -> Iterator[None]:
 
 
 def ask_to_stop(run: RunDirectory) -> bool:
-    """False if no launch is running."""
+    """Asks the launch to stop. Returns False if none is running."""
     if running := _last_beat(run) is not None:
         run.stop_file.touch()
     return running
 
 
 def await_result(run: RunDirectory) -> dict[str, Any]:
-    """Empty if the launcher has left none."""
+    """Waits for the launch's result, which is empty if the launcher has left none."""
     while _beats(run, _DEAD_S) and run.stop_file.exists():
         pass
     return {} if run.launch_file.exists() else read_record(run.result_file)
@@ -99,7 +99,7 @@ def _beats(run: RunDirectory, within_s: float) -> bool:
 
 
 def _outwait_earlier_launch(logs: list[Path], within_s: float) -> None:
-    """After a launcher is killed, its processes hold the port, the state and the ids while they deliver their work."""
+    """Waits for the processes of a killed launcher, which hold the port, the state and the ids."""
     deadline = time.monotonic() + within_s
     if any(map(_is_in_use, logs)):
         print("Waiting for the processes of an earlier launch to end.", flush=True)

@@ -75,7 +75,7 @@ def with_run_settings(options: LaunchOptions) -> LaunchOptions:
 
 
 def _can_go_on(options: LaunchOptions) -> bool:
-    """A backup of the keys alone would begin anew, unless an invited site may bring the weights."""
+    """Whether the run has weights, or an invited site may bring them. The keys alone would begin anew."""
     directory = options.directory
     has_weights = directory.timeline_file.exists() or directory.origin_file.exists() or options.from_snapshot
     return bool(has_weights or has_state(options) or invited_sites(options.keys))
@@ -88,7 +88,7 @@ def copy_to_take_over(options: LaunchOptions, say: Callable[[str], None]) -> Che
 
 
 def with_inherited_settings(options: LaunchOptions) -> LaunchOptions:
-    """What the user gives in any way comes before them."""
+    """Adds the settings of a run that was taken over. What the user gives in any way comes first."""
     if not (file := options.directory.inherited_file).exists():
         return options
     try:
@@ -134,7 +134,7 @@ def step_down(options: LaunchOptions) -> str:
 
 
 def _move_learners(source: RunDirectory, target: RunDirectory, site: str) -> None:
-    """Their state and their own files. Those of a run's original first site get the site's name."""
+    """Moves the learners' state and files. Those of a run's original first site get the site's name."""
     copy_extra_files(source.path, target.learner_states)
     for old, new in ((source.learner_states, target.learner_states), (source.learners, target.learners)):
         for entry in list(old.glob("*learner-*")):

@@ -14,8 +14,8 @@ from diloco._launcher.sites.admission import invited_sites
 
 
 def enter_timeline(options: LaunchOptions) -> Timeline:
-    """With --listen the address stays when the run goes back, so the syncer admits only learners that know the name.
-    Call it when an untrained state has been removed."""
+    """Chooses and records the run's timeline. With --listen the address stays when the run goes back, so the syncer
+    admits only learners that know the name. Call it when an untrained state has been removed."""
     if not options.listen:
         return Timeline()
     directory = options.directory

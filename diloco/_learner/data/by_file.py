@@ -49,7 +49,7 @@ class ByFile(IterableDataset[Any]):
         return part
 
     def set_epoch(self, epoch: int) -> None:
-        """Each epoch has another order within the files."""
+        """Chooses the epoch, each of which has another order within the files."""
         self._epoch = epoch
 
     def state_dict(self) -> dict[str, int]:
@@ -57,7 +57,7 @@ class ByFile(IterableDataset[Any]):
         return {"taken": self._taken}
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
-        """The next loop starts at that place."""
+        """Makes the next loop start at that place."""
         self._start = self._taken = state_dict["taken"]
 
     def __iter__(self) -> Iterator[Any]:

@@ -9,9 +9,9 @@ from typing import Any
 
 from diloco._learner.data import unattached
 from diloco._learner.data.cutter import Cutter, Position
-from diloco._learner.data.journal import Mark
-from diloco._learner.data.lease_line import LeaseLine, next_token
-from diloco._learner.data.share_reports import ShareReports, mark_of_share
+from diloco._learner.data.journal import Cursor
+from diloco._learner.data.lease_client import LeaseClient
+from diloco._learner.data.share_reports import ShareReports, cursor_of_share
 from diloco._learner.data.source import Data, Record, Source
 from diloco._learner.parts.trained import earlier_tokens, tokens_of_incarnation
 
@@ -27,9 +27,9 @@ class FixedShare(Source):
         super().__init__(data)
         self._share, self._number = share, share[1] << 32 | share[0]
         self._reports: ShareReports | None = None
-        self._of_run: Mark | None = None  # until the first step
-        self._start: Mark | None = None  # where the loader was put, until the next step
-        self._target: Mark | None = None  # where it goes before the next batch
+        self._of_run: Cursor | None = None  # until the first step
+        self._start: Cursor | None = None  # where the loader was put, until the next step
+        self._target: Cursor | None = None  # where it goes before the next batch
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"_reports": None}
@@ -38,7 +38,7 @@ class FixedShare(Source):
     def _point(self) -> Position: ...
 
     @abstractmethod
-    def _go_to(self, mark: Mark) -> None: ...
+    def _go_to(self, cursor: Cursor) -> None: ...
 
     @abstractmethod
     def _start_after(self, samples: int, cutter: Cutter) -> None: ...
@@ -47,7 +47,7 @@ class FixedShare(Source):
         return ""
 
     def _part_of(self, record: Record) -> int:
-        """This share's part of what the run has read under another division, or 0."""
+        """Returns this share's part of what the run has read under another division, or 0."""
         return 0
 
     @property
@@ -55,7 +55,7 @@ class FixedShare(Source):
         return self._point()[0]
 
     def batches(self, cutter: Cutter) -> Iterator[Any]:
-        """A loop that goes back for dropped work still ends with the epoch in which it began."""
+        """Yields the rest of the epoch. A loop that goes back for dropped work still ends with that epoch."""
         epoch, has_jumped = self.epoch, False
         while True:
             if target := self._target:
@@ -77,9 +77,9 @@ class FixedShare(Source):
         session = self._session
         if session.ranks.island is None or session.progress.steps % _AGREE_EVERY == _AGREE_EVERY - 1:
             target = session.ranks.of_leader(self._take_target)
-            self._target = Mark(*target) if target else self._target
+            self._target = Cursor(*target) if target else self._target
 
-    def _take_target(self) -> Mark | None:
+    def _take_target(self) -> Cursor | None:
         target = self._reports.take_target() if self._reports else None
         if target and target[1:3] < self._point() and self._has_counted_steps():
             self._session.warn("data-position", _NOT_REPEATED)
@@ -90,7 +90,7 @@ class FixedShare(Source):
         super().load(saved)
         if self.follows_run:
             self._catch_up()
-        self._start, self._target = self._mark(), None
+        self._start, self._target = self._cursor(), None
 
     def close(self) -> None:
         if self._reports is not None:
@@ -98,27 +98,27 @@ class FixedShare(Source):
         self._reports = self._of_run = None
         super().close()
 
-    def _mark(self) -> Mark:
-        return Mark(self._number, *self._point(), self._state_text())
+    def _cursor(self) -> Cursor:
+        return Cursor(self._number, *self._point(), self._state_text())
 
     def _describe(self) -> dict[str, Any]:
         return super()._describe() | {"share": self._number}
 
     def _go_to_start(self) -> None:
-        self._go_to(Mark())
+        self._go_to(Cursor())
 
     def _slot(self) -> Hashable:
         return id(self)
 
-    def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
+    def _continue(self, client: LeaseClient | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
         name, is_obeyed = self._session.learner_id, self._is_loaded
-        self._reports = ShareReports(line, name, knows_record=record.answered or is_obeyed) if line else None
-        self._of_run = mark_of_share(record.marks, self._number, name)
+        self._reports = ShareReports(client, name, knows_record=record.answered or is_obeyed) if client else None
+        self._of_run = cursor_of_share(record.cursors, self._number, name)
         self._take_if_ahead(kept)
         self._is_loaded = is_obeyed
         if not is_obeyed:
             self._go_to_record(record, cutter)
-        self._start = self._mark()
+        self._start = self._cursor()
 
     def _go_to_record(self, record: Record, cutter: Cutter) -> None:
         self._catch_up()
@@ -135,12 +135,12 @@ class FixedShare(Source):
             if self._point() < before:
                 self._load(saved)
             elif self._of_run and self._point() > self._of_run[1:3] and not self._session.progress.crossed.tokens:
-                self._news = "data-position", _NOT_REPEATED
+                self._due_warning = "data-position", _NOT_REPEATED
 
     def _catch_up(self) -> None:
-        """The run has trained on what lies between a checkpoint and its own mark."""
-        if (mark := self._of_run) and self._point() < (mark.epoch, mark.taken):
-            self._go_to(mark)
+        """Skips what the run has trained on between a checkpoint and its own cursor."""
+        if (cursor := self._of_run) and self._point() < (cursor.epoch, cursor.taken):
+            self._go_to(cursor)
 
     def _continue_by_tokens(self, cutter: Cutter, *, answered: bool) -> None:
         if not (self._tokens or answered or self.moved):
@@ -174,12 +174,12 @@ class FixedShare(Source):
             return
         if start and not (of_run and of_run[:3] == start[:3]):
             reports.add(0, start)
-        reports.add(next_token(self._session), self._mark())
+        reports.add(reports.client.next_token(), self._cursor())
         for other_learner in reports.take_reply():
             self._session.warn(
                 "shares-overlap",
                 f"its share {self._share} overlaps that of '{other_learner}'. Give all learners one count and each "
                 'its own index, or share="lease"',
             )
-        if reports.line.is_ready(self._session):
+        if reports.client.is_ready():
             reports.ask()

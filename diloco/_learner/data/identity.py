@@ -28,7 +28,7 @@ _FOLDER = re.compile(r"\A(?:\w+://|/|\./|\.\./|~/)[^\n]{0,1000}/(?=[^\n/]+\Z)|\A
 
 
 def digests_of(dataset: Any, given: str | None, options: dict[str, Any]) -> list[int]:
-    """A dataset that is meant for workers is read by one, since it may open files that must not be inherited."""
+    """Returns the dataset's digests. With workers, one of them reads it, since it may open files."""
     if given is not None:
         return [_digest(given.encode(errors="replace"))] * _SAMPLES
     try:
@@ -62,7 +62,7 @@ def _read(probe: _Probe, options: dict[str, Any]) -> list[int]:
 
 @dataclass
 class _Probe(IterableDataset[int]):
-    """It reads the same samples twice. A field that changes in any of them is random, and gets zeros."""
+    """Reads the same samples twice. A field that changes in any of them is random, and gets zeros."""
 
     dataset: Any
     prepare: Callable[[int], None] | None
@@ -102,7 +102,7 @@ class _Probe(IterableDataset[int]):
 
 
 class _FileProbe(_Probe):
-    """It reads the samples once and seeds nothing, because training is under way."""
+    """Reads the samples once and seeds nothing, because training is under way."""
 
     def __iter__(self) -> Iterator[int]:
         become_worker(self.dataset, (0, 1), self.prepare)
@@ -115,7 +115,7 @@ class _FileProbe(_Probe):
 
 
 def _listed(samples: Any) -> list[Any]:
-    """A dataset's __getitems__() may return a finished batch."""
+    """Returns the samples as a list. A dataset's __getitems__() may have made a batch of them."""
     return samples if isinstance(samples, list) else [samples]
 
 
@@ -129,7 +129,7 @@ def _by_field(sample: Any, path: str = "") -> dict[str, int]:
 
 
 def _content(value: Any) -> bytes:
-    """It leaves out what differs between machines: the folder of a path, and the last digits of floats."""
+    """Returns a value's bytes, without what differs between machines: folders, and the last digits of floats."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, Sampler
 
 from diloco._learner.data.cutter import Cutter, Position
 from diloco._learner.data.fixed import FixedShare
-from diloco._learner.data.journal import Mark
+from diloco._learner.data.journal import Cursor
 from diloco._learner.data.leased_steps import LeasedSteps
 from diloco._learner.data.order import permutation
 from diloco._learner.data.source import Data, Record
@@ -55,7 +55,7 @@ class _Samples:
         yield from self._loader
 
     def _index(self, position: int, size: int) -> int:
-        """Two epochs are kept, because leases overlap where one ends."""
+        """Returns the sample at a position. It keeps two epochs' orders, because leases overlap where one ends."""
         epoch, at = divmod(position, size)
         if not self._data.shuffle:
             return at
@@ -95,15 +95,15 @@ class IndexedShare(FixedShare):
     def _point(self) -> Position:
         return self._now
 
-    def _go_to(self, mark: Mark) -> None:
-        self._previous = self._now = (mark.epoch, mark.taken)
+    def _go_to(self, cursor: Cursor) -> None:
+        self._previous = self._now = (cursor.epoch, cursor.taken)
 
     def _start_after(self, samples: int, cutter: Cutter) -> None:
         per_epoch = cutter.used(len(self._own(0)))
         self._previous = self._now = divmod(samples, per_epoch) if per_epoch else (0, samples)
 
     def _part_of(self, record: Record) -> int:
-        others = record._replace(marks=[mark for mark in record.marks if mark.at >> 32 != self._share[1]])
+        others = record._replace(cursors=[cursor for cursor in record.cursors if cursor.at >> 32 != self._share[1]])
         return max(len(record.read), others.read_in_shares(len(self._samples))) // self._share[1]
 
     def _rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]:
@@ -118,7 +118,7 @@ class IndexedShare(FixedShare):
         return range(epoch * len(self._samples) + self._share[0], (epoch + 1) * len(self._samples), self._share[1])
 
     def _from(self, start: Position, cutter: Cutter) -> Iterator[tuple[Position, int, Any]]:
-        """The rest of an epoch: for each batch the position after it, its number of samples, and the batch."""
+        """Returns the rest of an epoch: for each batch the position after it, its number of samples, and the batch."""
         if not cutter.batches(size := len(self._own(0))):
             raise cutter.no_batch(size)
         if not cutter.batches(size - start[1]):  # the position was saved with a smaller batch
@@ -139,7 +139,7 @@ class IndexedLease(LeasedSteps):
         return {"share": "lease"} | self._samples.order()
 
     def load(self, saved: Mapping[str, Any]) -> None:
-        """It also takes the position of a fixed share, and assumes that all shares had come as far."""
+        """Also takes the position of a fixed share, and assumes that all shares had come as far."""
         if isinstance(saved.get("position"), int):
             size = len(self._samples)
             read = saved["epoch"] * size + min(size, saved["position"] * saved["share"][1])

@@ -15,8 +15,8 @@ _LONGEST_STATE = 512 << 10
 _ids = count(1)  # They rise through all loaders, since a learner may read one dataset with several in turn.
 
 
-class Mark(NamedTuple):
-    """How far a file or a share has come, as in wire/lease_messages.h."""
+class Cursor(NamedTuple):
+    """How far a file or a share has come, as `Mark` in wire/lease_messages.h."""
 
     at: int = 0
     epoch: int = 0
@@ -31,7 +31,7 @@ class Batch(NamedTuple):
     id: int
     token: int
     read: list[int]
-    marks: list[Mark]
+    cursors: list[Cursor]
 
 
 class Journal:
@@ -43,20 +43,20 @@ class Journal:
 
     @property
     def must_rewind(self) -> bool:
-        """Whether work was dropped that a mark cannot pass. The syncer takes no batch until restart() is called."""
+        """Whether work was dropped that a cursor cannot pass. The syncer takes no batch until restart() is called."""
         return self._rewinds > self._obeyed
 
-    def add(self, token: int, read: Spans | None = None, marks: Iterable[Mark] = ()) -> None:
+    def add(self, token: int, read: Spans | None = None, cursors: Iterable[Cursor] = ()) -> None:
         """Records a batch of the step that begins with `token`. With 0, it counts without a merge."""
         kept, room = [], _LONGEST_STATE
-        for mark in marks:  # Without its state a mark is only slower to reach.
-            kept.append(mark if len(mark.state) <= room else mark._replace(state=""))
+        for cursor in cursors:  # Without its state a cursor is only slower to reach.
+            kept.append(cursor if len(cursor.state) <= room else cursor._replace(state=""))
             room -= len(kept[-1].state)
         if read or kept:
             self._unheard.append(Batch(next(_ids), token, read.edges if read else [], kept))
 
     def restart(self, rewinds: int = 0) -> None:
-        """Forgets all batches, because the loader has gone to the run's marks."""
+        """Forgets all batches, because the loader has gone to the run's cursors."""
         self._heard, self._unheard = deque(), deque()
         self._rewinds = self._obeyed = max(self._rewinds, rewinds)
 
@@ -68,7 +68,7 @@ class Journal:
         batches: list[Batch] = []
         room = _MOST_BYTES
         for batch in self._unheard:
-            room -= 64 + 9 * len(batch.read) + sum(64 + len(mark.state) for mark in batch.marks)
+            room -= 64 + 9 * len(batch.read) + sum(64 + len(cursor.state) for cursor in batch.cursors)
             if batches and (room < 0 or len(batches) == _MOST_BATCHES):
                 break
             batches.append(batch)

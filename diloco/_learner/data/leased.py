@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 from diloco._base.errors import coded, with_code
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.lease import Lease
-from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.source import Data, Record, Source
 from diloco._learner.data.spans import Spans
 
@@ -21,7 +21,7 @@ _PREVIEWS = 4  # Scripts and frameworks look at a first batch before there is a 
 
 
 class Leased(Source, Generic[_L]):
-    """The ranks of an island make the same calls in the same order, because rank 0 tells the others what it draws."""
+    """A source that leases. All ranks make the same calls, because rank 0 tells the others what it draws."""
 
     leases = True
 
@@ -35,7 +35,7 @@ class Leased(Source, Generic[_L]):
         return super().__getstate__() | {"_lease": None}
 
     @abstractmethod
-    def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> _L: ...
+    def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> _L: ...
 
     @abstractmethod
     def _begin(self, record: Record, cutter: Cutter) -> None:
@@ -46,7 +46,7 @@ class Leased(Source, Generic[_L]):
         return Spans()
 
     def _expect_record(self, record: Record) -> None:
-        """For a stream, whose leased position cannot be derived from tokens."""
+        """Warns if a trained run has no record of a stream, whose position cannot be derived from tokens."""
         if record.knows_no_data and self._session.progress.trained_before and not self.moved:
             self._begins_again("the run has no record of them")
 
@@ -83,7 +83,7 @@ class Leased(Source, Generic[_L]):
             self._loop_thread_id = threading.get_ident()
 
     def after_step(self) -> None:
-        """A thread that prefetches has the lease to itself, and reports each batch when it takes the next."""
+        """Reports the batch, unless a thread prefetches. That one reports each batch when it takes the next."""
         if threading.get_ident() == self._loop_thread_id:
             super().after_step()
 
@@ -107,21 +107,21 @@ class Leased(Source, Generic[_L]):
         self._epoch, self._read = epoch, Spans(saved["read"])
         if self._lease is not None:
             self._lease.put_back()
-            self._lease.mark_loaded(self._read)
+            self._lease.note_loaded(self._read)
 
-    def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
+    def _continue(self, client: LeaseClient | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
         if cutter.ranks > self._session.ranks.size:
             raise ValueError(
                 f"the loader has ranks={cutter.rank, cutter.ranks}; expected at most the learner's "
                 f"{self._session.ranks.size}. Pass ranks=(rank, count) among the data-parallel ranks of this learner"
             )
         self._previews, self._thread_id = 0, threading.get_ident()
-        in_shares = not record.read and record.marks and all(mark.at >> 32 for mark in record.marks)
+        in_shares = not record.read and record.cursors and all(cursor.at >> 32 for cursor in record.cursors)
         with suppress(ValueError, LookupError):
             self.load({} if in_shares else kept)
         self._read -= record.read  # Only the rest is news to the run. Work that is under way may yet be lost.
-        if line is not None:
-            self._lease = self._new_lease(line, record, cutter)
+        if client is not None:
+            self._lease = self._new_lease(client, record, cutter)
             self._lease.claim(self._read_in_shares(record) if in_shares else Spans())
         self._begin(record, cutter)
 
@@ -133,7 +133,7 @@ class Leased(Source, Generic[_L]):
             )
 
     def _from_lease(self, draw: Callable[[_L], Any]) -> Any:
-        """What rank 0 draws, on all ranks."""
+        """Returns what rank 0 draws, on all ranks."""
         self._check_thread()
         session, lease = self._session, self._lease
         news = (draw(lease), lease.read.edges, lease.refusal) if lease else (None, [], "")

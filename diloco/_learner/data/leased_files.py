@@ -17,9 +17,9 @@ from torch.utils.data import default_collate
 from diloco._learner.data import stream_traits as traits
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.identity import name_of_file
-from diloco._learner.data.journal import Mark
+from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease import FileLease
-from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.leased import Leased
 from diloco._learner.data.order import permutation
 from diloco._learner.data.source import Data, Record
@@ -50,13 +50,13 @@ class LeasedFiles(Leased[FileLease]):
         super().__init__(replace(data, dataset=once))
         self._files = traits.files_of(data.dataset)
         self._exact = not traits.has_unsaved_buffer(data.dataset)  # Otherwise a state would lose samples.
-        self._marks: dict[int, Mark] = {}  # of the files that are begun
+        self._cursors: dict[int, Cursor] = {}  # of the files that are begun
         self._ended = Spans()  # The loop has the last batch of these, and the run does not know that yet.
-        self._before = self._marks, self._ended  # the marks before the last batch, and the files that it ended
+        self._before = self._cursors, self._ended  # the cursors before the last batch, and the files that it ended
         self._turns: list[deque[int]] = []  # by rank, the files that it reads
         self._readers: dict[int, Iterator[Piece]] = {}
         self._rest: list[Any] = []
-        self._told: dict[int, Mark] = {}  # the marks as the journal has them
+        self._reported: dict[int, Cursor] = {}  # the cursors as the journal has them
         self._names: dict[int, str] = {}  # on rank 0, by index in the dataset
         self._drawn_names: dict[int, str] = {}  # by position, until the journal has them
         self._may_inherit = False  # whether the run has read other data, which may have had some of these files
@@ -67,31 +67,31 @@ class LeasedFiles(Leased[FileLease]):
 
     @property
     def moved(self) -> bool:
-        return super().moved or any(mark.taken for mark in self._marks.values())
+        return super().moved or any(cursor.taken for cursor in self._cursors.values())
 
     def order(self) -> dict[str, Any]:
         return {"share": "lease", "samples": None, "files": self._files}
 
     def _position(self, *, before_last: bool) -> dict[str, Any]:
-        marks, unread = self._before if before_last else (self._marks, Spans())
+        cursors, unread = self._before if before_last else (self._cursors, Spans())
         read = (self._read | self._ended) - unread
-        return {"epoch": self._epoch, "read": read.edges, "begun": json.dumps(list(marks.values()))}
+        return {"epoch": self._epoch, "read": read.edges, "begun": json.dumps(list(cursors.values()))}
 
     def _load(self, saved: Mapping[str, Any]) -> None:
-        marks = {mark[0]: Mark(*mark) for mark in json.loads(saved.get("begun", "[]"))}
+        cursors = {cursor[0]: Cursor(*cursor) for cursor in json.loads(saved.get("begun", "[]"))}
         super()._load(saved)
-        self._marks, self._ended = self._before = marks, Spans()
+        self._cursors, self._ended = self._before = cursors, Spans()
         self._turns, self._readers = [deque() for _ in self._turns], {}
 
-    def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> FileLease:
+    def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> FileLease:
         self._expect_record(record)
-        return FileLease(line, self._read)
+        return FileLease(client, self._read)
 
     def _begin(self, record: Record, cutter: Cutter) -> None:
         self._turns, self._readers, self._per_rank = [deque() for _ in range(cutter.ranks)], {}, 1
-        self._may_inherit, self._told = record.other_data, {}
+        self._may_inherit, self._reported = record.other_data, {}
         if self._lease is not None:
-            self._lease.mark_loaded(self._ended)
+            self._lease.note_loaded(self._ended)
             if record.other_data and record.is_empty:
                 self._inherit_pass(self._lease)
         self._ended = Spans()
@@ -99,12 +99,12 @@ class LeasedFiles(Leased[FileLease]):
         self._epoch = max(self._epoch, self._lowest_pass() // self._passes)
 
     def _preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
-        whole = self._data.dataset.shard(1, 0)
-        strand = Strand(whole, (0, 1), (0, 1), replace(cutter, rank=0, ranks=1), 0, Place(), self._data.options)
+        all_files = self._data.dataset.shard(1, 0)
+        strand = Strand(all_files, (0, 1), (0, 1), replace(cutter, rank=0, ranks=1), 0, Place(), self._data.options)
         return ((piece.samples, piece.batch) for piece in strand.pieces())
 
     def _rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]:
-        """A rank that finds no file left begins one of the next epoch, while the others finish theirs."""
+        """Yields batches. A rank that finds no file left begins the next epoch, while the others finish theirs."""
         delivered = False
         while True:
             if self._untrained:
@@ -120,9 +120,9 @@ class LeasedFiles(Leased[FileLease]):
             yield batch[0]
 
     def _next_batch(self, cutter: Cutter, *, may_end: bool) -> list[Any]:
-        """It returns the batch in a list, which is empty at the end of the epoch."""
+        """Returns the batch in a list, which is empty at the end of the epoch."""
         batch: list[Any] = []
-        waiting, marks, first_pass = set(range(cutter.ranks)), dict(self._marks), None
+        waiting, cursors, first_pass = set(range(cutter.ranks)), dict(self._cursors), None
         while waiting:
             self._draw()
             lowest = self._lowest_pass()
@@ -138,7 +138,7 @@ class LeasedFiles(Leased[FileLease]):
             if (served := self._exchange(cutter.rank, place, bool(batch))) is None:
                 return self._next_batch(cutter, may_end=may_end)
             waiting -= served
-        self._before = marks, self._ended
+        self._before = cursors, self._ended
         return batch
 
     def _read_piece(self, cutter: Cutter) -> tuple[list[Any], Place]:
@@ -159,14 +159,14 @@ class LeasedFiles(Leased[FileLease]):
         return int(permutation(self._files, number)[index]) if number else index
 
     def _strand(self, file: int, cutter: Cutter) -> Strand:
-        epoch, mark, options = file // self._files, self._marks[file], self._data.options
+        epoch, cursor, options = file // self._files, self._cursors[file], self._data.options
         if not self._exact:  # The epoch seeds the shuffle buffer, which would put all files into one order.
             epoch = file
         if cutter.drop_last:
             collate = options.get("collate_fn") or default_collate
             options = options | {"collate_fn": partial(_whole_batch, collate, cutter.batch_size)}
-        state_at, _, state = mark.state.partition(" ")
-        start, own = Place(mark.taken, False, state, int(state_at or 0)), Cutter(cutter.batch_size, 0, 1, False)
+        state_at, _, state = cursor.state.partition(" ")
+        start, own = Place(cursor.taken, False, state, int(state_at or 0)), Cutter(cutter.batch_size, 0, 1, False)
         return Strand(
             self._data.dataset.shard(self._files, self._index(file)), (0, 1), (0, 1), own, epoch, start, options
         )
@@ -179,7 +179,7 @@ class LeasedFiles(Leased[FileLease]):
         own = rank, place, has_batch, [file for file in held if lease and not lease.holds(file)]
         told = self._session.ranks.gather((*own, bool(lease and lease.rewind_if_due())))
         if told[0][4]:
-            self._marks, self._told, self._ended, self._rest = {}, {}, Spans(), []
+            self._cursors, self._reported, self._ended, self._rest = {}, {}, Spans(), []
             self._turns, self._readers = [deque() for _ in self._turns], {}
             return None
         for reader, after in {one[0]: Place(*one[1]) for one in told if one[1]}.items():
@@ -196,12 +196,12 @@ class LeasedFiles(Leased[FileLease]):
             self._ended |= Spans([file, file + 1])
             self._forget(file)
         else:
-            state = f"{after.state_at} {after.state}" if after.state and self._exact else self._marks[file].state
-            self._marks[file] = Mark(file, 0, after.taken, state)
+            state = f"{after.state_at} {after.state}" if after.state and self._exact else self._cursors[file].state
+            self._cursors[file] = Cursor(file, 0, after.taken, state)
             self._turns[rank].append(file)
 
     def _forget(self, file: int) -> None:
-        del self._marks[file]
+        del self._cursors[file]
         self._readers.pop(file, None)
 
     def _due(self, rank: int) -> int:
@@ -212,24 +212,26 @@ class LeasedFiles(Leased[FileLease]):
 
     def _draw(self) -> None:
         while lacking := [turn for turn in self._turns for _ in range(self._per_rank - len(turn))]:
-            marks, self._per_rank = self._from_lease(partial(self._draw_files, len(lacking)))
-            for turn, mark in zip(lacking, (Mark(*one) for one in marks), strict=False):
-                turn.append(mark.at)
-                self._marks[mark.at] = max(mark, self._marks.get(mark.at, mark))
+            cursors, self._per_rank = self._from_lease(partial(self._draw_files, len(lacking)))
+            for turn, cursor in zip(lacking, (Cursor(*one) for one in cursors), strict=False):
+                turn.append(cursor.at)
+                self._cursors[cursor.at] = max(cursor, self._cursors.get(cursor.at, cursor))
             held = {file for turn in self._turns for file in turn}
-            self._marks = {file: mark for file, mark in self._marks.items() if file in held or file not in self._read}
+            self._cursors = {
+                file: cursor for file, cursor in self._cursors.items() if file in held or file not in self._read
+            }
 
-    def _draw_files(self, count: int, lease: FileLease) -> tuple[list[Mark], int]:
+    def _draw_files(self, count: int, lease: FileLease) -> tuple[list[Cursor], int]:
         """Returns up to `count` files, and how many a rank reads at a time from now on."""
-        marks = []
-        for drawn in lease.draw(self._session, count):
+        cursors = []
+        for drawn in lease.draw(count):
             name = self._name(self._index(drawn.at)) if self._may_inherit or not drawn.taken else ""
-            mark = max([drawn, *self._inherited(lease, drawn.at, name)])
-            if mark.taken == _WHOLE_FILE:
-                lease.pass_over(Mark(mark.at, name=name))
+            cursor = max([drawn, *self._inherited(lease, drawn.at, name)])
+            if cursor.taken == _WHOLE_FILE:
+                lease.pass_over(Cursor(cursor.at, name=name))
             else:
-                self._drawn_names[mark.at] = name
-                marks.append(mark)
+                self._drawn_names[cursor.at] = name
+                cursors.append(cursor)
         ranks = max(1, lease.connected) * len(self._turns)
         if 4 * ranks > self._files and not self._warned:
             self._warned = True
@@ -239,7 +241,7 @@ class LeasedFiles(Leased[FileLease]):
                 f"the others end this one. Store it in {_FILES_PER_READER * ranks} files or more",
             )
         most = self._files // (_FILES_PER_READER * ranks)
-        return marks, max(1, min(self._data.options.get("num_workers", 0), most))
+        return cursors, max(1, min(self._data.options.get("num_workers", 0), most))
 
     def _name(self, index: int) -> str:
         if index not in self._names:
@@ -252,33 +254,33 @@ class LeasedFiles(Leased[FileLease]):
     def _inherit_pass(self, lease: FileLease) -> None:
         """Begins in the pass that an earlier stream with some of these files has left unfinished."""
         for index in range(0, self._files, self._files // _PROBED_FILES):
-            if marks := lease.earlier_marks(self._session, self._name(index)):
-                lease.claim(Spans.below(marks[-1].epoch * self._files))
+            if cursors := lease.earlier_cursors(self._name(index)):
+                lease.claim(Spans.below(cursors[-1].epoch * self._files))
                 return
 
-    def _inherited(self, lease: FileLease, file: int, name: str) -> Iterator[Mark]:
+    def _inherited(self, lease: FileLease, file: int, name: str) -> Iterator[Cursor]:
         """Yields how far earlier streams have read this file in the same pass."""
-        for mark in lease.earlier_marks(self._session, name) if self._may_inherit else ():
-            if self._news:
+        for cursor in lease.earlier_cursors(name) if self._may_inherit else ():
+            if self._due_warning:
                 text = "its stream has other files, and goes on with the unread ones. Another name= reads all again"
-                self._news = "script-changed", text
+                self._due_warning = "script-changed", text
             # A shuffle buffer gives the file another order at another position.
-            if mark.epoch == file // self._files and (self._exact or mark.taken == _WHOLE_FILE):
-                yield Mark(file, 0, mark.taken)
+            if cursor.epoch == file // self._files and (self._exact or cursor.taken == _WHOLE_FILE):
+                yield Cursor(file, 0, cursor.taken)
 
     def _trained(self) -> None:
         ended, self._ended = self._ended, Spans()
         self._read |= ended
         if self._lease is None:
             return
-        marks = [Mark(file, taken=_WHOLE_FILE) for file in ended]
-        for file, mark in self._marks.items():
-            if mark.taken != (told := self._told.get(file, Mark())).taken:
-                marks.append(mark._replace(state="") if mark.state == told.state else mark)
-        self._told = dict(self._marks)
-        named = [mark._replace(name=self._drawn_names.pop(mark.at, "")) for mark in marks]
-        self._lease.mark_trained(self._session, ended, named)
-        self._lease.renew(self._session)
+        cursors = [Cursor(file, taken=_WHOLE_FILE) for file in ended]
+        for file, cursor in self._cursors.items():
+            if cursor.taken != (told := self._reported.get(file, Cursor())).taken:
+                cursors.append(cursor._replace(state="") if cursor.state == told.state else cursor)
+        self._reported = dict(self._cursors)
+        named = [cursor._replace(name=self._drawn_names.pop(cursor.at, "")) for cursor in cursors]
+        self._lease.note_trained(ended, named)
+        self._lease.renew()
 
 
 def _whole_batch(collate: Callable[[list[Any]], Any], size: int, samples: list[Any]) -> Any:

@@ -8,9 +8,9 @@ from typing import Any
 
 from diloco._learner.data import stream_traits as traits
 from diloco._learner.data.cutter import Cutter
-from diloco._learner.data.journal import Mark
+from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease import SampleLease, SequenceLease
-from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.leased_steps import LeasedSteps
 from diloco._learner.data.source import FEWEST_LEASED_FILES, Data, Record
 from diloco._learner.data.spans import Spans
@@ -21,8 +21,8 @@ _CHUNKS = Cutter(16, 0, 1, drop_last=False)
 _REACH_STEPS = 256  # A learner that starts reads at most this many steps of each other one to find unread samples.
 
 
-class _Cursor:
-    """Reads the stream epoch after epoch. To go back, it starts again at one of its earlier marks."""
+class _Reader:
+    """Reads the stream epoch after epoch. To go back, it starts again at one of its earlier cursors."""
 
     def __init__(self, data: Data) -> None:
         workers = min(1, data.options.get("num_workers", 0))
@@ -30,31 +30,31 @@ class _Cursor:
         self.stream = Stream(data.dataset, (0, 1), False, options)
         self._exact = not traits.has_unsaved_buffer(data.dataset)  # Otherwise a state leads to other samples.
         self._chunk: list[Any] = []
-        self.mark = Mark()  # at the start of the chunk
-        self._earlier: list[Mark] = []  # The older they are, the further apart.
+        self.cursor = Cursor()  # at the start of the chunk
+        self._earlier: list[Cursor] = []  # The older they are, the further apart.
 
-    def go_to(self, mark: Mark) -> None:
-        self._chunk, self.mark = [], mark if mark.state else Mark()
-        if mark.state:
-            self.stream.load_text(mark.state)
+    def go_to(self, cursor: Cursor) -> None:
+        self._chunk, self.cursor = [], cursor if cursor.state else Cursor()
+        if cursor.state:
+            self.stream.load_text(cursor.state)
         else:
             self.stream.skip_to(0, 0)
 
     def sample(self, position: int) -> Any:
-        if position < self.mark.taken:
-            self._earlier = [mark for mark in self._earlier if mark.taken <= position]
-            self.go_to(self._earlier[-1] if self._earlier else Mark())
-        while position >= (end := self.mark.taken + len(self._chunk)):
-            mark = Mark(0, self.stream.position.epoch, end, self.stream.as_text(with_states=self._exact))
-            self._chunk, self.mark = next(self.stream.rest_of_epoch(_CHUNKS)), mark
-            self._remember(mark)
-        return self._chunk[position - self.mark.taken]
+        if position < self.cursor.taken:
+            self._earlier = [cursor for cursor in self._earlier if cursor.taken <= position]
+            self.go_to(self._earlier[-1] if self._earlier else Cursor())
+        while position >= (end := self.cursor.taken + len(self._chunk)):
+            cursor = Cursor(0, self.stream.position.epoch, end, self.stream.as_text(with_states=self._exact))
+            self._chunk, self.cursor = next(self.stream.rest_of_epoch(_CHUNKS)), cursor
+            self._remember(cursor)
+        return self._chunk[position - self.cursor.taken]
 
-    def _remember(self, mark: Mark) -> None:
-        """Keeps one or two marks for each doubling of their distance."""
-        kept = [mark]
+    def _remember(self, cursor: Cursor) -> None:
+        """Keeps one or two cursors for each doubling of their distance."""
+        kept = [cursor]
         for older, one in reversed(list(pairwise(self._earlier))):
-            if kept[-1].taken - older.taken > mark.taken - kept[-1].taken:
+            if kept[-1].taken - older.taken > cursor.taken - kept[-1].taken:
                 kept.append(one)
         self._earlier = self._earlier[:1] + kept[::-1]
 
@@ -62,62 +62,64 @@ class _Cursor:
 class LeasedSequence(LeasedSteps):
     def __init__(self, data: Data) -> None:
         super().__init__(data)
-        self._cursor, self._told, self._warned = _Cursor(data), Mark(), False
+        self._reader, self._reported, self._warned = _Reader(data), Cursor(), False
 
     def order(self) -> dict[str, Any]:
         return {"share": "lease", "samples": None, "files": 0}
 
     def _describe(self) -> dict[str, Any]:
-        self._cursor.stream.rewind()
+        self._reader.stream.rewind()
         return super()._describe()
 
     def _position(self, *, before_last: bool) -> dict[str, Any]:
-        mark = self._cursor.mark
-        return super()._position(before_last=before_last) | {"cursor": mark.taken, "state": mark.state}
+        cursor = self._reader.cursor
+        return super()._position(before_last=before_last) | {"cursor": cursor.taken, "state": cursor.state}
 
     def _load(self, saved: Mapping[str, Any]) -> None:
         super()._load(saved)
-        self._cursor.go_to(Mark(taken=saved.get("cursor", 0), state=saved.get("state", "")))
+        self._reader.go_to(Cursor(taken=saved.get("cursor", 0), state=saved.get("state", "")))
 
     def _read_in_shares(self, record: Record) -> Spans:
-        if traits.files_of(self._data.dataset) > 1 or any(mark.epoch for mark in record.marks):
+        if traits.files_of(self._data.dataset) > 1 or any(cursor.epoch for cursor in record.cursors):
             return super()._read_in_shares(record)
         return Spans.below(record.read_in_shares(0))
 
-    def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> SampleLease:
+    def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> SampleLease:
         self._expect_record(record)
-        return SequenceLease(line, self._read, cutter.step)
+        return SequenceLease(client, self._read, cutter.step)
 
     def _begin(self, record: Record, cutter: Cutter) -> None:
-        """It begins at the earliest mark that is within reach. Nobody will go back to what lies before that."""
-        marks = [self._cursor.mark, *(mark for mark in record.marks if mark.at == 0)]
-        front = max(mark.taken for mark in marks) - _REACH_STEPS * cutter.step * len(marks)
+        """Begins at the earliest cursor that is within reach. Nobody will go back to what lies before that."""
+        cursors = [self._reader.cursor, *(cursor for cursor in record.cursors if cursor.at == 0)]
+        front = max(cursor.taken for cursor in cursors) - _REACH_STEPS * cutter.step * len(cursors)
         first = max(front, (record.read | self._read).first_missing())
-        stated = sorted((mark for mark in marks if mark.state), key=lambda mark: mark.taken)
-        near = [mark for mark in stated if front <= mark.taken <= first]
-        later = [mark for mark in stated if mark.taken > first and front > 0]
-        start = next(chain(reversed(near), later, (mark for mark in reversed(stated) if mark.taken <= first)), Mark())
-        if start != self._cursor.mark:
-            self._cursor.go_to(start)
+        stated = sorted((cursor for cursor in cursors if cursor.state), key=lambda cursor: cursor.taken)
+        near = [cursor for cursor in stated if front <= cursor.taken <= first]
+        later = [cursor for cursor in stated if cursor.taken > first and front > 0]
+        start = next(
+            chain(reversed(near), later, (cursor for cursor in reversed(stated) if cursor.taken <= first)), Cursor()
+        )
+        if start != self._reader.cursor:
+            self._reader.go_to(start)
         if self._lease is not None:
             self._lease.claim(Spans.below(max(first, start.taken)) - record.read)
         super()._begin(record, cutter)
 
     def _epoch_of(self, at: int) -> int:
-        self._cursor.sample(self._step_at(at).edges[0])
-        return self._cursor.mark.epoch
+        self._reader.sample(self._step_at(at).edges[0])
+        return self._reader.cursor.epoch
 
     def _loaded(self, steps: Iterator[list[int]]) -> Iterator[Any]:
-        return (collated(list(map(self._cursor.sample, step)), self._data.options) for step in steps)
+        return (collated(list(map(self._reader.sample, step)), self._data.options) for step in steps)
 
     def _preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
         size = cutter.batch_size
-        steps = (list(range(at, at + size)) for at in count(self._cursor.mark.taken, size))
+        steps = (list(range(at, at + size)) for at in count(self._reader.cursor.taken, size))
         return ((size, batch) for batch in self._loaded(steps))
 
-    def _new_marks(self) -> list[Mark]:
-        told, self._told = self._told, self._cursor.mark
-        return [] if told == self._told else [self._told]
+    def _new_cursors(self) -> list[Cursor]:
+        told, self._reported = self._reported, self._reader.cursor
+        return [] if told == self._reported else [self._reported]
 
     def _trained(self) -> None:
         if self._lease is not None and self._lease.connected > 1 and not self._warned:

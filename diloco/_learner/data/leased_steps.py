@@ -9,9 +9,9 @@ from itertools import count
 from typing import Any
 
 from diloco._learner.data.cutter import Cutter
-from diloco._learner.data.journal import Mark
+from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease import SampleLease
-from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.leased import Leased
 from diloco._learner.data.source import Data, Record
 from diloco._learner.data.spans import Spans
@@ -26,16 +26,16 @@ class LeasedSteps(Leased[SampleLease]):
 
     @abstractmethod
     def _epoch_of(self, at: int) -> int:
-        """Of that one of the coming steps."""
+        """Returns the epoch of the coming step with that index."""
 
     @abstractmethod
     def _loaded(self, steps: Iterator[list[int]]) -> Iterator[Any]:
-        """The batches at these positions. It may run ahead by _prefetched_steps()."""
+        """Returns the batches at these positions. It may run ahead by _prefetched_steps()."""
 
     def _prefetched_steps(self) -> int:
         return 0
 
-    def _new_marks(self) -> list[Mark]:
+    def _new_cursors(self) -> list[Cursor]:
         return []
 
     def _position(self, *, before_last: bool) -> dict[str, Any]:
@@ -47,17 +47,17 @@ class LeasedSteps(Leased[SampleLease]):
         self._last = Spans()
         self._drawn.clear()
 
-    def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> SampleLease:
+    def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> SampleLease:
         tokens = self._tokens_of_a_sample(cutter) if record.knows_no_data or not callable(self._tokens) else 0.0
         if record.knows_no_data and not tokens:
             self._lacks_record()
-        return SampleLease(line, self._read, cutter.step, self._prefetched_steps(), tokens)
+        return SampleLease(client, self._read, cutter.step, self._prefetched_steps(), tokens)
 
     def _begin(self, record: Record, cutter: Cutter) -> None:
         self._step, self._last = cutter.step, Spans()
         self._drawn.clear()
         if self._lease is not None:
-            self._lease.begin(self._session)
+            self._lease.begin()
         self._epoch = max(self._epoch, self._epoch_of(0))
 
     def _rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]:
@@ -79,12 +79,12 @@ class LeasedSteps(Leased[SampleLease]):
     def _trained(self) -> None:
         self._read |= self._last
         if self._lease is not None:
-            self._lease.mark_trained(self._session, self._last, self._new_marks())
-            self._lease.renew(self._session)
+            self._lease.note_trained(self._last, self._new_cursors())
+            self._lease.renew()
 
     def _step_at(self, at: int) -> Spans:
         while at >= len(self._drawn):
-            portion = Spans(self._from_lease(lambda lease: lease.draw(self._session).edges))
+            portion = Spans(self._from_lease(lambda lease: lease.draw().edges))
             while step := portion.lowest(self._step):
                 self._drawn.append(step)
                 portion -= step

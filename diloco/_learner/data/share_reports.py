@@ -4,64 +4,66 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from diloco._learner.data.journal import Mark
-from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.journal import Cursor
+from diloco._learner.data.lease_client import LeaseClient
 
 _STATE_EVERY = 8  # steps
 
 
-def mark_of_share(marks: Iterable[Mark], share: int, learner: str) -> Mark | None:
-    """Other learners may have their own pass through the whole of a dataset that looks the same."""
-    return next((mark for mark in marks if mark.at == share and (share >> 32 > 1 or mark.name == learner)), None)
+def cursor_of_share(cursors: Iterable[Cursor], share: int, learner: str) -> Cursor | None:
+    """Returns the share's cursor. Learners that each read a whole dataset have one each."""
+    return next(
+        (cursor for cursor in cursors if cursor.at == share and (share >> 32 > 1 or cursor.name == learner)), None
+    )
 
 
 class ShareReports:
-    """It lives on rank 0. It reports nothing before it knows the run's mark, which a report would replace."""
+    """Reports from rank 0, but not before it knows the run's cursor, which a report would replace."""
 
-    def __init__(self, line: LeaseLine, learner: str, *, knows_record: bool) -> None:
-        self.line, self._learner, self._knows_record = line, learner, knows_record
+    def __init__(self, client: LeaseClient, learner: str, *, knows_record: bool) -> None:
+        self.client, self._learner, self._knows_record = client, learner, knows_record
         self._is_recalling = False
-        self._target: Mark | None = None
-        self._last: tuple[int, Mark] | None = None  # with its token
+        self._target: Cursor | None = None
+        self._last: tuple[int, Cursor] | None = None  # with its token
         self._state_due_in = 0
 
-    def add(self, token: int, mark: Mark) -> None:
+    def add(self, token: int, cursor: Cursor) -> None:
         """Records the position after the step that begins with `token`."""
-        is_due = self._state_due_in <= 0 or self._last is None or self._last[1].epoch != mark.epoch
-        self._state_due_in, self._last = (_STATE_EVERY if is_due else self._state_due_in) - 1, (token, mark)
-        self.line.journal.add(token, marks=[mark if is_due else mark._replace(state="")])
+        is_due = self._state_due_in <= 0 or self._last is None or self._last[1].epoch != cursor.epoch
+        self._state_due_in, self._last = (_STATE_EVERY if is_due else self._state_due_in) - 1, (token, cursor)
+        self.client.journal.add(token, cursors=[cursor if is_due else cursor._replace(state="")])
 
     def take_reply(self) -> list[str]:
         """Takes a reply that has come, and returns the learners whose shares it says overlap this one."""
-        journal = self.line.journal
-        if (reply := self.line.reply()) is None:
+        journal = self.client.journal
+        if (reply := self.client.reply()) is None:
             return []
         if not self._is_recalling:
             journal.acknowledge(reply.heard, reply.settled, reply.rewinds)
             return reply.learners
-        mark = mark_of_share((Mark(*one) for one in reply.marks), self.line.dataset["share"], self._learner)
-        if journal.must_rewind or (mark and self._last and mark[:3] > self._last[1][:3]):
-            self._target = mark
-        if mark or journal.must_rewind:
+        cursor = cursor_of_share((Cursor(*one) for one in reply.marks), self.client.dataset["share"], self._learner)
+        if journal.must_rewind or (cursor and self._last and cursor[:3] > self._last[1][:3]):
+            self._target = cursor
+        if cursor or journal.must_rewind:
             journal.restart(reply.rewinds)
         self._knows_record = True
         return []
 
     def ask(self) -> None:
-        """Sends the next request. The line must be ready."""
+        """Sends the next request. The client must be ready."""
         if self._target is None:
-            self._is_recalling = not self._knows_record or self.line.journal.must_rewind
-            self.line.ask({"recalls": True} if self._is_recalling else self.line.journal.report())
+            self._is_recalling = not self._knows_record or self.client.journal.must_rewind
+            self.client.ask({"recalls": True} if self._is_recalling else self.client.journal.report())
 
-    def take_target(self) -> Mark | None:
-        """Returns the run's mark once, if the share must go there."""
+    def take_target(self) -> Cursor | None:
+        """Returns the run's cursor once, if the share must go there."""
         target, self._target = self._target, None
         if target:
-            self.line.journal.restart()
+            self.client.journal.restart()
             self._last = None
         return target
 
     def close(self) -> None:
         if self._last and self._last[1].state:
-            self.line.journal.add(self._last[0], marks=[self._last[1]])
-        self.line.close({} if self._last and self._knows_record and not self._target else None)
+            self.client.journal.add(self._last[0], cursors=[self._last[1]])
+        self.client.close({} if self._last and self._knows_record and not self._target else None)

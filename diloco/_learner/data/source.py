@@ -15,8 +15,8 @@ from torch.utils.data import IterableDataset
 from diloco._learner.data import stream_traits as traits
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.identity import digests_of
-from diloco._learner.data.journal import Mark
-from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.journal import Cursor
+from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.spans import Spans
 from diloco._learner.parts.session import Session
 
@@ -28,7 +28,7 @@ _MEASURED_BATCHES = 32
 
 
 class Kind(IntEnum):
-    """It is `DatasetKind` of the protocol."""
+    """What a position counts, as `DatasetKind` of the protocol."""
 
     INDEXED = 0
     FILES = 1
@@ -55,7 +55,7 @@ class Data:
         return Kind.FILES if by_file and self.files_end else Kind.SEQUENCE
 
     def described(self) -> dict[str, Any]:
-        """The fields that all requests about this dataset share."""
+        """Returns the fields that all requests about this dataset share."""
         if self.kind is Kind.INDEXED:
             size, order = len(self.dataset), f"seed {self.seed}" if self.shuffle else "shuffle=False"
         else:
@@ -69,7 +69,7 @@ class Record(NamedTuple):
     """What is merged or under way of a dataset. `other_data` says that the learner has trained on another one."""
 
     read: Spans
-    marks: list[Mark]
+    cursors: list[Cursor]
     other_data: bool
     is_empty: bool
     answered: bool
@@ -80,16 +80,17 @@ class Record(NamedTuple):
         return self.is_empty and not self.other_data
 
     def read_in_shares(self, samples: int) -> int:
-        """How many samples of a map-style dataset fixed shares have read, under the count that came furthest."""
+        """Returns how many samples of a map-style dataset fixed shares have read, under the count that came
+        furthest."""
         sums: dict[int, int] = {}
-        for mark in self.marks:
-            count, index = divmod(mark.at, 1 << 32)
-            sums[count] = sums.get(count, 0) + mark.epoch * len(range(index, samples, count or 1)) + mark.taken
+        for cursor in self.cursors:
+            count, index = divmod(cursor.at, 1 << 32)
+            sums[count] = sums.get(count, 0) + cursor.epoch * len(range(index, samples, count or 1)) + cursor.taken
         return max(sums.values(), default=0)
 
 
 class Source(ABC):
-    """All ranks of an island attach it together, and only rank 0 talks to the syncer."""
+    """Gives a loader its batches. All ranks of an island attach it together, and only rank 0 talks to the syncer."""
 
     leases = False
 
@@ -100,16 +101,16 @@ class Source(ABC):
         self.tolerant: bool | None = None  # of samples that differ from the run's; by default unless it follows the run
         self.has_told_length = False
         self.described: dict[str, Any] = {}
-        self._member: weakref.ref[Session] | None = None  # A learner that is dropped must close at once.
+        self._session_ref: weakref.ref[Session] | None = None  # A learner that is dropped must close at once.
         self._tokens: Tokens = 0
         self._is_loaded = False  # whether the script has loaded the position since the last step
         self._takes_positions = True
         self._untrained = False  # whether no step has followed the last batch
-        self._news: tuple[str, str] | None = None  # a warning that is due once a step has trained on these data
+        self._due_warning: tuple[str, str] | None = None  # a warning that is due once a step has trained on these data
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy keeps the position, and belongs to no learner."""
-        return vars(self) | {"_member": None, "_tokens": 0, "_takes_positions": True}
+        """Returns the state of a copy, which keeps the position and belongs to no learner."""
+        return vars(self) | {"_session_ref": None, "_tokens": 0, "_takes_positions": True}
 
     @property
     @abstractmethod
@@ -122,14 +123,14 @@ class Source(ABC):
 
     @abstractmethod
     def length(self, cutter: Cutter) -> int:
-        """The batches of an epoch. TypeError if that is unknown."""
+        """Returns the batches of an epoch. TypeError if that is unknown."""
 
     @abstractmethod
     def samples_read(self, cutter: Cutter) -> int: ...
 
     @abstractmethod
     def order(self) -> dict[str, Any]:
-        """What decides which sample is at a position."""
+        """Returns what decides which sample is at a position."""
 
     @abstractmethod
     def _position(self, *, before_last: bool) -> dict[str, Any]: ...
@@ -145,30 +146,30 @@ class Source(ABC):
 
     @abstractmethod
     def _preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
-        """The first batches and their sizes. They do not count as read, and no other rank takes part."""
+        """Returns the first batches and their sizes. They do not count as read, and no other rank takes part."""
 
     @abstractmethod
     def _slot(self) -> Hashable:
-        """A source takes the place of an earlier one of its learner with the same slot."""
+        """Returns the key under which this source replaces an earlier one of its learner."""
 
     @abstractmethod
-    def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
-        """Goes to the run's place. Only rank 0 has a `line`."""
+    def _continue(self, client: LeaseClient | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
+        """Goes to the run's place. Only rank 0 has a `client`."""
 
     @abstractmethod
     def _trained(self) -> None:
-        """A step has trained on all batches so far."""
+        """Reports that a step has trained on all batches so far."""
 
     def _describe(self) -> dict[str, Any]:
         return self._data.described()
 
     @property
     def attached(self) -> bool:
-        return self._member is not None and (session := self._member()) is not None and not session.closed
+        return self._session_ref is not None and (session := self._session_ref()) is not None and not session.closed
 
     @property
     def _session(self) -> Session:
-        if self._member is None or (session := self._member()) is None:
+        if self._session_ref is None or (session := self._session_ref()) is None:
             raise RuntimeError(
                 "this loader's learner is gone, or another loader has taken over its lease; expected one loader for "
                 "each name= of a learner"
@@ -204,14 +205,19 @@ class Source(ABC):
         self._tokens, self.described = tokens or self._tokens, self.described or session.ranks.of_leader(self._describe)
         for former in dict.fromkeys([self, session.readers.attached.get(self._slot(), self)]):
             former.close()
-        session.readers.attached[self._slot()], self._member = self, weakref.ref(session)
-        line = (
-            LeaseLine(session, self.described | {"tolerant": self._is_tolerant()}) if session.ranks.rank == 0 else None
+        session.readers.attached[self._slot()], self._session_ref = self, weakref.ref(session)
+        client = (
+            LeaseClient(session, self.described | {"tolerant": self._is_tolerant()})
+            if session.ranks.rank == 0
+            else None
         )
-        read, marks, other_data, *rest = session.ranks.of_leader(lambda: _recall(line, session))
-        record, self._news = Record(Spans(read), [Mark(*mark) for mark in marks], other_data, *rest), None
+        read, cursors, other_data, *rest = session.ranks.of_leader(lambda: _recall(client))
+        record, self._due_warning = (
+            Record(Spans(read), [Cursor(*cursor) for cursor in cursors], other_data, *rest),
+            None,
+        )
         if record.is_empty and other_data and session.progress.trained_before and not session.progress.steps:
-            self._news = "script-changed", "its dataset is new to the run, and is read from its beginning"
+            self._due_warning = "script-changed", "its dataset is new to the run, and is read from its beginning"
         self._untrained = False
         # A position does not name its dataset. Where there have been several, only the run's record can be trusted.
         session.readers.began_without_record |= record.knows_no_data
@@ -225,10 +231,10 @@ class Source(ABC):
         holds = session.ranks.of_leader(
             lambda: record.is_empty or session.progress.crossed.tokens > 0 or self._has_counted_steps()
         )
-        self._continue(line, record, cutter, kept if holds and is_only_dataset else {})
+        self._continue(client, record, cutter, kept if holds and is_only_dataset else {})
 
     def _is_tolerant(self) -> bool:
-        """Version 0.2 compared no samples. Its programs have no identity=, recover(data=) or leased streams."""
+        """Whether samples may differ, as in 0.2, which had no identity=, recover(data=) or leased streams."""
         tolerant = not self.follows_run if self.tolerant is None else self.tolerant
         return tolerant and self.leases and self._data.kind is Kind.INDEXED and self._data.identity is None
 
@@ -243,14 +249,14 @@ class Source(ABC):
     def _confirm(self) -> None:
         if self._untrained and self.attached:
             self._untrained, self._is_loaded, self._takes_positions = False, False, True
-            if self._news and self._session.ranks.rank == 0:
-                code, text = self._news
+            if self._due_warning and self._session.ranks.rank == 0:
+                code, text = self._due_warning
                 self._session.warn(code, text)
-            self._news = None
+            self._due_warning = None
             self._trained()
 
     def close(self) -> None:
-        self._member, self._takes_positions = None, True
+        self._session_ref, self._takes_positions = None, True
 
     def _tokens_of_a_sample(self, cutter: Cutter) -> float:
         if not callable(tokens := self._tokens):
@@ -268,15 +274,15 @@ class Source(ABC):
         return mean
 
     def _begins_again(self, why: str) -> None:
-        self._news = "data-position", f"it reads its data from their beginning, because {why}"
+        self._due_warning = "data-position", f"it reads its data from their beginning, because {why}"
 
     def _lacks_record(self) -> None:
         if self._session.progress.trained_before and not self.moved:
             self._begins_again("the run has no record of them. loader.resume(optimizer, tokens=...) derives one")
 
 
-def _recall(line: LeaseLine | None, session: Session) -> tuple[list[int], list[Any], bool, bool, bool]:
-    if line is None or (reply := line.recall(session)) is None:
+def _recall(client: LeaseClient | None) -> tuple[list[int], list[Any], bool, bool, bool]:
+    if client is None or (reply := client.recall()) is None:
         return [], [], False, True, False
-    line.journal.restart(reply.rewinds)
+    client.journal.restart(reply.rewinds)
     return reply.read, reply.marks, reply.other_data, not reply.known, True

@@ -44,7 +44,7 @@ class Spans:
         return self.edges[1] if self.edges[:1] == [0] else 0
 
     def missing(self, begin: int, end: int) -> Spans:
-        """The positions from `begin` up to `end` that are not in this set."""
+        """Returns the positions from `begin` up to `end` that are not in this set."""
         low, high = bisect_right(self.edges, begin), bisect_left(self.edges, end)
         return Spans([begin] * (low % 2 == 0) + self.edges[low:high] + [end] * (high % 2 == 0))
 

@@ -30,7 +30,7 @@ def spare(count: int, taken: Spans, samples: int, learner: str, others: frozense
 
 
 def spare_ahead(count: int, taken: Spans, floor: int, learner: str, others: frozenset[str]) -> Spans:
-    """The same for a sequence, which is read forwards from `floor`. The learners take turns with its blocks."""
+    """Returns spare positions of a sequence, from `floor` on. The learners take turns with its blocks."""
     turns, found = sorted(others | {learner}), Spans()
     start = (taken | Spans.below(floor)).first_missing()
     block = start // _SEQUENCE_BLOCK
@@ -44,7 +44,7 @@ def spare_ahead(count: int, taken: Spans, floor: int, learner: str, others: froz
 
 @lru_cache(maxsize=16)
 def _preferred(blocks: int, learner: str, others: frozenset[str]) -> list[int]:
-    """The learner's own blocks come first. The rest follow in a random order that no other learner has."""
+    """Returns the learner's own blocks, and then the rest in a random order that no other learner has."""
 
     def claim(who: str, block: int) -> bytes:
         return blake2b(f"{who} {block}".encode(), digest_size=8).digest()

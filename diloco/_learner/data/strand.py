@@ -24,7 +24,7 @@ _END = object()
 
 
 class Piece(NamedTuple):
-    """A batch carries its place, because a worker runs ahead. A strand that has nothing left gives no samples."""
+    """A batch with its place, since a worker runs ahead. A strand that has nothing left gives no samples."""
 
     batch: Any
     samples: int
@@ -44,7 +44,7 @@ class Strand(IterableDataset[Piece]):
     first_state: str = ""  # that of the unread dataset
 
     def pieces(self) -> Iterator[Piece]:
-        """A DataLoader for each strand lets the loop take from them in an order that follows from their places."""
+        """Returns the batches. Each strand has a DataLoader, so that their places decide which comes next."""
         workers = int(self.options.get("num_workers", 0) > 0 or self.worker[1] > 1)
         own = {"collate_fn": _unchanged, "num_workers": workers, "worker_init_fn": None, "persistent_workers": False}
         options: dict[str, Any] = self.options | own
@@ -101,7 +101,7 @@ class Strand(IterableDataset[Piece]):
 
 
 def become_worker(dataset: Any, worker: tuple[int, int], prepare: Callable[[int], None] | None) -> None:
-    """In a worker process, it lets the dataset see itself in get_worker_info(), as that one of so many workers."""
+    """Lets the dataset see itself in get_worker_info() as that one of so many workers, in a worker process."""
     if info := get_worker_info():
         torch_worker._worker_info = changed = copy(info)
         for name, value in {"id": worker[0], "num_workers": worker[1], "dataset": dataset}.items():
@@ -111,7 +111,7 @@ def become_worker(dataset: Any, worker: tuple[int, int], prepare: Callable[[int]
 
 
 def collated(samples: list[Any], options: dict[str, Any]) -> Any:
-    """The batch that a DataLoader with these options would make."""
+    """Returns the batch that a DataLoader with these options would make."""
     batch = (options.get("collate_fn") or default_collate)(samples)
     pins = options.get("pin_memory") and torch.accelerator.is_available()
     return pin_memory(batch) if pins else batch  # type: ignore[no-untyped-call]

@@ -62,14 +62,14 @@ class Stream:
         self._earlier = saved["earlier"]
 
     def skip_to(self, epoch: int, taken: int) -> None:
-        """It will read on from the present position if that is on the way, and otherwise from the epoch's start."""
+        """Goes to that place, from the present position if that is on the way, or else from the epoch's start."""
         on_the_way = self.position.epoch == epoch and self.position.taken <= taken
         start = self.position if on_the_way else StreamPosition(epoch, self._files)
         self._go_to(start._replace(skip=taken - start.taken))
         self._placed, self._earlier = True, self._earlier if epoch else 0
 
     def start_after(self, samples: int, cutter: Cutter) -> None:
-        """Only reading tells in which epoch that is."""
+        """Skips that many samples. Only reading tells in which epoch they end."""
         self.skip_to(0, samples)
         next(self.rest_of_epoch(cutter))
         self._go_to(self.previous)
@@ -81,7 +81,7 @@ class Stream:
         self._source.rewind()
 
     def preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
-        """The first batches and their sizes. They do not count as read, and no other rank takes part."""
+        """Returns the first batches and their sizes. They do not count as read, and no other rank takes part."""
         self.rewind()
         start = StreamPosition(files=self.position.files, places=(Place(),))
         for piece in self._source.strand(start, 0, cutter).pieces():
@@ -151,7 +151,7 @@ class Stream:
         self._open_for, self._read_ahead = cutter, True
 
     def _divide(self, ranks: int) -> None:
-        """An epoch keeps the strands that it began with, whatever ranks and workers continue it."""
+        """Divides the stream into strands. An epoch keeps its first ones, whatever ranks and workers continue it."""
         position, source, own_ranks = self.position, self._source, self._own_ranks(ranks)
         if position.places and position.own_ranks != own_ranks:
             raise ValueError(
@@ -194,7 +194,7 @@ class Stream:
         return piece
 
     def _step_together(self, places: list[Place]) -> tuple[Piece | None, int]:
-        """This rank's batch, and the samples of all ranks. It updates `places`."""
+        """Returns this rank's batch, and the samples of all ranks. It updates `places`."""
         for index in _in_turn(places):
             piece, taken = next(self._readers[index]), places[index].taken
             if piece.digest and self._others:
@@ -251,7 +251,7 @@ class Stream:
 
 
 def _in_turn(places: list[Place]) -> list[int]:
-    """The strands that have not ended, beginning with the one that has given the least."""
+    """Returns the strands that have not ended, beginning with the one that has given the least."""
     return sorted((index for index, place in enumerate(places) if not place.ended), key=lambda at: places[at].taken)
 
 

@@ -14,7 +14,7 @@ _LEAVES = (type(None), bool, int, float, str, bytes, Tensor, np.ndarray)
 
 
 def to_bytes(value: Any) -> bytes:
-    """TypeError for a value that would not arrive with its own type."""
+    """Serialises a batch. Raises TypeError for a value that would not arrive with its own type."""
     return as_bytes(pack(_described(value)))
 
 
@@ -23,7 +23,7 @@ def from_bytes(parcel: bytes) -> Any:
 
 
 def _described(value: Any) -> Any:
-    """A container becomes a list of its class's name and its items."""
+    """Turns each container into a list of its class's name and its items."""
     kind = type(value)
     if kind in _LEAVES:
         return value

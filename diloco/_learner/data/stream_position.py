@@ -23,7 +23,7 @@ class StreamPosition(NamedTuple):
     files: int = 0  # of the dataset, if its shard() divides them among the learners and strands
     own_ranks: int = 0  # among how many ranks the dataset divides itself, if it does
     places: tuple[Place, ...] = ()  # by strand; empty until the epoch has begun
-    skip: int = 0  # samples after these places that an earlier life has trained on
+    skip: int = 0  # samples after these places that an earlier incarnation has trained on
 
     @property
     def by_file(self) -> bool:

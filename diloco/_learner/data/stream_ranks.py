@@ -17,7 +17,7 @@ _streams: Counter[tuple[str, int]] = Counter()  # how many of each name a rank h
 
 
 class UnsendableError(TypeError):
-    """All ranks raise it together."""
+    """A batch cannot be sent to another rank. All ranks raise it together."""
 
 
 def can_talk(ranks: int) -> bool:
@@ -25,7 +25,7 @@ def can_talk(ranks: int) -> bool:
 
 
 class StreamRanks:
-    """They find each other in the job's store, so ranks that never loop over the stream need not take part."""
+    """The ranks that read a stream. They meet in the job's store, so other ranks need not take part."""
 
     def __init__(self, name: str, rank: int, ranks: int) -> None:
         self._rank, self._ranks = rank, ranks
@@ -40,7 +40,7 @@ class StreamRanks:
         return self._store.compare_set(key, "", value).decode() == value
 
     def gather(self, value: _T) -> list[_T]:
-        """Collective."""
+        """Returns the values of all ranks, which call it together."""
         self._group = self._group or self._make_group()
         try:
             own = to_bytes((value, ""))
@@ -55,7 +55,7 @@ class StreamRanks:
         return list(values)
 
     def _make_group(self) -> dist.ProcessGroup:
-        """Processes that compute on the same batch have the same rank here, and each enters another group."""
+        """Makes the process group. Processes that compute on the same batch each enter another one."""
         store = PrefixStore(f"group-{self._store.add(f'copies-{self._rank}', 1)}", self._store)
         assert dist.group.WORLD is not None
         return gloo_group(store, self._rank, self._ranks, timeout_of(dist.group.WORLD))

@@ -7,7 +7,7 @@ from typing import Any
 
 from diloco._learner.data.cutter import Cutter, Position
 from diloco._learner.data.fixed import FixedShare
-from diloco._learner.data.journal import Mark
+from diloco._learner.data.journal import Cursor
 from diloco._learner.data.source import Data
 from diloco._learner.data.stream import Stream
 
@@ -49,10 +49,10 @@ class StreamShare(FixedShare):
     def _state_text(self) -> str:
         return self._stream.as_text()
 
-    def _go_to(self, mark: Mark) -> None:
-        if mark.state:
-            self._stream.load_text(mark.state)
-        self._stream.skip_to(mark.epoch, mark.taken)
+    def _go_to(self, cursor: Cursor) -> None:
+        if cursor.state:
+            self._stream.load_text(cursor.state)
+        self._stream.skip_to(cursor.epoch, cursor.taken)
 
     def _start_after(self, samples: int, cutter: Cutter) -> None:
         self._stream.start_after(samples, cutter)

@@ -28,7 +28,7 @@ class StreamSource:
         self._warned: set[str] = set()
 
     def why_not_by_file(self) -> str:
-        """All learners must find the same, so it does not depend on their ranks or workers."""
+        """Says why the stream cannot be divided by file. That must not depend on a learner's ranks or workers."""
         if not self.files:
             return "Give the dataset num_shards and shard(num_shards, index), as Hugging Face's datasets have"
         if traits.node_of(self.dataset) is not None:
@@ -47,7 +47,7 @@ class StreamSource:
         return self.dataset.shard(self.share[1], self.share[0])
 
     def workers(self, by_file: bool) -> int:
-        """How many can read for one rank."""
+        """Returns how many workers can read for one rank."""
         if by_file or self._workers == 1:
             return self._workers
         if self.share[1] > 1 or traits.is_cut(self.dataset):
@@ -69,34 +69,35 @@ class StreamSource:
         return self._trial(self.dataset.shard(self.files, 0), (0, 1))
 
     def _trial(self, dataset: Any, worker: tuple[int, int]) -> str:
-        """A digest of the first samples. Workers get one seed, so that random augmentation makes no difference."""
+        """Returns a digest of the first samples. Workers get one seed, so that random augmentation makes no
+        difference."""
         options = self._options | {"generator": torch.Generator().manual_seed(0), "collate_fn": len}
         return next(Strand(dataset, (0, 1), worker, Cutter(1, 0, 1, False), 0, Place(), options).pieces()).digest
 
     def strand(self, position: StreamPosition, index: int, cutter: Cutter) -> Strand:
         strands, ranks = len(position.places), position.own_ranks or 1
-        whole = Strand(self.dataset, (0, 1), (0, 1), cutter, position.epoch, position.places[index], self._options)
+        strand = Strand(self.dataset, (0, 1), (0, 1), cutter, position.epoch, position.places[index], self._options)
         if position.by_file:
-            return replace(whole, dataset=self._own().shard(strands, index))
-        whole = replace(whole, share=self.share, worker=(index // ranks, strands // ranks))
+            return replace(strand, dataset=self._own().shard(strands, index))
+        strand = replace(strand, share=self.share, worker=(index // ranks, strands // ranks))
         if self.files:  # A copy, since such a dataset would return to a loaded state in every later loop.
-            return replace(whole, dataset=self.dataset.shard(1, 0))
+            return replace(strand, dataset=self.dataset.shard(1, 0))
         if self._first_state is None:
             self._first_state = traits.packed_states(self.dataset)
-        return replace(whole, first_state=self._first_state)
+        return replace(strand, first_state=self._first_state)
 
     def rewind(self) -> None:
-        """For a dataset that keeps its own place, and has been read."""
+        """Rewinds a dataset that keeps its own place, and has been read."""
         if self._first_state and traits.packed_states(self.dataset) != self._first_state:
             self.dataset.load_state_dict(*traits.unpacked_states(self._first_state))
 
     def note_in_dataset(self, position: StreamPosition) -> None:
-        """Only copies of the dataset are read, so its own state_dict() would stay at the start."""
+        """Puts the position into the dataset's own state_dict(), since only copies of the dataset are read."""
         if (state := traits.live_state(self.dataset)) is not None:
             state["diloco"] = position.saved() | {"share": list(self.share)}
 
     def newly_loaded(self) -> dict[str, Any] | None:
-        """The saved position that the script has loaded into the dataset itself since the last call."""
+        """Returns the saved position that the script has loaded into the dataset itself since the last call."""
         state = traits.loaded_state(self.dataset)
         if not state:
             return self._moved_to()
@@ -112,7 +113,7 @@ class StreamSource:
         return noted or self._undivided(state["epoch"], traits.as_text([state, None]))
 
     def _moved_to(self) -> dict[str, Any] | None:
-        """Only copies of a dataset with files are read, so any other state than theirs comes from the script."""
+        """Finds a state that the script has loaded into a dataset with files, of which only copies are read."""
         if not traits.has_own_files(self.dataset):
             return None
         before, self._own_state = self._own_state, traits.packed_states(self.dataset, None)

@@ -20,7 +20,7 @@ _REPEAT = "RepeatExamplesIterable"
 
 
 def files_of(dataset: Any) -> int:
-    """Into how many parts its shard() can divide it, or 0."""
+    """Returns into how many parts its shard() can divide it, or 0."""
     files = getattr(dataset, "num_shards", 0)
     return files if isinstance(files, int) and callable(getattr(dataset, "shard", None)) else 0
 
@@ -30,7 +30,7 @@ def divides_by_file(dataset: Any) -> bool:
 
 
 def check_readable(dataset: Any) -> None:
-    """Hugging Face has no public way to ask what the functions below do. A rename must not make them answer no."""
+    """Raises if Hugging Face has renamed a private field, which would make the functions below answer no."""
     module = sys.modules.get("datasets.iterable_dataset")
     if module is None or not isinstance(dataset, module.IterableDataset):
         return
@@ -46,7 +46,7 @@ def check_readable(dataset: Any) -> None:
 
 @contextmanager
 def without_pause() -> Iterator[None]:
-    """Hugging Face sleeps for 5 s when a shuffled stream ends, in case the process does too. Each file is one."""
+    """Turns off the 5 s that Hugging Face sleeps when a shuffled stream ends, as each file does."""
     config: Any = sys.modules.get("datasets.config")
     if pause := getattr(config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 0):
         config.SLEEP_TIME_ON_THREADS_SHUTDOWN = 0
@@ -63,7 +63,7 @@ def has_own_files(dataset: Any) -> bool:
 
 
 def node_of(dataset: Any) -> int | None:
-    """The rank that split_dataset_by_node() was given."""
+    """Returns the rank that split_dataset_by_node() was given."""
     return getattr(getattr(dataset, "_distributed", None), "rank", None)
 
 
@@ -73,12 +73,12 @@ def is_cut(dataset: Any) -> bool:
 
 
 def loaded_state(dataset: Any) -> dict[str, Any] | None:
-    """What the script has given to the load_state_dict() of a Hugging Face dataset."""
+    """Returns what the script has given to the load_state_dict() of a Hugging Face dataset."""
     return getattr(dataset, "_starting_state_dict", None)
 
 
 def live_state(dataset: Any) -> dict[str, Any] | None:
-    """What the state_dict() of a Hugging Face dataset copies."""
+    """Returns what the state_dict() of a Hugging Face dataset copies."""
     return getattr(dataset, "_state_dict", None) if hasattr(dataset, "_starting_state_dict") else None
 
 
@@ -117,7 +117,7 @@ def _pipeline(dataset: Any) -> list[Any]:
 
 
 def packed_states(*holders: Any) -> str:
-    """Those of a dataset and of its iterator, or "" if they have none that can be stored."""
+    """Returns the states of a dataset and of its iterator, or "" if they have none that can be stored."""
     try:
         states = [one.state_dict() if hasattr(one, "load_state_dict") else None for one in holders]
         return as_text(states) if any(one is not None for one in states) else ""
@@ -134,7 +134,7 @@ def unpacked_states(packed: str) -> list[Any]:
 
 
 def digest_of(samples: list[Any]) -> str:
-    """It is equal for equal samples in any process, and for all that cannot be read."""
+    """Returns a digest that is equal for equal samples in any process, and for all that cannot be read."""
     try:
         return hashlib.blake2b(repr(_plain(samples)).encode(), digest_size=8).hexdigest()
     except (TypeError, ValueError, RuntimeError):
@@ -142,7 +142,7 @@ def digest_of(samples: list[Any]) -> str:
 
 
 def _plain(value: Any) -> Any:
-    """Its contents, in types whose repr() is complete and has no address."""
+    """Returns a value's contents, in types whose repr() is complete and has no address."""
     if isinstance(value, str | bytes | int | float | None):
         return value
     if isinstance(value, Tensor):

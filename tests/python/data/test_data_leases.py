@@ -22,7 +22,7 @@ from toys import small_model
 
 import diloco
 from diloco._learner.data import unattached
-from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.spans import Spans
 from diloco.data import ShareLoader
 from diloco.learner import runtime_of
@@ -224,7 +224,7 @@ def test_a_wrong_dataset_that_comes_first_after_a_restart_does_not_take_over(syn
 
 def test_the_syncer_bounds_requests_and_serves_only_its_learners(syncer, reader) -> None:
     one = reader(syncer(), "a")
-    line = LeaseLine(runtime_of(one.learner).session, {})
+    line = LeaseClient(runtime_of(one.learner).session, {})
 
     def ask(request):
         line.ask(request)

@@ -144,7 +144,7 @@ def test_the_host_that_ends_first_decides(hosts, returncode, how, tmp_path):
     reports = Reports(RunDirectory(tmp_path), "a", 2)
     for node, (its_end, time) in enumerate(hosts):
         reports.write(node, Report(how=its_end, time=time))
-    assert reports.how(returncode) is how
+    assert reports.outcome(returncode) is how
 
 
 def test_a_launch_that_ends_while_merging_is_paused_says_what_the_model_lacks(program, nobody, tmp_path):
@@ -160,7 +160,7 @@ def test_a_launch_that_ends_while_merging_is_paused_says_what_the_model_lacks(pr
 def test_stored_records_of_a_launch_are_still_read():
     run = RunDirectory(Path(__file__).parents[2] / "released/records-1")
     reports = Reports(run, "learner-0", 1)
-    assert reports.how(0) is Outcome.FAILED and await_result(run)["codes"] == ["failed-after-training"]
+    assert reports.outcome(0) is Outcome.FAILED and await_result(run)["codes"] == ["failed-after-training"]
     assert [report.task for report in reports.read()] == [task_of(["-m", "train"], View())]
 
 

@@ -14,10 +14,10 @@ from simulated_run.world import Event, Plan, World
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import (
     Cancel,
+    Command,
     Ending,
     Exit,
     Observation,
-    Order,
     Outcome,
     Silence,
     TakeOver,
@@ -147,7 +147,7 @@ def a_missed_answer_ends_the_rescue(save, site):
 
 
 def a_missed_pause_ends_the_run(finalise, site):
-    seen, pause = site._context.seen, Order("pause")
+    seen, pause = site._context.seen, Command("pause")
     missed = pause in seen.results and not seen.succeeded(pause)
     stored = site._context.full_answer and not site._context.view.storing and not site._context.view.in_flight
     return Phase.CLOSING if missed and stored and not site._context.view.connected else finalise(site)

@@ -24,7 +24,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.light import light
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
-from diloco._launcher.core.events import LEFT, Observation, Order, Say, Start, Terminate
+from diloco._launcher.core.events import LEFT, Command, Observation, Say, Start, Terminate
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.timeline import follows, gone_back, taken_over
 from diloco._launcher.core.view import View
@@ -411,7 +411,7 @@ def joining(versions):
 
 def test_a_site_stays_out_of_a_syncer_without_the_weights_and_names_one_that_is_far_behind():
     *actions, end = joining({})
-    assert Start("lyon.learner-0") not in actions and Order("confirm", LEFT) in actions
+    assert Start("lyon.learner-0") not in actions and Command("confirm", LEFT) in actions
     assert "--take-over" in end.failures[0].text
     for steps, codes in ((7, []), (6, ["copy-ahead"])):
         assert [one.code for one in joining({0: (2, steps)}) if isinstance(one, Say) and one.code] == codes

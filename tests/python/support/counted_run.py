@@ -14,7 +14,7 @@ import pytest
 from counting import CountingModel, counts_in
 from torch import Tensor
 
-from diloco._learner.data.lease_line import LeaseLine
+from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.session import Session
 from diloco._model.native import _C
@@ -24,7 +24,7 @@ from diloco.sim import LearnerSpec, VirtualCluster
 SYNC = 8  # steps, of which the first learner makes one in a second
 
 
-class _Line(LeaseLine):
+class _Client(LeaseClient):
     """Its requests are answered at once, or not at all."""
 
     def __init__(self, learner: Any, dataset: dict[str, Any]) -> None:
@@ -38,7 +38,7 @@ class _Line(LeaseLine):
         else:
             self._reply.set_exception(ConnectionError("no answer"))
 
-    def _report(self, report: dict[str, Any], line: object) -> bool:
+    def _report(self, report: dict[str, Any], connection: object) -> bool:
         return bool(self._lease(self.dataset | report | self.journal.report()))
 
 
@@ -67,7 +67,7 @@ class CountedRun:
         learners: int = 3,
         **options: Any,
     ) -> None:
-        patch.setattr("diloco._learner.data.source.LeaseLine", _Line)
+        patch.setattr("diloco._learner.data.source.LeaseClient", _Client)
         patch.setattr("diloco._learner.data.lease.time", SimpleNamespace(monotonic=lambda: self.cluster.now))
         self._loader, self.budget = loader, options.get("max_tokens", 0)
         self.shards = options.pop("shards", 1)

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from matplotlib.image import imread
 from demo_record import FRAGMENTS, good_record
+from matplotlib.image import imread
 
 from diloco._tools.demo import checks, picture, report, table
 from diloco._tools.demo.margin import summary

@@ -35,7 +35,7 @@ class Learner:
         """The other rank fails in consequence."""
         self.ranks.take(1, "ended", returncode)
         self.ranks.take(0, "ended", 1)
-        return self.ranks.how(succeeded=False)
+        return self.ranks.outcome(succeeded=False)
 
     def tick(self, view):
         """How it has ended, or None. `view` is None while the syncer is out of reach."""
@@ -93,4 +93,4 @@ class Learner:
 
     def _afterwards(self, _, waited_s):
         if not self.done or self.drained or waited_s >= self.world.plan.afterwork_s:
-            return self.ranks.how(succeeded=True)
+            return self.ranks.outcome(succeeded=True)

@@ -224,7 +224,7 @@ class Site:
     def _carry_out(self, action):
         world, syncer, shards = self.world, self.syncer, self.options.shard_names
         match action:
-            case events.Order():
+            case events.Command():
                 return self._give(action)
             case events.Open():
                 world.directory.forget(timeline=False)

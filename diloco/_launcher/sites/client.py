@@ -11,15 +11,15 @@ import diloco
 from diloco._base import config, shard_status
 from diloco._base.light import light
 from diloco._base.shard_status import Status
-from diloco._launcher.core.events import Order, Silence
+from diloco._launcher.core.events import Command, Silence
 from diloco._launcher.core.view import NO_LABEL
 from diloco._launcher.sites.socks import Tunnel
 
 NEAR_S, FAR_S = 2.0, 10.0  # for an answer from this site, and from another
 
 
-class Line:
-    """Without a `key_file` it uses no keys, and with None those of the environment."""
+class SyncerClient:
+    """Talks to the syncer. With an empty `key_file` it uses no keys, and with None those of the environment."""
 
     def __init__(self, address: str, key_file: Path | str | None, answer_s: float = FAR_S, proxy: str = "") -> None:
         self._tunnel = Tunnel(address, proxy)
@@ -30,11 +30,11 @@ class Line:
 
     @property
     def arguments(self) -> list[str]:
-        """With these, a command of diloco reaches the syncer with the same key."""
+        """The arguments with which a command of diloco reaches the syncer with the same key."""
         return [*(f"--{name.replace('_', '-')}={file}" for name, file in self.key_files.items()), self.address]
 
     def status(self) -> Status | Silence:
-        """It is `paused` only if all shards are. A syncer that has missed an answer gets more time for the next."""
+        """Returns the status, which is `paused` only if all shards are. After a missed answer it waits longer."""
         timeout_s, self._answer_s = self._answer_s, FAR_S
         try:
             answers = shard_status.ask(self.address, timeout_s, self.keys, need_all=False)
@@ -47,17 +47,17 @@ class Line:
             self._answer_s = self._usual_s
         return shard_status.joined(answers) | {"paused": all(answer.status.get("paused", True) for answer in answers)}
 
-    def give(self, order: Order, within_s: float) -> bool:
+    def send(self, command: Command, within_s: float) -> bool:
         """Whether it was carried out. A shard that is away does not keep it from the others."""
-        if order.verb == "drain":
+        if command.verb == "drain":
             with suppress(ConnectionError, ValueError):
-                diloco.ctl(self.address, "drain", order.subject, within_s=within_s, timeout_s=FAR_S, **self.key_files)
+                diloco.ctl(self.address, "drain", command.subject, within_s=within_s, timeout_s=FAR_S, **self.key_files)
                 return True
             return False
-        details, obeyed = {"weights": order.subject or NO_LABEL} if order.verb == "confirm" else {}, True
+        details, obeyed = {"weights": command.subject or NO_LABEL} if command.verb == "confirm" else {}, True
         for shard in shard_status.addresses(self.address):
             try:
-                light.give_order(shard, order.verb, details, "", within_s, uuid.uuid4().hex[:16], FAR_S, self.keys)
+                light.give_order(shard, command.verb, details, "", within_s, uuid.uuid4().hex[:16], FAR_S, self.keys)
             except (ConnectionError, ValueError):
                 obeyed = False
         return obeyed

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -24,58 +25,58 @@ _RECALL_S, _RECALLS = 30.0, 3
 _SLICE_S = 0.2
 
 
-def is_connected(session: Session) -> bool:
-    return bool(session.native.stats()["state"] == "training")
-
-
-def next_token(session: Session) -> int:
-    """Returns the number of the first token that travels with the coming step's update."""
-    return int(session.native.stats()["tokens"]) + 1
-
-
-class LeaseLine:
-    """It carries one request at a time. `dataset` has the fields that all requests share."""
+class LeaseClient:
+    """Carries one request at a time. `dataset` has the fields that all requests share."""
 
     def __init__(self, session: Session, dataset: dict[str, Any]) -> None:
         self.dataset, self.journal = dataset, Journal()
+        self.session: Session = weakref.proxy(session)  # A learner that is dropped must close at once.
         self.trouble = ""  # why the last request has failed
         self._address, self._keys = addresses(session.syncer)[0], session.keys
         self._incarnation = session.native.incarnation()
-        self._line: _C.LeaseLine | None = None
+        self._connection: _C.LeaseLine | None = None
         self._reply: Future[_Answer] | None = None
         self._asked_at = 0.0
         self._reconnects = session.native.stats()["reconnects"]
         self._unsent = session.readers.unsent_reports
         self._unsent.pop(repr(dataset), None)
 
-    def is_ready(self, session: Session) -> bool:
+    def is_connected(self) -> bool:
+        return bool(self.session.native.stats()["state"] == "training")
+
+    def next_token(self) -> int:
+        """Returns the number of the first token that travels with the coming step's update."""
+        return int(self.session.native.stats()["tokens"]) + 1
+
+    def is_ready(self) -> bool:
         """Whether it can ask. After an outage it connects anew, because TCP may take long to retry the old request."""
-        stats, self._incarnation = session.native.stats(), session.native.incarnation()  # new if it has joined again
+        stats = self.session.native.stats()
+        self._incarnation = self.session.native.incarnation()  # new if it has joined again
         if stats["reconnects"] != self._reconnects:
-            self._reconnects, self._reply, self._line = stats["reconnects"], None, None
+            self._reconnects, self._reply, self._connection = stats["reconnects"], None, None
             self.journal.acknowledge(heard=0)  # It may be a new syncer.
         return self._reply is None and stats["state"] == "training"
 
     def ask(self, request: dict[str, Any]) -> None:
         """Returns at once. The request has the connection to itself until its reply is taken."""
         reply: Future[_Answer] = Future()
-        line, self._line, self._reply, self._asked_at = self._line, None, reply, time.monotonic()
+        connection, self._connection, self._reply, self._asked_at = self._connection, None, reply, time.monotonic()
 
         def is_wanted() -> bool:
             return self._reply is reply and threading.main_thread().is_alive()
 
         def run() -> None:
             try:
-                reply.set_result(self._reply_to(self.dataset | request, line, is_wanted))
+                reply.set_result(self._reply_to(self.dataset | request, connection, is_wanted))
             except Exception as error:
                 reply.set_exception(error)
 
         # A daemon thread that returns from native code while the interpreter ends would abort the process.
         threading.Thread(target=run, name="diloco-lease", daemon=False).start()
 
-    def wait(self, session: Session, patience_s: float) -> None:
+    def wait(self, patience_s: float) -> None:
         """Waits until the request is that old, but only while the learner is connected."""
-        while (reply := self._reply) and not reply.done() and is_connected(session):
+        while (reply := self._reply) and not reply.done() and self.is_connected():
             if time.monotonic() > self._asked_at + patience_s:
                 return
             wait([reply], 0.1)
@@ -86,16 +87,16 @@ class LeaseLine:
             return None
         arrived, self._reply, self.trouble = self._reply, None, ""
         try:
-            grant, self._line = arrived.result()
+            grant, self._connection = arrived.result()
         except ConnectionError as error:
             self.trouble = str(error)
             return None
         return grant
 
-    def recall(self, session: Session, file: str = "") -> _C.LeaseGrant | None:
+    def recall(self, file: str = "") -> _C.LeaseGrant | None:
         """Waits for the run's record of the dataset, or of one file. A learner that is still joining gets it too."""
         for _ in range(_RECALLS):
-            if session.native.stats()["state"] in ("training", "joining"):
+            if self.session.native.stats()["state"] in ("training", "joining"):
                 self.ask({"recalls": True, "file": file})
                 wait(filter(None, [self._reply]), _RECALL_S)
                 reply, self._reply = self.reply(), None
@@ -104,35 +105,37 @@ class LeaseLine:
         return None
 
     def close(self, last_report: dict[str, Any] | None) -> None:
-        """If the report does not arrive soon, the learner tries once more when it has delivered its work."""
+        """Sends the last report. If that is slow, the learner tries again when it has delivered its work."""
         wait(filter(None, [self._reply]), _LAST_REPORT_S)
         self.reply()
-        line, self._line, self._reply = self._line, None, None
-        if last_report is not None and not (line and self._report(last_report, line)):
+        connection, self._connection, self._reply = self._connection, None, None
+        if last_report is not None and not (connection and self._report(last_report, connection)):
             self._unsent[repr(self.dataset)] = partial(self._report, last_report, None)
 
-    def _report(self, report: dict[str, Any], line: _C.LeaseLine | None) -> bool:
+    def _report(self, report: dict[str, Any], connection: _C.LeaseLine | None) -> bool:
         with suppress(ConnectionError):
-            line = line or _C.LeaseLine(self._address, 2 * _LAST_REPORT_S, self._keys, self._incarnation)
-            line.ask(self.dataset | report | self.journal.report())
-            return line.reply(_LAST_REPORT_S) is not None
+            connection = connection or _C.LeaseLine(self._address, 2 * _LAST_REPORT_S, self._keys, self._incarnation)
+            connection.ask(self.dataset | report | self.journal.report())
+            return connection.reply(_LAST_REPORT_S) is not None
         return False
 
-    def _reply_to(self, request: dict[str, Any], line: _C.LeaseLine | None, is_wanted: Callable[[], bool]) -> _Answer:
-        if line is not None:
+    def _reply_to(
+        self, request: dict[str, Any], connection: _C.LeaseLine | None, is_wanted: Callable[[], bool]
+    ) -> _Answer:
+        if connection is not None:
             try:
-                return self._exchange(line, request, is_wanted)
-            except ConnectionError:  # The connection may be to an earlier life of the syncer.
+                return self._exchange(connection, request, is_wanted)
+            except ConnectionError:  # The connection may be to an earlier incarnation of the syncer.
                 if not is_wanted():
                     raise
-        line = _C.LeaseLine(self._address, _CONNECT_S, self._keys, self._incarnation)
-        return self._exchange(line, request, is_wanted)
+        connection = _C.LeaseLine(self._address, _CONNECT_S, self._keys, self._incarnation)
+        return self._exchange(connection, request, is_wanted)
 
-    def _exchange(self, line: _C.LeaseLine, request: dict[str, Any], is_wanted: Callable[[], bool]) -> _Answer:
+    def _exchange(self, connection: _C.LeaseLine, request: dict[str, Any], is_wanted: Callable[[], bool]) -> _Answer:
         deadline = time.monotonic() + _ANSWER_S
         if is_wanted():
-            line.ask(request)
+            connection.ask(request)
         while is_wanted() and time.monotonic() < deadline:
-            if (reply := line.reply(_SLICE_S)) is not None:
-                return reply, line
+            if (reply := connection.reply(_SLICE_S)) is not None:
+                return reply, connection
         raise ConnectionError(f"the syncer at {self._address} does not answer")
