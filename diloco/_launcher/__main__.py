@@ -1,6 +1,5 @@
 """The launcher inside a cluster's job: python -m diloco._launcher slurm|kubernetes OPTIONS_AS_JSON [SHARD]"""
 
-import json
 import sys
 
 from diloco._base.display.command import exits
@@ -12,7 +11,7 @@ from diloco._launcher.shell.shard_pod import run_shard
 
 @exits("launch", {OSError: 1})
 def main() -> int:
-    options = LaunchOptions(**json.loads(sys.argv[2]))
+    options = LaunchOptions.from_json(sys.argv[2])
     placement = {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options)
     if sys.argv[3:]:
         return run_shard(options, placement, int(sys.argv[3]))

@@ -53,6 +53,7 @@ class LaunchOptions:
     alone_s: float = 21600.0  # that a joined site trains without its syncer
     take_over: bool = False
     trainer: bool = False  # whether the launcher joins the script's Hugging Face Trainer
+    keep_momentum: bool = False  # when the run goes back
 
     @property
     def syncer_gpus(self) -> int:
@@ -116,6 +117,17 @@ class LaunchOptions:
             Path(self.out, "logs").mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise CommandError(f"cannot make --out {self.out}: {error.strerror}; choose another directory") from None
+
+    @classmethod
+    def from_json(cls, text: str) -> LaunchOptions:
+        """Reads the options of a stored job. One of version 0.2 lacks `take_over`, and went back with its momentum."""
+        given = json.loads(text)
+        return cls(**{"keep_momentum": "take_over" not in given} | given)
+
+    @property
+    def clears_momentum(self) -> bool:
+        """Whether going back drops the outer momentum, which may have built up at a far higher learning rate."""
+        return self.directory.has_abandoned() and not self.keep_momentum
 
     def as_json(self) -> str:
         return json.dumps(asdict(self))

@@ -16,6 +16,7 @@ from diloco._base.errors import coded
 _OF_THE_SYNCER = (
     *("listen", "max_tokens", "preset", "setting", "config", "shards", "merge_device", "merge_threads", "syncer_node"),
     *("shard_nodes", "snapshot_every_s", "keep_snapshots", "from_snapshot", "http", "http_public", "take_over"),
+    "keep_momentum",
 )
 _OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s")
 
@@ -207,6 +208,10 @@ def launch(
             "run's settings. It is refused while the old syncer answers. Repeating the command continues the run.",
         ),
     ] = False,
+    keep_momentum: Annotated[
+        bool,
+        typer.Option("--keep-momentum", help="With --from-snapshot: keep its outer momentum and unmerged updates."),
+    ] = False,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._launcher.clusters import kubernetes as manifests
@@ -231,6 +236,8 @@ def launch(
         _refuse(context, _OF_THE_SYNCER, "with --join, since the first site has the syncer; leave it out")
     if (nodes > 1 or shard_nodes) and not on_cluster:
         _refuse(context, ("shard_nodes", "nodes"), "on one machine; add --slurm or --kubernetes, or leave it out")
+    if from_snapshot is None:
+        _refuse(context, ("keep_momentum",), "without --from-snapshot; add that, or leave it out")
     if not learners and listen is None:
         raise CommandError("--learners: expected at least 1, or --listen so that other sites bring them; got 0")
     if slurm and kubernetes is not None:
@@ -293,6 +300,7 @@ def launch(
         alone_s=alone_s,
         take_over=take_over,
         trainer=trainer,
+        keep_momentum=keep_momentum,
     )
     if join:
         options = addresses.as_joined(options, join, key_file, proxy)

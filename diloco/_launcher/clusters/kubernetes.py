@@ -111,8 +111,8 @@ def _write_list(file: Path, items: list[Manifest]) -> None:
 
 
 def _name_and_keys(options: LaunchOptions) -> str:
-    """Makes the run's keys and returns its name. A new run is named after its key too. A run whose keys have no name beside
-    them keeps the one of its volume."""
+    """Makes the run's keys and returns its name. A new run is named after its key too. A run whose keys have no name
+    beside them keeps the one of its volume."""
     words = re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())
     file = options.keys / "name"
     if not options.keys.exists() or (options.join and not file.exists()):

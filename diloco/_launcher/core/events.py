@@ -196,6 +196,7 @@ class Observation(NamedTuple):
     kept: Mapping[str, Steps] = {}  # of a joined site's copy from before this launch, by its timeline
     found: Found = Found()
     snapshot_age_s: float = 0.0  # of the newest one, while the launch is starting
+    uploaded: int = 0  # bytes so far of an export template that has not arrived completely
     new_model: object = None  # It identifies model.safetensors, if this launch has written that.
 
     def succeeded(self, action: Action) -> bool:

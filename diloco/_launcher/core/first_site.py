@@ -247,7 +247,7 @@ class FirstSite:
         context = self._context
         self._opening.cancel()
         self._shards.end(at_once)
-        if self._shards.running or self._learners.running or self._write_model():
+        if self._opening.changes_files or self._shards.running or self._learners.running or self._write_model():
             return Phase.CLOSING
         if self.is_current:
             self._safe.report(may_have_merged=bool(self._learners.processes or self._shards.newest))

@@ -32,6 +32,8 @@ class Machine:
         return list(self._context.failures)
 
     def handle(self, seen: Observation, now: float) -> list[Action]:
+        if self._folder.delays_stop(seen):
+            seen = seen._replace(stop_asked=False)
         self._context.observe(seen, now)
         self._folder.observe()
         if self.phase is not Phase.EXPORTING:

@@ -25,6 +25,11 @@ class Opening:
     def is_done(self) -> bool:
         return Open() in self._done
 
+    @property
+    def changes_files(self) -> bool:
+        """Whether a step is under way that cannot be cancelled."""
+        return self._pending not in (None, Open())
+
     def observe(self, trained: bool) -> None:
         if (step := self._pending) and (result := self._context.seen.results.get(step)):
             self._pending = None
@@ -40,13 +45,13 @@ class Opening:
             self._starting.restart()
             context.do(self._pending)
         limit_s = context.late_s if context.stopping else START_TRAINED_S if trained else START_S
-        if self._pending and self._starting.elapsed_s > limit_s:
+        if self._pending == Open() and self._starting.elapsed_s > limit_s:
             advice = f"see its log in {context.options.log('').parent}, and check that its hosts can start a process"
             context.fail("start-refused", f"the syncer has not started within {units.duration(limit_s)}; {advice}")
 
     def cancel(self) -> None:
-        if self._pending:
-            self._context.do(Cancel(self._pending))
+        if self._pending == Open():
+            self._context.do(Cancel(Open()))
             self._pending = None
 
     def _steps(self) -> list[Action]:

@@ -177,7 +177,7 @@ def main() -> int:
         return STATUS_OF[Outcome.LOST_THE_RUN] if joined else 1
     view, reports = view_of(status), Reports(_run_directory(), name, len(hosts.hosts) or 1)
     task, failed_at = task_of(program, view), 0.0
-    has_finished = of_this_learner() and any(one.task == task for one in reports.read())
+    has_finished = of_this_learner() and any(one.has_finished(task) for one in reports.read())
     if in_pod and (view.spent or view.stopping or view.final or has_finished):
         _say("the run is ending or this learner has finished, so the script is not started")
         return 0

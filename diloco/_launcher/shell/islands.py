@@ -22,7 +22,7 @@ class Islands:
         self._seats = dict(zip(options.names, placement.seats, strict=False))
         self._reports = {name: Reports(options.directory, name, options.nodes) for name in self._seats}
         self._returncodes: dict[str, int | None] = {}  # of those that this launch has started
-        self._task: str | None = None
+        self._task = ""
 
     def children(self, syncer: str, settings: Iterable[str]) -> dict[str, Child]:
         options, children = self._options, {}
@@ -54,7 +54,9 @@ class Islands:
             self._task = task_of(self._options.program, answer)
         found = {name for name, code in self._returncodes.items() if code == NEVER_AGAIN}
         for name, reports in self._reports.items():
-            if any(one.finished if name in self._returncodes else one.task == self._task for one in reports.read()):
+            if any(
+                one.finished if name in self._returncodes else one.has_finished(self._task) for one in reports.read()
+            ):
                 found.add(name)
         return found
 

@@ -27,7 +27,7 @@ from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.shell.syncer import Syncer
-from diloco._launcher.shell.tasks import Task, Tasks
+from diloco._launcher.shell.tasks import Task, Tasks, in_thread
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state import presence, site_copy
@@ -89,9 +89,10 @@ class _Shell:
                         return self._conclude(action)
                     self._carry_out(action)
                 self._show(seen, before)
-                if self._machine.phase is before and before is not Phase.EXPORTING:
+                if self._machine.phase is before:
                     ends = before in (Phase.STARTING, Phase.FINALISING, Phase.SAVING, Phase.CLOSING)
-                    time.sleep(_ENDING_POLL_S if ends and self._syncer else _POLL_S if self._syncer else _FAR_POLL_S)
+                    is_brief = (ends and self._syncer) or before is Phase.EXPORTING
+                    time.sleep(_ENDING_POLL_S if is_brief else _POLL_S if self._syncer else _FAR_POLL_S)
 
     def _connect(self, client: SyncerClient) -> SyncerClient:
         self._client = client
@@ -143,7 +144,7 @@ class _Shell:
             case events.ModelFromCopy():
                 self._about_the_copy = site_copy.write_model(self._options, self._display.say)
             case events.WriteFolder():
-                tasks.run(action, self._write_folder)
+                tasks.start(action, in_thread(self._write_folder))
             case _ if syncer:
                 self._carry_out_at_first_site(action, syncer)
 
@@ -151,11 +152,11 @@ class _Shell:
         tasks = self._tasks
         match action:
             case events.TakeOver():
-                tasks.run(action, syncer.take_over)
+                tasks.start(action, in_thread(syncer.take_over))
             case events.GoBack():
-                tasks.run(action, syncer.go_back)
+                tasks.start(action, in_thread(syncer.go_back))
             case events.RestoreRescued():
-                tasks.run(action, syncer.restore_rescued)
+                tasks.start(action, in_thread(syncer.restore_rescued))
             case events.Open():
                 tasks.start(action, self._open(syncer))
             case events.AnnounceSnapshots():

@@ -58,7 +58,7 @@ def syncer_command(
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
     if origin := options.directory.origin():  # it is read only until the state directory has the weights
         command += ["--from-snapshot", str(origin.folder)]
-        if options.directory.has_abandoned():  # The momentum may have built up at a far higher learning rate.
+        if options.clears_momentum:
             command.append("--clear-momentum")
     if placement.keys:
         command += ["--key-file", str(placement.keys / "syncer.secret")]

@@ -77,6 +77,9 @@ class Syncer:
         if phase is Phase.STARTING and (taken := self._options.directory.taken()):
             with suppress(OSError):
                 seen = seen._replace(snapshot_age_s=max(0.0, time.time() - taken[-1].stat().st_mtime))
+        with suppress(OSError):
+            drafts = self._options.directory.received.glob("part-form*")
+            seen = seen._replace(uploaded=sum(draft.stat().st_size for draft in drafts))
         displaced = bool(self._places.moved)
         return seen._replace(invited=self._invited, served=self._served, displaced=displaced)
 

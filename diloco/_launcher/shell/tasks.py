@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from diloco._base.display.command import CommandError
@@ -10,6 +11,15 @@ from diloco._launcher.core.events import Action, Ending, Outcome
 from diloco._launcher.shell.shards import StartError
 
 Task = Generator[None, None, None]  # It yields while it waits, and cleans up when it is closed.
+
+
+def in_thread(work: Callable[[], None]) -> Task:
+    """Does long work on files beside the launcher's loop. Closing the task waits for it, so none is left half done."""
+    with ThreadPoolExecutor(1, "diloco-task") as pool:
+        result = pool.submit(work)
+        while not result.done():
+            yield
+        result.result()
 
 
 class Tasks:

@@ -27,6 +27,8 @@ STATUS_OF = {
 }
 NEVER_AGAIN, ALWAYS_AGAIN = 72, 73
 _BYTES = 256
+_CONFIGURATIONS = (".yaml", ".yml", ".toml", ".json", ".jsonnet", ".ini", ".cfg", ".conf", ".gin", ".py", ".args")
+_HASHED_BYTES = 1 << 20  # of each, since a file with such a name may hold data
 
 
 class Report(NamedTuple):
@@ -35,13 +37,22 @@ class Report(NamedTuple):
     how: str = ""  # empty while it runs
     time: float = 0.0  # of its end, or of the first rank's
 
+    def has_finished(self, task: str) -> bool:
+        """Whether it has finished that task. Version 0.3 stored only its first part, without the configuration."""
+        return bool(self.task) and task.startswith(self.task)
+
 
 def task_of(program: list[str], view: View) -> str:
-    """A learner that has finished trains again only with another script, other arguments or another budget."""
+    """Returns a digest of the script, its arguments and the budget, and then one of the configuration files named."""
     digest = hashlib.sha256(json.dumps([program, view.budget, view.timeline]).encode())
     with suppress(OSError):
         digest.update(Path(program[0]).read_bytes())
-    return digest.hexdigest()
+    configuration = b""
+    for name in (word.rpartition("=")[2].removeprefix("@") for word in program[1:]):
+        if name.endswith(_CONFIGURATIONS) and os.path.isfile(name):
+            with suppress(OSError), open(name, "rb") as file:
+                configuration += file.read(_HASHED_BYTES)
+    return digest.hexdigest() + (hashlib.sha256(configuration).hexdigest()[:16] if configuration else "")
 
 
 class Reports:

@@ -20,7 +20,7 @@ from diloco._launcher.state.presence import read_record
 
 def record_of(status: Status) -> Metadata:
     """Returns what a take-over needs beside the weights. Tokens that they lack are left to be trained again."""
-    pending = {row["id"]: row["pending_tokens"] for row in status["learners"]}
+    pending = status["tokens_under_way"]
     return {
         "timeline": status.get("sites", {}).get("timeline", ""),
         "settings": status["settings"],

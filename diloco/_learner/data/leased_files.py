@@ -92,6 +92,7 @@ class LeasedFiles(Leased[FileLease]):
         self._may_inherit, self._reported = record.other_data, {}
         if self._lease is not None:
             self._lease.note_loaded(self._ended)
+            self._check_files(record)
             if record.other_data and record.is_empty:
                 self._inherit_pass(self._lease)
         self._ended = Spans()
@@ -250,6 +251,16 @@ class LeasedFiles(Leased[FileLease]):
                 data.dataset.shard(self._files, index), data.identity, digests, data.options
             )
         return self._names[index]
+
+    def _check_files(self, record: Record) -> None:
+        """Warns if a file that the record names has left its place. With identity=, the script vouches for them."""
+        named = (one for one in record.cursors if one.name and not one.at >> 32 and self._data.identity is None)
+        if moved := next((one for one in named if self._name(self._index(one.at)) not in ("", one.name)), None):
+            self._session.warn(
+                "data-position",
+                f"file {self._index(moved.at)} of its stream is not the one that the run has read there, so this epoch "
+                "may skip or repeat files. Put the earlier files back, or read all anew under another name=",
+            )
 
     def _inherit_pass(self, lease: FileLease) -> None:
         """Begins in the pass that an earlier stream with some of these files has left unfinished."""

@@ -55,6 +55,15 @@ def test_an_epoch_goes_on_with_the_unread_files_when_files_come_and_go(train, st
     assert max(Counter(seen + rest).values()) == 1 and set(seen + rest) >= set(ids(last)) and next_epoch == epoch + 1
 
 
+@pytest.mark.parametrize("stream", [own, of_hugging_face])
+def test_an_exchange_of_files_at_an_equal_count_is_noticed(train, stream, caplog):
+    for _ in range(2):
+        train(stream(range(24)), 20)
+    assert "[data-position]" not in caplog.text
+    train(stream([file for file in range(25) if file != 5]), 1)
+    assert "is not the one that the run has read there" in caplog.text
+
+
 def test_a_shuffled_stream_repeats_only_its_begun_file(train):
     def shuffled(files):
         return of_hugging_face(files).shuffle(seed=0, buffer_size=5)

@@ -224,12 +224,12 @@ def test_a_wrong_dataset_that_comes_first_after_a_restart_does_not_take_over(syn
 
 def test_the_syncer_bounds_requests_and_serves_only_its_learners(syncer, reader) -> None:
     one = reader(syncer(), "a")
-    line = LeaseClient(runtime_of(one.learner).session, {})
+    client = LeaseClient(runtime_of(one.learner).session, {})
 
     def ask(request):
-        line.ask(request)
+        client.ask(request)
         let_replies_arrive()
-        return line.reply()
+        return client.reply()
 
     good = {"name": "x", "order": "", "samples": 9, "tokens": 0, "want": 2, "connected": 0, "read": [], "held": []}
     good["own"] = []
@@ -250,7 +250,7 @@ def test_the_syncer_bounds_requests_and_serves_only_its_learners(syncer, reader)
     assert ask(good | {"read": largest}).read == largest
     assert [bool(ask(good | {"name": str(n)}).refusal) for n in range(15)] == [False] * 14 + [True]
     one.learner.close()
-    assert "only a learner that is connected" in until(lambda: not ask(good) and line.trouble)
+    assert "only a learner that is connected" in until(lambda: not ask(good) and client.trouble)
 
 
 @pytest.mark.parametrize("with_loader", [False, True])

@@ -143,6 +143,12 @@ def test_the_old_rate_moves_the_weights_no_further_after_going_back_but_a_new_ou
         moved[out] = max((after[name] - before[name]).abs().max() for name in before)
     assert moved["run"] < moved["new"] / 10
     assert_equal(first_versions(tmp_path / "new/state"), first_versions(tmp_path / "kept"))
+    RunDirectory(tmp_path / "run").origin_file.unlink()
+    done = run_diloco(
+        *launch, "--from-snapshot", "kept", "--keep-momentum", "--out", "run", "train.py", 1e-6, cwd=tmp_path
+    )
+    assert done.returncode == 0, done.stderr
+    assert_equal(first_versions(tmp_path / "run/state"), first_versions(tmp_path / "kept"))
 
 
 def test_a_larger_budget_continues_with_the_state_that_fits(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from diloco._launcher.core.events import (
     Ending,
     Exit,
     Observation,
+    Open,
     Outcome,
     Silence,
     TakeOver,
@@ -35,6 +36,7 @@ from diloco._launcher.core.view import Member, View
 from diloco._launcher.options import LaunchOptions
 
 BATCH, SOAK_BATCHES = 2000, 50
+FIRST_SEED = int(os.environ.get("LIVES_SEED", 0))
 PHASES = [phase for phase in Phase if phase is not Phase.ENDED]
 PLANS = st.builds(
     Plan,
@@ -93,7 +95,7 @@ def live_stored(plan, events):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
 def test_the_rules_hold_in_random_lives(batch, sized):
-    lives = live(sized("lives", BATCH, BATCH), batch)
+    lives = live(sized("lives", BATCH, BATCH), FIRST_SEED + batch)
     met = {one for life in lives for one in life}
     assert len(lives) >= BATCH and {fault for fault, _ in met} == {*FAULTS, "a site takes over"}
     assert all(sum(phase is met_in for _, met_in in met) > len(FAULTS) / 2 for phase in PHASES)
@@ -175,7 +177,8 @@ def learners_leave_without_the_syncer(hold_weights, learners):
 
 
 def a_failed_folder_is_only_printed(observe, export):
-    pass
+    observe(export)
+    export.error = ""
 
 
 def a_take_over_is_skipped(steps, opening):
@@ -201,7 +204,7 @@ MISTAKES = {
         (FirstSite, "_last_rounds_go_on"),
         "a sample is not in the model once",
         (0, 1, 1, "asks", 0, False, None, True),
-        [(0, "TRAINING", 6, "run_is_stopped", 0), (0, "TRAINING", 7, "rank_dies", 0)],
+        [(0, "TRAINING", 1, "merges_are_slow", 3), (0, "TRAINING", 6, "run_is_stopped", 0)],
     ),
     a_failed_folder_is_only_printed: (
         (FolderExport, "observe"),
@@ -300,6 +303,18 @@ def test_a_preempted_launch_keeps_its_status_when_its_folder_fails():
     events = [Event(0, Phase.TRAINING, 6, fault, 3) for fault in ("folder_has_no_room", "job_is_requeued")]
     (world := World(Plan(0, 1, 1, "asks", 0, False, None, True), events)).live()
     assert [line[-1].status for line in world.story if isinstance(line[-1], Exit)] == [143, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("then", "stops_at"), [({}, 100), ({"uploaded": 99}, 159), ({"uploaded": 99, "signals": [2]}, 100)]
+)
+def test_a_stop_waits_while_the_export_template_keeps_arriving(then, stops_at):
+    machine = Machine(LaunchOptions([], "run", 0, 1, 1, None, None, 60, listen="a:1"), in_pod=False)
+    seen = Observation(answer=View(max_learners=9), results={Open(): Ending(Outcome.FINISHED)})
+    for now in range(stops_at + 1):
+        facts = {"uploaded": now} if now < 100 else then
+        machine.handle(seen._replace(stop_asked=now > 9, **facts), now)
+        assert now < 9 or (machine.phase is Phase.TRAINING) == (now < stops_at)
 
 
 def test_snapshots_keep_their_interval_across_launches_and_a_failed_one_is_soon_tried_again():

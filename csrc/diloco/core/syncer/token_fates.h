@@ -24,6 +24,9 @@ struct TokenFates {
     const auto same_run = [&](std::uint64_t edge) { return dropped.end_of(edge) == dropped.end_of(token); };
     return dropped.contains(token) && std::ranges::any_of(refused.edges(), same_run);
   }
+  std::uint64_t under_way_of(std::uint64_t tokens) const {
+    return SampleSpans({std::min(tokens, merged_to) + 1, std::min(tokens, expected_to) + 1}).without(dropped).samples();
+  }
   std::uint64_t lost_of(std::uint64_t tokens) const {
     return tokens - SampleSpans({1, std::min(tokens, expected_to) + 1}).without(dropped).samples();
   }

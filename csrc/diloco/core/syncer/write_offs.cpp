@@ -208,9 +208,11 @@ bool WriteOffs::must_adopt_first(const Session& session, FragmentId p) const {
 
 void WriteOffs::add_to(nlohmann::json& status) const {
   std::map<std::string, Sums> sums = retired_;
+  std::map<std::string, std::uint64_t> under_way;
   for (const auto& [incarnation, row] : rows_) {
     const std::uint64_t tokens = ledger_.counted_tokens(incarnation);
     sums[row.learner].lost += row.lost;
+    if (const std::uint64_t open = row.fates.under_way_of(tokens); open > 0) under_way[row.learner] += open;
     sums[row.learner].counted_steps += steps_in(tokens - std::min(tokens, row.lost), steps_per_token(incarnation, row));
   }
   std::map<std::string, std::uint64_t> tokens = status.at("trained"), steps;
@@ -219,6 +221,7 @@ void WriteOffs::add_to(nlohmann::json& status) const {
     steps[learner] = sums[learner].counted_steps;
   }
   status["counted_tokens"] = tokens;
+  status["tokens_under_way"] = under_way;
   status["counted_steps"] = steps;
 }
 

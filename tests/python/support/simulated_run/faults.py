@@ -108,6 +108,11 @@ def folder_has_no_room(site, size):
 
 
 @fault
+def merges_are_slow(site, size):
+    site.syncer.merge_s = 3 * (1 + size)
+
+
+@fault
 def disk_is_slow(site, size):
     site.world.begin("slow disk", _SECONDS[size])
 

@@ -171,6 +171,18 @@ class Site:
 
     def _complete(self, action):
         world, syncer = self.world, self.syncer
+        match action:
+            case events.TakeOver():
+                return self._prepare(action, self._take_over)
+            case events.GoBack():
+                return self._prepare(action, world.directory.go_back)
+            case events.RestoreRescued():
+                return self._prepare(action, world.directory.restore_rescued)
+            case events.WriteFolder():
+                if world.loses(("folders", self.name)) or (world.has("full disk") and not self.joins):
+                    return FAILED
+                self.folder = self.exporting
+                return DONE
         if world.has("full disk") or (action == events.Open() and world.has("bad syncer")):
             return FAILED
         if action == events.Open():
@@ -229,12 +241,10 @@ class Site:
             case events.Open():
                 world.directory.forget(timeline=False)
                 self.pending[action] = math.inf if world.loses("starts") else world.now
-            case events.TakeOver():
-                return self._prepare(action, self._take_over)
-            case events.GoBack():
-                return self._prepare(action, world.directory.go_back)
-            case events.RestoreRescued():
-                return self._prepare(action, world.directory.restore_rescued)
+            case events.TakeOver() | events.GoBack() | events.RestoreRescued() | events.WriteFolder():
+                assert action not in self.pending
+                self.pending[action] = world.now + 30 * world.has("slow disk")
+                self.exporting = self.model
             case events.StepDown():
                 self.was_first, self.model, self.folder = False, None, None
                 return DONE
@@ -248,11 +258,6 @@ class Site:
                 world.progress_at = world.now
             case events.ModelFromCopy() if self.copy:
                 self._write_model(self.copy.weights)
-            case events.WriteFolder():
-                if world.loses(("folders", self.name)) or (world.has("full disk") and not self.joins):
-                    return FAILED
-                self.folder = self.model
-                return DONE
             case events.Start(name) if name in shards:
                 assert shards.index(name) not in syncer.shards
                 syncer.shards[shards.index(name)] = Shard(syncer, shards.index(name))

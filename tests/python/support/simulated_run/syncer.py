@@ -1,5 +1,7 @@
 """The shards of a syncer and their disk. Each shard has one fragment, whose weights are its number of outer steps."""
 
+import math
+
 from diloco._launcher.core.events import Silence
 from diloco._launcher.core.view import Member, View
 
@@ -13,6 +15,7 @@ class Shard:
     def __init__(self, syncer, index):
         self.syncer, self.index, self.world = syncer, index, syncer.world
         self.epoch, self.started_at = next(self.world.numbers), self.world.now
+        self.merged_at = -math.inf
         self.steps = None  # until a learner has joined
         self.in_flight, self.rounds, self.gathered = [], 0, 0
         self.paused = self.final = self.stopping = self.terminated = False
@@ -43,9 +46,9 @@ class Shard:
             if steps or not self.awaits_weights or any(any(one.held.values()) for one in learners):
                 self.steps = steps
                 rules.a_lost_run_does_not_begin_anew(self.world, learners)
-        if self.in_flight and not self.paused:
+        if self.in_flight and not self.paused and self.world.now >= self.merged_at + self.syncer.merge_s:
             self.in_flight, self.steps, self.rounds = [], merged(self.steps, self.in_flight), self.rounds + 1
-            self.world.progress_at = self.world.merged_at = self.world.now
+            self.world.progress_at = self.world.merged_at = self.merged_at = self.world.now
         for one in learners:
             before = self.members.get(one.name)
             before = before if before and before.incarnation == one.incarnation else None
@@ -64,7 +67,7 @@ class Syncer:
         self.shards = {}  # those that run
         self.stored, self.rescued = {}, {}
         self.budget, self.timeline, self.trained = 0, "", frozenset()
-        self.awaits_weights = False
+        self.awaits_weights, self.merge_s = False, 0
         self.view = None  # what the shards that are awake would answer
 
     @property
@@ -121,6 +124,7 @@ class Syncer:
             trained=self.trained,
             rounds_merged=sum(one.rounds for one in shards),
             in_flight=any(one.in_flight for one in shards),
+            merge_s=self.merge_s,
             paused=all(one.paused for one in shards),
             storing=storing,
             storage_error="no space left" if storing and self.world.has("full disk") else "",

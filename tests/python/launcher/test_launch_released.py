@@ -1,0 +1,67 @@
+"""What commands and jobs of earlier releases get from the launcher, as docs/reference/compatibility.md lists it."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from diloco._launcher.clusters import local
+from diloco._launcher.core import retention
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import Observation
+from diloco._launcher.core.process import HOPELESS_S, Process
+from diloco._launcher.core.view import View
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell.islands import Islands
+from diloco._launcher.state.endings import Report, Reports, task_of
+
+OPTIONS = LaunchOptions([], "run", 1, 1, 1, 0, None, 60)
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    OPTIONS.make_directory()
+
+
+@pytest.mark.parametrize("words", [["--config", "a.yaml"], ["--config=a.yaml"]])
+def test_a_finished_script_runs_again_when_its_configuration_is_edited(words):
+    options = replace(OPTIONS, program=["train.py", *words, "--save", "last.pt"])
+
+    def finished_after_writing(file, text):
+        Path(file).write_text(text)
+        return Islands(options, local.placement(options)).finished(View())
+
+    assert not finished_after_writing("a.yaml", "epochs: 1")
+    reports, task = Reports(options.directory, "learner-0", 1), task_of(options.program, View())
+    reports.write(0, Report(True, task))
+    assert finished_after_writing("last.pt", "its result") and not finished_after_writing("a.yaml", "epochs: 2")
+    reports.write(0, Report(True, task[:64]))  # as version 0.3 did
+    assert finished_after_writing("a.yaml", "epochs: 1")
+
+
+def test_going_back_keeps_the_momentum_on_request_and_in_a_job_of_version_0_2():
+    def job(*lacking):
+        given = json.loads(OPTIONS.as_json())
+        return LaunchOptions.from_json(json.dumps({name: given[name] for name in given.keys() - lacking}))
+
+    Path("run/abandoned-1").mkdir()
+    assert job().clears_momentum and job("keep_momentum").clears_momentum
+    assert not job("keep_momentum", "take_over", "trainer").clears_momentum
+    assert not replace(OPTIONS, keep_momentum=True).clears_momentum
+
+
+@pytest.mark.parametrize(("limit", "restarts"), [(3, 3), (None, 36)])
+def test_restarts_end_at_the_given_limit_or_after_six_hours(limit, restarts):
+    context, granted = Context(replace(OPTIONS, max_restarts=limit), in_pod=False), 0
+    process = Process("learner-0", context)
+    for now in range(0, 2 * int(HOPELESS_S), 600):
+        context.observe(Observation(), now)
+        granted += process.failed("died", patient=True)
+    assert granted == restarts
+
+
+def test_the_three_snapshots_that_version_0_2_kept_are_still_kept():
+    times = [3600.0 * hour for hour in range(30)]
+    assert {27, 28, 29} == retention.kept(times, 3) < retention.kept(times, None)
