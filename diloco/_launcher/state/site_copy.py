@@ -29,6 +29,7 @@ def record_of(status: Status) -> Metadata:
         "trained": {name: max(0, tokens - pending.get(name, 0)) for name, tokens in status["counted_tokens"].items()},
         "clock": max((row["clock"] for row in status["learners"]), default=0),
         "data": {"format": 1, "datasets": status.get("data", [])},
+        "outer_steps": [one["version"][1] for one in status["fragments"]],
         "as_of": time.time(),
     }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import operator
 import threading
 import time
 import uuid
@@ -151,15 +152,25 @@ class _Weights:
         self._changes = self._taken = 0
         self._changed_at = time.monotonic()
         self._record: Metadata = {}
+        self._ahead: Metadata | None = None  # a record whose weights are still on their way here
 
     def follow(self) -> float:
         """Notes the run's counts whenever the weights have changed. Returns the time since then."""
         if (changes := self._session.native.anchor_changes()) != self._changes:
             if self._session.ranks.rank == 0:
                 with suppress(OSError, ValueError):
-                    self._record = json.loads(self._record_file.read_text())
+                    self._take_record(json.loads(self._record_file.read_text()))
             self._changes, self._changed_at = changes, time.monotonic()
         return time.monotonic() - self._changed_at
+
+    def _take_record(self, newest: Metadata) -> None:
+        """Takes a record only once its weights are here. A take-over would otherwise skip the samples in between."""
+        held = [steps for _, steps in self._session.native.stats()["versions"]]
+        for record in filter(None, [self._ahead, newest]):
+            if not self._record or all(map(operator.ge, held, record.get("outer_steps", ()))):
+                self._record, self._ahead = record, None
+            else:
+                self._ahead = self._ahead or record
 
     def copied(self, *, again: bool) -> Job | None:
         """Returns a job that writes a copy, or None if nothing is new. `again` repeats an attempt that has failed."""

@@ -1,6 +1,9 @@
 """What programs of earlier releases did with their data and their token counts."""
 
+import json
+import shutil
 from functools import partial
+from pathlib import Path
 
 import pytest
 from launched import until
@@ -63,6 +66,26 @@ def test_a_stream_is_divided_by_sample_after_a_position_of_version_0_1():
     assert [int(batch) for batch in loader] == [3, 4, 5, 9, 10, 11]
     loader.load_state_dict({"share": [1, 2], "samples": None, "epoch": 0, "position": 0})
     assert [int(batch) for batch in loader] == [1, 3, 5, 7, 9, 11]
+
+
+def stored_loaders():
+    """Returns those of tests/released/data-2, by learner."""
+    return {
+        "learner-0": ShareLoader(Files([6] * 24), "lease", name="files"),
+        "learner-1": ShareLoader(range(1000), "lease", shuffle=False),
+        "learner-2": ShareLoader(range(1000, 2000), "lease", shuffle=False),
+        "oslo.learner-0": ShareLoader(range(500), (1, 2), shuffle=False),
+    }
+
+
+def test_a_stored_record_gives_back_what_its_weights_lack(syncer, life, tmp_path):
+    sample = shutil.copytree(Path(__file__).parents[2] / "released/data-2", tmp_path / "sample")
+    run = syncer(options=["--state-dir", str(sample / "state")], sync_every=8, num_fragments=2)
+    expected = json.loads((sample / "expected.json").read_text())
+    assert run.status()["counted_tokens"] == expected["counted_tokens"] != run.status()["trained"]
+    for name, loader in stored_loaders().items():
+        assert (one := life(run, name, loader)).train(3) == expected["next"][name]
+        one.stop()
 
 
 def test_an_honest_leap_of_the_tokens_is_merged(syncer):
