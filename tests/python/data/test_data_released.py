@@ -84,7 +84,8 @@ def test_a_stored_record_gives_back_what_its_weights_lack(syncer, life, tmp_path
     expected = json.loads((sample / "expected.json").read_text())
     assert run.status()["counted_tokens"] == expected["counted_tokens"] != run.status()["trained"]
     for name, loader in stored_loaders().items():
-        assert (one := life(run, name, loader)).train(3) == expected["next"][name]
+        one = life(run, name, loader)
+        assert one.train(3) == expected["next"][name]
         one.stop()
 
 

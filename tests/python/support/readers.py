@@ -71,11 +71,11 @@ class Tally:
         self._batches.append(samples)
 
     def covered(self, lives, samples):
-        """Stops the learners, and returns the least coverage of any part of the final weights."""
+        """Stops the learners, and returns the coverage by the batches that all parts of the final weights have."""
         for one in lives:
             one.stop()
-        parts = batches_in(one.model.state_dict())
-        return min(_covered(chain(*(self._batches[at] for at in sorted(part))), samples) for part in parts)
+        merged = set.intersection(*batches_in(one.model.state_dict()))
+        return _covered(chain(*(self._batches[at] for at in sorted(merged))), samples)
 
 
 def _covered(seen, samples):

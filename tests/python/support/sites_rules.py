@@ -156,6 +156,10 @@ def the_budget_is_met_in_merged_tokens(seen: Evidence) -> Iterator[str]:
 def the_schedule_does_not_go_back(seen: Evidence) -> Iterator[str]:
     """A new process begins behind all work that the run had merged for good when it last recovered."""
     lasting = set.intersection(*(part - _repeated_in(part, seen) for part in seen.parts or [set()]))
+    islands = {row["learner"] for row in seen.batches if row["rank"]}
+    # An island counts the tokens of a step with its next one, so a kill leaves its last merged step uncounted.
+    of_islands = (row for row in seen.batches if row["learner"] in islands and row["number"] in lasting)
+    lasting -= set({row["pid"]: row["number"] for row in of_islands}.values())
     for name, rows in _by_process(seen).items():
         if any(after["scheduled"] < before["scheduled"] for before, after in pairwise(rows)):
             yield f"the schedule of {name} has gone back"

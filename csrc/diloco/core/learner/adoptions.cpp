@@ -58,7 +58,14 @@ bool Adoptions::exceeds_carry(std::uint64_t from_steps, std::uint64_t back_at_st
 }
 
 // The run trains dropped work again, so a fragment that kept it would have it twice.
-void Adoptions::drop_in_all_fragments() {
+void Adoptions::check_carry() {
+  bool is_exceeded = false;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    const auto& image = island() ? fragments_[p].pending : fragments_[p].ready;
+    if (image && !fragments_[p].readopt && wants_adoption(p) && adoption_of(p, *image).drop == DiscardReason::kCarryLimit)
+      is_exceeded = true;
+  }
+  if (!is_exceeded) return;
   for (LearnerFragment& fragment : fragments_) {
     if (!fragment.readopt && !fragment.adopted.none()) fragment.readopt = DiscardReason::kCarryLimit;
   }
@@ -165,7 +172,6 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
       [&](const SentImage& sent) { return (sent.gone && sent.staged.to <= merged_to) || sent.staged.base.epoch < image.version.epoch; });
   // What the old life held went down with it.
   if (image.version.epoch > fragment.adopted.epoch) fragments_.discard(fragments_[p].ledger.shrink_limbo(DiscardReason::kOverwritten));
-  if (how.drop == DiscardReason::kCarryLimit && !fragment.readopt) drop_in_all_fragments();
   if (how.drop) drop(p, *how.drop, how.reset);
   links_.of(p).merged_to = fragments_.merged_to(links_.of(p));
   // A restarted syncer asks for nothing until it has chosen its weights, so the outage lasts until now.
@@ -203,6 +209,10 @@ void Adoptions::readopt(FragmentId p, bool reset) {
 }
 
 void Adoptions::adopt_ready(bool at_once) {
+  check_carry();
+  // All fragments drop at the same step, because each shard takes its own gap for that of the others.
+  const auto is_late = [](const LearnerFragment& one) { return one.readopt == DiscardReason::kCarryLimit && one.staging; };
+  if (std::ranges::any_of(fragments_, is_late)) return;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     const LearnerFragment& fragment = fragments_[p];
     if (fragment.adopting) continue;

@@ -16,6 +16,8 @@ class Adoptions : Component {
   bool adopts_on_schedule(const LearnerFragment& fragment) const;
   bool wants_adoption(FragmentId p) const;
   AdoptPlan adoption_of(FragmentId p, const ReadyImage& image) const;
+  // Marks all fragments to drop their unmerged work, if one of them would at its next adoption.
+  void check_carry();
   void adopt(FragmentId p);
   void adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan& how);
   bool announces(FragmentId p) const;  // its adoption is announced one boundary ahead
@@ -28,7 +30,6 @@ class Adoptions : Component {
 
  private:
   bool exceeds_carry(std::uint64_t from_steps, std::uint64_t back_at_step) const;
-  void drop_in_all_fragments();
   void drop(FragmentId p, DiscardReason reason, bool reset);
   AdoptFragment action_of(FragmentId p, const ReadyImage& image, const AdoptPlan& how) const;
 

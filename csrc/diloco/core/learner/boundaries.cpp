@@ -51,6 +51,7 @@ void Boundaries::on_recheck() {
   }
   if (island()) return;  // orders() tells all ranks
   if (!holding_) return adoptions_.adopt_ready(/*at_once=*/false);
+  adoptions_.check_carry();
   // Rounds that are late (of who has just joined, after a restart of the syncer, for want of memory) go on meanwhile:
   // those waited for may not open before them.
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
@@ -97,12 +98,14 @@ bool Boundaries::must_hold(FragmentId p) const {
 }
 
 // As long as a syncer is there that may still ask or answer. One that is away would have to recover first, so only a learner that
-// stays gives a lost connection a moment.
+// stays gives a lost connection a moment. It waits longer for one shard among several, since the others have counted its work.
 bool Boundaries::must_finish() const {
   if (!context().finish_by() || now() >= *context().finish_by() || context().closing() || context().out()) return false;
-  return std::ranges::any_of(links_, [this](const ShardLink& link) {
+  const bool run_is_there = std::ranges::any_of(links_, &ShardLink::up);
+  return std::ranges::any_of(links_, [&](const ShardLink& link) {
     if (!context().stays()) return link.up() && !link.let_go;
-    return !link.settled && (link.up() || (link.ever_joined && now() < link.away_since + settings().heartbeat_timeout_s));
+    const bool may_return = (run_is_there && !link.let_go) || now() < link.away_since + settings().heartbeat_timeout_s;
+    return !link.settled && (link.up() || (link.ever_joined && may_return));
   });
 }
 

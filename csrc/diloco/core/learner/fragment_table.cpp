@@ -9,7 +9,9 @@ namespace diloco::learner_core {
 std::uint64_t FragmentTable::merged_to(const ShardLink& link) const {
   std::uint64_t least = tokens();
   for (FragmentId p = 0; p < model_.plan()->cycle(); ++p) {
-    if (links_.owns(link, p)) least = std::min(least, fragments_[p].ledger.merged_to());
+    const TokenLedger& ledger = fragments_[p].ledger;
+    const bool is_delivered = link.let_go && ledger.from() == ledger.merged_to() && ledger.copy_until(tokens());
+    if (links_.owns(link, p) && !is_delivered) least = std::min(least, ledger.merged_to());
   }
   return least;
 }

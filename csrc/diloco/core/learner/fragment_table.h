@@ -51,7 +51,7 @@ class FragmentTable : InContext {
   std::size_t size() const { return fragments_.size(); }
   auto begin() { return fragments_.begin(); }
   auto end() { return fragments_.end(); }
-  // Returns the token up to which all fragments of that shard have come back merged.
+  // Returns the token up to which all fragments of that shard have come back merged, or were delivered at the end.
   std::uint64_t merged_to(const ShardLink& link) const;
   void take_plan(const Welcome& welcome);
   void discard(const TokenLedger::Discards& discards);

@@ -14,10 +14,11 @@ IslandOrders IslandLead::orders(bool plan_known) {
   if (!plan_known || !model_.plan()) return out;
   out.colour = counters().colour_met;
   out.fragments.resize(fragments_.size());
+  for (LearnerFragment& fragment : fragments_) fragment.make_newest_pending();
+  adoptions_.check_carry();
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     LearnerFragment& fragment = fragments_[p];
     FragmentOrder& order = out.fragments[p];
-    fragment.make_newest_pending();
     order.stage = !fragment.staging && staging_.wants_staging(p);
     order.narrow = fragment.narrow;
     // Back first, whatever has arrived: a version may not be at all ranks yet, and what stays poisoned in one fragment is

@@ -23,8 +23,9 @@ void Leaving::on_finish(const FinishEvent& event) {
 void Leaving::on_finish_ack(ShardLink& link, const ChannelFrame& frame) {
   if (!context().finish_by() || frame.header.offset != steps()) return;  // it is not about all the work there is
   link.let_go = true;
+  link.merged_to = fragments_.merged_to(link);
   for (auto& other : links_) {
-    if (&other != &link) links_.report(other);  // They learn that this shard lacks nothing.
+    if (&other != &link) links_.report(other);  // They learn what this shard has received.
   }
   if ((frame.header.flags & kFinishSettled) == 0) return;
   link.settled.emplace(reinterpret_cast<const char*>(frame.payload.data()), frame.payload.size());

@@ -45,7 +45,7 @@ void LinkTable::report(ShardLink& link) {
   std::erase_if(link.unreported, [&](const Adopted& one) { return !serves(link, one.fragment); });  // of another session
   std::uint64_t others_lack = 0;
   for (const ShardLink& other : links_) {
-    if (&other != &link && !other.let_go) others_lack = std::max(others_lack, tokens() - other.merged_to);
+    if (&other != &link) others_lack = std::max(others_lack, tokens() - other.merged_to);
   }
   send(link, Channel::kControl, {.type = MessageType::kStep, .offset = others_lack},
        encode(Step{clock(), steps(), tokens(), link.unreported}));
