@@ -110,6 +110,20 @@ def test_an_epoch_is_covered_with_three_speeds_a_joiner_a_kill_and_a_syncer_rest
     assert covered >= 0.95
 
 
+def test_a_restarted_syncer_gives_a_newcomer_nothing_that_a_survivor_has_read_meanwhile(
+    syncer, reader, tmp_path
+) -> None:
+    run = syncer(options=(stored := ["--state-dir", str(tmp_path)]))
+    survivor = reader(run, "a", 100_000)
+    until(lambda: survivor.train(1) and survivor.learner.stats()["contributions_merged"] > 8)
+    run.stop()
+    survivor.becomes("away")
+    meanwhile = survivor.train(20)
+    run = syncer(bind=run.endpoint, options=stored)
+    until(lambda: run.status()["learners"])
+    assert set(meanwhile).isdisjoint(reader(run, "b", 100_000).train(40))
+
+
 def test_the_lease_of_a_lost_learner_is_read_before_the_next_epoch(syncer, reader, tap) -> None:
     run = syncer()
     cable = tap(run)

@@ -69,7 +69,9 @@ def success_means_a_current_model(seen: Evidence) -> Iterator[str]:
         if end.status != 1 and not (end.model_is_new and end.stored_model in ("", end.model)):
             yield f"{end.site} ended with status {end.status}, and without the current model"
     for ends in seen.joint_endings:
-        lacking = sorted(end.site for end in ends.values() if end.model != ends[FIRST].model)
+        # The copy of a site that could not fetch the model may happen to equal it, which the first site cannot know.
+        unfetched = {end.site for end in ends.values() if "model-not-fetched" in (end.result or {}).get("codes", ())}
+        lacking = sorted(unfetched | {end.site for end in ends.values() if end.model != ends[FIRST].model})
         if lacking != (named := sorted((ends[FIRST].result or {}).get("sites_without_model", []))):
             yield f"the sites {lacking} lack the model, and the first site names {named}"
         yield from (f"{site} lacks the model, and ended with status 0" for site in lacking if not ends[site].status)

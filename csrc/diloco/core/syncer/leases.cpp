@@ -358,7 +358,10 @@ LeaseGrant Leases::grant(const Lease& request, const Account& account, Standing 
   }
 
   // After a restart, the lowest positions that seem free are those that the learners who have not reported yet were reading.
-  reply.waits = dataset.arrived.size() < dataset.awaited && is_early(dataset);
+  const auto is_unheard = [&](const Journal& one) {
+    return one.share == 0 && !dataset.arrived.contains(one.learner) && sessions_.of_incarnation(one.incarnation) != nullptr;
+  };
+  reply.waits = is_early(dataset) && (dataset.arrived.size() < dataset.awaited || std::ranges::any_of(dataset.journals, is_unheard));
   SampleSpans taken = taken_for(dataset, account.incarnation);
   taken.add(0, request.from);
   SampleSpans granted = taken.lowest_missing(reply.waits ? 0 : request.want);
