@@ -185,8 +185,8 @@ json joined_status(const json& answers) {
   combine(out, each, total, {"rounds_merged", "completeness", "refused", "downlink", "memory", "bytes", "frames", "cut", "ledger"});
   combine(out, each, total, {"storage", "capture", "merge_device"});
   combine(out, each, highest,
-          {"epoch", "run_tokens", "trained", "counted_tokens", "counted_steps", "tokens_under_way", "paused", "sent_away", "stale",
-           "timings", "effective", "time"});
+          {"epoch", "run_tokens", "trained", "counted_tokens", "counted_steps", "merged_tokens", "paused", "sent_away", "stale", "timings",
+           "effective", "time"});
   combine(out, each, highest, {"last_refused"});
   combine(out, each, lowest, {"uptime_s", "ended"});
   combine(out, each, choices, {"fitted"});

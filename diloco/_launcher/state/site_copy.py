@@ -20,13 +20,13 @@ from diloco._launcher.state.presence import read_record
 
 def record_of(status: Status) -> Metadata:
     """Returns what a take-over needs beside the weights. Tokens that they lack are left to be trained again."""
-    pending = status["tokens_under_way"]
+    under_way = sum(status["counted_tokens"].values()) - sum(status["merged_tokens"].values())
     return {
         "timeline": status.get("sites", {}).get("timeline", ""),
         "settings": status["settings"],
         "fitted": sorted(status["fitted"]),
-        "tokens": max(0, status["run_tokens"] - sum(pending.values())),
-        "trained": {name: max(0, tokens - pending.get(name, 0)) for name, tokens in status["counted_tokens"].items()},
+        "tokens": max(0, status["run_tokens"] - under_way),
+        "trained": status["merged_tokens"],
         "clock": max((row["clock"] for row in status["learners"]), default=0),
         "data": {"format": 1, "datasets": status.get("data", [])},
         "outer_steps": [one["version"][1] for one in status["fragments"]],

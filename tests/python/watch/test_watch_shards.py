@@ -28,7 +28,7 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "run_tokens": (700, 800, 800),
     "trained": ({"a": 5, "b": 2}, {"a": 4, "c": 1}, {"a": 5, "b": 2, "c": 1}),
     "counted_tokens": ({"a": 3}, {"a": 4}, {"a": 4}),
-    "tokens_under_way": ({"a": 2}, {"a": 3}, {"a": 3}),
+    "merged_tokens": ({"a": 2}, {"a": 3}, {"a": 3}),
     "counted_steps": ({"a": 2}, {"a": 1}, {"a": 2}),
     "sent_away": ({"x": 1.0}, {"x": 2.0, "y": 3.0}, {"x": 2.0, "y": 3.0}),
     "refused": ({"stale": 1}, {"stale": 2, "nonfinite": 4}, {"stale": 3, "nonfinite": 4}),

@@ -212,16 +212,17 @@ void WriteOffs::add_to(nlohmann::json& status) const {
   for (const auto& [incarnation, row] : rows_) {
     const std::uint64_t tokens = ledger_.counted_tokens(incarnation);
     sums[row.learner].lost += row.lost;
-    if (const std::uint64_t open = row.fates.under_way_of(tokens); open > 0) under_way[row.learner] += open;
+    under_way[row.learner] += row.fates.under_way_of(tokens);
     sums[row.learner].counted_steps += steps_in(tokens - std::min(tokens, row.lost), steps_per_token(incarnation, row));
   }
-  std::map<std::string, std::uint64_t> tokens = status.at("trained"), steps;
+  std::map<std::string, std::uint64_t> tokens = status.at("trained"), steps, merged;
   for (auto& [learner, count] : tokens) {
     count -= std::min(count, sums[learner].lost);
+    merged[learner] = count - std::min(count, under_way[learner]);
     steps[learner] = sums[learner].counted_steps;
   }
   status["counted_tokens"] = tokens;
-  status["tokens_under_way"] = under_way;
+  status["merged_tokens"] = merged;
   status["counted_steps"] = steps;
 }
 
