@@ -67,7 +67,7 @@ class Tally:
 
     def count(self, model, samples):
         for part in model.counts:
-            part.data[len(self._batches)] += 1
+            part.data.numpy()[len(self._batches)] += 1
         self._batches.append(samples)
 
     def covered(self, lives, samples):
