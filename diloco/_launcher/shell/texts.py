@@ -122,7 +122,7 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
     return run, f"{which} in {options.model} ({units.size(options.model.stat().st_size)})." if end.has_model else ""
 
 
-def last_figures(status: Status) -> str:
+def last_metrics(status: Status) -> str:
     return f"The scripts last reported {metrics_text(status['figures'])}." if status.get("figures") else ""
 
 
