@@ -29,14 +29,18 @@ MODULES = ["diloco"] + [
         "integrations.deepspeed",
     )
 ]
+PLAIN = bool | int | float | str | tuple | None
+
+
+def parameters_of(function):
+    try:
+        return inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return ()
 
 
 def arguments(path, function):
-    try:
-        parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
-        return
-    for position, parameter in enumerate(parameters):
+    for position, parameter in enumerate(parameters_of(function)):
         if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY, parameter.POSITIONAL_ONLY):
             yield f"{path}({parameter.name}=)"
         if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.POSITIONAL_ONLY):
@@ -47,14 +51,18 @@ def public(owner):
     return [(name, value) for name, value in inspect.getmembers(owner) if not name.startswith("_")]
 
 
-def python_names():
+def python_objects():
     for module in MODULES:
         for name, value in public(importlib.import_module(module)):
-            yield f"{module}.{name}"
-            yield from arguments(f"{module}.{name}", value)
+            yield f"{module}.{name}", value
             for member, item in public(value) if inspect.isclass(value) else ():
-                yield f"{module}.{name}.{member}"
-                yield from arguments(f"{module}.{name}.{member}", item)
+                yield f"{module}.{name}.{member}", item
+
+
+def python_names():
+    for path, value in python_objects():
+        yield path
+        yield from arguments(path, value)
 
 
 def command_flags(path, command):
@@ -91,3 +99,27 @@ def report_keys():
 
 def offered():
     return {*python_names(), *flags(), *report_keys()}
+
+
+def argument_defaults(path, function):
+    if str(getattr(function, "__module__", "")).startswith("diloco") and callable(function):
+        for parameter in parameters_of(function):
+            if isinstance(parameter.default, PLAIN):
+                yield f"{path}({parameter.name}=)", repr(parameter.default)
+
+
+def flag_defaults(path, command):
+    for option in command.params:
+        if isinstance(option.default, PLAIN) and not option.required:
+            yield f"{path} {option.opts[0]}", repr(getattr(option.default, "value", option.default))
+    for name, below in getattr(command, "commands", {}).items():
+        yield from flag_defaults(f"{path} {name}", below)
+
+
+def defaults(settings_page):
+    """Returns the defaults of arguments, flags and settings. The page of the settings is generated from the code."""
+    found = dict(flag_defaults("diloco", typer.main.get_command(app)))
+    for path, value in python_objects():
+        found.update(argument_defaults(path, value))
+    rows = re.findall(r"(?m)^\| `(\w+)`[ (a-z)]*\| (.*?) \|", settings_page)
+    return found | {f"setting {name}": value.strip("`") for name, value in reversed(rows)}
