@@ -67,6 +67,8 @@ class Cosine {
   std::optional<double> value() const {
     return first_ > 0.0 && second_ > 0.0 ? std::optional(product_ / std::sqrt(first_ * second_)) : std::nullopt;
   }
+  double first_squares() const { return first_; }
+  double second_squares() const { return second_; }
 
  private:
   double product_ = 0.0, first_ = 0.0, second_ = 0.0;
@@ -76,7 +78,12 @@ struct SuccessiveSamples {
   std::vector<float> before, now;
 };
 
-// The angle in radians by which the mean has turned less than the deviations from it.
+// The share of the mean's squared norm that the noise of so many members does not explain.
+double signal_share(double of_mean, double of_deviations, std::size_t members) {
+  return std::max(0.0, 1.0 - of_deviations / static_cast<double>(members * (members - 1)) / of_mean);
+}
+
+// The angle in radians by which the mean has turned less than a good step lets it turn.
 std::optional<double> agreement_of(const std::vector<SuccessiveSamples>& members) {
   if (members.size() < 2) return std::nullopt;
   Cosine of_mean, of_deviations;
@@ -96,7 +103,12 @@ std::optional<double> agreement_of(const std::vector<SuccessiveSamples>& members
   const auto angle = [](double cosine) { return std::acos(std::clamp(cosine, -1.0, 1.0)); };
   // A mean that reverses has overshot, even if the deviations reverse too. Learners with the same data have no deviations.
   const double baseline = std::max(0.0, of_deviations.value().value_or(0.0));
-  return std::clamp(angle(baseline) - angle(*common), -1.0, 1.0);
+  const double signal = std::midpoint(signal_share(of_mean.first_squares(), of_deviations.first_squares(), members.size()),
+                                      signal_share(of_mean.second_squares(), of_deviations.second_squares(), members.size()));
+  // A good step lies between a mean that turns like noise and one whose signal does not turn at all.
+  constexpr double kTowardsSteady = 0.55;
+  const double allowed = std::lerp(angle(baseline), angle(std::lerp(baseline, 1.0, signal)), kTowardsSteady);
+  return std::clamp(allowed - angle(*common), -1.0, 1.0);
 }
 
 }  // namespace

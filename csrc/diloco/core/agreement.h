@@ -1,7 +1,8 @@
 // Measures whether the learners' common update continues from one round of a fragment to the next, or turns back.
 //
 // Successive updates resemble each other even on pure noise, by an amount that depends on the inner momentum, the interval and the codec.
-// The learners' deviations from their mean show that amount, so they serve as the baseline.
+// The learners' deviations from their mean show that amount, so they serve as the baseline. They also show how much of the mean
+// is signal. A strong signal that turns as fast as noise does is a swing across a valley.
 #pragma once
 
 #include <cstddef>

@@ -3,9 +3,12 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <numbers>
 
 namespace diloco {
 namespace {
+
+constexpr double kShortestRound = 2.0;  // in steps
 
 // Changes the rate of averaged tensors, and keeps the steps of all others.
 void set_rate_of_averaged(MergeJob& job, double rate) {
@@ -28,29 +31,33 @@ void Extrapolation::bound(const Bounds& bounds, bool is_new_run) {
   const bool was_sum = wanted_ >= static_cast<double>(bounds_.learners);
   bounds_ = bounds;
   if (syncs_ == 0.0) {
-    wanted_ = is_new_run ? expected() : 1.0;
+    wanted_ = is_new_run ? std::max(1.0, affordable(bounds.steps)) : 1.0;
   } else if (was_sum) {
     wanted_ = std::max(wanted_, std::min(expected(), most()));  // A sum goes on with those who join.
   }
 }
 
-void Extrapolation::observe(double agreement, double steps, double share) {
-  constexpr double kWindup = 1.3, kQuickest = 8.0, kMostNeeded = 0.1, kSteepestRise = 2.0;
+void Extrapolation::observe(double agreement, double share) {
+  constexpr double kWindup = 1.3, kMostNeeded = 0.05, kSteepestRise = 8.0, kAtFirst = 16.0, kOfShortestRound = 4.0;
   syncs_ += share;
-  // A long round shows more of the curvature, so it gets less weight, except while the factor has yet to find its level.
-  const double response = kQuickest / std::clamp(std::min(steps / 2.0, syncs_), 1.0, kQuickest);
+  // The factor responds quickly until it has found its level. A long round shows more of the curvature, so it gets less weight.
+  const double settled = kOfShortestRound * kShortestRound / std::max(kShortestRound, bounds_.steps);
+  const double response = std::max({kAtFirst / std::max(1.0, syncs_), settled, 1.0});
   const double needed = kMostNeeded * std::clamp(std::log(factor() / expected()), -1.0, 1.0);
-  // The learners feel a longer step only a round or two later, so the factor rises slowly and falls at once.
   const double change = std::min(response * (agreement - needed), std::log(kSteepestRise));
   wanted_ = std::clamp(wanted_, bounds_.least / kWindup, most() * kWindup) * std::exp(share * change);
 }
 
 double Extrapolation::factor() const { return std::clamp(wanted_, bounds_.least, most()); }
 
-double Extrapolation::expected() const {
-  constexpr double kRoomOfMean = 6.0;  // Up to this edge of the trust region, a run begins with the mean.
-  return std::max(1.0, std::sqrt(bounds_.trusted / kRoomOfMean));
+double Extrapolation::bulk_factor() const { return std::clamp(std::numbers::sqrt2 * affordable(bounds_.steps), factor(), most()); }
+
+double Extrapolation::affordable(double steps) const {
+  constexpr double kRoomOfMean = 3.0;  // The mean needs this much of the trust region for each step.
+  return std::sqrt(bounds_.trusted / (kRoomOfMean * std::max(kShortestRound, steps)));
 }
+
+double Extrapolation::expected() const { return std::max(1.0, affordable(kShortestRound)); }
 
 double Extrapolation::most() const { return std::max(bounds_.least, std::min(bounds_.trusted, static_cast<double>(bounds_.learners))); }
 
@@ -67,12 +74,12 @@ void drop_momentum(MergeJob& job, std::size_t learners) {
   job.outer.momentum = kTrace;
 }
 
-void extrapolate(MergeJob& job, double factor, double width) {
-  constexpr float kGainOverFloor = 2.5F;  // The other directions are flatter than the leading ones, and bear a longer step.
+void extrapolate(MergeJob& job, double factor, double bulk_factor, double width) {
+  constexpr double kGainOfMean = 3.0;  // It makes up for the isotropic merge, which shortens an update.
   constexpr double kWide = 128.0, kOfNarrow = 0.5;
   const double of_averaged = outer_gain(job.outer).long_run;
   job.iso.floor = static_cast<float>(factor / of_averaged);
-  job.iso.gain = std::max(job.iso.gain, kGainOverFloor * job.iso.floor);
+  job.iso.gain = std::max(job.iso.gain, static_cast<float>(kGainOfMean * bulk_factor / of_averaged));
   job.iso.table_gain = std::max(job.iso.table_gain, job.iso.gain);
   // An adapter has few directions, so the isotropic merge hardly shortens its update.
   job.iso.gain *= static_cast<float>(std::clamp(std::sqrt(width / kWide), kOfNarrow, 1.0));

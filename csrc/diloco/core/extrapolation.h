@@ -25,15 +25,19 @@ class Extrapolation {
     double least = 0.0;    // what the preset gives those directions anyway
     double trusted = 0.0;  // the edge of the trust region
     std::size_t learners = 0;
+    double steps = 0.0;  // of the round
   };
   // Call it before the other functions. A run that continues begins with the mean, since it may have found longer steps too long.
   void bound(const Bounds& bounds, bool is_new_run);
-  // Takes the result of Agreement for a round of so many steps, which is this share of one sync of the model.
-  void observe(double agreement, double steps, double share);
+  // Takes the result of Agreement for that round, which is this share of one sync of the model.
+  void observe(double agreement, double share);
   double factor() const;
+  // The factor for the other directions of a matrix, which stays high when only the leading ones swing.
+  double bulk_factor() const;
 
  private:
-  double expected() const;  // where the factor settles on pure noise
+  double affordable(double steps) const;  // for a round of so many steps, without a measurement
+  double expected() const;                // where the factor settles on pure noise
   double most() const;
 
   Bounds bounds_;
@@ -52,7 +56,7 @@ struct RoundMotion {
 double leading_factor(const MergeJob& job);
 // Each of these changes a job that has the fitted values of the preset. The early phase calls all three, in this order.
 void drop_momentum(MergeJob& job, std::size_t learners);
-void extrapolate(MergeJob& job, double factor, double width);
+void extrapolate(MergeJob& job, double factor, double bulk_factor, double width);
 // Adds the change of velocity since the fragment's last round, times the steps by which the inner momentum lags behind the gradients.
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps);
 // The steps to look ahead, after so many steps of optimizers with this momentum.

@@ -44,7 +44,14 @@ void ShardInvariants::Impl::check_fit(const MergeJob& job) {
   if (fitted_sync_every() != settings.sync_every && fitted_sync_every() != settings.sync_every / 2) {
     fail("fit", fmt::format("sync_every = {} is fitted to {}", settings.sync_every, fitted_sync_every()));
   }
-  const bool is_extrapolated = job.iso.floor != static_cast<float>(settings.iso_floor) || job.retraction != 0.0F;
+  const bool has_more_gain = extrapolates(settings) && fitted.contains("iso_gain") && job.iso.gain > std::stof(fitted.at("iso_gain"));
+  if (has_more_gain && job.outer.momentum >= 0.01F) {
+    const double gain = job.share * job.iso.gain * outer_gain(job.outer).long_run;
+    if (gain > 3.001 * static_cast<double>(job.members.size())) {
+      fail("fit", fmt::format("a merge of {} members has a gain of {}, which is more than three for each", job.members.size(), gain));
+    }
+  }
+  const bool is_extrapolated = has_more_gain || job.iso.floor != static_cast<float>(settings.iso_floor) || job.retraction != 0.0F;
   if (is_extrapolated) return check_extrapolation(job);
   const auto expect_used = [this](const char* name, float used, float least_share = 1.0F) {
     const std::string logged = fitted.contains(name) ? fitted.at(name) : settings.get(name);

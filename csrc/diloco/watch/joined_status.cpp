@@ -187,7 +187,7 @@ json joined_status(const json& answers) {
   combine(out, each, highest,
           {"epoch", "run_tokens", "trained", "counted_tokens", "counted_steps", "merged_tokens", "paused", "sent_away", "stale", "timings",
            "effective", "time"});
-  combine(out, each, highest, {"last_refused"});
+  combine(out, each, highest, {"last_refused", "has_16_bits"});
   combine(out, each, lowest, {"uptime_s", "ended"});
   combine(out, each, choices, {"fitted"});
   const Values snapshots = members(each, "snapshot");

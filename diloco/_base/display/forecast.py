@@ -31,11 +31,11 @@ class Forecast:
     on_device: bool = False  # the merge
     is_early: bool = False  # The preset still syncs more often.
 
-    def with_fitted(self, names: Container[str]) -> Forecast:
-        """After the preset has chosen these codecs. The times must be those of int4."""
+    def with_fitted(self, names: Container[str], *, has_16_bits: bool = False) -> Forecast:
+        """Returns the forecast after the preset has chosen these codecs. The times must be those of int4."""
         times = {"wire_dtype": self.up_s, "downlink_dtype": self.down_s}
         slow = (name for name, seconds in times.items() if light.is_narrowed(self.asked, seconds / self.step_s))
-        narrow = {name: "int2" for name in slow if name in names}
+        narrow = {name: "int2" for name in slow if name in names and not (has_16_bits and name == "wire_dtype")}
         up_s, down_s = (seconds * (_INT2_OF_INT4 if name in narrow else 1) for name, seconds in times.items())
         return replace(self, settings={**self.settings, **narrow}, up_s=up_s, down_s=down_s)
 
@@ -95,7 +95,7 @@ class Forecast:
         times = {"of merging": self.merge_s, "on the link": self.link_s, "of a learner's CPU": self.encode_s}
         *first, last = [f"{duration(seconds)} {what}" for what, seconds in times.items() if seconds] or ["no time"]
         needs = f"{', '.join(first)} and {last}" if first else last
-        early = f" The first {light.EARLY_STEPS} steps sync more often if they can." if self.is_early else ""
+        early = f" For up to {light.EARLY_STEPS} steps, the run may sync more often." if self.is_early else ""
         return (
             f"Expect a sync every {self.steps:.0f} steps ({duration(self.seconds)}){asked}. {bound} it: a step takes "
             f"{duration(self.step_s)}, and one sync needs {needs}. {self.remedy}.{early}"
@@ -121,4 +121,4 @@ def forecast_of(status: Status) -> Forecast | None:
     if "sync_every" in fitted and status.get("effective", {}).get("extrapolation"):
         forecast = replace(forecast, is_early=max(row["clock"] for row in rows) < light.EARLY_STEPS)
     in_first_sync = fitted and status["rounds_merged"] < len(status["fragments"])  # which travels in int4
-    return forecast.with_fitted(fitted) if in_first_sync else forecast
+    return forecast.with_fitted(fitted, has_16_bits=status["has_16_bits"]) if in_first_sync else forecast

@@ -268,7 +268,7 @@ class _Syncer:
             up_s=rate and sum(fragment.up_bytes for fragment in fragments) / rate,
             down_s=rate and sum(fragment.down_bytes for fragment in fragments) / rate,
             on_device=bool(self.asked.merge_device),
-        ).with_fitted(self.fitted)
+        ).with_fitted(self.fitted, has_16_bits=any(dtype.endswith("16") for _, _, dtype, _ in self.specs))
         report_interval(self.report, forecast, "" if rate else "Give --link to take the link into account.")
 
     def check_memory(self) -> None:

@@ -18,7 +18,7 @@ MergeJob job_of_the_preset() {
 }
 
 double factor_after(Extrapolation& rule, double agreement, int syncs) {
-  for (int round = 0; round < 16 * syncs; ++round) rule.observe(agreement, 2.0, 1.0 / 16.0);
+  for (int round = 0; round < 16 * syncs; ++round) rule.observe(agreement, 1.0 / 16.0);
   return rule.factor();
 }
 
@@ -51,23 +51,38 @@ TEST(ExtrapolationRule, AveragedTensorsAndLeadingDirectionsGetTheFactorAndTables
     MergeJob job = job_of_the_preset();
     const double usual = leading_factor(job);
     if (early) drop_momentum(job, 4);
-    extrapolate(job, 4.0, 128.0);
+    extrapolate(job, 4.0, 4.0, 128.0);
     EXPECT_NEAR(leading_factor(job), 4.0, 1e-4);
     EXPECT_NEAR(outer_gain(job.outer).long_run, 4.0, 1e-4);
     EXPECT_NEAR(outer_gain(job.outer).long_run * job.iso.table_floor, usual, 1e-4);
   }
 }
 
-TEST(ExtrapolationRule, TheFactorAtMostDoublesInASync) {
+TEST(ExtrapolationRule, TheFactorRisesAtMostEightfoldInASync) {
   Extrapolation rule;
   rule.bound({.least = 0.6, .trusted = 54.0, .learners = 64}, true);
-  EXPECT_NEAR(factor_after(rule, 1.0, 1), 6.0, 1e-9);
+  EXPECT_NEAR(factor_after(rule, 1.0, 1), 24.0, 1e-9);
+}
+
+TEST(ExtrapolationRule, ALongFirstRoundGetsASmallerFactor) {
+  for (const auto& [steps, factor] : {std::pair{2.0, 4.0}, {8.0, 2.0}, {60.0, 1.0}}) {
+    Extrapolation rule;
+    rule.bound({.least = 0.6, .trusted = 96.0, .learners = 8, .steps = steps}, true);
+    EXPECT_DOUBLE_EQ(rule.factor(), factor);
+  }
+}
+
+TEST(ExtrapolationRule, TheOtherDirectionsKeepALongStepWhenTheLeadingOnesSwing) {
+  Extrapolation rule;
+  rule.bound({.least = 0.6, .trusted = 48.0, .learners = 8, .steps = 2.0}, true);
+  EXPECT_EQ(factor_after(rule, -0.5, 2), 0.6);
+  EXPECT_NEAR(rule.bulk_factor(), 4.0, 1e-9);
 }
 
 TEST(ExtrapolationRule, AnAdapterGetsHalfTheGainOfAWideMatrix) {
-  for (const auto& [width, gain] : {std::pair{16.0, 5.0}, {4096.0, 10.0}}) {
+  for (const auto& [width, gain] : {std::pair{16.0, 6.0}, {4096.0, 12.0}}) {
     MergeJob job = job_of_the_preset();
-    extrapolate(job, 4.0, width);
+    extrapolate(job, 4.0, 4.0, width);
     EXPECT_NEAR(outer_gain(job.outer).long_run * job.iso.gain, gain, 1e-4);
   }
 }

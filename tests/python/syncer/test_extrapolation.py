@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from itertools import count
 from pathlib import Path
 from statistics import fmean
 
@@ -70,6 +71,17 @@ def test_on_a_slope_the_run_goes_as_far_as_one_process_with_all_steps(learners, 
 def test_noise_neither_agrees_nor_reverses(momentum, codec):
     cluster = run(60, torch.randn_like, options={"betas": (momentum, 0.99)}, wire_dtype=codec)
     assert abs(fmean(logged(cluster, "agreement"))) < 0.02
+
+
+def test_a_signal_that_turns_as_fast_as_noise_does_not_agree():
+    calls = count()
+
+    def turning(weight):
+        step = torch.Generator().manual_seed(next(calls) // 16)  # the same for four tensors of four learners
+        return torch.randn(weight.shape, generator=step) + torch.randn_like(weight)
+
+    cluster = run(40, turning)
+    assert fmean(logged(cluster, "agreement")) < -0.1 and logged(cluster, "extrapolation")[-1] < 1
 
 
 def test_in_a_sharp_valley_a_long_step_gives_way_before_it_diverges():

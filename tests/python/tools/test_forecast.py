@@ -7,6 +7,7 @@ import pytest
 import torch
 from launch import run_diloco
 
+import diloco
 from diloco._base.display.forecast import Forecast, forecast_of
 from diloco._launcher.shell.notices import Notices
 from diloco._model.native import _C
@@ -95,3 +96,15 @@ def test_only_a_slow_direction_that_is_open_to_fitting_goes_to_int2():
     fitted = int4.with_fitted({"wire_dtype", "downlink_dtype"})
     assert (fitted.up_s, fitted.down_s, fitted.settings) == (63, 34, {"sync_every": "16", "downlink_dtype": "int2"})
     assert int4.with_fitted({"wire_dtype"}) == int4
+
+
+def test_the_uplink_of_16_bit_parameters_stays_in_int4():
+    int4 = Forecast({"sync_every": "16"}, step_s=2.0, fragments=16, merge_s=0.0, up_s=66.0, down_s=66.0)
+    for dtype, up_s in ((torch.float32, 34), (torch.bfloat16, 66)):
+        with (
+            diloco.Syncer(preset="auto") as syncer,
+            diloco.Learner(torch.nn.Linear(2, 2, dtype=dtype), syncer.endpoint),
+        ):
+            status = syncer.status()
+        fitted = int4.with_fitted(status["fitted"], has_16_bits=status["has_16_bits"])
+        assert (fitted.up_s, fitted.down_s) == (up_s, 34)

@@ -50,17 +50,17 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   learners = std::max<std::size_t>(learners, std::lround(members->count));
 
   const double least = leading_factor(job);
-  extrapolation_.bound({least, *trusted, learners}, early);
+  extrapolation_.bound({least, *trusted, learners, members->steps}, early);
   round.agreement = track.agreement.next(job, track.sampled);
-  if (round.agreement) extrapolation_.observe(*round.agreement, members->steps, 1.0 / static_cast<double>(sampled_fragments_));
+  if (round.agreement) extrapolation_.observe(*round.agreement, 1.0 / static_cast<double>(sampled_fragments_));
   const double sum = std::min(members->count / job.share, static_cast<double>(learners));
   const double factor = std::max(least, std::min(extrapolation_.factor(), sum));
   round.extrapolation = factor_ = factor;
 
   if (early) drop_momentum(job, learners);
-  extrapolate(job, factor, width_);
+  extrapolate(job, factor, std::min(extrapolation_.bulk_factor(), sum), width_);
   const RoundMotion motion{members->steps * job.share, members->strides.reported, job.outer.lr};
-  if (early) make_up_for_first_round(job, round, track, motion.steps * members->strides.present(), sum);
+  if (early) make_up_for_first_rounds(job, round, track, motion.steps * members->strides.present(), sum);
   // The outer state holds the last round's merged pseudo-gradient, unless that round has failed or the weights were replaced.
   if (early && track.motion && track.version == job.previous->version) {
     const double age = std::max(0.0, static_cast<double>(round.clock) - members->steps);
@@ -86,12 +86,13 @@ void Extrapolator::say_why_not(const std::string& reason) {
   if (said_.insert(reason).second) log(LogLevel::kInfo, "preset-choice", "the preset does not extrapolate, because " + reason);
 }
 
-// The first round can be a quarter of a short run. Later rounds that bear the sum add what it withheld, as fast as they agree.
-void Extrapolator::make_up_for_first_round(MergeJob& job, const Round& round, Track& track, double distance, double sum) {
+// The first two rounds can be half of a short run. Later rounds that bear the sum add what those withheld, as fast as they agree.
+void Extrapolator::make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum) {
+  constexpr double kPerAgreement = 3.0;
   const double factor = round.extrapolation.value_or(sum);
-  if (job.previous->outer_steps == 0) track.withheld = std::max(0.0, sum - factor) * distance;
+  if (job.previous->outer_steps < 2) track.withheld += std::max(0.0, sum - factor) * distance;
   if (factor < sum || distance == 0.0) return;
-  const double added = std::clamp(round.agreement.value_or(0.0) * sum * distance, 0.0, track.withheld);
+  const double added = std::clamp(kPerAgreement * round.agreement.value_or(0.0) * sum * distance, 0.0, track.withheld);
   track.withheld -= added;
   job.outer.lr *= static_cast<float>(1.0 + added / (sum * distance));
 }

@@ -33,7 +33,7 @@ class Extrapolator : Component {
     Agreement agreement;
     std::optional<RoundMotion> motion;  // of the round that made `version`, if that was in the early phase
     Version version;
-    double withheld = 0.0;             // the distance by which its first round, which had no measurement, fell short of the sum
+    double withheld = 0.0;             // the distance by which its first two rounds fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
     bool given_up = false;
   };
@@ -44,7 +44,7 @@ class Extrapolator : Component {
     Strides strides;
   };
   std::optional<Members> members_of(const Round& round) const;
-  static void make_up_for_first_round(MergeJob& job, const Round& round, Track& track, double distance, double sum);
+  static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   std::optional<double> trusted_factor(Clock clock);
   void say_why_not(const std::string& reason);
   bool gives_up(const Round& round, Track& track, double stride) const;

@@ -92,6 +92,11 @@ void Fitter::describe(const Round& round, nlohmann::json& line) const {
   if (round.agreement) line["agreement"] = *round.agreement;
 }
 
+bool Fitter::has_16_bits() const {
+  const auto is_short = [](const TensorSpec& tensor) { return !tensor.buffer && precision_of(tensor.dtype) != kernels::Precision::kF32; };
+  return fragments_.layout() && std::ranges::any_of(fragments_.layout()->tensors, is_short);
+}
+
 RunTraits Fitter::measure() {
   constexpr Seconds kShortestS = 0.5;  // a shorter time says more about the scheduler than about the link
   const Seconds step = pacer_.step_s();
@@ -103,9 +108,7 @@ RunTraits Fitter::measure() {
     model.down += fragments_[p].change_layout.bytes;
   }
   RunTraits run{.merge_steps = in_steps(rate_.merge_s_per_sync()), .interval = rate_.effective_sync_every()};
-  run.has_16_bits = std::ranges::any_of(fragments_.layout()->tensors, [](const TensorSpec& tensor) {
-    return !tensor.buffer && precision_of(tensor.dtype) != kernels::Precision::kF32;
-  });
+  run.has_16_bits = has_16_bits();
   std::size_t orthogonal = 0;
   for (const Session& session : sessions_.live()) {
     if (session.pace.steps() == 0) continue;

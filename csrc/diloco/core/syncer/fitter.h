@@ -24,6 +24,7 @@ class Fitter : Component {
   // Adds to the event of a merge where it differed from the settings, so that it can be replayed.
   void describe(const Round& round, nlohmann::json& line) const;
   std::optional<double> extrapolation() const { return extrapolator_.factor(); }
+  bool has_16_bits() const;
   std::map<std::string, std::string> values() const { return fit_.to_map(settings()); }
 
  private:

@@ -69,6 +69,7 @@ std::string Status::json_text() const {
                     {"expected_merge_s_per_sync", rate_.expected_merge_s_per_sync()}};
   out["effective"] = {{"sync_every", rate_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
   out["effective"]["extrapolation"] = fitter_.extrapolation().value_or(0.0);
+  out["has_16_bits"] = fitter_.has_16_bits();
   out["fitted"] = fitter_.values();
   out["settings"] = settings().to_map();
   sites_.add_to(out);
