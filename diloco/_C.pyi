@@ -190,6 +190,7 @@ class Learner:
         timeline: str,
         launched: bool,
         has_optimizer: bool,
+        may_seed: bool,
     ) -> None: ...
     def join(self, timeout_s: float, while_waiting: Callable[[], None] | None) -> bool: ...
     def boundary(

@@ -107,7 +107,7 @@ inline Hello any_hello(Random& random) {
   m.downlink_credit = any_uint(random);
   m.can_finish = below(random, 2) == 1;
   m.gives_state = m.can_finish;
-  m.source = static_cast<Source>(m.pid % 4);
+  m.source = static_cast<Source>(m.pid % 5);
   m.timeline = m.run_id;
   m.contributors = m.merged_to;
   m.largest_step = m.tokens / 2;
