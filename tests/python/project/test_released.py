@@ -1,6 +1,7 @@
 """The two compatibility promises: programs written for a release keep working, and what it stored opens whole."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -35,6 +36,16 @@ def run_program(*words):
 def test_every_released_name_flag_and_report_key_is_still_offered(commit):
     released = json.loads((RELEASED / f"{commit}-surface.json").read_text())
     assert sorted(set(released) - surface.offered()) == []
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_a_released_default_has_changed_only_where_the_compatibility_page_says_so(commit):
+    reference = RELEASED.parents[1] / "docs" / "reference"
+    today = surface.defaults((reference / "settings.md").read_text())
+    released = json.loads((RELEASED / f"{commit}-defaults.json").read_text())
+    changed = {re.findall(r"[\w-]+", name)[-1] for name, value in released.items() if today[name] != value}
+    listed = re.findall(r"(?m)^\| `([\w-]+)`", (reference / "compatibility.md").read_text().split("## Defaults")[1])
+    assert changed <= (set() if commit == COMMITS[-1] else set(listed))
 
 
 def test_what_released_pickles_of_models_and_optimizers_name_is_found_in_a_new_process():
