@@ -31,7 +31,7 @@ std::map<std::string, std::string> stored_settings(const std::string& directory,
 
 struct StoredState {
   std::map<FragmentId, std::uint64_t> steps;  // outer steps of each fragment's newest version
-  std::uint64_t tokens = 0;                   // that the run had trained on, and not written off
+  std::uint64_t tokens = 0;                   // that the run had trained on; a snapshot leaves out what was written off
   std::map<std::string, std::string> ordered;
 };
 // Reads only manifests and headers, also while a syncer writes. It is empty if nothing is stored. Throws StorageError if something is

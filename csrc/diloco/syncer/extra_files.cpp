@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <chrono>
 
 #include "diloco/base/amounts.h"
 #include "diloco/base/checksum.h"
@@ -71,6 +72,15 @@ std::string list_files(const fs::path& folder) {
   return lines;
 }
 
+// Gives the draft its name, and removes those of uploads that were given up.
+void complete(const fs::path& draft, const fs::path& file) {
+  fs::rename(draft, file);
+  const auto long_ago = fs::last_write_time(file) - std::chrono::hours(24);
+  for (const auto& entry : fs::directory_iterator(file.parent_path())) {
+    if (entry.path().filename().string().starts_with("part-") && entry.last_write_time() < long_ago) fs::remove(entry);
+  }
+}
+
 // The reply says how many bytes of the file are here. A piece that does not continue them is left out.
 OutFrame write_piece(const fs::path& file, const ObjectRequest& request) {
   const fs::path draft = file.parent_path() / fmt::format("part-{}.{:x}.{}", request.name, request.stamp, request.count);
@@ -84,7 +94,7 @@ OutFrame write_piece(const fs::path& file, const ObjectRequest& request) {
   }
   const bool continues = request.offset == out.size();
   if (continues) out.append(std::string_view(request.data).substr(0, lacking));
-  if (out.size() == request.count) fs::rename(draft, file);
+  if (out.size() == request.count) complete(draft, file);
   return reply_frame(request, continues ? ObjectOutcome::kDone : ObjectOutcome::kSkipped, {}, out.size());
 }
 

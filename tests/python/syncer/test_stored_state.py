@@ -32,7 +32,7 @@ def test_it_follows_a_run_that_is_being_written_and_changes_its_shards(syncer, p
         merges = [event for shard in shards for event in shard.events if event["event"] == "merge"]
         assert steps == {event["fragment"]: event["version"][1] for event in merges}
         assert ordered == {"outer_lr": str(0.25 * count)}
-    assert tokens == syncer(**settings).status()["run_tokens"] > 0
+    assert tokens == sum(syncer(**settings).status()["trained"].values()) > 0
 
 
 @pytest.mark.parametrize("files", ["manifest*", "fragment-0001*"])

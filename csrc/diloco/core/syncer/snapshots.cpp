@@ -15,6 +15,14 @@ namespace {
 
 constexpr Seconds kCutKeptS = 60.0;  // without a word from who collects it
 
+// Only in a cut are the record and the fragments of one moment, so that a reader may subtract this sum from their tokens.
+std::string with_written_off(const std::string& record, std::uint64_t tokens) {
+  if (record.empty() || tokens == 0) return record;
+  auto fields = nlohmann::json::parse(record);
+  fields["written_off"] = tokens;
+  return fields.dump();
+}
+
 }  // namespace
 
 ConstBufferPtr text_object(const std::string& text) {
@@ -97,7 +105,7 @@ void Snapshots::take_cut() {
   nlohmann::json trained = nlohmann::json::array();
   for (const auto& [incarnation, row] : ledger_.trained()) trained.push_back({incarnation, row.learner, row.tokens});
   cut_->objects["trained"] = text_object(trained.dump());
-  cut_->objects["data"] = text_object(leases_.stored());
+  cut_->objects["data"] = text_object(with_written_off(leases_.stored(), context().progress().tokens - context().counted().tokens));
   const nlohmann::json index{
       {"colour", colour_}, {"versions", versions}, {"outer_steps", outer_steps}, {"extents", sizes}, {"learners", learners}};
   cut_->objects["index"] = text_object(index.dump());

@@ -45,6 +45,7 @@ void Transfers::on_request(const FrameEvent& frame) {
     if (std::exchange(client.received, received) < received) client.active_at = now();
   } else if (request->verb == ObjectVerb::kCancel) {
     while (!client.open.empty()) finish_request(client);
+    client.pinned = {};
   } else if (why = objects_.refusal(frame, *request); !why.empty()) {
     emit(SendTo{client.peer, reply_frame(*request, ObjectOutcome::kRefused, why)});
   } else if (client.open.size() == kMostOpenRequests || client.open_bytes + frame.payload.size() > kMostOpenBytes) {

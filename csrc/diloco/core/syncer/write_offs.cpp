@@ -234,7 +234,6 @@ void WriteOffs::store_in(nlohmann::json& record, bool is_last) const {
         {incarnation, row.learner, steps_per_token(incarnation, row), row.fates.dropped.edges(), row.elsewhere_to});
   }
   for (const auto& [learner, sums] : retired_) record["retired"].push_back({learner, sums.lost, sums.counted_steps});
-  if (lost_ > 0) record["written_off"] = lost_;  // for readers that are no syncer
   if (is_last && final_) record["spent"] = {settings().max_tokens, *final_};
 }
 
