@@ -254,8 +254,9 @@ class LeasedFiles(Leased[FileLease]):
 
     def _check_files(self, record: Record) -> None:
         """Warns if a file that the record names has left its place. With identity=, the script vouches for them."""
-        named = (one for one in record.cursors if one.name and not one.at >> 32 and self._data.identity is None)
-        if moved := next((one for one in named if self._name(self._index(one.at)) not in ("", one.name)), None):
+        named = [one for one in record.cursors if one.name and not one.at >> 32 and self._data.identity is None]
+        probed = named[::-1][:: len(named) // 2 + 1]  # Two are enough for a shift, and each costs a file's opening.
+        if moved := next((one for one in probed if self._name(self._index(one.at)) not in ("", one.name)), None):
             self._session.warn(
                 "data-position",
                 f"file {self._index(moved.at)} of its stream is not the one that the run has read there, so this epoch "

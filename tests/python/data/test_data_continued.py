@@ -283,6 +283,9 @@ def test_a_stream_is_covered_through_a_kill_and_an_outage(stored, syncer, life, 
     run.kill()
     train_up_to(0.55, "away")
     run = syncer(bind=run.endpoint, options=["--state-dir", str(tmp_path / "state")], sync_every=SYNC)
+    train_up_to(0.6)
+    # With steps of milliseconds, the epoch could end within the seconds in which the syncer chooses its weights.
+    until(lambda: all(one["version"][0] for one in run.status()["fragments"]))
     train_up_to(1.02)
     train_up_to(1.02 + written_off(run) / 6000)
     assert tally.covered(lives.values(), 6000) >= 0.95

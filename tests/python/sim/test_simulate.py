@@ -117,7 +117,7 @@ def test_reports_add_up() -> None:
 
 
 def test_ctrl_c_ends_it(program: Any) -> None:
-    code = "from diloco.cli import main; from diloco._tools import command; command.PROGRESS_S = 0; main()"
+    code = "from diloco.cli import main; from diloco._base.display import command; command.PROGRESS_S = 0; main()"
     process = program("simulate", "cluster", "--events", 10**12, code=code)
     process.wait_line("events")  # the first progress line
     process.send_signal(signal.SIGINT)

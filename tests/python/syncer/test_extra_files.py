@@ -46,6 +46,13 @@ def frozen(tmp_path):
     return tmp_path / FROZEN
 
 
+def test_an_upload_removes_drafts_that_were_given_up(connect, stored, frozen):
+    old, recent = stored / "part-form.zip.1.2", stored / "part-form.zip.3.4"
+    old.touch(), recent.touch(), os.utime(old, (0, 0))
+    upload(connect(), frozen)
+    assert list(stored.glob("part-*")) == [recent]
+
+
 def test_an_interrupted_upload_is_invisible_and_four_learners_send_the_rest_about_once(
     connect, stored, frozen, monkeypatch
 ):

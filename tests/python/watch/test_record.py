@@ -62,7 +62,7 @@ def test_a_log_that_is_split_while_it_is_written_is_audited_whole(learner, tmp_p
     log = EventLog(path, piece_bytes=5000)
     with diloco.Syncer(event_log=path, preset="pretrain", run_id="one") as running:
         one = learner(running.endpoint, "a", dir=tmp_path, run_id="one")
-        until(lambda: log.tend() or (tmp_path / "events.jsonl.part3.gz").exists())
+        until(lambda: log.maintain() or (tmp_path / "events.jsonl.part3.gz").exists())
         one.kill()
     log.read()
     events, notes = audit.read_events([path])
