@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <utility>
 
 #include "diloco/core/fit.h"
@@ -30,11 +31,12 @@ TEST(ExtrapolationRule, TheEarlyIntervalGrowsWithTheRunAndLeavesLinksRoom) {
   EXPECT_EQ(early_interval(1, 1e30, 16), 16U);
 }
 
-TEST(ExtrapolationRule, TheFactorStopsAtTheSumAndAtTheTrustRegionAndFallsAtOnce) {
+TEST(ExtrapolationRule, TheFactorStopsAtTheSumAndAtTheTrustRegionAndFallsWithinTwoSyncs) {
   for (const auto& [trusted, most] : {std::pair{100.0, 8.0}, {3.0, 3.0}, {0.1, 0.6}}) {
     Extrapolation rule;
     rule.bound({.least = 0.6, .trusted = trusted, .learners = 8}, true);
     EXPECT_EQ(factor_after(rule, 0.5, 100), most);
+    EXPECT_LE(factor_after(rule, -0.5, 1), std::max(0.6, most / 5.0));
     EXPECT_EQ(factor_after(rule, -0.5, 1), 0.6);
   }
 }
@@ -43,7 +45,7 @@ TEST(ExtrapolationRule, ARunThatContinuesBeginsWithTheMeanAndNoiseLeadsToWhereAN
   Extrapolation rule;
   rule.bound({.least = 0.6, .trusted = 54.0, .learners = 8}, false);
   EXPECT_EQ(rule.factor(), 1.0);
-  EXPECT_NEAR(factor_after(rule, 0.0, 20), 3.0, 0.01);
+  EXPECT_NEAR(factor_after(rule, 0.0, 40), 3.0, 0.01);
 }
 
 TEST(ExtrapolationRule, AveragedTensorsAndLeadingDirectionsGetTheFactorAndTablesKeepTheirFloor) {

@@ -205,6 +205,7 @@ void Adoptions::readopt(FragmentId p, bool reset) {
   action.version = fragment.adopted;
   action.formula = AdoptFormula::kOverwrite;
   action.reset_inner_state = reset;
+  if (island()) ++count_;  // as on the other ranks
   emit(std::move(action));
 }
 

@@ -25,7 +25,8 @@ void Finishing::on_finish(Session& session, const Header& header) {
 // Another shard, or an earlier life of this one, may have heard more of a learner that was killed. The budget must be spent here if
 // the learners find it so. One learner's word is enough for a small difference, and a leap needs that of all who have trained.
 void Finishing::count_claims() {
-  if (fragments_.without_weights() > 0) return;  // Learners are still returning, and would bring the claimed tokens once more.
+  // After a restart, learners that are still returning would bring the claimed tokens once more.
+  if (epoch() > 1 && fragments_.without_weights() > 0) return;
   const auto lacking = [this](std::uint64_t claim) { return claim - std::min(claim, context().counted().tokens); };
   std::optional<std::uint64_t> agreed;
   for (const Session& session : sessions_.live()) {
