@@ -59,7 +59,7 @@ def _state(name: str, row: Status | None, learners: Learners) -> str:
     if row["incarnation"] in learners.drained_at or row["finished"]:
         return "leaving"
     if row["state"] == "stalled" and row["step"] == 1:  # The syncer does not know yet how long its steps take.
-        return "starting"
+        return "training"
     if row["state"] == "live" and row["suspect"]:
         return "outlier"
     return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))
