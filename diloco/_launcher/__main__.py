@@ -2,7 +2,7 @@
 
 import sys
 
-from diloco._base.display.command import exits
+from diloco._base.display.command import ends_the_process, exits
 from diloco._launcher.clusters import kubernetes, slurm
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.run import run
@@ -11,6 +11,7 @@ from diloco._launcher.shell.shard_pod import run_shard
 
 @exits("launch", {OSError: 1})
 def main() -> int:
+    ends_the_process.set()
     options = LaunchOptions.from_json(sys.argv[2])
     placement = {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options)
     if sys.argv[3:]:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from diloco import audit
-from diloco._base.display.command import CommandError, exits
+from diloco._base.display.command import CommandError, ends_the_process, exits
 from diloco._base.installed import torch_versions
 from diloco._base.light import light
 from diloco.cli.bench import app as bench_app
@@ -201,4 +201,5 @@ def _audit(context: typer.Context) -> int:
 
 
 def main() -> None:
+    ends_the_process.set()
     app(prog_name="diloco")

@@ -15,6 +15,7 @@ from diloco._base.display.units import duration
 
 PROGRESS_S = 10.0
 _P = ParamSpec("_P")
+ends_the_process = threading.Event()  # It is not set in a program that calls a command and goes on afterwards.
 
 
 class CommandError(Exception):
@@ -80,12 +81,15 @@ class Progress:
 
 
 @contextmanager
-def handling(handler: Any, *numbers: signal.Signals) -> Iterator[None]:
-    """Gives these signals this handler within the block. Only the main thread can set one."""
+def handling(handler: Any, *numbers: signal.Signals, decides_status: bool = False) -> Iterator[None]:
+    """Gives these signals this handler within the block. Only the main thread can set one.
+
+    After a block that `decides_status`, a process that ends with its command ignores them, and so keeps that status.
+    """
     in_main = threading.current_thread() is threading.main_thread()
     before = {number: signal.signal(number, handler) for number in numbers if in_main}
     try:
         yield
     finally:
         for number, earlier in before.items():
-            signal.signal(number, earlier)
+            signal.signal(number, signal.SIG_IGN if decides_status and ends_the_process.is_set() else earlier)

@@ -201,6 +201,7 @@ def _preempted() -> bool:
 def await_requeue(exit_status: int) -> None:
     """Waits for Slurm's SIGTERM, since a preempted job that ends by itself may not be requeued."""
     while exit_status == 128 + signal.SIGTERM and _preempted():
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         time.sleep(5)
 
 

@@ -21,5 +21,5 @@ def counted_signals() -> Iterator[list[int]]:
         if number == signal.SIGINT or not received:  # only a user insists; schedulers and shells repeat themselves
             received.append(number)
 
-    with handling(count, *numbers):
+    with handling(count, *numbers, decides_status=True):
         yield received

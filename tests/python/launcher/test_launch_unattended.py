@@ -61,6 +61,14 @@ def test_a_learner_that_has_trained_has_its_restarts_again(program, nobody, tmp_
     assert said("restart 1 of 3 in a row") == 2
 
 
+@pytest.mark.usefixtures("warm_starts")
+def test_a_signal_after_the_end_leaves_the_status(program, nobody, tmp_path: Path) -> None:
+    late = "[signal.raise_signal(one) for one in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]"
+    code = f"import signal\nfrom diloco.cli import main\ntry: main()\nfinally: {late}"
+    words = ["launch", "--learners", 1, "--preset", "pretrain", "--max-tokens", 50, SCRIPT, nobody, "."]
+    assert program(*words, code=code, cwd=tmp_path).wait(100) == 0
+
+
 def hangs_at(*, busy: bool = False, spent_at: int = 10**6, away: bool = False, **changes: Any) -> int | None:
     """The learner makes its last step at second 10. `hang_s` is 100, and `stop_s` 5."""
     judge, own = HangJudge("a", 100, 5, View()), {key: changes.pop(key) for key in changes.keys() & Member._fields}
