@@ -47,9 +47,10 @@ class LeasedFiles(Leased[FileLease]):
 
     def __init__(self, data: Data) -> None:
         once, self._passes = traits.without_repetition(data.dataset)
-        super().__init__(replace(data, dataset=once))
+        super().__init__(replace(data, dataset=traits.with_exact_state(once)))
         self._files = traits.files_of(data.dataset)
-        self._exact = not traits.has_unsaved_buffer(data.dataset)  # Otherwise a state would lose samples.
+        self._is_shuffled = traits.has_unsaved_buffer(data.dataset)
+        self._exact = not traits.has_unsaved_buffer(self._data.dataset)  # Otherwise a state would lose samples.
         self._cursors: dict[int, Cursor] = {}  # of the files that are begun
         self._ended = Spans()  # The loop has the last batch of these, and the run does not know that yet.
         self._before = self._cursors, self._ended  # the cursors before the last batch, and the files that it ended
@@ -161,7 +162,7 @@ class LeasedFiles(Leased[FileLease]):
 
     def _strand(self, file: int, cutter: Cutter) -> Strand:
         epoch, cursor, options = file // self._files, self._cursors[file], self._data.options
-        if not self._exact:  # The epoch seeds the shuffle buffer, which would put all files into one order.
+        if self._is_shuffled:  # The epoch seeds the shuffle buffer, which would put all files into one order.
             epoch = file
         if cutter.drop_last:
             collate = options.get("collate_fn") or default_collate
@@ -277,7 +278,7 @@ class LeasedFiles(Leased[FileLease]):
                 text = "its stream has other files, and goes on with the unread ones. Another name= reads all again"
                 self._due_warning = "script-changed", text
             # A shuffle buffer gives the file another order at another position.
-            if cursor.epoch == file // self._files and (self._exact or cursor.taken == _WHOLE_FILE):
+            if cursor.epoch == file // self._files and (cursor.taken == _WHOLE_FILE or not self._is_shuffled):
                 yield Cursor(file, 0, cursor.taken)
 
     def _trained(self) -> None:

@@ -27,8 +27,9 @@ class _Reader:
     def __init__(self, data: Data) -> None:
         workers = min(1, data.options.get("num_workers", 0))
         options = data.options | {"collate_fn": list, "num_workers": workers, "pin_memory": False}
-        self.stream = Stream(data.dataset, (0, 1), False, options)
-        self._exact = not traits.has_unsaved_buffer(data.dataset)  # Otherwise a state leads to other samples.
+        dataset = traits.with_exact_state(data.dataset)
+        self.stream = Stream(dataset, (0, 1), False, options)
+        self._exact = not traits.has_unsaved_buffer(dataset)  # Otherwise a state leads to other samples.
         self._chunk: list[Any] = []
         self.cursor = Cursor()  # at the start of the chunk
         self._earlier: list[Cursor] = []  # The older they are, the further apart.

@@ -16,7 +16,7 @@ from diloco._model.state.serialise import as_bytes, pack, unpack
 
 _FIELDS = ("_ex_iterable", "_distributed", "_starting_state_dict")
 _CUTS, _BUFFER = ("SkipExamplesIterable", "TakeExamplesIterable"), "BufferShuffledExamplesIterable"
-_REPEAT = "RepeatExamplesIterable"
+_REPEAT, _REPLAYED = "RepeatExamplesIterable", "ReplayedShuffle"
 
 
 def files_of(dataset: Any) -> int:
@@ -35,7 +35,7 @@ def check_readable(dataset: Any) -> None:
     if module is None or not isinstance(dataset, module.IterableDataset):
         return
     missing = [name for name in _FIELDS if not hasattr(dataset, name)]
-    missing += [name for name in (*_CUTS, _BUFFER) if not hasattr(module, name)]
+    missing += [name for name in (*_CUTS, _BUFFER, "_BaseExamplesIterable") if not hasattr(module, name)]
     missing += [_REPEAT] * (hasattr(dataset, "repeat") and not hasattr(module, _REPEAT))
     if missing or not is_cut(dataset.take(1).shuffle(0)):
         raise RuntimeError(
@@ -83,7 +83,16 @@ def live_state(dataset: Any) -> dict[str, Any] | None:
 
 
 def has_unsaved_buffer(dataset: Any) -> bool:
-    return _BUFFER in _stages(dataset)
+    return _stages(dataset) & {_BUFFER, _REPLAYED} == {_BUFFER}
+
+
+def with_exact_state(dataset: Any) -> Any:
+    """Returns an equal stream whose state loses no shuffle buffer, or the stream itself if that cannot be done."""
+    if not has_unsaved_buffer(dataset) or "_ex_iterable" not in vars(dataset) or loaded_state(dataset):
+        return dataset
+    from diloco._learner.data.replayed_shuffle import with_replayed_shuffle
+
+    return with_replayed_shuffle(dataset)
 
 
 def without_repetition(dataset: Any) -> tuple[Any, int]:

@@ -174,6 +174,30 @@ def test_shuffled_files_have_orders_of_their_own_and_no_pause_between_them(strea
     assert {call.args for call in clock.sleep.call_args_list} == {(0,)}
 
 
+STAGES = {
+    "rows": lambda stream: stream,
+    "batches": lambda stream: stream.map(lambda rows: {"id": rows["id"][::-2]}, batched=True, batch_size=6),
+    "filter": lambda stream: stream.filter(lambda row: row["id"] % 3).with_format("torch"),
+}
+
+
+@pytest.mark.parametrize("files", [1, 16])
+@pytest.mark.parametrize("stages", STAGES)
+def test_a_shuffled_stream_continues_exactly_and_maps_little_again(syncer, cleanup, files, stages):
+    shuffled = datasets.Dataset.from_dict({"id": range(32_000)}).to_iterable_dataset(files).shuffle(1, buffer_size=50)
+
+    def life(run, steps):
+        one = Life(cleanup, run, "a", ShareLoader(STAGES[stages](counting(shuffled, mapped := [])), "lease", 2))
+        seen = one.train(steps)
+        one.stop()
+        return seen, len(mapped)
+
+    run = syncer()
+    (first, at_first), (second, _), (third, to_continue) = (life(run, steps) for steps in (400, 20, 1))
+    assert first + second + third == life(syncer(), 421)[0]
+    assert to_continue < at_first / (2 if files == 1 else 5)
+
+
 def test_leases_keep_held_out_samples_out_and_lose_no_shuffled_ones(stream, syncer, cleanup):
     rest, run, seen = stream.shuffle(1, buffer_size=50).skip(300), syncer(), []
     for _ in range(2):
