@@ -50,9 +50,14 @@ class OnDisk:
 
 
 def weights_in(folder: Path) -> Source:
-    """Opens one shard's state directory, or a snapshot. Its manifest comes last, and so commits a copy."""
+    """Opens one shard's state directory, or a snapshot. Its manifest comes last, and so commits a copy.
+
+    Raises ValueError if no version of some fragment is there.
+    """
     manifest, checksums = light.stored_objects(folder)
     fragments = {folder / name: checksum for name, checksum in checksums.items() if (folder / name).exists()}
+    if lost := {name.split("-")[1] for name in checksums} - {file.name.split("-")[1] for file in fragments}:
+        raise ValueError(f"expected a file fragment-{min(lost)}-* in '{folder}', and there is none")
     return OnDisk(fragments | {folder / manifest: light.file_stamp((folder / manifest).resolve())})
 
 

@@ -5,9 +5,11 @@ import errno
 import itertools
 import json
 import os
+import shutil
 import threading
 import zlib
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -16,6 +18,7 @@ from hypothesis import strategies as st
 
 from diloco._checkpoint import store as storing
 from diloco._checkpoint.manifest import WEIGHTS
+from diloco._checkpoint.sources import weights_in
 from diloco._checkpoint.store import Store, Writer
 from diloco._checkpoint.weights import commit_copy, ranked_copies
 
@@ -167,3 +170,11 @@ def test_any_manifest_is_read_or_refused_and_names_no_file_elsewhere(tmp_path, n
     for (manifest,) in (checkpoint.manifests for checkpoint in found):
         assert isinstance(manifest.generation, int) and isinstance(manifest.metadata, dict)
         assert all(one.file.parent == folder and one.fault() for one in manifest.objects.values())
+
+
+def test_weights_that_lack_a_fragment_are_not_copied(tmp_path):
+    folder = shutil.copytree(Path(__file__).parents[2] / "released/521c019/snapshot", tmp_path / "rescued")
+    assert {file.name for file in folder.glob("fragment-*")} < weights_in(folder).manifest.keys()
+    next(folder.glob("fragment-0001-*")).unlink()
+    with pytest.raises(ValueError, match="expected a file fragment-0001-"):
+        weights_in(folder)
