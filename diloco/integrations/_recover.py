@@ -6,6 +6,7 @@ import copy
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from diloco._base.config import launched
 from diloco._model.state.schedules import SCHEDULED
 from diloco._model.state.state import FrameworkState, Stateful
 from diloco.data import ShareLoader
@@ -55,12 +56,14 @@ def first_step(
 ) -> int:
     """Recovers the learner, and returns the step at which training goes on.
 
-    One that has resumed from its Trainer's checkpoint keeps all of that state, and serves as a donor like any other.
+    One that has resumed from its Trainer's checkpoint asks no donor, and serves as one like any other. It keeps that
+    state, unless the launcher has stored the state with which it ended.
     """
     shared = {f"scheduler {number}": scheduler for number, scheduler in enumerate(schedulers)}
-    if resumed_at == 0:
-        return optimizer.recover(data=data, shared=shared, own=framework, patience_s=patience_s).step
-    runtime = runtime_of(optimizer.learner)
-    runtime.replica.state.shared = shared
-    runtime.resumed(resumed_at)  # a checkpoint from before it was a learner does not say
-    return resumed_at
+    if resumed_at:
+        runtime = runtime_of(optimizer.learner)
+        runtime.resumed(resumed_at)  # a checkpoint from before it was a learner does not say
+        runtime.replica.state.shared, runtime.replica.state.wants_donors = shared, False
+        if not launched() or runtime.session.progress.steps:  # Unmerged steps come back only if it ended right there.
+            return resumed_at
+    return optimizer.recover(data=data, shared=shared, own=framework, patience_s=patience_s).step

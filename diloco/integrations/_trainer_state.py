@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sized
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -69,7 +70,11 @@ class TrainerLog(FrameworkState):
         return json.dumps(self._trainer.state.log_history, default=_plain).encode()
 
     def restore(self, saved: bytes) -> None:
-        self._trainer.state.log_history[:0] = json.loads(saved)
+        """Puts the saved entries first. A Trainer that has loaded a checkpoint has some of them already."""
+        history, entries = self._trainer.state.log_history, json.loads(saved)
+        text_of = partial(json.dumps, sort_keys=True, default=_plain)
+        known = set(map(text_of, entries))
+        history[:] = entries + [entry for entry in history if text_of(entry) not in known]
 
 
 def _plain(value: Any) -> Any:

@@ -60,6 +60,7 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
         stored,
         run_is_new=ranks.of_leader(session.run_is_new),
         resumed_at=state.resumed_at,
+        may_have_donors=state.wants_donors,
         donors_are_far=bool(stored) and ranks.of_leader(lambda: all_are_far(session, patience_s)),
     )
     plan, donated, stored_offset = _load(learner, situation, patience_s)

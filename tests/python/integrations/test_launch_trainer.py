@@ -305,32 +305,32 @@ def test_a_stopped_island_leaves_its_model_with_frozen_weights_and_tokenizer(run
 
 
 WORSENS = """
-import transformers, unchanged_script
+import sys, transformers, unchanged_script
 every = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "save_total_limit": 1}
 t = unchanged_script.make(**every, load_best_model_at_end=True, metric_for_best_model="loss", greater_is_better=True)
 t.add_callback(transformers.EarlyStoppingCallback(6))
-t.train()
+t.train(transformers.trainer_utils.get_last_checkpoint(t.args.output_dir) if sys.argv[1] == "resume" else None)
 t.save_model()
 t.save_state()
 """
 
 
-@pytest.mark.parametrize("how", ["stop", "kill"])
+@pytest.mark.parametrize("how", ["stop", "kill", "resume"])
 def test_a_trainer_remembers_its_best_checkpoint_and_its_patience(run, how):
     """The loss falls and a higher one counts as better, so the first evaluation stays the best."""
     (run.folder / "train.py").write_text(WORSENS)
     run.hold(13, "learner-0")
-    run.launch(options := "--learners 1 --setting mode=lockstep", "train.py")
+    run.launch(options := "--learners 1 --setting mode=lockstep", "train.py", how)
     store = Store(run.out / "state/learners/learner-0")
     run.until(lambda: len(run.batches()) > 13)
     run.until(lambda: [(one.metadata["step"], len(one.names)) for one in store.checkpoints()[:1]] == [(12, 1)])
     best = load((run.own() / "checkpoint-4/model.safetensors").read_bytes())
-    if how == "stop":
+    if how != "kill":
         run.launcher.send_signal(signal.SIGINT)
         run.until(lambda: events(run.out, "ctl"))
         run.release(13, "learner-0")
         run.end(130)
-        run.launch(options, "train.py")
+        run.launch(options, "train.py", how)
     else:
         os.kill(run.batches()[-1]["pid"], signal.SIGKILL)
         run.release(13, "learner-0")
@@ -338,6 +338,7 @@ def test_a_trainer_remembers_its_best_checkpoint_and_its_patience(run, how):
     torch.testing.assert_close(load_file(run.own() / "model.safetensors"), best, rtol=0, atol=0)
     assert (run.out / "logs/learner-0.log").read_text().count("{'eval_loss'") == 7
     assert how == "kill" or len(run.logged("eval_loss")) == 7
+    assert how == "kill" or (steps := [batch["adam_step"] for batch in run.batches()]) == sorted(steps)
 
 
 def run_text(run, text, status, options=""):
