@@ -22,7 +22,7 @@ struct MatrixView {
 };
 
 // The part of a result that stays in registers. It takes 12 of the 16 that AVX2 has, or 24 of the 32 of AVX-512. Any machine can run both.
-enum class Tile { k6x16, k12x32 };
+enum class Tile { k6x16, k8x48 };
 Tile fastest_tile();
 
 // Owns packed copies of the operands, which it reuses from product to product. A result is row-major.

@@ -28,6 +28,14 @@ void copy_zeros(const float* from, float* to, std::size_t count) {
   std::transform(from, from + count, to, to, [](float source, float value) { return source == 0.0F ? 0.0F : value; });
 }
 
+void scale_piece(const float* from, double factor, float* to, std::size_t count) {
+  if (factor > 0.0 && std::isfinite(factor) && (factor < 1e-30 || factor > 1e30)) {  // it might not fit into f32
+    scale_piece(from, std::sqrt(factor), to, count);
+    return scale_piece(to, std::sqrt(factor), to, count);
+  }
+  kernels::scale(from, static_cast<float>(factor), to, count);
+}
+
 }  // namespace
 
 bool IsoPlan::has(std::size_t segment) const { return std::ranges::binary_search(tensors, segment, {}, &Tensor::segment); }
@@ -86,10 +94,9 @@ void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t column
     found = inverse_root(wide ? matrix : matrix.transposed(), squares, std::ldexp(1.0, 4 * attempt));
   const auto root = kernels::MatrixView::row_major(found.values, side, side);
   matmul_.product(wide ? root.transposed() : matrix, wide ? matrix : root, flat, parallel_);
-  if (version_ >= IsoVersion::kMasked) {
-    in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) { copy_zeros(values + at, flat + at, count); });
-  }
-  const Dots projection = dots(flat, values, size);
+  const Dots projection = dots(flat, values, size, [&](std::size_t at, std::size_t count) {
+    if (version_ >= IsoVersion::kMasked) copy_zeros(values + at, flat + at, count);
+  });
   const double level = projection.products / projection.squares;
   const double least = level / found.largest, wanted = factors.floor / factors.gain;  // factors on the largest direction
   if (wanted == 0.0 || least >= wanted) return scale(flat, gain * projection.products / projection.squares, values, size);
@@ -97,8 +104,8 @@ void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t column
   in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
     kernels::scale(flat + at, static_cast<float>((1.0 - plain) * level), flat + at, count);
     kernels::add_scaled(values + at, plain, flat + at, count);
+    scale_piece(flat + at, gain, values + at, count);
   });
-  scale(flat, gain, values, size);
 }
 
 // About the inverse square root of the Gram matrix over its trace, `squares`. It is null if rounding has made a negative eigenvalue of the
@@ -107,11 +114,11 @@ Isotropic::Root Isotropic::inverse_root(const kernels::MatrixView& wide, double 
   const std::size_t side = wide.rows, size = side * side;
   const std::array<float*, 2> terms = {root_.at_least(size), flat_.at_least(size)};
   matmul_.gram(wide, terms[0], parallel_);
-  in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
+  const Dots of_gram = dots(terms[0], terms[0], size, [&](std::size_t at, std::size_t count) {
     kernels::scale(terms[0] + at, static_cast<float>(-1.0 / squares), terms[1] + at, count);
     std::copy_n(terms[1] + at, count, terms[0] + at);
   });
-  const double largest = std::sqrt(std::sqrt(dots(terms[0], terms[0], size).squares));
+  const double largest = std::sqrt(std::sqrt(of_gram.squares));
   for (kernels::Inverse& inverse : inverses_) inverse.reserve(side);
   std::array<bool, 2> inverted{};
   parallel_(2, [&](std::size_t i) { inverted[i] = inverses_[i].resolvent(terms[i], side, damping * kPoles[i].shift, parallel_); });
@@ -125,9 +132,10 @@ Isotropic::Root Isotropic::inverse_root(const kernels::MatrixView& wide, double 
   return {terms[0], largest};
 }
 
-Isotropic::Dots Isotropic::dots(const float* a, const float* b, std::size_t size) const {
+Isotropic::Dots Isotropic::dots(const float* a, const float* b, std::size_t size, const PieceBody& first) const {
   std::vector<Dots> pieces((size + kIsoPiece - 1) / kIsoPiece);
   in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
+    if (first) first(at, count);
     const double products = kernels::dot(a + at, b + at, count);
     pieces[at / kIsoPiece] = {a == b ? products : kernels::norm_squared_f32(a + at, count), products};
   });
@@ -137,12 +145,7 @@ Isotropic::Dots Isotropic::dots(const float* a, const float* b, std::size_t size
 }
 
 void Isotropic::scale(const float* from, double factor, float* to, std::size_t size) const {
-  if (factor > 0.0 && std::isfinite(factor) && (factor < 1e-30 || factor > 1e30)) {  // it might not fit into f32
-    scale(from, std::sqrt(factor), to, size);
-    return scale(to, std::sqrt(factor), to, size);
-  }
-  in_iso_pieces(parallel_, size,
-                [&](std::size_t at, std::size_t count) { kernels::scale(from + at, static_cast<float>(factor), to + at, count); });
+  in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) { scale_piece(from + at, factor, to + at, count); });
 }
 
 }  // namespace diloco

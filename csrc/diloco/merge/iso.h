@@ -7,6 +7,7 @@
 
 #include <array>
 #include <cstddef>
+#include <functional>
 #include <utility>
 #include <vector>
 
@@ -40,7 +41,9 @@ class Isotropic {
   void apply_to_one(float* values, std::size_t rows, std::size_t columns, IsoFactors factors);
   std::vector<double> row_squares(const float* values, std::size_t rows, std::size_t columns) const;
   Root inverse_root(const kernels::MatrixView& wide, double squares, double damping);
-  Dots dots(const float* a, const float* b, std::size_t size) const;
+  using PieceBody = std::function<void(std::size_t at, std::size_t count)>;
+  // `first` may change each piece before it counts, which saves a pass through the memory.
+  Dots dots(const float* a, const float* b, std::size_t size, const PieceBody& first = {}) const;
   void scale(const float* from, double factor, float* to, std::size_t size) const;
 
   Parallel parallel_;

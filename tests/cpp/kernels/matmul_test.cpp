@@ -66,11 +66,11 @@ void check_gram_matrices(Tile tile) {
 }
 
 TEST(Matmul, EveryElementIsOneChainOfFusedMultiplyAdds) {
-  for (const Tile tile : {Tile::k6x16, Tile::k12x32}) check_products(tile);
+  for (const Tile tile : {Tile::k6x16, Tile::k8x48}) check_products(tile);
 }
 
 TEST(Matmul, AGramMatrixHasTheBitsOfTheWholeProduct) {
-  for (const Tile tile : {Tile::k6x16, Tile::k12x32}) check_gram_matrices(tile);
+  for (const Tile tile : {Tile::k6x16, Tile::k8x48}) check_gram_matrices(tile);
 }
 
 TEST(Matmul, TheResultMayOverwriteAnOperand) {

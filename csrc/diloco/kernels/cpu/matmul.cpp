@@ -24,6 +24,8 @@ constexpr std::size_t kColumnsAtATime = 8;
 
 constexpr std::size_t pieces(std::size_t size, std::size_t piece) { return (size + piece - 1) / piece; }
 
+DILOCO_INLINE void fetch_to_second_cache(const float* line) { __builtin_prefetch(line, 0, 2); }
+
 DILOCO_INLINE void transpose_4x4(const float* in, std::size_t in_stride, float* out, std::size_t out_stride) {
   using Four = float __attribute__((vector_size(16)));
   const auto low = [](Four x, Four y) { return __builtin_shufflevector(x, y, 0, 4, 1, 5); };
@@ -47,7 +49,7 @@ void pack_panel(const MatrixView& from, std::size_t first, std::size_t begin, st
   };
   if (rows < kPanel) return copy([&](std::size_t i) { return i < rows ? in[i * down] : 0.0F; });
   for (; down == 1 && begin < end; ++begin, in += across, out += kPanel) {
-    __builtin_prefetch(in + kColumnsAtATime * across);
+    for (std::size_t i = 0; i < kPanel; i += kLine) fetch_to_second_cache(in + kColumnsAtATime * across + i);
     std::memcpy(out, in, kPanel * sizeof(float));
   }
   // Rows whose distance is a power of two share a set of the cache, so each line is read at once.
@@ -55,7 +57,7 @@ void pack_panel(const MatrixView& from, std::size_t first, std::size_t begin, st
     for (std::size_t group = 0; group < kPanel; group += 4) {
       const std::size_t i = std::min(group, kPanel - 4);
       for (std::size_t k = 0; k < kLine; k += 4) transpose_4x4(in + i * down + k, down, out + k * kPanel + i, kPanel);
-      for (std::size_t row = i; row < i + 4; ++row) __builtin_prefetch(in + (row + kPanel) * down);  // the next panel
+      for (std::size_t row = i; row < i + 4; ++row) fetch_to_second_cache(in + (row + kPanel) * down);  // the next panel
     }
   }
   copy([&](std::size_t i) { return in[i * down]; });
@@ -98,7 +100,10 @@ struct TileJob {
   float* out;
   std::size_t stride;
   bool adds;
+  const float* next_out;  // the result of the next tile
+  const float* ahead;     // kAheadPerStep floats for each step of the depth, which the next slice will need
 };
+constexpr std::size_t kAheadPerStep = 4;  // The tiles of a block then fetch both operands of a slice.
 
 // g++ keeps the sums in registers only if it vectorises the loops over j before it unrolls them.
 template <std::size_t kRows, std::size_t kColumns>
@@ -110,31 +115,33 @@ DILOCO_INLINE void compute_tile(const TileJob& job) {
   const float* const start = job.adds ? out : kZeros.data();
   const std::size_t stride = job.stride, start_stride = job.adds ? stride : 0;
   std::array<std::array<float, kColumns>, kRows> sums;
-#pragma GCC unroll 12
+#pragma GCC unroll 8
   for (std::size_t i = 0; i < kRows; ++i) {
-#pragma GCC unroll 2
+#pragma GCC unroll 4
     for (std::size_t j = 0; j < kColumns; ++j) sums[i][j] = start[i * start_stride + j];
-    for (std::size_t j = 0; j < kColumns; j += kLine) __builtin_prefetch(out + i * stride + kColumns + j);  // the next tile
+    for (std::size_t j = 0; j < kColumns; j += kLine) fetch_to_second_cache(job.next_out + i * stride + j);
   }
   if (job.depth == 0) __builtin_unreachable();  // or the sums would pass through memory
+  const float* ahead = job.ahead;
 #pragma GCC unroll 4
-  for (std::size_t k = job.depth; k > 0; --k, left += kRows, right += kColumns) {
-    for (std::size_t j = 0; j < kColumns; j += kLine) __builtin_prefetch(right + 16 * kColumns + j);
-#pragma GCC unroll 12
+  for (std::size_t k = job.depth; k > 0; --k, left += kRows, right += kColumns, ahead += kAheadPerStep) {
+    if (kColumns > kLine) fetch_to_second_cache(ahead);  // The small tile has no instruction to spare.
+    for (std::size_t j = 0; j < kColumns; j += kLine) __builtin_prefetch(right + 24 * kLine + j);
+#pragma GCC unroll 8
     for (std::size_t i = 0; i < kRows; ++i) {
-#pragma GCC unroll 2
+#pragma GCC unroll 4
       for (std::size_t j = 0; j < kColumns; ++j) sums[i][j] = __builtin_fmaf(left[i], right[j], sums[i][j]);
     }
   }
-#pragma GCC unroll 12
+#pragma GCC unroll 8
   for (std::size_t i = 0; i < kRows; ++i) {
-#pragma GCC unroll 2
+#pragma GCC unroll 4
     for (std::size_t j = 0; j < kColumns; ++j) out[i * stride + j] = sums[i][j];
   }
 }
 
 DILOCO_CLONES void compute_6x16(const TileJob& job) { compute_tile<6, 16>(job); }
-DILOCO_CLONES void compute_12x32(const TileJob& job) { compute_tile<12, 32>(job); }
+DILOCO_CLONES void compute_8x48(const TileJob& job) { compute_tile<8, 48>(job); }
 
 struct Result {
   float* out;
@@ -158,22 +165,30 @@ struct Product : Result {
   void block(std::size_t top, std::size_t first_column) const {
     const std::size_t bottom = std::min(rows, top + kBlockRows), end_column = std::min(columns, first_column + kBlockColumns);
     for (std::size_t k = 0; k < depth; k += kDepth) {
+      const std::size_t steps = std::min(kDepth, depth - k), next_k = (k + steps) % depth;
+      const std::size_t next_top = next_k > 0 ? top : bottom % rows;  // The block below this one comes next.
+      std::size_t fetched = 0;                                        // first columns of the right operand, then rows of the left one
       for (std::size_t i = top; i < bottom; i += kRows) {
-        for (std::size_t j = first_column; j < end_column && (!lower_only || j < i + kRows); j += kColumns) {
-          tile({left.panel(i, k), right.panel(j, k), std::min(kDepth, depth - k), out + i * stride + j, stride, adds || k > 0},
-               std::min(kRows, rows - i), std::min(kColumns, columns - j));
+        const std::size_t end = lower_only ? std::min(end_column, i + kRows) : end_column;
+        for (std::size_t j = first_column; j < end; j += kColumns, fetched += kAheadPerStep) {
+          float* const result = out + i * stride + j;
+          const float* const next = j + kColumns < end ? result + kColumns : out + (i + kRows) * stride + first_column;
+          const float* const ahead = fetched < kBlockColumns ? right.panel(first_column + fetched, next_k)
+                                                             : left.panel(next_top + fetched - kBlockColumns, next_k);
+          tile({left.panel(i, k), right.panel(j, k), steps, result, stride, adds || k > 0, next, ahead}, std::min(kRows, rows - i),
+               std::min(kColumns, columns - j));
         }
       }
     }
   }
 
-  static void compute(const TileJob& job) { kRows == 6 ? compute_6x16(job) : compute_12x32(job); }
+  static void compute(const TileJob& job) { kRows == 6 ? compute_6x16(job) : compute_8x48(job); }
 
   static void tile(const TileJob& job, std::size_t height, std::size_t width) {
     if (height == kRows && width == kColumns) return compute(job);
-    std::array<float, (kRows + 1) * kColumns> edge{};
+    std::array<float, kRows * kColumns> edge{};
     for (std::size_t i = 0; job.adds && i < height; ++i) std::copy_n(job.out + i * job.stride, width, &edge[i * kColumns]);
-    compute({job.left, job.right, job.depth, edge.data(), kColumns, true});
+    compute({job.left, job.right, job.depth, edge.data(), kColumns, true, edge.data(), job.ahead});
     for (std::size_t i = 0; i < height; ++i) std::copy_n(&edge[i * kColumns], width, job.out + i * job.stride);
   }
 };
@@ -187,13 +202,13 @@ MatrixView stretch_of(const MatrixView& whole, std::size_t first_column) {
 
 Tile fastest_tile() {
 #ifdef __x86_64__
-  if (__builtin_cpu_supports("avx512vl")) return Tile::k12x32;
+  if (__builtin_cpu_supports("avx512vl")) return Tile::k8x48;
 #endif
   return Tile::k6x16;
 }
 
 void Matmul::reserve(std::size_t size, std::size_t depth) {
-  constexpr std::size_t kWidestPanel = 32;
+  constexpr std::size_t kWidestPanel = 48;
   for (ScratchFloats* packed : {&left_, &right_}) packed->at_least((size + kWidestPanel) * depth);
 }
 
@@ -201,7 +216,7 @@ void Matmul::multiply(const MatrixView& a, const MatrixView& b, Form form, float
   const Result result{out, a.rows, b.columns, a.columns, stride, form.lower_only, form.adds};
   if (tile_ == Tile::k6x16)
     return Product<6, 16>{result, {a, left_}, {b.transposed(), right_}}.run(form.packs_left, form.packs_right, parallel);
-  Product<12, 32>{result, {a, left_}, {b.transposed(), right_}}.run(form.packs_left, form.packs_right, parallel);
+  Product<8, 48>{result, {a, left_}, {b.transposed(), right_}}.run(form.packs_left, form.packs_right, parallel);
 }
 
 void Matmul::product(const MatrixView& a, const MatrixView& b, float* out, const Parallel& parallel) {
