@@ -58,7 +58,11 @@ PARTS = (
         (8, 25),
     ),
     Part("transport", ("transport_loopback", "transport_curve"), (8, 20)),
-    Part("exchange", ("exchange_f32_raw", "exchange_f32_gloo", "exchange_bf16_gloo"), (8, 20)),
+    Part(
+        "exchange",
+        ("exchange_f32_raw", "exchange_f32_gloo", "exchange_bf16_gloo", "exchange_int4_cores", "exchange_int4_thread"),
+        (15, 35),
+    ),
     Part(
         "overhead",
         (

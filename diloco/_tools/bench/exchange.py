@@ -7,13 +7,14 @@ from collections.abc import Callable
 from functools import partial
 
 from diloco._model.native import _C
+from diloco._tools.bench import shard_rate
 from diloco._tools.bench.gloo import AllReduce
 from diloco._tools.bench.rows import Row, time_row
 from diloco._tools.bench.timing import in_turn
 from diloco._tools.report import cores
 
 LEARNERS = 2
-MEMORY_COPIES = LEARNERS * 10 + 10  # of the fragment
+MEMORY_COPIES = shard_rate.LEARNERS * 4 + 10  # of the fragment
 
 
 def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]:
@@ -33,4 +34,5 @@ def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]
             rows.append(time_row("exchange_f32_raw", text, ours, seconds["star"], "raw TCP, the same bytes", "<=", 1.2))
         rows.append(time_row(f"exchange_{dtype}_gloo", text, ours, seconds["gloo"], "Gloo all-reduce, f32", "<=", goal))
         del native, runs  # its threads
-    return rows
+    say(f"one shard with {shard_rate.LEARNERS} learners, int4 with keys")
+    return [*rows, *shard_rate.measure(elements, turns)]

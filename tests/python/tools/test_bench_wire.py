@@ -20,6 +20,8 @@ ROWS = {
         ("exchange_f32_raw", "<=", 1.2),
         ("exchange_f32_gloo", "<=", 1.6),
         ("exchange_bf16_gloo", "<=", 1.0),
+        ("exchange_int4_cores", ">=", 1.0),
+        ("exchange_int4_thread", ">=", 1.0),
     ],
 }
 
