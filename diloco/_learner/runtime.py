@@ -319,7 +319,7 @@ class Runtime:
         self.loads.due = True
         continue_loaders(session, self.replica.state.own)
         timing.recovered(time.perf_counter() - timing.blocked_s - start)
-        if result.source != "fresh":
+        if result.source != "fresh" or result.step:
             self.tokens_to_repeat = 0
             session.progress.before.steps = result.step - session.progress.steps
             whose = name_list(result.learners)

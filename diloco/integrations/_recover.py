@@ -34,8 +34,8 @@ def recover_unasked(
     if step and session.progress.trained_before and not all(hasattr(one, "_follows_the_run") for one in schedulers):
         session.warn(
             "schedule-restarts",
-            "it has recovered its optimizer state and starts again at step 0, so it repeats its whole schedule on the "
-            "trained model. Pass recover=True to continue the steps and the schedule too",
+            "it starts again at step 0, so it repeats its whole schedule on the trained model. "
+            "Pass recover=True to continue the steps and the schedule too",
         )
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator, Sized
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from diloco._base.errors import log_warning
+from diloco._checkpoint.run_directory import of_this_learner
 from diloco._model.state.state import FrameworkState
 
 PROGRESS = "trainer progress"
@@ -40,7 +43,7 @@ class TrainerProgress(FrameworkState):
                 setattr(callback, attribute, value)
         metric, step, name = progress["best"]
         folder = Path(self._trainer.args.output_dir, name)  # The run's directory may have moved.
-        if name and not folder.is_dir():
+        if name and not (folder.is_dir() or _bring_back(folder, metric, copies=self._trainer.args.should_save)):
             log_warning("state-not-restored", "the best checkpoint %s is gone, so only later evaluations count", folder)
             return
         state.best_metric, state.best_global_step = metric, step
@@ -75,6 +78,22 @@ class TrainerLog(FrameworkState):
         text_of = partial(json.dumps, sort_keys=True, default=_plain)
         known = set(map(text_of, entries))
         history[:] = entries + [entry for entry in history if text_of(entry) not in known]
+
+
+def _bring_back(folder: Path, metric: float, *, copies: bool) -> bool:
+    """Returns whether going back to a snapshot has set this best checkpoint aside. One rank `copies` it back."""
+    run, folder = of_this_learner(), folder.resolve()
+    if run is None or not folder.is_relative_to(run.learners.resolve()):
+        return False
+    for learners in run.path.glob("abandoned-*/learners"):
+        earlier = learners / folder.relative_to(run.learners.resolve())
+        with suppress(OSError, ValueError, KeyError):
+            if json.loads((earlier / "trainer_state.json").read_text())["best_metric"] == metric:
+                if copies:
+                    shutil.copytree(earlier, draft := folder.with_name("best.tmp"), dirs_exist_ok=True)
+                    draft.rename(folder)
+                return True
+    return False
 
 
 def _plain(value: Any) -> Any:

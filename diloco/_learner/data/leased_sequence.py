@@ -87,6 +87,12 @@ class LeasedSequence(LeasedSteps):
 
     def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> SampleLease:
         self._expect_record(record)
+        if self._due_warning and record.other_data and traits.files_of(self._data.dataset) > 1:
+            code, text = self._due_warning
+            limit = (
+                f"Only a stream that is leased by file, which needs {FEWEST_LEASED_FILES}, skips files that were read"
+            )
+            self._due_warning = code, f"{text}. {limit}"
         return SequenceLease(client, self._read, cutter.step)
 
     def _begin(self, record: Record, cutter: Cutter) -> None:

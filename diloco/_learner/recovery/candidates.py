@@ -36,6 +36,9 @@ def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: W
             of_this_launch=metadata.get("launch") == launch,
             has_optimizer=OPTIMIZER in checkpoint.names,
             is_current=whose == learner and trained is not None and trained <= metadata.get("trained", -1),
+            has_objects=bool(checkpoint.names),
+            step_offset=metadata.get("step_offset"),
+            scheduler_steps=metadata.get("scheduler_steps", {}),
         )
 
     own = Store(run.learner_states / learner).checkpoints(lambda fault: warn_of_unusable(warn, fault))

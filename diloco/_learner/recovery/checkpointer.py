@@ -30,10 +30,12 @@ from diloco._learner.recovery.plan import run_version
 from diloco._learner.recovery.positions import KeptPosition
 from diloco._learner.recovery.standby import Standby
 from diloco._model.combined_optimizer import inner_optimizers
+from diloco._model.state.schedules import scheduler_steps
 from diloco._model.state.serialise import as_tensor, pack
 from diloco._model.state.state import has_nan
 
 _MOST_STEPS = 16  # between two checkpoints of the own objects
+_FIRST_STORED_STEP = 4  # By then it shows which schedulers count every step.
 _SMALL_BYTES = 1 << 20  # A larger object is stored only as often as the next two limits allow.
 _SHARE_OF_TIME, _BYTES_PER_S = 0.01, 10e6
 _SPARED_BYTES = 12  # of the disk for each parameter, for the last versions and the model
@@ -66,6 +68,7 @@ class Checkpointer:
         self._thread: threading.Thread | None = None
         self._thread_of_all: threading.Thread | None = None
         self._saves = self._adoptions = 0
+        self._step_due_at = _FIRST_STORED_STEP if session.ranks.rank == 0 and not self._every else None
         self._warned: set[str] = set()
         self._standby = None
         if session.ranks.size > 1 and replica.parameters:
@@ -78,6 +81,8 @@ class Checkpointer:
             self._standby.after_step()
             for watch in self._watches:
                 watch.has_begun_another = False
+        if session.progress.steps == self._step_due_at:
+            self._save_step()
         if not self._every or session.progress.steps % self._every or replica.weights.replays:
             return
         adoptions, now = session.native.anchor_changes(), time.monotonic()
@@ -134,6 +139,22 @@ class Checkpointer:
 
     # ---- on the training thread ----
 
+    def _save_step(self) -> None:
+        """Stores a checkpoint without objects whenever the steps have doubled, until another one has the step."""
+        metadata, self._step_due_at = self._metadata({}), 2 * self._session.progress.steps
+
+        def write() -> None:
+            with suppress(OSError):  # The exit checkpoint warns of such a disk.
+                earlier = self._store.checkpoints()
+                if not any(one.names for one in earlier):
+                    Writer(self._store, "step", uuid.uuid4().hex).commit(1, {}, metadata)
+                    for one in earlier:
+                        self._store.remove(one)
+
+        if not _is_running(self._thread):
+            self._thread = threading.Thread(target=write, name="diloco-checkpoint")
+            self._thread.start()
+
     def _may_replace(self) -> bool:
         """Returns False if the learner has never had the run's weights, to which its stored state belongs."""
         return bool(self._session.native.anchor_changes()) or not self._store.checkpoints()
@@ -173,8 +194,13 @@ class Checkpointer:
         session = self._session
         if session.ranks.rank > 0:
             return {}
-        position = {"step": session.progress.total_steps(), "version": run_version(session.native.stats()["versions"])}
+        position: Metadata = {
+            "step": session.progress.total_steps(),
+            "version": run_version(session.native.stats()["versions"]),
+        }
         trained = {"trained": self._trained + tokens_of_incarnation(session)} if OPTIMIZER in contents else {}
+        state = self._replica.state
+        position |= {"step_offset": state.step_offset, "scheduler_steps": scheduler_steps(state.shared)}
         return {**self._origin, **position, **trained}
 
     def _start(self, contents: Contents, after: Callable[[], None] = lambda: None) -> None:

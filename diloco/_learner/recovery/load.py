@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from diloco._base.config import launched
 from diloco._base.errors import logger, name_list
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.replica import Replica
@@ -228,6 +229,8 @@ def _roll_back(session: Session, replica: Replica, state: dict[str, Any], stats:
         )
     for anchor, parameter in zip(anchors, replica.parameters, strict=True):
         parameter.real.copy_(anchor)
+    if launched() and session.progress.trained_before:
+        return  # Every continuation restarts the syncer, whose ledger gives back the work that it has not merged.
     session.warn(
         "work-dropped",
         f"{_both_versions(state, stats)}; this learner starts from the syncer's weights, and the checkpoint's unmerged "

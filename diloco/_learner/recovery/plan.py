@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 
@@ -16,10 +16,13 @@ class Stored(NamedTuple):
     version: Sequence[int] | None = None  # the weights' epoch and outer steps, which release 0.3.0 did not record
     of_this_timeline: bool = True
     of_this_launch: bool = False
-    has_optimizer: bool = True  # Otherwise it has only own objects.
+    has_optimizer: bool = True  # Otherwise it has at most own objects.
     is_current: bool = False  # whether its learner has not trained since
     is_snapshot: bool = False
     is_named: bool = False  # whether the script has asked for this snapshot
+    has_objects: bool = True
+    step_offset: int | None = None  # the script's step minus the steps that the run counts for that learner
+    scheduler_steps: Mapping[str, int] = {}  # by the name of the shared object
 
 
 class Live(enum.Enum):
@@ -50,6 +53,7 @@ def plan_restore(situation: Situation) -> RestorePlan:
     stored = _ranked(situation)
     optimizers = [one for one in stored if one.has_optimizer]
     own = [one for one in stored if one.learner == situation.learner and one.step >= situation.resumed_at]
+    own = [one for one in own if one.has_objects]
 
     def plan(optimizer: Source, schedule: Source) -> RestorePlan:
         if isinstance(optimizer, Stored) and optimizer.is_named:
@@ -67,6 +71,16 @@ def plan_restore(situation: Situation) -> RestorePlan:
     if situation.donors_are_far and older and (older.is_snapshot or older.learner == situation.learner):
         return plan(older, Live.DONORS)  # That spares the link between the sites.
     return plan(Live.DONORS, Live.DONORS)
+
+
+def last_known_step(situation: Situation) -> Stored | None:
+    """Returns the newest checkpoint of a learner that was killed before any optimizer state was stored.
+
+    Stored state that does not fit is of an earlier stage, whose steps the script does not continue.
+    """
+    if situation.run_is_new or situation.resumed_at or any(one.has_optimizer for one in situation.stored):
+        return None
+    return next((one for one in _ranked(situation) if one.learner == situation.learner), None)
 
 
 def _ranked(situation: Situation) -> list[Stored]:

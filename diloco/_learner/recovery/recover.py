@@ -17,11 +17,11 @@ from diloco._learner.recovery import candidates
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.from_donor import Donated, all_are_far, load_from_donors
 from diloco._learner.recovery.load import Replay, wait_for_weights
-from diloco._learner.recovery.plan import Live, RestorePlan, Situation, Stored, plan_restore
+from diloco._learner.recovery.plan import Live, RestorePlan, Situation, Stored, last_known_step, plan_restore
 from diloco._learner.recovery.roll_call import RollCall
 from diloco._learner.recovery.stored import StateLoader, UnusableError, place_of
 from diloco._learner.recovery.unmerged import restore_unmerged
-from diloco._model.state.schedules import advance
+from diloco._model.state.schedules import advance, scheduler_steps
 from diloco._model.state.serialise import pack
 from diloco._model.state.state import Recovery, State
 
@@ -76,13 +76,18 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
         if ranks.rank == 0 and (others := sorted({*index["learners"], *index["missing"]} - {source.learner})):
             at_close.callback(RollCall(session, others, checkpoint.path, patience_s).close)
     checkpointer = Checkpointer(session, learner.replica, run, survey.trained, survey.sync_every) if run else None
-    result = _report(session, state, plan, donated)
     # It asks again, because the run has gone on while the state was loaded.
-    if (counted := ranks.of_leader(lambda: counted_steps(session))) is not None:
+    counted, fresh_step = ranks.of_leader(lambda: counted_steps(session)), 0
+    known = last_known_step(situation) if plan.schedule is Live.SCRIPT else None
+    if counted is not None and known and known.step_offset is not None:
+        fresh_step = max(0, counted.get(known.learner, 0) + known.step_offset)
+        advance(state.shared, known.scheduler_steps, known.step, fresh_step)
+    result = _report(session, state, plan, donated, fresh_step)
+    if counted is not None:
         # A snapshot that the script names gives it the `own` objects of that step too.
         if isinstance(old := plan.schedule, Stored) and not (old.is_current or old.is_named or stored_offset is None):
             step = max(result.step, counted.get(old.learner, 0) + stored_offset)
-            advance(state.shared, result.step, step)
+            advance(state.shared, scheduler_steps(state.shared), result.step, step)
             result = result._replace(step=step)
         replayed = len(replay.steps) if replay else 0
         state.step_offset = result.step - replayed - counted.get(session.learner_id, 0)
@@ -117,7 +122,7 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
         return plan, donated, schedule.get("step_offset")
 
 
-def _report(session: Session, state: State, plan: RestorePlan, donated: Donated) -> Recovery:
+def _report(session: Session, state: State, plan: RestorePlan, donated: Donated, fresh_step: int) -> Recovery:
     """Says where the state has come from, and warns if a donor would have had a better one."""
     source = plan.optimizer
     if donated.step is not None:
@@ -139,10 +144,11 @@ def _report(session: Session, state: State, plan: RestorePlan, donated: Donated)
             "no-donor",
             f"no donor ({donated.trouble}): the optimizer state of "
             f"{len(state.parameters) - donated.parameters} of "
-            f"{len(state.parameters)} parameters starts fresh, as does a schedule that counts steps"
+            f"{len(state.parameters)} parameters starts fresh"
+            + (f" at step {fresh_step}" if fresh_step else ", as does a schedule that counts steps")
             + ("" if launched() else ". If this run has a snapshot, pass it as snapshot="),
         )
-    return Recovery("fresh", 0, donated.donors)
+    return Recovery("fresh", fresh_step, donated.donors)
 
 
 def _survey(session: Session, run: RunDirectory | None, named: Path | None) -> _Survey:

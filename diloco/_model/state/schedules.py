@@ -62,12 +62,27 @@ def restore(shared: Mapping[str, Any], groups: list[Group], schedule: dict[str, 
         shared[name].load_state_dict(placed_like(state, shared[name].state_dict()))
 
 
-def advance(shared: Mapping[str, Any], stored_step: int, step: int) -> None:
-    """Moves restored schedulers on to a later step. One that is not stepped at every step keeps its own pace."""
-    counters = [one for one in map(step_counter, shared.values()) if one and not hasattr(one, "_follows_the_run")]
-    made = [getattr(one, "last_epoch", stored_step) for one in counters]
-    more = [step - stored_step if abs(n - stored_step) <= 1 else n * step // max(1, stored_step) - n for n in made]
-    _step_together(list(zip(counters, more, strict=True)))
+def scheduler_steps(shared: Mapping[str, Any]) -> dict[str, int]:
+    """Returns how many steps each scheduler has made, if it counts them."""
+    return {name: int(one.last_epoch) for name, one in _counters(shared).items() if hasattr(one, "last_epoch")}
+
+
+def advance(shared: Mapping[str, Any], made: Mapping[str, int], stored_step: int, step: int) -> None:
+    """Moves schedulers on to a step. One that had not `made` one for each of the stored steps keeps its own pace."""
+    more = []
+    for name, one in _counters(shared).items():
+        then = made.get(name, stored_step)
+        if abs(then - stored_step) <= 1:  # A count from inside a step lacks that step.
+            due = step + max(0, then - stored_step)
+        else:
+            due = then * step // max(1, stored_step)
+        more.append((one, due - getattr(one, "last_epoch", then)))
+    _step_together(more)
+
+
+def _counters(shared: Mapping[str, Any]) -> dict[str, Any]:
+    found = {name: step_counter(holder) for name, holder in shared.items()}
+    return {name: one for name, one in found.items() if one and not hasattr(one, "_follows_the_run")}
 
 
 def _step_together(counts: list[tuple[Any, int]]) -> None:

@@ -67,7 +67,7 @@ class Recovery(NamedTuple):
 
     Attributes:
         source: Where the state came from. What a launched learner kept at its last stop counts as a snapshot.
-        step: The step at which the loop should continue, or 0 for fresh state.
+        step: The step at which the loop should continue. Fresh state has 0, unless a launched learner was killed.
         learners: The ids of the learners that supplied the state, in order.
     """
 

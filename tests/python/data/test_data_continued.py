@@ -380,7 +380,7 @@ def test_an_island_with_workers_keeps_its_state_when_its_process_groups_are_sign
     launcher = program("launch", *words, module="diloco", cwd=tmp_path)
     until(lambda: events(out, "merge"), lambda: logs(out))
     os.killpg(os.getpgid(events(out, "join")[0]["pid"]), signal.SIGTERM)
-    until(lambda: len(list(out.glob("state/learners/learner-0/*/manifest-*.json"))) == 2, lambda: logs(out), 40)
+    until(lambda: len(list(out.glob("state/learners/learner-0/state@*/manifest-*.json"))) == 2, lambda: logs(out), 40)
     assert "DataLoader worker" not in logs(out)
     launcher.send_signal(signal.SIGTERM)
     launcher.wait()

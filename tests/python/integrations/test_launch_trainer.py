@@ -19,6 +19,7 @@ from unchanged_script import SAMPLES, make
 from warm_starts import relayed_to
 
 from diloco._checkpoint.store import Store
+from diloco.integrations._trainer_state import TrainerProgress
 
 SCRIPT = SUPPORT / "unchanged_script.py"
 SMALL = "--preset finetune --setting sync_every=4 --setting num_fragments=2"
@@ -339,6 +340,19 @@ def test_a_trainer_remembers_its_best_checkpoint_and_its_patience(run, how):
     assert (run.out / "logs/learner-0.log").read_text().count("{'eval_loss'") == 7
     assert how == "kill" or len(run.logged("eval_loss")) == 7
     assert how == "kill" or (steps := [batch["adam_step"] for batch in run.batches()]) == sorted(steps)
+
+
+def test_going_back_returns_the_best_checkpoint_of_that_time(run, monkeypatch):
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(run.out))
+    before, after = make(), make()
+    after.args.output_dir = str(run.out / "learners/a/tuned")
+    for number, metric in ((1, 3.0), (2, 2.0)):
+        before.state.best_metric, before.state.best_model_checkpoint = metric, "checkpoint-4"
+        (folder := run.out / f"abandoned-{number}/learners/a/tuned/checkpoint-4").mkdir(parents=True)
+        before.state.save_to_json(folder / "trainer_state.json")
+    TrainerProgress(after).restore(TrainerProgress(before).capture())
+    assert after.state.best_model_checkpoint == f"{after.args.output_dir}/checkpoint-4"
+    assert after.state.load_from_json(f"{after.state.best_model_checkpoint}/trainer_state.json").best_metric == 2.0
 
 
 def run_text(run, text, status, options=""):

@@ -133,7 +133,7 @@ def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, j
     live.wait_merges("lyon.learner-0", 6, start=0)
     diloco.snapshot(live.endpoint, tmp_path / "s", learners="learner-*")
     states, weights = (Store(tmp_path / "timeline-a" / name) for name in ("state/learners/lyon.learner-0", "weights"))
-    (state,) = until(lambda: weights.checkpoints() and states.checkpoints())
+    (state,) = until(lambda: weights.checkpoints() and [one for one in states.checkpoints() if one.names])
     assert len(state.objects("optimizer")) == size
     diloco.ctl(live.endpoint, "drain", "lyon.learner-0")
     held, copy = job.finish()[0]["sums"], ranked_copies(weights)[0]

@@ -170,7 +170,7 @@ def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_l
     lyon = sites.join("paris", "lyon")
     assert sites.seen("lyon.learner-0.start")["donors"] == ("learner-0",)
     sites.do("snapshot", "paris", "snapshot", "--learners", "learner-*")
-    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/manifest-0.json")), sites.logs)
+    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/state@*/manifest-0.json")), sites.logs)
     sites.train("paris", 2)
     os.kill(events(tmp_path / "paris", "join")[-1]["pid"], signal.SIGKILL)
     assert sites.seen("lyon.learner-0.start")["donors"] == ("lyon.learner-0", "learner-0")
@@ -244,7 +244,7 @@ def test_no_learner_starts_while_a_rebuilt_site_lacks_the_weights(sites, tmp_pat
     sites.seen("lyon.learner-0.start")
     sites.train("paris", 2)
     sites.rebuild("paris", paris, "lost")
-    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/manifest-0.json")), sites.logs)
+    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/state@*/manifest-0.json")), sites.logs)
     os.kill(events(tmp_path / "lost", "join")[-1]["pid"], signal.SIGKILL)
     paris = sites.first("paris", *LISTEN, *RUN)
     says(lyon, "No learner starts")
@@ -315,7 +315,7 @@ def test_a_learner_that_never_had_the_weights_keeps_the_stored_state(syncer, tmp
         with diloco.Learner(model, server.endpoint, learner_id="a", join_timeout_s=join_timeout_s) as learner:
             learner.recover(torch.optim.Adam(model.parameters()), patience_s=1)
             learner.step(10)
-        return list(tmp_path.glob("run/state/learners/a/*"))
+        return list(tmp_path.glob("run/state/learners/a/state@*"))
 
     sound, rebuilt = syncer(), syncer(env={"DILOCO_AWAIT_WEIGHTS": "1"})
     monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path / "run"))

@@ -26,10 +26,12 @@ class Awkward(Position):
 
 
 class Incarnation(Trainer):
+    has_own_objects = True
+
     def __init__(self, run):
         super().__init__(run, "a", join_timeout_s=100)
         self.other, self._closing = Awkward(), runtime_of(self.opt.learner).closing
-        own = {"data": self.data, "other": self.other}
+        own = {"data": self.data, "other": self.other} if self.has_own_objects else {}
         self.first = self.opt.recover(shared={"scheduler": self.scheduler}, own=own).step
 
     def train(self, steps):
@@ -71,11 +73,23 @@ def test_own_objects_outlive_a_kill_whatever_the_file_times_and_damage_gives_the
 
 
 def test_the_step_and_the_schedule_follow_the_merged_steps_although_the_moments_are_older(start):
-    start().train(4).die()  # The next one begins at step 0 again.
+    start().train(4).die()
+    shutil.rmtree(start.store.path)  # The next one begins at step 0 again.
     start().train(8).opt.close(finish=True)
     (killed := start()).train(12).die()
     learner = start()
     assert learner.first == 20 and learner.scheduler.state_dict() == killed.scheduler.state_dict()
+
+
+@pytest.mark.parametrize("has_own_objects", [False, True])
+def test_the_schedule_goes_on_after_a_kill_that_leaves_no_moments(start, has_own_objects, monkeypatch, caplog):
+    if not has_own_objects:
+        monkeypatch.setattr(Incarnation, "has_own_objects", False)
+    for steps in (8, 12):
+        (killed := start()).train(steps).die()
+    learner = start()
+    assert learner.first == 20 and learner.scheduler.state_dict() == killed.scheduler.state_dict()
+    assert "starts fresh at step 20" in caplog.text and "[state-not-restored]" not in caplog.text
 
 
 @pytest.mark.parametrize("extra", [torch.zeros(1 << 19), RuntimeError("not now")], ids=["large", "raises"])
