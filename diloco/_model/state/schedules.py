@@ -72,10 +72,8 @@ def advance(shared: Mapping[str, Any], made: Mapping[str, int], stored_step: int
     more = []
     for name, one in _counters(shared).items():
         then = made.get(name, stored_step)
-        if abs(then - stored_step) <= 1:  # A count from inside a step lacks that step.
-            due = step + max(0, then - stored_step)
-        else:
-            due = then * step // max(1, stored_step)
+        counts_every_step = abs(then - stored_step) <= 1  # A count from inside a step lacks that step.
+        due = step + max(0, then - stored_step) if counts_every_step else then * step // max(1, stored_step)
         more.append((one, due - getattr(one, "last_epoch", then)))
     _step_together(more)
 
