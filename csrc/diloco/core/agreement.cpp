@@ -106,7 +106,7 @@ std::optional<double> agreement_of(const std::vector<SuccessiveSamples>& members
   const double signal = std::midpoint(signal_share(of_mean.first_squares(), of_deviations.first_squares(), members.size()),
                                       signal_share(of_mean.second_squares(), of_deviations.second_squares(), members.size()));
   // A good step lies between a mean that turns like noise and one whose signal does not turn at all.
-  constexpr double kTowardsSteady = 0.55;
+  constexpr double kTowardsSteady = 0.5;
   const double allowed = std::lerp(angle(baseline), angle(std::lerp(baseline, 1.0, signal)), kTowardsSteady);
   return std::clamp(allowed - angle(*common), -1.0, 1.0);
 }

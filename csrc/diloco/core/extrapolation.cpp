@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
-#include <numbers>
 
 namespace diloco {
 namespace {
@@ -38,7 +37,7 @@ void Extrapolation::bound(const Bounds& bounds, bool is_new_run) {
 }
 
 void Extrapolation::observe(double agreement, double share) {
-  constexpr double kWindup = 1.3, kMostNeeded = 0.05, kSteepestRise = 8.0, kAtFirst = 16.0, kOfShortestRound = 4.0;
+  constexpr double kWindup = 1.3, kMostNeeded = 0.05, kSteepestRise = 2.0, kAtFirst = 16.0, kOfShortestRound = 4.0;
   syncs_ += share;
   // The factor responds quickly until it has found its level. A long round shows more of the curvature, so it gets less weight.
   const double settled = kOfShortestRound * kShortestRound / std::max(kShortestRound, bounds_.steps);
@@ -50,7 +49,7 @@ void Extrapolation::observe(double agreement, double share) {
 
 double Extrapolation::factor() const { return std::clamp(wanted_, bounds_.least, most()); }
 
-double Extrapolation::bulk_factor() const { return std::clamp(std::numbers::sqrt2 * affordable(bounds_.steps), factor(), most()); }
+double Extrapolation::bulk_factor() const { return std::clamp(2.0 * affordable(bounds_.steps), factor(), most()); }
 
 double Extrapolation::affordable(double steps) const {
   constexpr double kRoomOfMean = 3.0;  // The mean needs this much of the trust region for each step.
@@ -95,9 +94,9 @@ void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now
 }
 
 double lag_steps(double momentum, double age, std::size_t learners) {
-  constexpr double kLongestTuned = 0.9;
+  constexpr double kLongestTuned = 0.9, kOfMomentum = 1.25;
   const double beta = std::min(momentum, kLongestTuned);
-  return beta / (1.0 - beta) * (1.0 - std::pow(beta, age)) * (1.0 - 1.0 / static_cast<double>(learners));
+  return kOfMomentum * beta / (1.0 - beta) * (1.0 - std::pow(beta, age)) * (1.0 - 1.0 / static_cast<double>(learners));
 }
 
 }  // namespace diloco
