@@ -10,8 +10,9 @@ import sys
 
 from diloco._base import config
 from diloco._base.log_lines import print_lines
+from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._learner import exit
-from diloco.sigterm import leave_on_sigterm, sigterm_is_free
+from diloco.sigterm import leave_before_sigkill, sigterm_is_free
 
 # With the default --stop-s, these two stay below the 30 s that Slurm gives before SIGKILL. A longer one stretches them.
 _DELIVER_S, _MEET_S, _DEFAULT_STOP_S = 15.0, 10.0, 60
@@ -21,13 +22,14 @@ def prepare_process() -> None:
     if not config.launched():
         return
     print_lines(logging.WARNING)  # in the form that the launcher reads, however the script formats its own log
-    stretch = max(1.0, int(os.environ.get(config.GRACE_VARIABLE, 0)) / _DEFAULT_STOP_S)
+    grace_s = int(os.environ.get(config.GRACE_VARIABLE, 0))
+    stretch = max(1.0, grace_s / _DEFAULT_STOP_S)
     if sigterm_is_free():
-        leave_on_sigterm(stretch * _DELIVER_S, meet_s=stretch * _MEET_S)
+        leave_before_sigkill(grace_s if grace_s == WHILE_PROGRESSING_S else stretch * _DELIVER_S, stretch * _MEET_S)
     faulthandler.register(config.STACKS_SIGNAL, 2)
-    atexit.register(_deliver, stretch * _DELIVER_S)
+    atexit.register(_deliver)
 
 
-def _deliver(within_s: float) -> None:
+def _deliver() -> None:
     if not hasattr(sys, "last_value"):  # after an exception the weights may be those of half a step
-        exit.close_learners(lambda: within_s)
+        exit.close_learners(lambda: WHILE_PROGRESSING_S)

@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._base.arguments import path, seconds, token_count
+from diloco._base.patience import RECOVERY_S, WHILE_PROGRESSING_S
 from diloco._learner.eager import eager
 from diloco._learner.joining import join
 from diloco._learner.options import LearnerOptions, Selection, select, takes_options
@@ -26,7 +27,7 @@ from diloco._model.values.masters import Masters
 
 __all__ = ["Drained", "Learner", "StepResult"]
 
-_FLUSH_S, _FINISH_S = 5.0, 600.0
+_FLUSH_S = 5.0
 
 
 class Learner:
@@ -52,7 +53,8 @@ class Learner:
         syncer_key_file: The syncer's `.public` file. The default is `DILOCO_SYNCER_KEY_FILE`.
         give_up_after_s: Raises ConnectionError after this long without a syncer. The default, 0, never gives up.
         join_timeout_s: How long the constructor waits for the global weights, by default 10 s. It does not wait for an
-            unreachable syncer.
+            unreachable syncer. Unless you set it, a launched learner waits until it has them, and one that brings the
+            first weights waits while it uploads them.
         island: The process group, or one dimension of a device mesh, whose ranks form this learner. They create, step
             and close it together. The default is the default process group. False makes this process a learner by
             itself.
@@ -142,7 +144,7 @@ class Learner:
         shared: Mapping[str, Stateful] | None = None,
         own: Mapping[str, Stateful] | None = None,
         snapshot: str | os.PathLike[str] | None = None,
-        patience_s: float = 30.0,
+        patience_s: float = RECOVERY_S,
     ) -> Recovery:
         """Continues the data, and restores the optimizer state from a snapshot or from a running learner, the donor.
 
@@ -165,7 +167,8 @@ class Learner:
             snapshot: A directory from `diloco snapshot`. It is used at this learner's first start under a syncer that
                 began from it, and later if there is no donor. A warning names its learners that have not joined after
                 `patience_s`.
-            patience_s: How long to wait for the syncer or a silent donor. Keep it above the time of two steps.
+            patience_s: How long to wait for a syncer or a donor that makes no progress. A donor gets at least four of
+                its steps. A launched learner waits until it has the weights, and by default ten minutes for a donor.
 
         Raises:
             RuntimeError: A step has been made already.
@@ -322,14 +325,14 @@ class Learner:
         """Leaves the run. A second call does nothing.
 
         Args:
-            flush_s: The time limit. The default is 5 s, or 600 s with `finish`.
+            flush_s: The time limit. The default is 5 s. With `finish` it waits until 600 s pass without progress.
             finish: Sends the steps that no round has requested yet, and waits until they are merged. The model, its
                 master weights and `anchor_state_dict()` then hold the global weights, which at the end of the budget
                 are the same on all learners. If the merge does not come back, a warning gives the reason, and the model
                 keeps its local weights for a checkpoint. Values that were swapped into the parameters are never sent.
                 Finish on the training thread, and in an island on all ranks after the same step.
         """
-        flush_s = (_FINISH_S if finish else _FLUSH_S) if flush_s is None else seconds("flush_s", flush_s)
+        flush_s = (WHILE_PROGRESSING_S if finish else _FLUSH_S) if flush_s is None else seconds("flush_s", flush_s)
         self._runtime.closing.close_as_asked(flush_s, finish)
 
     def __enter__(self) -> Learner:

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from diloco._base.arguments import token_count
 from diloco._base.errors import counted, log_warning, name_list
+from diloco._base.patience import RECOVERY_S
 from diloco._learner.eager import eager
 from diloco._learner.options import Selection, takes_options
 from diloco._learner.recovery.positions import Loader
@@ -359,7 +360,7 @@ class DiLoCoOptimizer(Optimizer):
         shared: Mapping[str, Stateful] | None = None,
         own: Mapping[str, Stateful] | None = None,
         snapshot: str | os.PathLike[str] | None = None,
-        patience_s: float = 30.0,
+        patience_s: float = RECOVERY_S,
     ) -> Recovery:
         """Continues after any restart, with the optimizer state, the step count, the data and the schedulers.
 

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import signal
 import sys
 import threading
 import time
+import traceback
+from contextlib import suppress
 from functools import partial
 from types import FrameType
 
 from diloco._base import config
 from diloco._base.arguments import seconds
 from diloco._base.errors import log_warning
+from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._learner import exit
 from diloco.optimizer import in_a_step
 
 _GOODBYE_S = 1.0  # for what follows the delivery
+_HALT_AFTER_S = 5.0  # Ranks that have not reached a common step by then try to halt in the present one.
+_SWAPPED_S = 30.0  # for the next step, if no time limit says how long
+_NO_PLACE_TO_HALT = ("diloco._learner", "diloco._model", "diloco.optimizer", "diloco.sigterm", "torch.optim")
 
 
 def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
@@ -28,7 +35,8 @@ def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
     island or under `diloco launch`.
 
     The ranks of an island first train to a common step, at most two steps later. A signal to one rank is enough, and
-    the others then raise `diloco.Drained`.
+    the others then raise `diloco.Drained`. If all have the signal and that takes over five seconds, they give up the
+    present step and leave with those before it.
 
     Args:
         flush_s: The time limit for sending. If other values are swapped into the parameters, the learner waits half of
@@ -51,17 +59,29 @@ def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
     signal.signal(signal.SIGTERM, _Leave(flush_s, meet_s))
 
 
+def leave_before_sigkill(flush_s: float, meet_s: float) -> None:
+    """Does the same for a rank that its launcher kills in the end, and that may store its state until then."""
+    signal.signal(signal.SIGTERM, _Leave(flush_s, meet_s, is_supervised=True))
+
+
 class _Leave:
-    def __init__(self, flush_s: float, meet_s: float) -> None:
-        self._flush_s, self._meet_s = flush_s, meet_s
+    def __init__(self, flush_s: float, meet_s: float, *, is_supervised: bool = False) -> None:
+        self._flush_s, self._meet_s, self._is_supervised = flush_s, meet_s, is_supervised
+        self._halts_from = math.inf
         self._deadline: float | None = None  # set while the next step is waited for
-        self._again = threading.Timer(flush_s / 2, signal.pthread_kill, [threading.get_ident(), signal.SIGTERM])
+        self._signal_again = partial(signal.pthread_kill, threading.get_ident(), signal.SIGTERM)
+        self._again = threading.Timer(_SWAPPED_S if flush_s == WHILE_PROGRESSING_S else flush_s / 2, self._signal_again)
 
     def __call__(self, number: int, _: FrameType | None) -> None:
         islands = exit.ask_islands_to_finish(self._flush_s)
         if islands or exit.any_is_closing():
-            signal.signal(number, lambda *_: None)
+            signal.signal(number, self._try_to_halt)
             exit.after_close = self._leave_after_the_last_island
+            if islands:
+                self._halts_from = time.monotonic() + _HALT_AFTER_S
+                threading.Thread(target=self._keep_signalling, daemon=True).start()
+            else:
+                exit.deliver_by = time.monotonic() + self._flush_s
             threading.Thread(target=self._watch, args=[self._meet_s if islands else 0.0], daemon=True).start()
             return
         if self._deadline is None and not in_a_step() and exit.any_has_swapped_weights():
@@ -73,6 +93,21 @@ class _Leave:
             exit.after_step = self._leave
         else:
             self._leave()
+
+    def _keep_signalling(self) -> None:
+        """Interrupts the main thread at each full second, which the hosts of an island reach together."""
+        time.sleep(_HALT_AFTER_S)
+        while not exit.any_is_closing():
+            self._signal_again()
+            time.sleep(1 - time.time() % 1)
+
+    def _try_to_halt(self, _: int, frame: FrameType | None) -> None:
+        modules = (one.f_globals.get("__name__", "") for one, _ in traceback.walk_stack(frame))
+        if time.monotonic() < self._halts_from or any(name.startswith(_NO_PLACE_TO_HALT) for name in modules):
+            return
+        with suppress(RuntimeError):  # The job's store may have ended with another host.
+            if exit.halt_islands():
+                self._leave()
 
     def _wait_for_a_step(self) -> None:
         """Puts off leaving until the next step.
@@ -95,7 +130,10 @@ class _Leave:
         """Keeps the stated time, whatever the main thread does."""
         time.sleep(meet_s)
         if exit.ask_islands_to_finish(self._flush_s):
-            why = f"the ranks have not reached a common step in {meet_s:g} s; choose a meet_s longer than two steps"
+            advice = "raise --stop-s" if self._is_supervised else "choose a meet_s longer than two steps"
+            why = f"the ranks have not reached a common step in {meet_s:g} s; {advice}"
+        elif self._is_supervised:
+            return
         else:
             time.sleep(self._flush_s + _GOODBYE_S)
             why = f"closing takes longer than flush_s = {self._flush_s:g}"
@@ -106,7 +144,8 @@ class _Leave:
         self._again.cancel()
         exit.after_close = None
         deadline = self._deadline or time.monotonic() + self._flush_s
-        exit.close_learners(lambda: max(0.0, deadline - time.monotonic()))
+        has_limit = self._flush_s != WHILE_PROGRESSING_S
+        exit.close_learners(lambda: max(0.0, deadline - time.monotonic()) if has_limit else self._flush_s)
         _end_by_sigterm()
 
 

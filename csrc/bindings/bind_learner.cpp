@@ -153,8 +153,9 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
                                         std::uint64_t staging_bytes, std::uint32_t staging_threads,
                                         std::uint64_t device_buffer_bytes, bool device_kernels, std::string ledger_dir, double linger_s,
                                         const PyKeys& keys, const PyIsland* island, FixedTensors fixed, std::string timeline,
-                                        bool launched, bool has_optimizer, bool may_seed) {
+                                        bool launched, bool has_optimizer, bool may_seed, std::vector<Digest> kept) {
   LearnerOptions options;
+  options.kept = std::move(kept);
   options.timeline = std::move(timeline);
   if (has_optimizer) options.source = launched ? Source::kLaunchedOptimizer : Source::kOptimizer;
   else options.source = launched ? Source::kLaunchedBare : may_seed ? Source::kSeed : Source::kBare;
@@ -171,6 +172,11 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
   options.gives_state = true;
   options.keys = key_files(keys);
   return std::make_unique<PyLearner>(parameters, std::move(options), device_buffer_bytes, device_kernels, island);
+}
+
+// `values` are dense float32 on the CPU.
+void write_anchor(PyLearner& self, std::uint32_t index, const at::Tensor& values) {
+  self.get().write_anchor(index, {static_cast<const float*>(values.data_ptr()), static_cast<std::size_t>(values.numel())});
 }
 
 bool join(PyLearner& self, double timeout_s, const py::object& while_waiting) {
@@ -317,7 +323,7 @@ void bind_learner(py::module_& m) {
            py::arg("settings"), py::arg("give_up_after_s"), py::arg("staging_bytes"), py::arg("staging_threads"),
            py::arg("device_buffer_bytes"), py::arg("device_kernels"), py::arg("ledger_dir"), py::arg("linger_s"),
            py::arg("keys"), py::arg("island"), py::arg("fixed"), py::arg("timeline"), py::arg("launched"), py::arg("has_optimizer"),
-           py::arg("may_seed"))
+           py::arg("may_seed"), py::arg("kept"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("report_optimizer",
@@ -353,6 +359,7 @@ void bind_learner(py::module_& m) {
       .def("learner_id", [](PyLearner& self) { return self.get().learner_id(); })
       .def("incarnation", [](PyLearner& self) { return self.get().incarnation(); })
       .def("anchor", &PyLearner::anchor, py::arg("index"), py::arg("like"), GilFree())
+      .def("write_anchor", &write_anchor, py::arg("index"), py::arg("values"), GilFree())
       .def("anchor_changes", [](PyLearner& self) { return self.get().anchor_changes(); })
       .def("refusal", [](PyLearner& self) { return self.get().refusal(); })
       .def("outline", [](PyLearner& self) { return outline_of(self.get().welcome().value()); }, GilFree())

@@ -17,8 +17,11 @@ PIPE_VARIABLE = "LEARNER_REPORTS"
 _PULSE_S = 0.5
 _semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the thread, which a forked child lacks.
 
+# "waits" says that a transfer which the rank waits for is making progress.
+Word = Literal["trains", "finished", "spent", "stopped", "closes", "closed", "pulse", "waits"]
 
-def report(word: Literal["trains", "finished", "spent", "stopped", "pulse"], learner: object = None) -> None:
+
+def report(word: Word, learner: object = None) -> None:
     if pipe := os.environ.get(PIPE_VARIABLE):
         with suppress(OSError), open(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK), "wb", buffering=0) as file:
             file.write(f"{os.getpid()} {word} {id(learner)}\n".encode())

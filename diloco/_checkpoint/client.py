@@ -9,10 +9,11 @@ from typing import NamedTuple
 
 from diloco._base.errors import with_code
 from diloco._base.light import light
+from diloco._base.patience import Patience
 from diloco._base.safetensors import DTYPES
 
 _SLICE_S = 0.2  # between two looks at Ctrl-C, and between two signs of life
-_STEPS_TO_ANSWER = 4  # A learner answers at its steps, and needs up to three for an object.
+_MOST_OPEN_WRITES = 3  # The syncer holds less than 4 MiB of requests for a client.
 
 
 class Request(NamedTuple):
@@ -96,6 +97,21 @@ class Client:
         """Writes one piece of a file. The reply's size says how many bytes the syncer has."""
         return self._reply_to(self._send(light.Verb.WRITE, request))
 
+    def write_all(self, requests: Iterator[Request]) -> Reply:
+        """Writes at least one piece, and further ones until the syncer skips one. Returns the last reply.
+
+        Several are under way at once, but only after the first has shown that nobody else sends the same file.
+        """
+        reply, under_way = self.write(next(requests)), deque[int]()
+        while reply.outcome is light.Outcome.DONE and (request := next(requests, None)):
+            self._while_waiting()
+            under_way.append(self._send(light.Verb.WRITE, request))
+            if len(under_way) == _MOST_OPEN_WRITES:
+                reply = self._reply_to(under_way.popleft())
+        for number in under_way:
+            reply = self._reply_to(number)
+        return reply
+
     def remove(self, name: str) -> None:
         self._reply_to(self._send(light.Verb.REMOVE, Request(name)))
 
@@ -113,13 +129,13 @@ class Client:
         return self._last_id
 
     def _reply_to(self, number: int, step_s: float | None = None) -> Reply:
-        patience_s, heard_at = max(self._patience_s, _STEPS_TO_ANSWER * (step_s or 0.0)), time.monotonic()
-        while time.monotonic() < heard_at + patience_s:
+        patience = Patience(self._patience_s)
+        while patience.lasts(time.monotonic(), self._received, step_s or 0.0):
             self._while_waiting()
-            if not (received := self._connection.receive(min(_SLICE_S, patience_s))):
+            if not (received := self._connection.receive(min(_SLICE_S, patience.limit_s))):
                 self.keep_alive()
                 continue
-            reply, heard_at = Reply(*received), time.monotonic()
+            reply = Reply(*received)
             if reply.data:
                 self._received += len(reply.data)
                 self._give_credit()
@@ -131,8 +147,8 @@ class Client:
                 raise self._give_up(_printable(reply.data))
             return reply
         if step_s is None:
-            raise self._give_up(f"no answer within {patience_s:g} s from the syncer at {self.address}")
-        raise self._give_up(f"it has sent nothing for {patience_s:g} s")
+            raise self._give_up(f"no answer within {patience.limit_s:g} s from the syncer at {self.address}")
+        raise self._give_up(f"it has sent nothing for {patience.limit_s:g} s")
 
     def _give_up(self, why: str, kind: type[Exception] = ConnectionError) -> Exception:
         """Cancels the open requests, and returns the error to raise."""

@@ -54,6 +54,7 @@ class LaunchOptions:
     take_over: bool = False
     trainer: bool = False  # whether the launcher joins the script's Hugging Face Trainer
     keep_momentum: bool = False  # when the run goes back
+    patient: bool = False  # whether `stop_s` counts only time without progress, as it does unless the user sets it
 
     @property
     def syncer_gpus(self) -> int:

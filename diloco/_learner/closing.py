@@ -7,6 +7,7 @@ import sys
 import time
 from contextlib import ExitStack
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,18 +15,22 @@ from torch._C._distributed_c10d import AllgatherOptions
 
 from diloco._base.config import launched
 from diloco._base.errors import logger, with_code
+from diloco._base.patience import PAUSE_S, WHILE_PROGRESSING_S
 from diloco._base.rank_reports import report
 from diloco._learner import exit
+from diloco._learner.halting import halt_together
 from diloco._learner.late_load import LateLoads
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.goodput import describe
 from diloco._learner.parts.session import Session
+from diloco._learner.parts.transfers import Delivery, StalledError
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.keeper import Keeper
 from diloco._model.island import Island
 
 EXIT_FLUSH_S = 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
+_REST_S = 30.0  # for the small messages that follow a delivery without a time limit
 _AGREE_S = 0.5  # the ranks have at least this long to agree, however long delivering took
 
 
@@ -45,13 +50,18 @@ class Closing:
     def close(self, flush_s: float, finish: bool) -> None:
         if self._leave_within_s is not None:
             flush_s, finish = self._leave_within_s, True
-        checkpointer = None if self._session.closed else self.checkpointer
-        with exit.closing():
-            try:
-                self._close(flush_s, finish)
-            finally:
-                if checkpointer:
-                    checkpointer.close(save=not (self.keeper and self.keeper.is_alone))
+        with exit.closing(), ExitStack() as afterwards:  # It runs in reverse order.
+            if not self._session.closed:
+                report("closes", self._session)
+                afterwards.callback(report, "closed", self._session)
+                if self.keeper:
+                    afterwards.callback(self.keeper.close)
+                afterwards.callback(self._store_state)
+            self._close(flush_s, finish)
+
+    def _store_state(self) -> None:
+        if self.checkpointer:
+            self.checkpointer.close(save=not (self.keeper and self.keeper.is_alone))
 
     def close_as_asked(self, flush_s: float, finish: bool) -> None:
         """Closes the learner at the script's request, and tells the launcher whether the script has finished.
@@ -89,6 +99,16 @@ class Closing:
         self._session.native.ask_ranks_to_finish(within_s)
         return True
 
+    def halt_ranks(self) -> bool:
+        """Tries for a moment to halt all ranks between the same two optimizer steps."""
+        session, island = self._session, self._session.ranks.island
+        if island is None or session.closed:
+            return True
+        if island.split:  # It adopts through the script's process group, which may be in use.
+            return False
+        devices = {parameter.real.device for parameter in self._replica.parameters}
+        return halt_together(island, session.progress.steps, devices, lambda: not self.has_swapped_weights())
+
     def has_swapped_weights(self) -> bool:
         return not self._session.closed and bool(self._replica.weights.swapped())
 
@@ -106,29 +126,30 @@ class Closing:
     def _close(self, flush_s: float, finish: bool) -> None:
         context, session = self._context, self._session
         if session.closed:  # An earlier call may have been interrupted.
-            session.native.close(flush_s)
+            session.native.close(_REST_S if flush_s == WHILE_PROGRESSING_S else flush_s)
             session.write_log()
             return
         session.closed, start = True, time.perf_counter()
-        try:
-            session.readers.close()  # The last merges then store the last positions.
-            if finish:
-                self._finish(flush_s)
-                while session.readers.unsent_reports and session.native.stats()["state"] not in ("away", "connecting"):
-                    session.readers.unsent_reports.popitem()[1]()
-                flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
-                if self.keeper:  # After the goodbye the run may end, and the site would download what it has not kept.
-                    self.keeper.close()
-            if metrics := context.telemetry.metrics:
-                flush_s = max(min(_GOODBYE_S, flush_s), flush_s - metrics.close(flush_s))
-            if context.uploader:  # The exit checkpoint needs the other half of the time.
-                begun = time.perf_counter()
-                context.uploader.close(flush_s / 2)
-                flush_s -= min(flush_s / 2, time.perf_counter() - begun)
-            session.native.close(flush_s)
-        finally:
-            if self.keeper:
-                self.keeper.close()
+        session.readers.close()  # The last merges then store the last positions.
+        if finish:
+            self._finish(flush_s)
+            while session.readers.unsent_reports and not _is_away(session):
+                session.readers.unsent_reports.popitem()[1]()
+        stays, follows_progress = finish and self._leave_within_s is None, flush_s == WHILE_PROGRESSING_S
+        if finish:
+            flush_s = _REST_S if follows_progress else max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
+        # The weights come before the optimizer state if the syncer cannot replace them. At the end of the run they come
+        # before the goodbye too, after which the site would download what it has not kept.
+        tokens, budget = session.budget()
+        if self.keeper and (stays or 0 < budget <= tokens or _is_away(session)):
+            self.keeper.close()
+        if metrics := context.telemetry.metrics:
+            flush_s = max(min(_GOODBYE_S, flush_s), flush_s - metrics.close(flush_s))
+        if context.uploader:  # The exit checkpoint needs the other half of the time.
+            begun = time.perf_counter()
+            context.uploader.close(WHILE_PROGRESSING_S if follows_progress and stays else flush_s / 2)
+            flush_s -= min(flush_s / 2, time.perf_counter() - begun)
+        session.native.close(flush_s)
         context.timing.closed(start, self._waited_s)
         session.write_log()
         if os.getpid() == session.pid:
@@ -162,8 +183,13 @@ class Closing:
         """Sends the last steps, and returns whether all work of all ranks is merged."""
         session, stays = self._session, self._leave_within_s is None
         before = session.waited_s(session.native.stats())
-        with self._context.adopting():
-            delivered = self._context.deliver(within_s, stays)
+        watch = partial(_watch, session, Delivery(session, stays=stays), within_s == WHILE_PROGRESSING_S)
+        try:
+            with self._context.adopting():
+                delivered = self._context.deliver(within_s, stays, watch)
+        except StalledError as error:
+            session.warn("work-not-delivered", f"it gives up waiting for its last updates: {error}")
+            return False
         stats, island = session.native.stats(), session.ranks.island
         self._waited_s = session.waited_s(stats) - before
         if not delivered:
@@ -175,7 +201,21 @@ class Closing:
                 )
             return False
         merged = session.ranks.rank > 0 or (session.ever_adopted() and stats["tokens_outstanding"] == 0)
-        return _on_all_ranks(island, merged, max(_AGREE_S, deadline - time.monotonic())) if island else merged
+        left_s = PAUSE_S if within_s == WHILE_PROGRESSING_S else deadline - time.monotonic()
+        return _on_all_ranks(island, merged, max(_AGREE_S, left_s)) if island else merged
+
+
+def _watch(session: Session, delivery: Delivery, follows_progress: bool) -> None:
+    """Raises StalledError if the delivery should be given up."""
+    session.write_log()
+    if (why := delivery.stall()) and follows_progress:
+        raise StalledError(why)
+    if time.monotonic() > exit.deliver_by:
+        raise StalledError("the rest of the time after SIGTERM is needed to store its state")
+
+
+def _is_away(session: Session) -> bool:
+    return session.native.stats()["state"] in ("away", "connecting")
 
 
 def _log_summary(session: Session, stats: dict[str, Any], finish: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, cast
 
 import torch
@@ -74,7 +75,7 @@ class CollectiveSession(Session):
 
 
 class CollectiveContext(LearnerContext):
-    def deliver(self, within_s: float, stays: bool) -> bool:
+    def deliver(self, within_s: float, stays: bool, while_waiting: Callable[[], None]) -> bool:
         """Warns of unmerged steps and delivers nothing, because the other ranks would have to take part."""
         if stays and self.session.native.stats()["tokens_outstanding"] > 0:
             self.session.warn(

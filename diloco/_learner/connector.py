@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from diloco._base import config
 from diloco._base.arguments import address, path, seconds, text
 from diloco._learner.closing import EXIT_FLUSH_S
@@ -57,8 +59,10 @@ class Connector:
             device_buffer_bytes=own["device_buffer_bytes"],
         )
 
-    def native(self, island: Island | None, buffers: list[Buffer], fixed: dict[str, str]) -> _C.Learner:
-        """Its first anchors are the present values."""
+    def native(
+        self, island: Island | None, buffers: list[Buffer], fixed: dict[str, str], kept: Sequence[int] = ()
+    ) -> _C.Learner:
+        """Its first anchors are the present values, or the weights whose digests are `kept`."""
         texts, own = self._settings()
         if island and island.split:
             own["device_buffer_bytes"] = island.split.ring_bytes(own["device_buffer_bytes"])
@@ -80,5 +84,6 @@ class Connector:
             launched=self._launched,
             has_optimizer=self._has_optimizer,
             may_seed=self._options.join_timeout_s == LearnerOptions.join_timeout_s,
+            kept=list(kept),
             **own,
         )

@@ -4,6 +4,7 @@ Python takes itself apart. A forked child closes nothing: the threads are its pa
 from __future__ import annotations
 
 import atexit
+import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,6 +22,7 @@ class OpenLearner(Protocol):
     def close_at_exit(self) -> None: ...
     def after_fork(self) -> None: ...
     def ask_ranks_to_finish(self, within_s: float) -> bool: ...
+    def halt_ranks(self) -> bool: ...
     def has_swapped_weights(self) -> bool: ...
     def leave(self, within_s: float) -> None: ...
 
@@ -28,6 +30,7 @@ class OpenLearner(Protocol):
 after_step: Callable[[], None] | None = None  # called by learners at the end of a step
 after_close: Callable[[], None] | None = None  # and when they have closed
 after_open: Callable[[], None] | None = None  # and when they are made
+deliver_by = math.inf  # After SIGTERM, a delivery that was under way leaves the rest of the time to the stored state.
 
 _learners: WeakSet[OpenLearner] = WeakSet()
 _syncers: WeakSet[Stoppable] = WeakSet()
@@ -81,6 +84,11 @@ def any_has_swapped_weights() -> bool:
 def ask_islands_to_finish(within_s: float) -> int:
     """Asks each island to close at one of its next steps, and returns how many will."""
     return sum(learner.ask_ranks_to_finish(within_s) for learner in list(_learners))
+
+
+def halt_islands() -> bool:
+    """Returns whether the ranks of all islands have halted after the same step, and must now close."""
+    return all(learner.halt_ranks() for learner in list(_learners))
 
 
 def close_learners(flush_s: Callable[[], float]) -> None:

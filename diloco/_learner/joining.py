@@ -8,15 +8,19 @@ from functools import partial
 from diloco._base import config
 from diloco._base.arguments import seconds
 from diloco._base.errors import code_of, logger
+from diloco._base.patience import RECOVERY_S, Default
 from diloco._learner.connector import Connector
 from diloco._learner.constants import Constants
 from diloco._learner.options import LearnerOptions, Selection
+from diloco._learner.own_copy import OwnCopy
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.parts.timing import Timing
+from diloco._learner.parts.transfers import Traffic
 from diloco._learner.recovery.donor import Donor
+from diloco._learner.recovery.load import wait_for_weights
 from diloco._learner.rejoining import rejoin
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
@@ -24,6 +28,8 @@ from diloco._learner.stand_ins import stand_in
 from diloco._learner.starting_over import tokens_before_restart
 from diloco._model.values.digests import digests
 from diloco._model.values.untrained import Untrained
+
+_AT_ONCE_S = 1.0  # A longer wait is shown, and leaves the cores to others.
 
 
 def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) -> Runtime:
@@ -52,17 +58,25 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     session = Session(Ranks(island), syncer, keys)
     fixed = digests(untrained.frozen + constants.computed(), untrained.masks, session.ranks.gather)
     replica = Replica(session, model, parameters, untrained)
-    session.open(connector.native(island, untrained.buffers, fixed))
+    waits_for_all = config.launched() and isinstance(join_timeout_s, Default)
+    names = [one.name for one in parameters] + [one.name for one in untrained.buffers]
+    copy = OwnCopy(session, names) if waits_for_all else None
+    session.open(connector.native(island, untrained.buffers, fixed, copy.digests if copy else ()))
     context = LearnerContext(session, replica, timing)
     donor = Donor(session.native, replica.state, island)
     runtime = Runtime(context, donor, constants, connector.ring)
     try:
+        if copy and copy.digests:
+            copy.write_anchors()
         with context.adopting():
             has_weights = _wait_for_weights(
                 context, join_timeout_s, may_evaluate=not has_optimizer and not config.launched()
             )
+        if copy and copy.digests:
+            replica.weights.take_global()
         if island:
             island.joined()
+        runtime.may_lack_weights = config.launched() and not waits_for_all
         runtime.tokens_to_repeat = session.progress.trained_before = tokens_before_restart(session)
         constants.joined(session, replica.buffers, context.uploader, fixed, has_weights=has_weights)
         runtime.loads.accept()
@@ -79,7 +93,7 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate
     session, replica = context.session, context.replica
     start = time.perf_counter()
     try:
-        joined = session.native.join(timeout_s, session.write_log)
+        joined = _join_in_time(context, timeout_s, may_seed=may_evaluate)
     finally:
         context.timing.joined(start)
         session.write_log()
@@ -106,3 +120,19 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate
             "keeps its own until a step adopts them. To evaluate the run's weights, raise join_timeout_s",
         )
     return joined
+
+
+def _join_in_time(context: LearnerContext, timeout_s: float, *, may_seed: bool) -> bool:
+    """Returns whether the learner has the global weights. Only a limit that the user has set always holds."""
+    session = context.session
+    is_default, uploads = isinstance(timeout_s, Default), Traffic(session, "bytes_out")
+    must_wait = is_default and config.launched()
+    joined = session.native.join(_AT_ONCE_S if must_wait else timeout_s, session.write_log)
+
+    def is_seeding() -> bool:
+        return not joined and uploads.moved(session.native.stats()) > 0
+
+    if not (must_wait or (is_default and may_seed and session.ranks.of_leader(is_seeding))):
+        return joined
+    wait_for_weights(context, RECOVERY_S)
+    return session.ranks.of_leader(session.ever_adopted)

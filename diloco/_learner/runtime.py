@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from diloco._base.config import launched
 from diloco._base.errors import logger, name_list
 from diloco._base.light import light
+from diloco._base.patience import RECOVERY_S
 from diloco._base.rank_reports import report
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner import exit
@@ -25,7 +26,7 @@ from diloco._learner.parts.context import LearnerContext
 from diloco._learner.placement import Placement, RingOptions
 from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.keeper import Keeper
-from diloco._learner.recovery.load import Replay, load
+from diloco._learner.recovery.load import Replay, load, wait_for_weights
 from diloco._learner.recovery.positions import continue_loaders
 from diloco._learner.recovery.recover import check_serialisable, recover
 from diloco._learner.recovery.save import account_of_rank, save, save_together
@@ -73,6 +74,7 @@ class Runtime:
     Attributes:
         completed_sync: Whether the last step has completed the adoption of as many fragments as there are. Checks
             that walk over the whole model run only then.
+        may_lack_weights: Whether it is a launched learner whose script has limited the wait for the weights.
         tokens_to_repeat: The tokens of earlier incarnations, until the script shows that it knows where it was.
     """
 
@@ -89,7 +91,7 @@ class Runtime:
         self.closing = Closing(context, self.loads)
         if donor and (run := of_this_learner()) and run.is_of_a_joined_site:
             self.closing.keeper = Keeper(session, replica, donor, run)
-        self.completed_sync = False
+        self.completed_sync = self.may_lack_weights = False
         self.tokens_to_repeat = 0
         self._script, self._constants = Script(session, replica.state), constants
         self._placement = Placement(session, replica, ring)
@@ -167,8 +169,22 @@ class Runtime:
         refuse_claimed(tensors)
         report("trains", session)
         if session.syncer and not session.closed:
+            if self.may_lack_weights:
+                self._complete_weights()
             self._traits = Traits(tensors, self.replica.state.optimizer)
             leave_template(session, self.replica, self.context.uploader)
+
+    def _complete_weights(self) -> None:
+        """Waits for the run's weights if the first step has come before them, and then drops that step's update."""
+        session = self.session
+        if session.ranks.of_leader(session.ever_adopted):
+            return
+        with self.context.adopting():
+            wait_for_weights(self.context, RECOVERY_S)
+        self.replica.weights.take_global()
+        self.loads.accept()
+        text = "its first step came before the global weights, so that update is dropped. Leave out join_timeout_s"
+        session.warn("work-dropped", text)
 
     def _report_step(self) -> None:
         """Tells the syncer and the loaders of the step. Steps that are replayed from a checkpoint have no data."""

@@ -21,9 +21,13 @@ _OF_THE_SYNCER = (
 _OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s")
 
 
+def _is_given(context: typer.Context, name: str) -> bool:
+    return bool((source := context.get_parameter_source(name)) and source.name == "COMMANDLINE")
+
+
 def _refuse(context: typer.Context, names: tuple[str, ...], why: str) -> None:
     for name in names:
-        if (source := context.get_parameter_source(name)) and source.name == "COMMANDLINE":
+        if _is_given(context, name):
             raise CommandError(f"--{name.replace('_', '-')} has no effect {why}")
 
 
@@ -84,7 +88,14 @@ def launch(
         ),
     ] = None,
     stop_s: Annotated[
-        float, typer.Option(min=1, max=86400, metavar="S", help="How long learners may take to deliver and leave.")
+        float,
+        typer.Option(
+            min=1,
+            max=86400,
+            metavar="S",
+            help="How long learners may take to deliver and leave. Unless you set it or SIGTERM stops the launch, only "
+            "time without progress counts.",
+        ),
     ] = 60.0,
     module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m.")] = False,
     trainer: Annotated[
@@ -279,6 +290,7 @@ def launch(
         gpus=gpus,
         max_restarts=max_restarts,
         stop_s=stop_s,
+        patient=not _is_given(context, "stop_s"),
         settings=checked_settings(setting or [], preset, max_tokens),
         config=config,
         merge_device=checked_device(merge_device, on_cluster),

@@ -9,7 +9,9 @@ from typing import Annotated
 import typer
 
 from diloco._base.display.command import CommandError, exits
+from diloco._base.errors import coded
 from diloco._checkpoint.run_directory import RunDirectory
+from diloco._launcher.core.ranks import CUT_SHORT
 from diloco._launcher.core.view import view_of
 from diloco._launcher.state.presence import ask_to_stop, await_result
 from diloco.cli import target
@@ -65,4 +67,6 @@ def stop(out: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The --ou
         print(how_to_load)
     if sites := result["sites_without_model"]:
         print(f"These sites have not confirmed that they got it: {', '.join(sites)}.")
+    if result.get("cut_short"):
+        raise CommandError(coded("stop-cut-short", f"a learner {CUT_SHORT}; the launch's output names it"), 1)
     return 0

@@ -239,6 +239,7 @@ struct LearnerCoreOptions {
   Digest own_weights = 0;            // as in HELLO
   Source source = Source::kBare;     // likewise
   std::string timeline;              // likewise
+  std::vector<Digest> kept;          // by fragment, of the images that its first anchors are; empty if they are its own
   bool gives_state = false;          // the shell answers ObjectAsked
   std::optional<IslandOptions> island;
   std::function<std::uint64_t()> random;  // jitter of the back-off

@@ -85,7 +85,8 @@ LearnerCoreOptions Learner::Impl::core_options() {
   result.give_up_after_s = options.give_up_after_s;
   result.staging_bytes = options.staging_bytes;
   result.prepares = mover.device() != nullptr;
-  result.own_weights = mover.digest_of_anchors();
+  result.kept = options.kept;
+  if (options.kept.empty()) result.own_weights = mover.digest_of_anchors();
   result.gives_state = options.gives_state;
   result.random = [this] { return random(); };
   result.read_anchor = read_anchor();
@@ -322,6 +323,8 @@ void Learner::read_anchor(std::uint32_t tensor, float* out) const {
   if (impl_->splits() || (device && device->has_kernels())) impl_->check_process("reading the global weights");
   impl_->mover.copy_anchor(tensor, out);
 }
+
+void Learner::write_anchor(std::uint32_t tensor, std::span<const float> values) { impl_->mover.write_anchor(tensor, values); }
 
 std::vector<std::uint32_t> Learner::beyond_run() const {
   impl_->check_process("beyond_run()");

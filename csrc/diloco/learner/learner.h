@@ -41,6 +41,7 @@ struct LearnerOptions {
   std::string learner_id;            // "" = random, with a notice
   std::string run_id;
   std::string timeline;              // as in HELLO
+  std::vector<Digest> kept;          // as in LearnerCoreOptions; write_anchor() must bring those weights before join()
   Source source = Source::kBare;     // likewise
   KeyFiles keys;                     // none: the connection is neither encrypted nor authenticated
   std::map<std::string, std::string> settings;  // insisted on
@@ -148,6 +149,8 @@ class Learner {
   // The tensor (index in the store's layout) as last received from the syncer, or as it was at construction. f32,
   // logical order, numel values. Any thread.
   void read_anchor(std::uint32_t tensor, float* out) const;
+  // Ignores values of another size, with which the syncer refuses the learner anyway. Not for shared anchors.
+  void write_anchor(std::uint32_t tensor, std::span<const float> values);
   // Tensors (index in the store's layout) that were added and the run does not have: this learner trains them alone.
   std::vector<std::uint32_t> beyond_run() const;
   // It grows when the anchors change, and is the same on all ranks of an island. Any thread.

@@ -159,6 +159,11 @@ void Mover::copy_anchor(std::uint32_t tensor, float* out) {
   std::copy_n(anchor.values, anchor.numel, out);
 }
 
+void Mover::write_anchor(std::uint32_t tensor, std::span<const float> values) {
+  const auto lock = lock_anchors();
+  if (const Anchor& anchor = anchor_of_.at(tensor); anchor.numel == values.size()) std::ranges::copy(values, anchor.values);
+}
+
 void Mover::copy_displacement(const TensorRows& slice, float* out) {
   store_->read(slice, out);
   const auto lock = lock_anchors();

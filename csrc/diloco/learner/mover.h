@@ -50,6 +50,7 @@ class Mover {
 
   // One tensor's anchor, dense; of shared anchors with the rows of all ranks. Any thread.
   void copy_anchor(std::uint32_t tensor, float* out);
+  void write_anchor(std::uint32_t tensor, std::span<const float> values);
   // anchor - local in the precision of the tensor, dense. Training thread.
   void copy_displacement(const TensorRows& slice, float* out);
 

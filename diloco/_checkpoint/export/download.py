@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -11,6 +12,8 @@ from functools import partial
 from typing import NamedTuple
 
 from diloco._base import shard_status
+from diloco._base.display.waiting import WaitLine
+from diloco._base.errors import log_warning
 from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
 from diloco._base.safetensors import DTYPES
@@ -66,8 +69,11 @@ class Download:
         """Fills the sink, and ends the connections. The first error stops all shards."""
         shards = self._shards
         running = {started(partial(shard.fill, sink)) for shard in shards}
+        line = WaitLine("the download of the weights", lambda text: log_warning("long-wait", "%s", text))
+        total = sum(math.prod(spec.shape) * spec.number_bytes for spec in sink.specs.values())
         try:
             while running:
+                line.show(sum(one.reused + one.fetched for one in shards), total)
                 done, running = wait(running, _FLUSH_EVERY_S, FIRST_EXCEPTION)
                 for call in done:
                     call.result()

@@ -9,7 +9,7 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,26 +23,26 @@ _LONGEST_PAUSE_S, _SLICE_S = 120.0, 0.2
 
 
 def upload(client: Client, file: Path, while_waiting: Callable[[], None] = lambda: None) -> None:
-    """Sends what the syncer lacks of a file, and only watches while another learner sends the same.
-
-    One piece is under way at a time, which leaves most of a long link to the rounds.
-    """
+    """Sends what the syncer lacks of a file, and only watches while another learner sends the same."""
     with file.open("rb") as source:
         request = Request(f"files/{file.name}", size=file.stat().st_size, stamp=light.file_stamp(file))
         if not os.path.samestat(os.fstat(source.fileno()), file.stat()):
             raise ConnectionError(f"another learner has replaced {file}")
-        pause_s = _PAUSE_S
-        while (reply := client.write(request)).size < request.size:
-            piece = b""
+
+        def pieces(start: int) -> Iterator[Request]:
+            for offset in range(start, request.size, light.WRITTEN_PIECE_BYTES):
+                yield request._replace(offset=offset, data=os.pread(source.fileno(), light.WRITTEN_PIECE_BYTES, offset))
+
+        pause_s, reply = _PAUSE_S, client.write(request)
+        while reply.size < request.size:
             if reply.outcome is light.Outcome.DONE:
-                piece = os.pread(source.fileno(), light.WRITTEN_PIECE_BYTES, reply.size)
-            else:
-                if request.data:  # The other learner's pieces take longer than the pause.
-                    pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-                for _ in range(round(pause_s / _SLICE_S)):
-                    while_waiting()
-                    time.sleep(_SLICE_S)
-            request = request._replace(offset=reply.size, data=piece)
+                reply = client.write_all(pieces(reply.size))
+                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)  # Another learner's pieces take longer than the pause.
+                continue
+            for _ in range(round(pause_s / _SLICE_S)):
+                while_waiting()
+                time.sleep(_SLICE_S)
+            reply = client.write(request._replace(offset=reply.size))
 
 
 class Uploader:

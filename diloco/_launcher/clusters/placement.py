@@ -44,6 +44,12 @@ class Placement:
     interface: str = ""  # to listen on, in place of the one that follows from `host` and `keys`
     shard_hosts: dict[int, ShardHost] = field(default_factory=dict)
     allow_list: Path | None = None  # in place of the one in `keys`
+    terminate: Callable[[str], bool] = lambda _: False  # It returns whether the cluster has sent that learner SIGTERM.
+
+    @property
+    def on_cluster(self) -> bool:
+        """Whether a scheduler may end the launch, and then kills what has not ended in time."""
+        return self.signals_all or self.in_pod
 
     @property
     def bind(self) -> str:
@@ -80,10 +86,12 @@ def variables_of_learner(
     return variables
 
 
-def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False) -> list[str]:
+def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False, patient: bool = False) -> list[str]:
     own = [f"--hang-s={options.hang_s}", f"--stop-s={options.stop_s}", *(["--in-pod"] if in_pod else [])]
     if options.join:
         own += ["--joined", f"--proxy={options.proxy}", f"--alone-s={options.alone_s if in_pod else 0}"]
+    if patient:
+        own.append("--patient")
     if options.nodes > 1:
         own.append("--nodes")
     if options.trainer:

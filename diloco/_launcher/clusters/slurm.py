@@ -176,7 +176,15 @@ def placement(options: LaunchOptions) -> Placement:
     }
     host, ports = dialled_as(_address_of(here)), [port for _, port in endpoints(options.listen)]
     return Placement(
-        seats, host, options.keys, ports, signals_all=True, cores=cores, preempted=_preempted, shard_hosts=elsewhere
+        seats,
+        host,
+        options.keys,
+        ports,
+        signals_all=True,
+        cores=cores,
+        preempted=_preempted,
+        shard_hosts=elsewhere,
+        terminate=_terminate,
     )
 
 
@@ -195,6 +203,16 @@ def _preempted() -> bool:
     """Whether the job is being preempted. During the GraceTime, Slurm signals only the learners' steps."""
     with suppress(CommandError):
         return bool(re.search(r"\bPreemptTime=\d", _ask("scontrol", "show", "job", os.environ["SLURM_JOB_ID"])))
+    return False
+
+
+def _terminate(learner: str) -> bool:
+    """Sends SIGTERM to a learner's step. If srun itself got that signal, it would kill the ranks at once."""
+    with suppress(CommandError):
+        steps = _ask("squeue", "--steps", "-h", "-j", os.environ["SLURM_JOB_ID"], "-o", "%i %j").splitlines()
+        for step in (line.split()[0] for line in steps if line.endswith(f" {learner}")):
+            _ask("scancel", "--signal=TERM", step)
+            return True
     return False
 
 

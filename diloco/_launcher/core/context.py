@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import signal
 from collections.abc import Hashable
 
 from diloco._launcher.core.events import Action, Observation, Say
@@ -59,6 +60,11 @@ class Context:
     def full_answer(self) -> View | None:
         """The answer of this moment, if it comes from all shards."""
         return self.answer if self.answer and not self.answer.silent else None
+
+    @property
+    def has_deadline(self) -> bool:
+        """Whether a stop must end in time, because the user has set --stop-s or SIGTERM has announced a kill."""
+        return not self.options.patient or signal.SIGTERM in self.seen.signals
 
     def timer(self) -> Timer:
         return Timer(lambda: self.now)

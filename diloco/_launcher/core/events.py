@@ -12,6 +12,7 @@ from diloco._launcher.core.view import Steps, View
 
 FETCH = "fetch"  # the process that downloads the model at a joined site
 LEFT = "left"  # what a site confirms when it does not wait for the final model
+STORING = "storing"  # what it confirms while its learners store their state, after which it fetches that model
 
 
 class Outcome(enum.StrEnum):
@@ -136,6 +137,13 @@ class ModelFromCopy:
 
 
 @dataclass(frozen=True)
+class LeaveWithCopy:
+    """A joined site stops alone, and writes the model from its copy. That fails if the copy has fewer outer steps."""
+
+    outer_steps: int
+
+
+@dataclass(frozen=True)
 class WriteFolder:
     """Make the framework's folder from model.safetensors."""
 
@@ -167,7 +175,7 @@ class Exit:
 
 
 _OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget
-_OfModel = WriteModel | ModelFromCopy | WriteFolder
+_OfModel = WriteModel | ModelFromCopy | LeaveWithCopy | WriteFolder
 Action = _OfState | _OfModel | Open | Begin | Start | Terminate | Kill | Command | Cancel | Say | Exit
 
 
@@ -198,6 +206,7 @@ class Observation(NamedTuple):
     snapshot_age_s: float = 0.0  # of the newest one, while the launch is starting
     uploaded: int = 0  # bytes so far of an export template that has not arrived completely
     new_model: object = None  # It identifies model.safetensors, if this launch has written that.
+    activity: Mapping[str, float] = {}  # By learner, it changes while its processes compute, transfer or write.
 
     def succeeded(self, action: Action) -> bool:
         return action in self.results and self.results[action].outcome is Outcome.FINISHED

@@ -5,6 +5,7 @@ from __future__ import annotations
 from diloco._base.errors import counted
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
+from diloco._launcher.core.departure import Departure
 from diloco._launcher.core.events import Begin, Command, Forget, Open, Say
 from diloco._launcher.core.guests import Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
@@ -29,7 +30,7 @@ class FirstSite:
         self._opening, self._snapshots = Opening(context), SnapshotSchedule(context)
         self._begun = self._started = False
         self._since_open, self._held, self._unheard = context.timer(), context.timer(), context.timer()
-        self._others_leave, self._last_rounds, self._away_at_end = context.timer(), context.timer(), context.timer()
+        self._others_leave, self._last_rounds, self._away_at_end = Departure(context), context.timer(), context.timer()
         self._rounds_at_end: int | None = None
 
     @property
@@ -170,8 +171,7 @@ class FirstSite:
             view = context.full_answer
             may_return = not (view and view.has_weights) and self._guests.may_train()
             present = not view or bool(view.connected) or may_return
-            self._others_leave.start()
-            return self._others_leave.elapsed_s < limit_s and present
+            return self._others_leave.is_awaited(context.view.connected, limit_s) and present
         ends_with_scripts = self._learners.processes and not context.view.budget
         if ends_with_scripts and context.full_answer and not self._guests.may_train():
             return False

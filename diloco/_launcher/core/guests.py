@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from diloco._base.display import units
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import LEFT
+from diloco._launcher.core.events import LEFT, STORING
 from diloco._launcher.core.view import Steps, site_of
 
 _QUIET_S = 12.0  # a site's launcher asks for the status more often than this
@@ -70,6 +70,8 @@ class Guests:
     def await_sites(self, model: Steps) -> bool:
         """Whether to wait for sites without the model: those that still ask, and for a while those cut off."""
         context, view = self._context, self._context.view
+        if any(view.confirmed.get(site) == STORING and ago_s < _QUIET_S for site, ago_s in view.asked_s.items()):
+            self._serving.stop()
         self._serving.start()
         waited_s, limit_s = self._serving.elapsed_s, context.late_s + view.size / _SLOWEST_BYTES_PER_S
         awaited = []

@@ -15,7 +15,7 @@ class HangJudge:
     def __init__(self, name: str, hang_s: float, stop_s: float, view: View) -> None:
         self._name, self._hang_s, self._stop_s = name, hang_s, stop_s
         self._earlier = {member.incarnation for member in view.members.values()}
-        self._step, self._step_s = 0, 0.0
+        self._step, self.step_s = 0, 0.0
         self._stepped_at = self._busy_at = self._first_step_at = 0.0
         self._spent_at: float | None = None
         self._saw_the_end = False
@@ -41,7 +41,7 @@ class HangJudge:
             most_silent_s = min(most_silent_s, self._spent_at + BUSY_FACTOR * self._stop_s - self._stepped_at)
         elif self._step == 0:  # it may be receiving weights or optimizer state over a slow link
             most_idle_s = most_silent_s
-        if silent_s < _SLOW_STEPS * self._step_s:
+        if silent_s < _SLOW_STEPS * self.step_s:
             return ""
         if idle_s > most_idle_s:
             return f"it has made no step, and has neither computed nor used a disk, for {units.duration(idle_s)}"
@@ -58,7 +58,7 @@ class HangJudge:
             self._first_step_at = now
         elif member.step > self._step:
             self.trained_s = now - self._first_step_at
-        stepped, self._step, self._step_s = member.step != self._step, member.step, member.step_s or self._step_s
+        stepped, self._step, self.step_s = member.step != self._step, member.step, member.step_s or self.step_s
         self._saw_the_end = self._saw_the_end or member.delivered or (stepped and self.spent)
         return stepped or (view.lockstep and member.connected and not self.spent and _is_held(member, view))
 

@@ -3,10 +3,25 @@
 from __future__ import annotations
 
 from diloco._base.display import units
+from diloco._base.patience import PACES
 from diloco._launcher.core.contact import TAKE_OVER, Contact, reason
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import FETCH, LEFT, Begin, Command, ModelFromCopy, Outcome, Say, Silence, StepDown
+from diloco._launcher.core.departure import Departure
+from diloco._launcher.core.events import (
+    FETCH,
+    LEFT,
+    STORING,
+    Begin,
+    Command,
+    LeaveWithCopy,
+    ModelFromCopy,
+    Outcome,
+    Say,
+    Silence,
+    StepDown,
+)
 from diloco._launcher.core.learners import Learners
+from diloco._launcher.core.opening import START_S
 from diloco._launcher.core.process import Process, State
 from diloco._launcher.core.view import View, lacking
 
@@ -27,11 +42,14 @@ class JoinedSite:
         self._run_trained = False  # whether it has had a model, which a restarted syncer may have lost
         self._has_stepped_down = False
         self._away, self._no_holder, self._obstructed = context.timer(), context.timer(), context.timer()
-        self._pods_leave, self._confirming = context.timer(), context.timer()
+        self._pods_leave, self._confirming = Departure(context), context.timer()
         self._others_finish, self._no_end = context.timer(), context.timer()
         self._fetch, self._fetch_errors = Process(FETCH, context), 0
         self._fetched_at = View()  # the answer with which the last fetch began
         self._final_label = self._confirmed = ""
+        self._adopted: dict[str, int] = {}  # by timeline, the most outer steps that a learner of this launch has had
+        self._from_copy: LeaveWithCopy | None = None
+        self._writes_from_copy = False
 
     @property
     def is_current(self) -> bool:
@@ -72,7 +90,12 @@ class JoinedSite:
     def observe(self, phase: Phase) -> None:
         context, view = self._context, self._context.full_answer
         self._follow_contact(phase)
-        members = filter(None, map(self._learners.member, self._options.names))
+        members = list(filter(None, map(self._learners.member, self._options.names)))
+        if self._learners.running and (adopted := max((one.outer_steps for one in members), default=0)):
+            self._adopted[context.view.timeline] = max(adopted, self._adopted.get(context.view.timeline, 0))
+        if self._from_copy and self._from_copy in context.seen.results:
+            self._writes_from_copy = False
+            self._fetch.state = State.DONE if context.seen.succeeded(self._from_copy) else State.STOPPED
         self.merged = self.merged or (self._begun and any(member.merged for member in members))
         self.trained = self.trained or self.merged
         self._run_trained |= any(context.view.steps.values())
@@ -95,10 +118,16 @@ class JoinedSite:
             context.stop("the first site stops the run")
         elif view.final and self._learners.training:
             context.stop("the run is over")
-        if view.final:  # the scripts may go on for longer than the syncer stays
+        # The scripts may go on for longer than the syncer stays. After a stop, their state gets the disk first.
+        if view.final and not self._stores_state(view):
             self._advance_fetch(view)
         if view.confirmed.get(self._options.site, "") != (label := self._confirmation(phase)):
             context.do(Command("confirm", label))
+
+    def _stores_state(self, view: View) -> bool:
+        learners = self._learners
+        running = (name for name, one in learners.processes.items() if one.running and name not in learners.finished)
+        return view.stopping and any(one and one.delivered for one in map(learners.member, running))
 
     def _compare_with_copy(self, view: View) -> None:
         """Warns if the syncer lacks more versions than a crash can cost, as when it comes from a backup."""
@@ -125,6 +154,8 @@ class JoinedSite:
         """Returns what the first site should know. It keeps waiting for a site whose learners have failed."""
         if self._has_final:
             return self._fetched_at.label
+        if self._context.view.final and self._stores_state(self._context.view):
+            return STORING
         return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ""
 
     def _follow_contact(self, phase: Phase) -> None:
@@ -150,6 +181,9 @@ class JoinedSite:
                 context.stop("this site has lost the run")
 
     def _patience_s(self, phase: Phase) -> float:
+        context = self._context
+        if phase is Phase.STARTING and context.seen.kept and not (context.has_deadline or context.stopping):
+            return START_S  # The first site of a run that continues may still be reading its weights.
         if phase is Phase.STARTING or self._leaves_alone:
             return self._options.stop_s
         return self._options.alone_s if phase is Phase.TRAINING else self._context.late_s
@@ -178,7 +212,8 @@ class JoinedSite:
         over = bool(view and (view.spent or view.final or view.stopping))
         obstacle = self._obstacle(view) if view and not (context.in_pod or over) else ""
         if not view or obstacle:
-            text = f"Waiting up to {units.duration(options.stop_s)} for the syncer at {options.join}."
+            limit_s = options.stop_s if obstacle else self._patience_s(Phase.STARTING)
+            text = f"Waiting up to {units.duration(limit_s)} for the syncer at {options.join}."
             context.say_once("first answer", text)
             if obstacle:
                 self._obstructed.start()
@@ -214,8 +249,7 @@ class JoinedSite:
             return self._learners.training
         if context.seen.signals or self._lost or context.view.final:
             return False
-        self._pods_leave.run_while(context.stopping)
-        if self._pods_leave.elapsed_s > self._options.stop_s:
+        if context.stopping and not self._pods_leave.is_awaited(names, self._options.stop_s):
             return False
         return not (context.spent or context.stopping) or any(map(self._learners.is_connected, names))
 
@@ -230,13 +264,16 @@ class JoinedSite:
         if (ends := view.spent or view.stopping) or ends_soon:
             context.say_once("others", "Waiting for the other sites to finish. Ctrl-C fetches the model as it is now.")
         may_end = context.spent or self._told_to_stop or not (view.budget or view.connected or context.failures)
-        limit_s = context.late_s if ends_soon else self._options.stop_s if may_end else 0
+        last_steps_s = PACES * max((one.step_s + one.upload_s for one in view.members.values()), default=0.0)
+        limit_s = context.late_s + last_steps_s if ends_soon else self._options.stop_s if may_end else 0
         timer = self._others_finish if ends_soon else self._no_end
         timer.run_while(bool(context.full_answer) and not ends)
         return Phase.FINALISING if timer.elapsed_s < limit_s else Phase.SAVING
 
     def save(self) -> Phase:
         view = self._context.full_answer
+        if self._writes_from_copy:
+            return Phase.SAVING
         if self._lost or (view and not self._can_fetch) or self.is_current or not self._took_part:
             return Phase.SERVING
         if view:
@@ -256,7 +293,7 @@ class JoinedSite:
 
     def close(self, at_once: bool) -> Phase:
         self._fetch.kill()
-        if self._fetch.running or self._learners.running:
+        if self._fetch.running or self._writes_from_copy or self._learners.running:
             return Phase.CLOSING
         if self._wants_model:
             text = f"the model was not fetched, so {self._options.model} may lack the last rounds"
@@ -267,9 +304,17 @@ class JoinedSite:
 
     def _advance_fetch(self, view: View) -> None:
         fetch = self._fetch
+        if self._writes_from_copy:
+            return
         if fetch.running or not self._can_fetch:
             if view.final and not self._is_outdated:
                 self._fetched_at = view  # the weights have not changed since
+            return
+        goes_on = not (view.final or view.spent or view.stopping)
+        if self._leaves_alone and goes_on and view.timeline in self._adopted and not (self._from_copy or fetch.active):
+            self._from_copy, self._writes_from_copy = LeaveWithCopy(self._adopted[view.timeline]), True
+            self._fetched_at = View(timeline=view.timeline)  # It has not the label of any final weights.
+            self._context.do(self._from_copy)
             return
         self._context.say_once(FETCH, "Fetching the model from the syncer.")
         self._fetched_at = view

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from diloco._base.patience import Patience
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Command, Outcome, Say
 from diloco._launcher.core.process import IN_A_ROW, Process, State
+from diloco._launcher.core.ranks import CUT_SHORT
 from diloco._launcher.core.view import Member
 
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
@@ -30,6 +32,7 @@ class Learners:
         self._given: set[str] = set()  # the learners whose process may have been sent trained weights
         self._repeats: Counter[str] = Counter()
         self._stopping = context.timer()
+        self._patience: dict[str, Patience] = {}  # by learner that is sent home
 
     def member(self, name: str) -> Member | None:
         """Returns what the syncer knows of the learner's present process."""
@@ -122,22 +125,38 @@ class Learners:
     def send_home(self, *, by_user: bool, reachable: bool) -> None:
         """Drains, terminates and at last kills the learners. Only a user ends a script that has finished training."""
         context = self._context
-        self._stopping.start()
-        overdue_s = self._stopping.elapsed_s - context.options.stop_s
+        self._stopping.run_while(context.has_deadline)
         for name, process in self.processes.items():
             finished = name in self.finished
             if not process.running or (finished and not by_user):
                 continue
-            if process.since_terminated.elapsed_s > grace.WHEN_OVERDUE_S and overdue_s > 0:
+            is_overdue = self._is_overdue(name)
+            if process.since_terminated.elapsed_s > grace.WHEN_OVERDUE_S and is_overdue:
+                if process.progress and not finished:
+                    context.say_once((name, "killed"), f"Warning: {name} {CUT_SHORT}.", "stop-cut-short")
                 process.kill()
-            elif overdue_s > 0 or not (finished or (reachable and process.progress)):
+            elif is_overdue or not (finished or (reachable and process.progress and self._can_finish_step(name))):
                 process.terminate()
             else:
                 self.drain([name])
 
+    def _is_overdue(self, name: str) -> bool:
+        context, member = self._context, self.member(name)
+        if context.has_deadline:
+            return self._stopping.elapsed_s > context.options.stop_s
+        patience = self._patience.setdefault(name, Patience(context.options.stop_s))
+        progress = member and (member.step, member.delivered), context.seen.activity.get(name)
+        return not patience.lasts(context.now, progress, member.step_s if member else 0.0)
+
+    def _can_finish_step(self, name: str) -> bool:
+        """Whether a step fits into the deadline. Otherwise the time is better spent on storing the earlier ones."""
+        context, member = self._context, self.member(name)
+        return not (context.has_deadline and member and member.step_s > context.options.stop_s)
+
     def hold_back(self) -> None:
         """Suspends send_home(). This time does not count towards --stop-s."""
         self._stopping.pause()
+        self._patience.clear()
 
     def kill(self) -> None:
         for process in self.processes.values():

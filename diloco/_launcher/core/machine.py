@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 
+from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import Action, Exit, Observation, Outcome, Say
 from diloco._launcher.core.export import FolderExport
@@ -30,6 +31,11 @@ class Machine:
     @property
     def failures(self) -> list[Say]:
         return list(self._context.failures)
+
+    @property
+    def drain_s(self) -> float:
+        """The time limit that a drained learner gets for its uploads."""
+        return self._context.options.stop_s if self._context.has_deadline else WHILE_PROGRESSING_S
 
     def handle(self, seen: Observation, now: float) -> list[Action]:
         if self._folder.delays_stop(seen):

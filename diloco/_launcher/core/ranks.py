@@ -6,23 +6,35 @@ import signal
 
 from diloco._launcher.core.events import Outcome
 
+CUT_SHORT = "was ended before it had closed, so its last steps and its optimizer state may be lost"
+
 
 class Ranks:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = False
-        self._signalled = False
+        self.signalled = self._is_stopped = False
         self._learners: dict[tuple[int, int], str] = {}  # the last word, by process and object
+        self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
+        self._closing: set[tuple[int, int]] = set()
 
     def take(self, who: int, word: str, detail: int) -> None:
         """Records a report. `who` is a rank for "ended", and otherwise a process."""
-        if word == "signalled":
-            self._signalled = True
+        if word == "trains":
+            self._unclosed.add((who, detail))
+        if word == "closes":
+            self._closing.add((who, detail))
+        elif word == "closed":
+            self._closing.discard((who, detail))
+            self._unclosed.discard((who, detail))
+        elif word == "signalled":
+            self._is_stopped = self._is_stopped or not self.first_failure
+            self.signalled = True
         elif word == "ended":
             self.first_failure = self.first_failure or ((who, detail) if detail else None)
         elif word == "spent":
             self.saw_the_budget = True
-        elif not (self._signalled or self.first_failure):  # after those, a script closes its learner because it must
+        elif not (self.signalled or self.first_failure):  # after those, a script closes its learner because it must
             self._learners[who, detail] = word
 
     @property
@@ -31,13 +43,23 @@ class Ranks:
         return self.saw_the_budget or set(self._learners.values()) == {"finished"}
 
     @property
+    def are_closing(self) -> bool:
+        """Whether any is delivering its work or storing its state."""
+        return bool(self._closing)
+
+    @property
+    def were_cut_short(self) -> bool:
+        """Whether a signal has ended them before they had done that. Ask when they have ended."""
+        return self._is_stopped and bool(self._unclosed)
+
+    @property
     def are_stranded(self) -> bool:
         """Whether the others would wait for a dead rank. After SIGTERM they deliver their work instead."""
-        return bool(self.first_failure and self.first_failure[1] != -signal.SIGTERM and not self._signalled)
+        return bool(self.first_failure and self.first_failure[1] != -signal.SIGTERM and not self.signalled)
 
     def outcome(self, succeeded: bool) -> Outcome:
         """Returns how the learner has ended. The errors of later ranks are only consequences of the first."""
         if succeeded:
             return Outcome.STOPPED if "stopped" in self._learners.values() else Outcome.FINISHED
-        has_raised = self.first_failure and self.first_failure[1] > 0 and not self._signalled
+        has_raised = self.first_failure and self.first_failure[1] > 0 and not self.signalled
         return Outcome.FAILED if has_raised else Outcome.KILLED

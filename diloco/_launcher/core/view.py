@@ -34,6 +34,8 @@ class Member(NamedTuple):
     host: str = ""
     clock: int = 0
     step_s: float = 0.0
+    upload_s: float = 0.0  # for the updates of one sync
+    outer_steps: int = 0  # of the weights that it has adopted, summed over fragments
 
 
 class View(NamedTuple):
@@ -133,6 +135,6 @@ def view_of(status: Status) -> View:
 
 def _member(row: Status) -> Member:
     flags = row["state"] != "gone", row["finished"], row["merged_fraction"] > 0
-    return Member(
-        row["incarnation"], row["step"], *flags, row["last_contact_s"], row["host"], row["clock"], row["step_s"]
-    )
+    pace = row["clock"], row["step_s"], row["upload_s_per_sync"]
+    outer_steps = sum(steps for _, steps in row["versions"])
+    return Member(row["incarnation"], row["step"], *flags, row["last_contact_s"], row["host"], *pace, outer_steps)

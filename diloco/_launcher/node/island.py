@@ -16,18 +16,20 @@ import sys
 import tempfile
 import time
 from contextlib import closing, suppress
+from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
 
 from diloco._base import config
 from diloco._base.errors import log_warning
+from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
-from diloco._launcher.core.ranks import Ranks
+from diloco._launcher.core.ranks import CUT_SHORT, Ranks
 from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.listener import Listener
@@ -193,8 +195,10 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
-        os.environ[config.GRACE_VARIABLE] = str(grace.of_ranks(stop_s))
-        watchdog = Watchdog(client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0)
+        os.environ[config.GRACE_VARIABLE] = str(WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s))
+        watchdog = Watchdog(
+            client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)
+        )
         with closing(listener), closing(watchdog):
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
@@ -202,6 +206,8 @@ def main() -> int:
             code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
         ranks = listener.ranks
         outcome = watchdog.verdict or ranks.outcome(succeeded=code == 0)
+        if ranks.were_cut_short:
+            log_warning("stop-cut-short", "[%s] it %s", name, CUT_SHORT)
         if ranks.first_failure and code == 1:
             who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")

@@ -24,6 +24,7 @@ class Listener:
     def __init__(self, scratch: str, changed: Callable[[Ranks], None]) -> None:
         self.ranks = Ranks()
         self.pulses: dict[int, float] = {}  # by process, when it last ran Python
+        self.waits = 0  # It grows while a transfer that a rank waits for makes progress.
         self.pipe = os.environ[PIPE_VARIABLE] = os.path.join(scratch, "reports")
         os.mkfifo(self.pipe, 0o600)
         self._source = os.open(self.pipe, os.O_RDWR)
@@ -54,6 +55,9 @@ class Listener:
         ranks = self.ranks
         if word == "pulse":
             self.pulses[who] = time.monotonic()
+            return
+        if word == "waits":
+            self.waits += 1
             return
         before = ranks.finished, ranks.first_failure
         ranks.take(who, word, detail)

@@ -59,13 +59,17 @@ class Activity:
                 rows = zip(counts, before.get(pid, (0, 0, 0)), limits, strict=True)
                 in_main, in_all, moves = (new - old > limit * (now - since) for new, old, limit in rows)
                 computes = pulses.get(pid, now) >= since if in_main else in_all
-                busy = busy or main[0] == b"D" or computes or moves
+                busy = busy or computes or moves or any(map(_waits_for_disk, folder.glob("task/*")))
         return busy
 
 
 def _stat(folder: Path) -> list[bytes]:
     """Returns the fields behind the name."""
     return (folder / "stat").read_bytes().rpartition(b")")[2].split()
+
+
+def _waits_for_disk(thread: Path) -> bool:
+    return _stat(thread)[0] == b"D"
 
 
 def _cpu_s(stat: list[bytes]) -> float:

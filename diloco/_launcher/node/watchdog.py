@@ -11,10 +11,12 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from diloco._base.config import STACKS_SIGNAL
 from diloco._base.errors import log_warning
+from diloco._base.patience import Patience
 from diloco._launcher.core import grace
 from diloco._launcher.core.contact import Contact
 from diloco._launcher.core.events import Outcome, Silence
@@ -32,7 +34,8 @@ _KILL_S = 35.0  # a process that waits inside the kernel may never end
 
 class Watchdog:
     """Ends a learner that hangs or has lost its run. `alone_s` is 0 unless the learner is a pod of a joined site. Only
-    the first node of a learner `leads`, and the others may be idle while it writes a checkpoint."""
+    the first node of a learner `leads`, and the others may be idle while it writes a checkpoint. It calls
+    `on_progress` while the ranks get further. After a signal, only their closing counts as that."""
 
     def __init__(
         self,
@@ -43,12 +46,15 @@ class Watchdog:
         view: View,
         listener: Listener,
         leads: bool,
+        on_progress: Callable[[], None],
     ) -> None:
         self.view, self._alone_s, self._listener, self._leads = view, alone_s, listener, leads
         self.verdict: Outcome | None = None  # set when it ends the learner
         self.judge = HangJudge(os.environ["DILOCO_LEARNER_ID"], hang_s, stop_s, view)
         self._poll_s = min(_LONGEST_POLL_S, max(1.0, min(hang_s or stop_s, stop_s)) / 4)
         self._hang_s, self._grace_s = hang_s, grace.of_learner(stop_s)
+        self._on_progress, self._progress, self._waits = on_progress, 0, 0
+        self._after_signal = Patience(grace.of_ranks(stop_s))
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._watch, args=[client], name="diloco-watchdog")
         self._thread.start()
@@ -74,15 +80,27 @@ class Watchdog:
                 self.view = view
                 contact.answered()
             now += self._poll_s  # the time in which the whole job is suspended does not count
-            busy = activity.busy(time.monotonic(), self._listener.pulses) or not self._leads
+            busy = activity.busy(time.monotonic(), self._listener.pulses)
+            waits, self._waits = self._listener.waits > self._waits, self._listener.waits
+            self._follow_progress(busy or waits)
+            busy = busy or waits or not self._leads
             current = None if isinstance(answer, Silence) else self.view
-            if why := self.judge.verdict(current, now, busy=busy, finished=finished):
+            if why := self.judge.verdict(current, now, busy=busy, finished=finished or waits):
                 return self._end_learner(why)
             idle_s = idle_s + self._poll_s if finished and not busy else 0.0
             if idle_s - self._poll_s < (self._hang_s or math.inf) <= idle_s:
                 log_warning(
                     "idle-after-training", "the script is idle after its training; if it hangs, stop the launch"
                 )
+
+    def _follow_progress(self, is_active: bool) -> None:
+        ranks = self._listener.ranks
+        if is_active and (ranks.are_closing or not (ranks.finished or ranks.signalled)):
+            self._progress += 1
+            self._on_progress()
+        must_end = ranks.signalled or ranks.first_failure
+        if must_end and not self._after_signal.lasts(time.monotonic(), self._progress, self.judge.step_s):
+            kill_descendants()
 
     def _end_learner(self, why: str) -> None:
         self.verdict = Outcome.HUNG

@@ -29,9 +29,10 @@ class Islands:
         # A learner whose variables disagree with the syncer's settings or keys would be refused.
         replaced = {f"DILOCO_{name.upper()}" for name in [*settings, "key_file", "syncer_key_file", "site"]}
         inherited = {name: value for name, value in os.environ.items() if name not in replaced}
+        patient = options.patient and not self._placement.on_cluster
         for index, (name, seat) in enumerate(self._seats.items()):
             own = variables_of_learner(options, index, syncer, self._placement.keys, Path(options.out).absolute())
-            command = [*seat.prefix, *island_command(sys.executable, options)]
+            command = [*seat.prefix, *island_command(sys.executable, options, patient=patient)]
             children[name] = Child(name, command, inherited | seat.variables | own, options.log(name))
         return children
 
@@ -59,6 +60,9 @@ class Islands:
             ):
                 found.add(name)
         return found
+
+    def activity(self) -> dict[str, float]:
+        return {name: reports.touched_at() for name, reports in self._reports.items()}
 
     def forget(self) -> None:
         shutil.rmtree(self._options.directory.endings, ignore_errors=True)

@@ -15,6 +15,7 @@ from diloco._base.shard_status import Status
 _LINE = re.compile(r"\d\d:\d\d:\d\d diloco (?P<level>[A-Z]+) \[[^\]]*\] (?P<text>.*?(?: \[(?P<code>[a-z-]+)\])?)$")
 _KINDS = {info.name: info.kind for info in light.codes_table()}
 _OF_AN_ENDING = ("[work-not-delivered]", "[error-at-exit]")
+_OF_A_WAIT = ("long-wait", "state-arriving")
 _IN_SUMMARY = 20
 _AGAIN_S = 600.0
 _CHANGE = 1.25  # of the interval, from which on it is stated again
@@ -81,7 +82,9 @@ class Notices:
         for found in filter(None, map(_LINE.search, lines)):
             level, text, code = found.group("level", "text", "code")
             matters = level in ("WARNING", "ERROR") or code == "preset-choice"
-            if matters and _KINDS.get(code) != "routine" and self._is_news(scope + _gist(text), now):
+            if code in _OF_A_WAIT:
+                yield f"{source} is {text.removesuffix(f' [{code}]')}."
+            elif matters and _KINDS.get(code) != "routine" and self._is_news(scope + _gist(text), now):
                 if _KINDS.get(code) == "quality":
                     self._keep(source, text)
                 yield f"{source} {level.lower()}: {text}"

@@ -15,7 +15,7 @@ from diloco._launcher.core import events
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Action, Ending, Observation, Outcome, Say, Silence
 from diloco._launcher.core.machine import Machine
-from diloco._launcher.core.view import view_of
+from diloco._launcher.core.view import View, view_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.child import Child, module_child
@@ -28,6 +28,7 @@ from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.shell.syncer import Syncer
 from diloco._launcher.shell.tasks import Task, Tasks, in_thread
+from diloco._launcher.shell.waits import Waits, knows_its_pace, short_deadline
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state import presence, site_copy
@@ -72,6 +73,8 @@ class _Shell:
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
         self._earlier_model, self._how_to_load = _identity(options.model), ""
         self._tasks = Tasks()
+        self._waits, self._is_cut_short = Waits(options, display.say), False
+        self._checks_deadline = placement.on_cluster or not options.patient
         self._began = time.monotonic()
 
     def run(self, found: events.Found) -> int:
@@ -81,7 +84,7 @@ class _Shell:
             client = self._connect(FollowingClient(options.join, key_file, options.proxy, options.directory))
             words = ["diloco._launcher.state.fetch", options.out, client.address, str(key_file)]
             self._children[events.FETCH] = module_child(events.FETCH, words, options)
-        with closing(self._tasks):
+        with closing(self._waits), closing(self._tasks):
             while True:
                 before, seen = self._machine.phase, self._observe()._replace(found=found)
                 for action in self._machine.handle(seen, time.monotonic() - self._began):
@@ -114,14 +117,16 @@ class _Shell:
         finished, asked = self._islands.finished(seen.answer), self._options.directory.stop_asked()
         seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked, kept=self._kept)
         model = _identity(self._options.model)
-        seen = seen._replace(new_model=None if model == self._earlier_model else model)
+        seen = seen._replace(
+            new_model=None if model == self._earlier_model else model, activity=self._islands.activity()
+        )
         return self._syncer.add_to(seen, self._machine.phase) if self._syncer else seen
 
     def _carry_out(self, action: Action) -> None:
         syncer, tasks = self._syncer, self._tasks
         match action:
             case Say():
-                self._display.say(self._text(action))
+                self._say(self._text(action))
             case events.Begin(trains):
                 self._begin(trains)
             case events.Start(name):
@@ -131,11 +136,13 @@ class _Shell:
                     syncer.prepare(name)
                 self._children[name].start()
             case events.Terminate(name):
-                self._children[name].terminate()
+                learner = self._machine.learners.processes.get(name)
+                if not (learner and learner.progress and self._placement.terminate(name)):
+                    self._children[name].terminate()
             case events.Kill(name):
                 self._children[name].kill()
             case events.Command() if self._client:
-                obeyed = self._client.send(action, self._options.stop_s)
+                obeyed = self._client.send(action, self._machine.drain_s)
                 tasks.report(action, Ending(Outcome.FINISHED if obeyed else Outcome.FAILED))
             case events.Cancel(other):
                 tasks.cancel(other)
@@ -143,6 +150,8 @@ class _Shell:
                 tasks.run(action, lambda: self._display.say(step_down(self._options)))
             case events.ModelFromCopy():
                 self._about_the_copy = site_copy.write_model(self._options, self._display.say)
+            case events.LeaveWithCopy(steps):
+                tasks.start(action, in_thread(lambda: site_copy.leave_with_copy(self._options, steps, self._say)))
             case events.WriteFolder():
                 tasks.start(action, in_thread(self._write_folder))
             case _ if syncer:
@@ -189,6 +198,10 @@ class _Shell:
         for line in lines:
             self._display.say(line)
 
+    def _say(self, line: str) -> None:
+        self._is_cut_short |= line.endswith("[stop-cut-short]") and self._machine.phase is not Phase.TRAINING
+        self._display.say(line)
+
     def _text(self, said: Say) -> str:
         if said in self._kept_texts:
             return self._kept_texts[said]
@@ -198,6 +211,7 @@ class _Shell:
 
     def _show(self, seen: Observation, before: Phase) -> None:
         if not self._first:
+            self._waits.follow(self._machine.phase, View(), [])
             return
         status, notices, now = self._status, self._notices, time.monotonic()
         view, away = view_of(status), isinstance(seen.answer, Silence)
@@ -209,8 +223,13 @@ class _Shell:
             if ending := seen.ended.get(name):
                 has_died = trains and ending.outcome in (Outcome.KILLED, Outcome.FAILED)
                 lines += notices.of_ending(name, now, has_died=has_died)
-        for line in lines:
-            self._display.say(line)
+        if self._checks_deadline and trains and knows_its_pace(self._options, view):
+            self._checks_deadline = False
+            lines.append(short_deadline(self._options, view, self._placement.on_cluster))
+        for line in filter(None, lines):
+            self._say(line)
+        running = [name for name, process in self._machine.learners.processes.items() if process.running]
+        self._waits.follow(self._machine.phase, view, running, is_away=away)
         if (self._trains and before in (Phase.TRAINING, Phase.DRAINING)) or self._machine.learners.running:
             rows = rows_of(self._options, status, self._machine.learners)
             starts = view.has_weights and not view.paused and {row.state for row in rows} == {"starting"}
@@ -225,6 +244,7 @@ class _Shell:
 
     def _conclude(self, end: events.Exit) -> int:
         options, say, seconds = self._options, self._display.say, time.monotonic() - self._began
+        self._waits.close()
         self._display.close()
         if self._first and (self._status["run_tokens"] or self._status["trained"]):
             rows = rows_of(options, self._status, self._machine.learners)
@@ -246,6 +266,7 @@ class _Shell:
             sites_with_model=[site for site, has_it in end.sites.items() if has_it],
             sites_without_model=without,
             how_to_load=how_to_load,
+            cut_short=self._is_cut_short,
         )
         if end.complete:
             self._islands.forget()

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import diloco
+from diloco._base.patience import Patience
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.events import Ending, Outcome, ending_of
 from diloco._launcher.core.timeline import Timeline
@@ -23,6 +24,7 @@ from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.client import NEAR_S, SyncerClient
 from diloco._launcher.state.timeline_files import enter_timeline
+from diloco._launcher.state.writes import last_write
 
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
@@ -130,10 +132,12 @@ class Shards:
 
     def stop(self) -> None:
         """Lets them store their weights after an error of the launcher itself. Otherwise they have ended already."""
-        deadline = time.monotonic() + self._options.save_s
+        patience, run = Patience(self._options.save_s), self._options.directory
         for child in self.children:
             child.terminate()
-        while any(child.returncode is None for child in self.children) and time.monotonic() < deadline:
+        while any(child.returncode is None for child in self.children):
+            if not patience.lasts(time.monotonic(), last_write(run)):
+                return
             time.sleep(0.02)
 
 

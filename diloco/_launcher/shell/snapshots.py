@@ -11,6 +11,7 @@ from diloco._base.display import units
 from diloco._base.display.metrics import nearest_text
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
+from diloco._base.patience import PAUSE_S
 from diloco._base.shard_status import Status
 from diloco._checkpoint.export.extra_files import copy_extra_files, extra_files_of, template_of
 from diloco._launcher.core import retention
@@ -19,7 +20,6 @@ from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell.child import module_child
 from diloco._launcher.state.presence import read_record
 
-_PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
 _UNFINISHED = "unfinished-snapshot"
 # Bytes for each parameter, if the learners use Adam.
 _OF_SYNCER = {"sgd": 4, "nesterov": 8}
@@ -42,7 +42,7 @@ class Snapshots:
     def take(self, status: Callable[[], Status]) -> Generator[None, None, None]:
         """Yields until the snapshot is complete. Raises OSError. If it is cancelled, it leaves no unfinished one."""
         self._make_room(self._expected(status()), self._reserve(status()))
-        words = [f"--patience-s={_PATIENCE_S}", f"--learners={self._own}", *self._syncer, str(self._target.absolute())]
+        words = [f"--patience-s={PAUSE_S}", f"--learners={self._own}", *self._syncer, str(self._target.absolute())]
         child = module_child("snapshot", ["diloco", "snapshot", *words], self._options)
         child.start()
         try:

@@ -65,6 +65,19 @@ class Reports:
             with open(os.open(self._files[node], os.O_WRONLY | os.O_CREAT | os.O_SYNC, 0o666), "w") as file:
                 file.write(json.dumps(report._asdict()).ljust(_BYTES - 1) + "\n")
 
+    def touch(self, node: int) -> None:
+        """Shows that the learner's processes on this host are getting further."""
+        with suppress(OSError):
+            os.utime(self._files[node])
+
+    def touched_at(self) -> float:
+        """Returns a sum of the hosts' times, whose clocks may differ. Only its changes mean something."""
+        total = 0.0
+        for file in self._files:
+            with suppress(OSError), file.open() as opened:  # Opening refreshes the cache of NFS.
+                total += os.fstat(opened.fileno()).st_mtime
+        return total
+
     def reset(self) -> None:
         for node, file in enumerate(self._files):
             self.write(node, Report())

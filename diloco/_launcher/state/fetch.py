@@ -25,13 +25,13 @@ from diloco._checkpoint.export.extra_files import download_constants, download_t
 from diloco._checkpoint.export.model_file import ModelFile
 from diloco._checkpoint.export.template import TEMPLATE
 from diloco._checkpoint.export.to_file import drafted, write_at
+from diloco._checkpoint.kept_weights import KeptWeights
 from diloco._checkpoint.manifest import Metadata
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import Store, Writer
 from diloco._checkpoint.weights import commit_copy, ranked_copies
 from diloco._launcher.core.events import Silence
 from diloco._launcher.sites.follower import FollowingClient
-from diloco._launcher.state.kept_weights import KeptWeights
 from diloco._launcher.state.presence import write_record
 from diloco._launcher.state.site_copy import record_of
 

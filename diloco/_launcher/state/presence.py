@@ -15,9 +15,11 @@ from typing import Any
 from diloco._base.display.command import CommandError
 from diloco._base.errors import coded
 from diloco._base.light import light
+from diloco._base.patience import Patience
 from diloco._checkpoint.atomic import replace_text
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core import grace
+from diloco._launcher.state.writes import last_write
 
 _BEAT_S, _DEAD_S = 1.0, 30.0
 
@@ -59,7 +61,7 @@ def alone_in(run: RunDirectory, stop_s: float) -> Iterator[None]:
         announce(run)
         threading.Thread(target=beat, name="diloco-presence", daemon=True).start()
         try:
-            _outwait_earlier_launch(list(run.path.glob("logs/*.log")), grace.of_earlier_launch(stop_s))
+            _outwait_earlier_launch(run, grace.of_earlier_launch(stop_s))
             with suppress(OSError):
                 run.lock_file.touch()
             yield
@@ -98,12 +100,12 @@ def _beats(run: RunDirectory, within_s: float) -> bool:
     return last not in (None, first)
 
 
-def _outwait_earlier_launch(logs: list[Path], within_s: float) -> None:
+def _outwait_earlier_launch(run: RunDirectory, patience_s: float) -> None:
     """Waits for the processes of a killed launcher, which hold the port, the state and the ids."""
-    deadline = time.monotonic() + within_s
+    logs, patience = list(run.path.glob("logs/*.log")), Patience(patience_s)
     if any(map(_is_in_use, logs)):
         print("Waiting for the processes of an earlier launch to end.", flush=True)
-    while any(map(_is_in_use, logs)) and time.monotonic() < deadline:
+    while any(map(_is_in_use, logs)) and patience.lasts(time.monotonic(), last_write(run)):
         time.sleep(0.1)
 
 

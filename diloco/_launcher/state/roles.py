@@ -105,7 +105,7 @@ def _no_copy(options: LaunchOptions) -> CommandError:
 
 
 def _make_state(options: LaunchOptions, copy: Checkpoint) -> str:
-    from diloco._launcher.state.kept_weights import KeptWeights
+    from diloco._checkpoint.kept_weights import KeptWeights
 
     metadata, directory = copy.metadata, options.directory
     trained = metadata["trained"] | {"": max(0, metadata["tokens"] - sum(metadata["trained"].values()))}

@@ -77,7 +77,7 @@ def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
     """Writes the model from the site's copy. Returns a sentence about the file, or "" if there is no copy."""
     if not (copy := best_copy(options.directory, say)):
         return ""
-    from diloco._launcher.state.kept_weights import export
+    from diloco._checkpoint.kept_weights import export
 
     file = options.outdated_model if has_newer_model(options.directory, copy) else options.model
     try:
@@ -86,3 +86,18 @@ def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
         return f"This site has {described(copy)}, but cannot write the model: {error}. The same command tries again."
     is_spent = 0 < int(copy.metadata["settings"]["max_tokens"]) <= copy.metadata["tokens"]
     return f"{file} is this site's copy of {described(copy)}." + " The run had spent its budget by then." * is_spent
+
+
+def leave_with_copy(options: LaunchOptions, outer_steps: int, say: Callable[[str], None]) -> None:
+    """Writes the model from a copy that has at least so many outer steps. Raises OSError if it cannot."""
+    from diloco._checkpoint.kept_weights import export
+
+    copy = best_copy(options.directory, say)
+    try:
+        if not copy or sum(steps for _, steps in copy.metadata["versions"]) < outer_steps:
+            raise ValueError("its learners have not stored their last weights")
+        export(copy, options.model)
+    except (OSError, ValueError, LookupError) as error:
+        say(f"This site cannot write the model from its own copy: {error}.")
+        raise OSError(error) from error
+    say(f"Nothing is downloaded, because this site has {described(copy)}.")

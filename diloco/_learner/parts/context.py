@@ -10,6 +10,7 @@ from typing import Any
 
 from diloco._base.config import launched
 from diloco._base.errors import code_of
+from diloco._base.patience import PAUSE_S
 from diloco._checkpoint.export.uploader import Uploader
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._checkpoint.sources import connect_for_files
@@ -63,7 +64,7 @@ class LearnerContext:
         crossed.thread = threading.get_ident()
         return done
 
-    def deliver(self, within_s: float, stays: bool) -> bool:
+    def deliver(self, within_s: float, stays: bool, while_waiting: Callable[[], None]) -> bool:
         """Sends the rest of the work. Returns False if it could not: on another thread, or without the other ranks."""
         session, island = self.session, self.session.ranks.island
         if island is not None and island.split is not None:
@@ -72,8 +73,8 @@ class LearnerContext:
         is_stepper = island is None and session.progress.crossed.thread == threading.get_ident()
         if is_stepper and self._may_rejoin() and f"[{_LACKS_BUFFERS}]" in session.native.refusal():
             within_s /= 2
-            self.join(within_s)
-        return session.native.finish(within_s, session.write_log, stays)
+            self.join(min(within_s, PAUSE_S / 2))
+        return session.native.finish(within_s, while_waiting, stays)
 
     @contextmanager
     def adopting(self) -> Iterator[None]:

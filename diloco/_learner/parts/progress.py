@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from dataclasses import dataclass, field
 
@@ -42,6 +43,11 @@ class Progress:
     recent: deque[int] = field(default_factory=lambda: deque(maxlen=_STEPS_KEPT))
     before: Counters = field(default_factory=Counters)
     trained_before: int = 0
+    began_at: float = field(default_factory=time.monotonic)
+
+    def mean_step_s(self) -> float:
+        """Returns the time of this incarnation for each of its steps, with its start and all pauses."""
+        return (time.monotonic() - self.began_at) / max(1, self.steps)
 
     def total_steps(self) -> int:
         """Returns the steps of all incarnations, including the step under way."""

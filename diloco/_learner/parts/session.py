@@ -13,6 +13,8 @@ from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.readers import Readers
 from diloco._model.native import _C
 
+ANSWER_S = 5.0
+
 
 class Session:
     """Knows who a learner is, how far it has come, and how to reach its syncer. It knows nothing of the model.
@@ -37,7 +39,7 @@ class Session:
         """Returns the run's tokens and its budget, which is 0 if it has none."""
         return self.native.budget()
 
-    def status(self, timeout_s: float = 5.0) -> dict[str, Any]:
+    def status(self, timeout_s: float = ANSWER_S) -> dict[str, Any]:
         """Asks all shards for the run's status. Raises ConnectionError if one does not answer."""
         return shard_status.joined(shard_status.ask(self.syncer, timeout_s, self.keys, need_all=True))
 

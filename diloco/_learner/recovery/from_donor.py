@@ -6,14 +6,17 @@ import json
 import os
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from diloco._base.config import variable
+from diloco._base.config import launched, variable
+from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import counted
 from diloco._base.interruptible import interruptible
+from diloco._base.patience import PACES, PAUSE_S, Default, Patience
+from diloco._base.rank_reports import report
 from diloco._base.shard_status import addresses
 from diloco._checkpoint.client import Client, Request
 from diloco._learner.parts.session import Session
@@ -26,8 +29,8 @@ from diloco._model.state.state import RESETS, Moments, State
 Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
 
 _BESIDE_BYTES = 64 << 20  # An object may have so many more than its tensors were said to have.
-_LOOK_AGAIN_S = 0.05
-_PROGRESS_S = 10.0
+_LOOK_AGAIN_S, _LONGEST_LOOK_S = 0.05, 1.0
+_SIGN_OF_LIFE_S = 2.0
 
 
 class Donated(NamedTuple):
@@ -91,9 +94,9 @@ def _is_far(session: Session, donor: dict[str, Any]) -> bool:
     return bool(variable("DILOCO_SITE")) and len(sites) > 1
 
 
-def _connect(session: Session, patience_s: float) -> closing[Client]:
+def _connect(session: Session, patience_s: float, while_waiting: Callable[[], None] = lambda: None) -> closing[Client]:
     connect = partial(Client, addresses(session.syncer)[0], session.keys, patience_s, session.native.incarnation())
-    return closing(interruptible(connect))
+    return closing(interruptible(partial(connect, while_waiting)))
 
 
 def _offers(session: Session, patience_s: float) -> list[dict[str, Any]]:
@@ -115,6 +118,11 @@ class Donations:
         self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
         self._trouble: dict[str, str] = {}  # by learner
         self._first_session = self._session_id()
+        # A launcher ends a donor that hangs, so one that stays connected is evaluating or writing a checkpoint.
+        self._least_pace_s = PAUSE_S / PACES if launched() and isinstance(patience_s, Default) else 0.0
+        self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
+        self._received = self._expected = 0  # bytes
+        self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         if self._session.native.stats()["state"] == "connecting":
@@ -126,7 +134,8 @@ class Donations:
             try:
                 with ExitStack() as stack:
                     clients = [
-                        stack.enter_context(_connect(self._session, self._patience_s)) for _ in range(donor["parts"])
+                        stack.enter_context(_connect(self._session, self._patience_s, self._while_waiting))
+                        for _ in range(donor["parts"])
                     ]
                     yield from self._receive(donor, clients)
                 return
@@ -136,6 +145,18 @@ class Donations:
                 self._session.warn("donor-failed", f"donor '{name}' failed with {left} left: {error}")
         trouble = "; ".join(f"'{name}': {why}" for name, why in self._trouble.items())
         yield {"trouble": trouble or "no other learner is training"}
+
+    def _while_waiting(self) -> None:
+        """Shows the wait, and keeps the other ranks from running into their process group's timeout."""
+        self._line.show(self._received, self._expected)
+        if time.monotonic() >= self._sign_due_at:
+            self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
+            report("waits")
+            if island := self._session.ranks.island:
+                island.broadcast(as_tensor(pack({"moments": {}})))
+
+    def _pace_s(self, donor: dict[str, Any]) -> float:
+        return max(float(donor["step_s"]), self._least_pace_s)
 
     def _session_id(self) -> tuple[int, int]:
         """Identifies the session.
@@ -148,10 +169,11 @@ class Donations:
     def _next_donor(self) -> dict[str, Any] | None:
         """Returns the fit donor that has trained longest, if possible at this site.
 
-        It waits for unfit ones, and for all to be back after a lost syncer.
+        It waits for unfit ones by their pace, and for all to be back after a lost syncer.
         """
-        deadline = time.monotonic() + self._patience_s
-        while time.monotonic() < deadline:
+        patience, pace_s, pause_s = Patience(self._patience_s), 0.0, _LOOK_AGAIN_S
+        while patience.lasts(time.monotonic(), pace_s=pace_s):
+            self._while_waiting()
             try:
                 offers = _offers(self._session, self._patience_s)
             except ConnectionError as error:
@@ -162,7 +184,8 @@ class Donations:
                 fit = [one for one in offers if not one["unfit"]]
                 if fit or (not offers and self._session_id() == self._first_session):
                     return max(fit, key=lambda one: (not _is_far(self._session, one), one["steps"]), default=None)
-            time.sleep(_LOOK_AGAIN_S)
+                pace_s = max(map(self._pace_s, offers), default=0.0)
+            time.sleep(pause_s := min(1.05 * pause_s, _LONGEST_LOOK_S))
         return None
 
     def _receive(self, donor: dict[str, Any], clients: list[Client]) -> Iterator[dict[str, Any]]:
@@ -183,15 +206,17 @@ class Donations:
         resets: dict[str, int | None] = {}
         far = _accepts_quantised(self._state) and _is_far(self._session, donor)
         budget = chunk_budget(self._session.native.largest_fragment(), quantised=far)
-        for batch in self._with_progress(_batches(items, budget)):
+        self._expected = self._received + sum(size for _, _, size in items)
+        for batch in _batches(items, budget):
             request = QUANTISED * far + json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, clients, request, sum(size for _, _, size in batch))
-            for (name, keys, _), values in zip(batch, answers, strict=True):
+            for (name, keys, size), values in zip(batch, answers, strict=True):
                 # An old first moment over a fresh second one would make huge steps.
                 if resets.setdefault(name, values.get(RESETS)) != values.get(RESETS):
                     raise ValueError(f"its optimizer state was reset while it gave that of '{name}'")
                 begun.setdefault(name, {}).update({key: values[key] for key in keys})
                 left[name] -= 1
+                self._received += size
             complete = {name: begun.pop(name) for name in list(begun) if left[name] == 0}
             self._state.check(complete)
             self._missing -= complete.keys()
@@ -211,24 +236,13 @@ class Donations:
         parts = []
         for client in clients:
             data = bytearray()
-            for piece in client.pieces(donor["step_s"]):
+            for piece in client.pieces(self._pace_s(donor)):
                 data += piece.data
                 if len(data) > size + _BESIDE_BYTES:
                     raise ValueError(f"it sends more than the {size} bytes that it announced")
             part = unpack(bytes(data))
             parts.append(dequantise(part, size) if name.startswith(QUANTISED) else part)
         return parts
-
-    def _with_progress(self, batches: list[list[Item]]) -> Iterator[list[Item]]:
-        began = said = time.monotonic()
-        for done, batch in enumerate(batches, 1):
-            yield batch
-            if (now := time.monotonic()) >= said + _PROGRESS_S:
-                said, rest_s = now, (now - began) * (len(batches) / done - 1)
-                self._session.warn(
-                    "state-arriving",
-                    f"optimizer state: received {done} of {len(batches)} chunks, about {rest_s:.0f} s left",
-                )
 
 
 def _batches(items: list[Item], budget: int) -> list[list[Item]]:

@@ -21,13 +21,14 @@ from diloco._base.errors import logger, name_list
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
+from diloco._learner.parts.transfers import FirstWeights
 from diloco._learner.recovery.save import check
 from diloco._model.dist.parallelism import part_of
 from diloco._model.dtensor import local
 
 _SETTLE_S = 3.0  # for what the last incarnation had under way to be merged, and to arrive here
-_ARRIVE_S = 30.0  # for the weights of a syncer that answers
-_POLL_S = 0.005
+_ARRIVE_S = 30.0  # without progress, for the weights of a syncer that answers
+_POLL_S, _LONGEST_POLL_S = 0.005, 0.05
 
 
 class Replay(NamedTuple):
@@ -74,11 +75,29 @@ def _syncer_answers(session: Session) -> bool:
 
 
 def wait_for_weights(learner: LearnerContext, patience_s: float) -> None:
-    session, deadline = learner.session, time.monotonic() + patience_s
-    while not session.ranks.of_leader(lambda: session.has_global_weights() or time.monotonic() >= deadline):
-        time.sleep(_POLL_S)
-        if learner.join(0.0):
-            learner.replica.anchors.fill_uninitialised()
+    """Adopts the run's weights for as long as they keep coming. All ranks call it together.
+
+    A launched learner waits until it has all of them, since its launcher ends it if the run is lost.
+    """
+    session, pause_s = learner.session, _POLL_S
+    weights = FirstWeights(session, patience_s)
+
+    def waits() -> bool:
+        return not session.has_global_weights() and (
+            weights.are_coming() or (launched() and not session.ever_adopted())
+        )
+
+    if not session.ranks.of_leader(waits):
+        return
+    while session.ranks.of_leader(waits):
+        time.sleep(pause_s := min(1.1 * pause_s, _LONGEST_POLL_S))
+        learner.join(0.0)
+        session.write_log()
+    if session.ranks.of_leader(session.ever_adopted):
+        learner.replica.anchors.fill_uninitialised()
+    elif session.ranks.rank == 0 and session.native.stats()["adoptions"]:
+        text = "only some of the global weights have arrived, so the model keeps its own values until the others do"
+        session.warn("no-global-weights", text)
 
 
 @torch.no_grad()

@@ -11,7 +11,7 @@ from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._checkpoint.snapshot import learner_checkpoint, read_index, verify
 from diloco._learner.parts.context import LearnerContext
-from diloco._learner.parts.session import Session
+from diloco._learner.parts.session import ANSWER_S, Session
 from diloco._learner.parts.trained import counted_steps
 from diloco._learner.recovery import candidates
 from diloco._learner.recovery.checkpointer import Checkpointer
@@ -51,7 +51,7 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     _check_stages(session, state)
     wait_for_weights(learner, patience_s)
     run = of_this_learner()
-    survey = _Survey(*ranks.of_leader(lambda: _survey(session, run, named)))
+    survey = _Survey(*ranks.of_leader(lambda: _survey(session, run, named, patience_s)))
     if survey.fault:
         raise ValueError(survey.fault)
     stored = [Stored(*one) for one in survey.stored]
@@ -151,12 +151,13 @@ def _report(session: Session, state: State, plan: RestorePlan, donated: Donated,
     return Recovery("fresh", fresh_step, donated.donors)
 
 
-def _survey(session: Session, run: RunDirectory | None, named: Path | None) -> _Survey:
+def _survey(session: Session, run: RunDirectory | None, named: Path | None, patience_s: float) -> _Survey:
     """Lists the stored states, and asks the syncer once for all that is needed to choose among them."""
     name, status = session.learner_id, None
     if run or named:
         with suppress(ConnectionError, ValueError):
-            status = session.status()
+            # The answer may wait behind the weights of other learners.
+            status = session.status(max(patience_s, ANSWER_S) if session.has_global_weights() else ANSWER_S)
     trained = status["trained"].get(name, 0) if status else 0  # This incarnation has made no step yet.
     stored = candidates.in_checkpoints(run, name, trained if status else None, session.warn) if run else []
     if any(one.is_current for one in stored):

@@ -9,6 +9,9 @@ from typing import Any
 
 from transformers import TrainerCallback
 
+from diloco._base.display.waiting import WaitLine
+from diloco._base.patience import PAUSE_S, Patience
+from diloco._base.rank_reports import report
 from diloco._learner.parts.session import Session
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
@@ -17,7 +20,7 @@ from diloco.integrations._unchanged.plan import Plan
 from diloco.integrations._unchanged.stretched import Stretched, stretch
 from diloco.learner import runtime_of
 
-_WAIT_FOR_OTHERS_S, _ASK_EVERY_S = 600.0, 0.2
+_ASK_EVERY_S = 0.2
 
 
 class Pace(TrainerCallback):
@@ -107,7 +110,8 @@ def _wait_for_the_others(session: Session) -> None:
 
     Without a budget the syncer does not hold a learner back, and the model that it pushes would lack their work.
     """
-    deadline = time.monotonic() + _WAIT_FOR_OTHERS_S
+    patience = Patience(PAUSE_S)
+    line = WaitLine("the other learners to finish", lambda text: session.warn("long-wait", text))
 
     def they_train() -> bool:
         try:
@@ -116,9 +120,11 @@ def _wait_for_the_others(session: Session) -> None:
             return False
         others = [row for row in status["learners"] if row["id"] != session.learner_id and row["state"] != "gone"]
         late = [row["id"] for row in others if row["step"] and not row["finished"]]
-        if late and time.monotonic() > deadline:
+        line.show()
+        if late and not patience.lasts(time.monotonic(), late, max(row["step_s"] for row in others)):
             session.warn("finished-late", f"'{late[0]}' still trains, so what this script saves lacks its last steps")
             return False
+        report("waits")
         return bool(late) and status["mode"] != "lockstep"  # where they would wait for this one
 
     while session.ranks.of_leader(they_train):

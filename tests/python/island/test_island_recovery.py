@@ -13,9 +13,9 @@ import torch
 from launched import until
 
 import diloco
+from diloco._checkpoint.kept_weights import KeptWeights
 from diloco._checkpoint.store import Store
 from diloco._checkpoint.weights import ranked_copies
-from diloco._launcher.state.kept_weights import KeptWeights
 from diloco._launcher.state.site_copy import record_of
 
 SETTINGS = {"sync_every": 4, "num_fragments": 3, "outer_optimizer": "sgd", "outer_lr": 1, "max_carry_steps": 10**6}

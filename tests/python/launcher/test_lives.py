@@ -1,6 +1,7 @@
 """Random lives of a run: the launcher's machine in the simulated world of support/simulated_run."""
 
 import os
+from random import Random
 
 import pytest
 from hypothesis import HealthCheck, given, seed, settings
@@ -35,7 +36,7 @@ from diloco._launcher.core.snapshots import SnapshotSchedule
 from diloco._launcher.core.view import Member, View
 from diloco._launcher.options import LaunchOptions
 
-BATCH, SOAK_BATCHES = 2000, 50
+BATCH, SLOW_BATCH, SOAK_BATCHES = 2000, 200, 50
 FIRST_SEED = int(os.environ.get("LIVES_SEED", 0))
 PHASES = [phase for phase in Phase if phase is not Phase.ENDED]
 PLANS = st.builds(
@@ -48,6 +49,7 @@ PLANS = st.builds(
     pods=st.sampled_from([False, False, False, True]),
     max_restarts=st.sampled_from([None, None, None, 0, 1]),
     continued=st.booleans(),
+    **{name: st.just(value) for name, value in Plan._field_defaults.items()},
 ).filter(lambda plan: (plan.learners or plan.sites) and not (plan.pods and plan.script == "counts"))
 EVENTS = st.builds(
     Event,
@@ -99,6 +101,39 @@ def test_the_rules_hold_in_random_lives(batch, sized):
     met = {one for life in lives for one in life}
     assert len(lives) >= BATCH and {fault for fault, _ in met} == {*FAULTS, "a site takes over"}
     assert all(sum(phase is met_in for _, met_in in met) > len(FAULTS) / 2 for phase in PHASES)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
+def test_the_rules_hold_in_random_lives_with_long_steps_and_writes(batch):
+    """With billions of parameters, a step or a write takes many times --stop-s. Stops are frequent here."""
+    faults = [*FAULTS, *["ctrl_c", "run_is_stopped"] * 3]
+    for number in range(batch * SLOW_BATCH, (batch + 1) * SLOW_BATCH):
+        draw = Random(number).choice
+        sites, pods = draw([0, 1, 2]), draw([False, False, False, True])
+        script = draw(["asks", "ignores"] + ["counts"] * (not pods))
+        shape = sites, draw([1, 2] + [0] * bool(sites)), draw([1, 2]), script, draw([0, 90]), pods, None
+        times = {"step_s": draw([2, 90]), "store_s": draw([0, 30, 250]), "patient": draw([True, True, False])}
+        events = [
+            Event(
+                draw([0, 0, 1, 2]), draw([Phase.TRAINING] * 4 + PHASES), draw(range(26)), draw(faults), draw(range(4))
+            )
+            for _ in range(draw(range(1, 9)))
+        ]
+        world = World(Plan(*shape, draw([False, True]), **times), events)
+        try:
+            world.live()
+        except AssertionError as error:
+            error.add_note(f"{world.plan}\n{events}")
+            raise
+
+
+def test_a_slow_life_shows_a_stop_that_goes_by_the_clock(monkeypatch):
+    life = (0, 1, 1, "asks", 0, False, None, True, 90, 250, True), [(0, "TRAINING", 25, "run_is_stopped", 0)]
+    live_stored(*life)
+    monkeypatch.setattr(Context, "has_deadline", True)
+    with pytest.raises(BrokenRuleError, match="killed while it worked"):
+        live_stored(*life)
 
 
 # Each of these showed a fault only once in thousands of lives.

@@ -22,6 +22,7 @@ from safetensors.torch import load_file
 import diloco
 from diloco._base.display.command import CommandError
 from diloco._base.light import light
+from diloco._checkpoint import kept_weights
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
 from diloco._launcher.core.events import LEFT, Command, Observation, Say, Start, Terminate
@@ -32,7 +33,6 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import addresses, membership
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
-from diloco._launcher.state import kept_weights
 from diloco._launcher.state.roles import check_role, take_over_state, with_run_settings
 from diloco._launcher.state.site_copy import copies_in, record_of
 from diloco.testing import Host, connect

@@ -69,7 +69,7 @@ def test_few_modules_know_all_parts_of_a_learner():
 
 
 def test_the_core_of_the_launcher_imports_nothing_that_touches_the_world():
-    core = [module for module in FILES if within(module, ["diloco._launcher.core"])]
+    core = [module for module in FILES if within(module, ["diloco._launcher.core", "diloco._base.patience"])]
     nodes = [node for module in core for node in ast.walk(TREES[module])]
     named = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
     named |= {node.module for node in nodes if isinstance(node, ast.ImportFrom)}

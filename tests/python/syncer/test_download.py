@@ -16,12 +16,13 @@ from torch import nn
 
 import diloco
 from diloco._base.light import light
+from diloco._checkpoint import kept_weights
 from diloco._checkpoint.export.download import PIECE_ELEMENTS as PIECE
 from diloco._checkpoint.export.held import Held
 from diloco._checkpoint.export.model_file import ModelFile, Spec
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.shell.notices import Notices
-from diloco._launcher.state import fetch, kept_weights, site_copy
+from diloco._launcher.state import fetch, site_copy
 from diloco.cli.export import run_export
 
 FLOATS = (torch.float64, torch.float32, torch.bfloat16, torch.float16)

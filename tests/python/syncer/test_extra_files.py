@@ -42,7 +42,7 @@ def connect(run):
 
 @pytest.fixture
 def frozen(tmp_path):
-    (tmp_path / FROZEN).write_bytes(os.urandom(12_345_678))
+    (tmp_path / FROZEN).write_bytes(os.urandom(15_345_678))
     return tmp_path / FROZEN
 
 

@@ -12,6 +12,22 @@
 
 namespace diloco::learner_core {
 
+namespace {
+
+// A digest without a version says that the learner has that image from a disk.
+void name_kept_weights(Hello& hello, const std::vector<Digest>& kept) {
+  if (hello.adopted.empty()) {
+    hello.adopted.resize(kept.size());
+    hello.merged_to.resize(kept.size());
+    hello.digests.resize(kept.size());
+  }
+  for (std::size_t p = 0; p < std::min(kept.size(), hello.adopted.size()); ++p) {
+    if (hello.adopted[p].none()) hello.digests[p] = kept[p];
+  }
+}
+
+}  // namespace
+
 void Connections::on_channel_up(ShardLink& link, Channel channel) {
   if (channel == Channel::kControl && link.state == ShardLink::State::kConnecting) {
     link.state = ShardLink::State::kGreeting;
@@ -232,6 +248,7 @@ void Connections::say_hello(ShardLink& link) {
     for (const auto& [incarnation, to] : fragments_[p].merged_table) contributors.insert(incarnation);
   }
   hello.contributors.assign(contributors.begin(), contributors.end());
+  name_kept_weights(hello, options().kept);
   if (std::ranges::count(hello.digests, Digest{0}) == std::ssize(hello.digests)) hello.digests.clear();
   link.bulk.reset(settings().transfer_window_bytes());
   link.session = 0;

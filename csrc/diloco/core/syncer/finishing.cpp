@@ -40,9 +40,10 @@ void Finishing::count_claims() {
 // If its claim is right, the others finish within a step, and it should get the final weights with them.
 bool Finishing::awaits_witnesses(const Session& session) const {
   constexpr Seconds kWitnessesS = 30.0;
+  const Seconds patience = std::max(kWitnessesS, stall_after_s(session.pace.step_s()));
   const auto& stay = session.finish.stay();
   return stay && !budget_.spent() && RunProgress{session.finish.claim_}.reached(settings().max_tokens) &&
-         now() < stay->since + std::min(kWitnessesS, stay->limit_s / 2) && schedule_runs();
+         now() < stay->since + std::min(patience, stay->limit_s / 2) && schedule_runs();
 }
 
 void Finishing::collect_rest() {
@@ -156,7 +157,8 @@ bool Finishing::lockstep_goes_on() const {
   constexpr Seconds kLongestPauseS = 300.0;
   if (settings().mode != Mode::kLockstep || budget_.ended() || context().paused() || context().shutdown_at()) return false;
   return std::ranges::any_of(sessions_.live(), [this](const Session& session) {
-    return !session.finish.announced() && session.pace.steps() > 0 && now() < session.pace.last_step() + kLongestPauseS;
+    const TimePoint awaited_until = std::max(session.pace.last_step() + kLongestPauseS, session.pace.stalls_at());
+    return !session.finish.announced() && session.pace.steps() > 0 && now() < awaited_until;
   });
 }
 

@@ -1,4 +1,4 @@
-"""One life of a learner: its script, and the process around it. It makes one step of one token at each tick."""
+"""One life of a learner: its script, and the process around it. Each of its steps has one token."""
 
 from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.hang import HangJudge
@@ -14,9 +14,10 @@ class Learner:
     def __init__(self, site, name):
         self.site, self.name, self.world = site, name, site.world
         self.incarnation, self.ranks, self.judge = str(next(self.world.numbers)), Ranks(), None
-        self.stage, self.since = "starting", self.world.now  # then training, leaving and afterwards
+        self.stage, self.since = "starting", self.world.now  # then training, leaving, storing and afterwards
         self.step, self.held, self.sent, self.timeline = 0, {}, {}, None
         self.samples = []  # of its steps
+        self.busy_at = self.step_ends_at = 0.0
         self.hangs = self.drained = self.terminated = self.done = False
 
     @property
@@ -26,6 +27,11 @@ class Learner:
     @property
     def undelivered(self):
         return self.samples[min(self.sent.get(index, 0) for index in range(self.world.syncer.count)) :]
+
+    @property
+    def is_busy(self):
+        in_a_step = self.stage == "training" and self.world.now < self.step_ends_at
+        return not self.hangs and (in_a_step or self.stage == "storing")
 
     def terminate(self):
         self.terminated = self.terminated or self.world.now
@@ -39,17 +45,19 @@ class Learner:
 
     def tick(self, view):
         """How it has ended, or None. `view` is None while the syncer is out of reach."""
+        if self.is_busy:
+            self.busy_at = self.world.now
         if self.judge:
             if view and view.timeline != self.timeline:
                 return Outcome.WENT_BACK
-            if self.judge.verdict(view, self.world.now - self.began, busy=False, finished=self.ranks.finished):
+            if self.judge.verdict(view, self.world.now - self.began, busy=self.is_busy, finished=self.ranks.finished):
                 rules.afterwork_is_spared(self)
                 return Outcome.HUNG
         if self.hangs:
             return self.crash(-9) if self.terminated and self.world.now > self.terminated + TORCHRUN_S else None
         if self.world.has(("error", self.site.name, self.stage)):
             return self.crash(1)
-        if self.terminated and not self.connected:
+        if self.terminated and not (self.connected or self.is_busy):
             return self.crash(-15)
         return getattr(self, f"_{self.stage}")(view, self.world.now - self.since)
 
@@ -72,6 +80,8 @@ class Learner:
         script = self.world.plan.script
         if self.terminated:
             self._enter("leaving", "finished")  # as a script's own handler of SIGTERM would
+        elif self.is_busy:
+            return
         elif view and view.spent and (script == "asks" or self.drained):
             self.done = True
             self._enter("leaving", "spent")
@@ -86,9 +96,14 @@ class Learner:
             rules.the_schedule_has_not_gone_back(self, view)
             self.samples.append(self.world.ledger.lease())
             self.step += 1
+            self.step_ends_at = self.world.now + self.world.plan.step_s
 
     def _leaving(self, view, waited_s):
         if (view and view.has_weights) or waited_s > DELIVER_S:
+            self._enter("storing" if self.world.plan.store_s and self.step else "afterwards")
+
+    def _storing(self, _, waited_s):
+        if waited_s >= self.world.plan.store_s:
             self._enter("afterwards")
 
     def _afterwards(self, _, waited_s):

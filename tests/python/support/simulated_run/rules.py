@@ -1,5 +1,6 @@
 """What always holds. The rules judge by the world's own facts, and not by what the machine believes."""
 
+import signal
 from collections import Counter
 
 from diloco._launcher.core.events import GoBack
@@ -68,6 +69,12 @@ def finished_learner_stays_finished(learner):
 def afterwork_is_spared(learner):
     site = learner.site
     check(not learner.done or site.signals or site.stop_asked or site.world.was_stopped, "a script was cut short")
+
+
+def only_a_deadline_ends_a_learner_that_works(learner, is_killed):
+    site = learner.site
+    has_deadline = not site.options.patient or signal.SIGTERM in site.signals or _insists(site)
+    check(has_deadline or not (is_killed and learner.is_busy), "a learner was killed while it worked")
 
 
 def success_means_a_current_model(site):

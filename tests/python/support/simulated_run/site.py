@@ -45,7 +45,7 @@ class Site:
         role = {"join": "a:1"} if joins else {"listen": "a:1" if plan.sites else ""}
         count = 1 if joins else plan.learners
         self.options = LaunchOptions(
-            [], "run", count, 2, plan.shards, 0, plan.max_restarts, site=name, **LIMITS, **role
+            [], "run", count, 2, plan.shards, 0, plan.max_restarts, site=name, patient=plan.patient, **LIMITS, **role
         )
 
     @property
@@ -229,6 +229,7 @@ class Site:
             kept=self.kept,
             found=self.found,
             new_model=self.new_model,
+            activity={name: one.busy_at for name, one in self.learners.items()},
         )
         self.ended, self.results = {}, {}
         return seen
@@ -256,6 +257,11 @@ class Site:
             case events.Cancel(other):
                 del self.pending[other]
                 world.progress_at = world.now
+            case events.LeaveWithCopy(outer_steps):
+                if not self.copy or sum(self.copy.weights.values()) < outer_steps:
+                    return FAILED
+                self._write_model(self.copy.weights)
+                return DONE
             case events.ModelFromCopy() if self.copy:
                 self._write_model(self.copy.weights)
             case events.Start(name) if name in shards:
@@ -299,6 +305,7 @@ class Site:
         if learner := self.learners.get(name):
             rules.afterwork_is_spared(learner)
             rules.learner_is_not_the_last_holder(self, learner)
+            rules.only_a_deadline_ends_a_learner_that_works(learner, at_once)
             learner.terminate()
         elif name != FETCH and (shard := self.syncer.shards.get(self.options.shard_names.index(name))):
             rules.shard_is_not_the_last_holder(self, shard)

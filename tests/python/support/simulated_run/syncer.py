@@ -57,7 +57,15 @@ class Shard:
                 (ledger.destroyed if self.paused else ledger.delivered).update(new)  # A late learner is told so.
                 one.sent[self.index], one.held[self.index] = one.step, self.steps
             is_merged = bool(before and before.step and self.rounds)
-            self.members[one.name] = Member(one.incarnation, one.step, True, one.stage == "leaving", is_merged)
+            self.members[one.name] = Member(
+                one.incarnation,
+                one.step,
+                True,
+                one.stage == "leaving",
+                is_merged,
+                step_s=self.world.plan.step_s * (one.step > 1),
+                outer_steps=sum(one.held.values()),
+            )
             self.heard_at[one.name] = self.world.now
 
 

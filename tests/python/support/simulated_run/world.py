@@ -29,6 +29,9 @@ class Plan(NamedTuple):
     pods: bool
     max_restarts: int | None
     continued: bool
+    step_s: float = 0  # With 0 it takes one tick.
+    store_s: float = 0  # for which a learner writes its state when it has left
+    patient: bool = False  # whether the user has left --stop-s unset
 
 
 class Event(NamedTuple):

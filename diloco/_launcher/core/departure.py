@@ -1,0 +1,24 @@
+"""Decides how long to wait for learners that are leaving and that this launcher has not started."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from diloco._base.patience import PAUSE_S, Patience
+from diloco._launcher.core.context import Context
+
+
+class Departure:
+    """Waits for `least_s`, and without a deadline for as long as the learners get further by their own pace."""
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._waited, self._patience = context, context.timer(), Patience(PAUSE_S)
+
+    def is_awaited(self, names: Iterable[str], least_s: float) -> bool:
+        context = self._context
+        self._waited.start()
+        members = [one for one in map(context.view.members.get, names) if one and one.connected and one.step]
+        progress = {(one.incarnation, one.step, one.delivered) for one in members}
+        pace_s = max((max(one.step_s, one.upload_s) for one in members), default=0.0)
+        gets_further = self._patience.lasts(context.now, progress, pace_s) and bool(members)
+        return self._waited.elapsed_s < least_s or (gets_further and not context.has_deadline)

@@ -1,0 +1,87 @@
+"""Shows what a launch waits for while it starts and ends, and warns early of a deadline that is too short for that."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+
+from diloco._base.display import units
+from diloco._base.display.waiting import WaitLine
+from diloco._base.errors import coded
+from diloco._launcher.core.context import Phase
+from diloco._launcher.core.view import View
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.writes import time_to_write, written_since
+
+# These are multiples of the weights in float32. A learner has Adam's moments, and the syncer has its momentum too.
+_OF_LEARNER, _OF_SYNCER, _OF_MODEL_AND_FOLDER = 2, 2, 2
+_STEPS_TO_LEAVE, _STEPS_TO_MEASURE = 2, 8
+_MARGIN = 1.5
+
+
+class Waits:
+    """Has a thread of its own, because the launcher's loop stands still while it writes the model."""
+
+    def __init__(self, options: LaunchOptions, say: Callable[[str], None]) -> None:
+        self._options, self._say = options, say
+        self._subject, self._closed = ("", 0), threading.Event()
+        self._thread = threading.Thread(target=self._show, name="diloco-waits", daemon=True)
+        self._thread.start()
+
+    def follow(self, phase: Phase, view: View, running: list[str], *, is_away: bool = False) -> None:
+        """Notes what the launch waits for. `running` names its learners whose processes have not ended."""
+        options, members = self._options, [view.members[name] for name in running if name in view.members]
+        subjects = {Phase.STARTING: ("the syncer to start", 0), Phase.EXPORTING: ("the model's folder", view.size)}
+        if not options.join:  # There the download shows itself.
+            subjects[Phase.SAVING] = "the syncer to store the weights", _OF_SYNCER * view.size
+            subjects[Phase.CLOSING] = "the model to be written", view.size
+        have_left = all(one.delivered and not one.connected for one in members) or (is_away and phase is Phase.DRAINING)
+        if members and have_left:
+            subjects[phase] = "the learners to store their state and end", _stored_by_learners(options, view)
+        elif any(one.connected and not one.delivered for one in members):
+            subjects[Phase.DRAINING] = "the learners to finish their steps", 0
+        self._subject = subjects.get(phase, ("", 0))
+
+    def close(self) -> None:
+        self._closed.set()
+        self._thread.join()
+
+    def _show(self) -> None:
+        while not self._closed.is_set():
+            what, total = subject = self._subject
+            line, began = WaitLine(what, lambda text: self._say(f"The launcher is {text}.")), time.time()
+            while not self._closed.wait(0.5) and subject == self._subject:
+                if what and line.is_due:
+                    line.show(total and written_since(self._options.directory, began), total)
+
+
+def _stored_by_learners(options: LaunchOptions, view: View) -> int:
+    return view.size * (_OF_LEARNER * options.learners + bool(options.join))
+
+
+def knows_its_pace(options: LaunchOptions, view: View) -> bool:
+    members = [one for name, one in view.members.items() if name in options.names or not options.learners]
+    return any(one.connected and one.merged and one.step >= _STEPS_TO_MEASURE for one in members)
+
+
+def short_deadline(options: LaunchOptions, view: View, on_cluster: bool) -> str:
+    """Returns a warning if a stop would take longer than --stop-s, or the saving longer than a cluster's --save-s."""
+    members = [one for name, one in view.members.items() if name in options.names]
+    state = _stored_by_learners(options, view)
+    weights = view.size * (_OF_MODEL_AND_FOLDER + (0 if options.join else _OF_SYNCER))
+    per_byte_s = time_to_write(options.directory.path, state + weights) / max(1, state + weights)
+    deliver_s = max((_STEPS_TO_LEAVE * one.step_s + one.upload_s for one in members), default=0.0)
+    needs = {"--stop-s": (deliver_s + per_byte_s * state, options.stop_s)}
+    if on_cluster:
+        needs["--save-s"] = view.merge_s + per_byte_s * weights, options.save_s
+    if not (flags := [f"{flag} {math.ceil(_MARGIN * need)}" for flag, (need, has) in needs.items() if need > has]):
+        return ""
+    text = (
+        f"Warning: a stop may miss its deadline, and lose what it has not stored by then. It needs about "
+        f"{units.duration(deliver_s)} for the last steps and uploads, {units.duration(per_byte_s * state)} for the "
+        f"learners' state ({units.size(state)} with Adam), and {units.duration(per_byte_s * weights)} for the weights. "
+        f"Launch with {' and '.join(flags)}."
+    )
+    return coded("short-stop", text)

@@ -1,0 +1,144 @@
+"""Launches whose steps, links or disks take longer than any fixed wait."""
+
+import re
+
+import pytest
+import torch
+from launch import run_diloco
+from launched import events, logs, until
+from safetensors.torch import load_file
+from slurm_cluster import Cluster
+
+from diloco._launcher.core.view import Member, View
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell import waits
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
+
+# Row i of the model counts the training on sample i. Step 46 does not end while the file `pause` exists.
+ACCUMULATES = """
+import os, signal, time, torch, diloco
+torch.distributed.init_process_group("gloo")
+model = torch.nn.Embedding.from_pretrained(torch.zeros(60 * 16, 1), freeze=False)
+ddp = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), 2), ddp)
+loader = diloco.data.ShareLoader(torch.arange(60 * 16), diloco.data.share(), 2)
+print(f"starts at {optimizer.recover(data=loader).step} steps", flush=True)
+for index, batch in enumerate(loader):
+    while index == 45 * 4 + 2 and os.path.exists("pause"):
+        if os.path.exists("deaf"):
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        open(f"long-{os.environ['RANK']}", "w").close()
+        time.sleep(0.1)
+    time.sleep(0.005)
+    (-ddp(batch).sum()).backward()
+    optimizer.add_tokens(len(batch))
+    if index % 4 == 3:
+        optimizer.step()
+        optimizer.zero_grad()
+optimizer.close(finish=True)
+"""
+ISLAND = ("launch", "--learners=1", "--ranks=2", "--stop-s=1", "--preset=finetune", "--out=run", "train.py")
+
+
+def stop_in_a_long_step(program, home):
+    (home / "train.py").write_text(ACCUMULATES)
+    (home / "pause").touch()
+    launcher = program(*ISLAND, module="diloco", cwd=home)
+    until(lambda: len(list(home.glob("long-*"))) == 2, launcher.tail, 300)
+    return run_diloco("stop", "run", cwd=home)
+
+
+def test_a_deadline_within_a_long_step_keeps_the_earlier_steps_and_their_state(program, tmp_path):
+    out = tmp_path / "run"
+    assert stop_in_a_long_step(program, tmp_path).returncode == 0, logs(out)
+    assert load_file(out / "model.safetensors")["weight"].sum() / 16 > 44.5, logs(out)
+    (tmp_path / "pause").unlink()
+    assert run_diloco(*ISLAND, cwd=tmp_path).returncode == 0, logs(out)
+    assert "starts at 45 steps" in (out / "logs/learner-0.log").read_text()
+    assert load_file(out / "model.safetensors")["weight"].min() > 0.5
+
+
+@pytest.mark.netns
+def test_under_slurm_a_deadline_within_a_long_step_keeps_them_too(host, process, cleanup, tmp_path_factory):
+    home = tmp_path_factory.mktemp("slurm")
+    cleanup.callback((cluster := Cluster(home, host("cluster"), process)).close)
+    there = {"env": cluster.env, "place": cluster.host, "cwd": home}
+    (home / "train.py").write_text(ACCUMULATES)
+    (home / "pause").touch()
+    assert run_diloco("launch", "--slurm", "--gpus=0", *ISLAND[1:], **there).returncode == 0
+    until(lambda: len(list(home.glob("long-*"))) == 2, lambda: logs(home / "run"), 300)
+    assert run_diloco("stop", "run", **there).returncode == 0, logs(home / "run")
+    assert load_file(home / "run/model.safetensors")["weight"].sum() / 16 > 44.5, logs(home / "run")
+
+
+def test_a_stop_that_loses_the_state_says_so(program, tmp_path):
+    (tmp_path / "deaf").touch()
+    done = stop_in_a_long_step(program, tmp_path)
+    assert done.returncode == 1 and "[stop-cut-short]" in done.stderr, logs(tmp_path / "run")
+
+
+# Rank 0 notes the weights that it starts with, and the bytes that it has received until then.
+NOTES_ITS_START = """
+import os, sys, time, torch, diloco
+from torch.distributed.fsdp import fully_shard
+torch.manual_seed(0)
+model = torch.nn.Sequential(*(torch.nn.Linear(1024, 64) for _ in range(8))).to(getattr(torch, sys.argv[1]))
+model.register_buffer("count", torch.tensor(0))
+if os.environ["WORLD_SIZE"] != "1":
+    torch.distributed.init_process_group("gloo")
+    fully_shard(model)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), 0.01), model)
+weights = {name: getattr(one, "full_tensor", one.clone)() for name, one in model.state_dict().items()}
+if os.environ["RANK"] == "0":
+    torch.save((weights, optimizer.stats()["bytes_in"]), "draft")
+    os.replace("draft", "start")
+for parameter in model.parameters():
+    parameter.grad = parameter.detach().sin()
+while True:
+    time.sleep(0.02)
+    model.count += 1
+    optimizer.add_tokens(1)
+    optimizer.step()
+"""
+
+
+@pytest.mark.parametrize(("ranks", "dtype"), [(2, "float32"), (1, "bfloat16")])
+def test_a_site_continues_from_its_own_copy_and_downloads_nothing_when_it_stops_alone(program, tmp_path, ranks, dtype):
+    def launch(site, *words):
+        return program("launch", "--out", site, *words, "train.py", dtype, module="diloco", cwd=tmp_path)
+
+    def train():
+        first = launch("paris", "--learners=0", "--listen=127.0.0.1:0", "--preset=pretrain")
+        first.wait_line("lets another site join", stream="stdout")
+        if not (tmp_path / "lyon.invite").exists():
+            run_diloco("invite", "paris", "lyon", cwd=tmp_path)
+        merges = len(events(tmp_path / "paris", "merge"))
+        joined = launch("lyon", "--learners=1", f"--ranks={ranks}", "--join=lyon.invite")
+        until(lambda: len(events(tmp_path / "paris", "merge")) > merges + 40, lambda: logs(tmp_path / "lyon"), 300)
+        return first, joined
+
+    (tmp_path / "train.py").write_text(NOTES_ITS_START)
+    launchers = train()
+    assert run_diloco("stop", "paris", cwd=tmp_path).returncode == 0
+    assert [one.wait() for one in launchers] == [0, 0]
+    stopped = {name: one.clone() for name, one in load_file(tmp_path / "paris/model.safetensors").items()}
+    (tmp_path / "lyon/logs/fetch.log").unlink()
+
+    _, joined = train()
+    weights, received = torch.load(tmp_path / "start")
+    torch.testing.assert_close(weights, stopped, rtol=0, atol=0)
+    assert received < 4 * 1024 * 64 / ranks  # That is one matrix.
+    assert run_diloco("stop", "lyon", cwd=tmp_path).returncode == 0, joined.tail()
+    assert not (tmp_path / "lyon/logs/fetch.log").exists(), joined.tail()
+    assert load_file(tmp_path / "lyon/model.safetensors")["count"] > stopped["count"]
+
+
+def test_a_deadline_that_is_too_short_is_named_with_one_that_is_long_enough(monkeypatch):
+    def warning(stop_s, save_s):
+        return waits.short_deadline(LaunchOptions([], "", 2, 4, 1, None, None, stop_s, save_s=save_s), view, True)
+
+    monkeypatch.setattr(waits, "time_to_write", lambda _, size: size / 250e6)
+    view = View({"learner-0": Member("1", 9, True, False, True, step_s=90, upload_s=32)}, size=32 * 10**9)
+    stop_s, save_s = map(int, re.findall(r"--s\w+-s (\d+)", warning(60, 120)))
+    assert stop_s > 2 * 90 + 32 + 128e9 / 250e6 and not warning(stop_s, save_s)

@@ -1,0 +1,116 @@
+"""A learner's waits end when the other side stops making progress."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+import torch
+from launched import until
+from recovering import Trainer, assert_equal, meanwhile
+
+import diloco
+from diloco._base.display import waiting
+from diloco._base.patience import Default, Patience
+from diloco._learner import joining
+from diloco._learner.parts import transfers
+
+
+def runs_out_at(signs, pace_s=0):
+    patience = Patience(30)
+    return next(now for now in range(10**4) if not patience.lasts(now, sum(at <= now for at in signs), pace_s))
+
+
+def test_patience_counts_from_the_last_progress_and_follows_its_pace():
+    assert runs_out_at([]) == runs_out_at([31]) == 30
+    assert runs_out_at(range(1001)) == 1030
+    assert runs_out_at([20, 90]) == 90 + 4 * 70
+    assert runs_out_at([], pace_s=90) == 360
+
+
+def test_a_long_wait_shows_its_bytes_and_the_time_left(monkeypatch):
+    said, now = [], 0
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=lambda: now))
+    line = waiting.WaitLine("weights", said.append)
+    for now in range(45):
+        line.show(now << 30, 100 << 30)
+    assert said == [f"waiting for weights: {at}.0 GiB of about 100.0 GiB, {100 - at}.0 s left" for at in (10, 40)]
+
+
+def filled(value):
+    return torch.nn.ParameterList(torch.full((64, 1024), value) for _ in range(8))
+
+
+@pytest.fixture
+def shown_at_once(monkeypatch):
+    monkeypatch.setattr(waiting, "_FIRST_S", 0)
+    monkeypatch.setattr(waiting, "_EVERY_S", 0.2)
+
+
+@pytest.mark.usefixtures("shown_at_once")
+@pytest.mark.parametrize("waits_in", ["constructor", "recover", "step"])
+def test_a_launched_learner_never_trains_on_a_part_of_the_weights(syncer, tap, monkeypatch, caplog, waits_in):
+    def join():
+        options = {} if waits_in == "constructor" else {"join_timeout_s": 0}
+        with diloco.Learner(model := filled(-5.0), cable.endpoint, **options) as learner:
+            if waits_in == "recover":
+                learner.recover(patience_s=0.01)
+            elif waits_in == "step":
+                model[0].data += 1
+                learner.step()
+            return model
+
+    run = syncer(heartbeat_timeout_s=100)
+    (first := diloco.Learner(filled(3.0), run.endpoint, join_timeout_s=100)).step()
+    first.close(finish=True)
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    monkeypatch.setattr(joining, "RECOVERY_S", 0.01)
+    held = (cable := tap(run)).hold("down", "begin")
+    with ThreadPoolExecutor(1) as pool:
+        joined = pool.submit(join)
+        (line := held.wait()).let_pass("down", 1 << 20)
+        until(lambda: caplog.text.count("waiting for the run's weights") > 5 or joined.done())
+        line.release()
+        assert_equal(joined.result().state_dict(), filled(3.0).state_dict())
+
+
+def test_a_seed_stays_although_its_upload_outlasts_the_default_wait(syncer, tap, monkeypatch):
+    def wait_longer(*arguments):
+        held.wait().release()
+        wait_for_weights(*arguments)
+
+    run, wait_for_weights = syncer(heartbeat_timeout_s=100), joining.wait_for_weights
+    monkeypatch.setattr(joining, "wait_for_weights", wait_longer)
+    held = (cable := tap(run)).hold("up", "begin")
+    with (
+        diloco.Learner(filled(3.0), cable.endpoint),
+        diloco.DiLoCoOptimizer(torch.optim.SGD(model := filled(0.0)), model, run.endpoint, join_timeout_s=100),
+    ):
+        assert_equal(model.state_dict(), filled(3.0).state_dict())
+
+
+@pytest.mark.usefixtures("shown_at_once")
+def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch, caplog, cleanup):
+    def evaluate_and_go_on():
+        donor.idle() if caplog.text.count("waiting for a donor's") > 20 else time.sleep(0.01)
+
+    run = syncer(sync_every=4)
+    cleanup.callback((donor := Trainer(run, "a")).opt.close)
+    donor.recover(), donor.train_until_merged()
+    until(lambda: run.status()["learners"][0]["state"] == "stalled")
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    cleanup.callback((new := Trainer(run, "b")).opt.close)
+    assert meanwhile(lambda: new.recover(patience_s=Default(3)), evaluate_and_go_on).source == "donor"
+    assert_equal(new.moments(), donor.moments())
+
+
+def test_a_delivery_without_a_time_limit_ends_when_it_gets_no_further(syncer, tap, monkeypatch, caplog):
+    monkeypatch.setattr(transfers, "PAUSE_S", 0.1)
+    cable = tap(syncer(heartbeat_timeout_s=1000))
+    learner = diloco.Learner(torch.nn.Linear(2, 2), cable.endpoint, join_timeout_s=100)
+    cable.hold("down", "finish_ack")
+    for _ in range(100):
+        learner.step()
+    monkeypatch.setattr("diloco._learner.closing._REST_S", 0.1)
+    learner.close(finish=True)
+    assert "the syncer has made no progress" in caplog.text
