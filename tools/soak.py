@@ -2,6 +2,7 @@
 evidence, fuzzing, other versions of torch. The report goes to build/soak/<date>-<commit>.md, outside version control.
 
     tools/soak.py [gates] [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [donor] [fuzz] [chaos] [torch]
+                  [rehearsal]
 
 Without a name: all.
 
@@ -38,6 +39,7 @@ ROOT = Path(__file__).resolve().parent.parent
 REPORTS = ROOT / "build" / "soak"
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")
 PART_LIMIT_S = 4 * 3600
+REHEARSAL_LIMIT_S = 24 * 3600
 MARGIN_SEEDS = 5
 FUZZ_S = 30 * 60
 MESSAGE_SIZE = 300
@@ -101,10 +103,10 @@ def add(row: Row, more: Row) -> None:
         row.measured[name] = str(int(row.measured.get(name, 0)) + int(value))
 
 
-def call(*command: str | Path, soak: bool = True) -> int:
+def call(*command: str | Path, soak: bool = True, limit_s: float = PART_LIMIT_S) -> int:
     env = {**os.environ, "DILOCO_SOAK": "1"} if soak else None
     try:
-        return subprocess.run([str(word) for word in command], cwd=ROOT, env=env, timeout=PART_LIMIT_S).returncode
+        return subprocess.run([str(word) for word in command], cwd=ROOT, env=env, timeout=limit_s).returncode
     except subprocess.TimeoutExpired:
         return 124
 
@@ -153,6 +155,14 @@ def python(folder: Path, *files: str) -> Part:
     xml = folder / "python.xml"
     status = call(sys.executable, "-m", "pytest", "-v", "-m", "soak", f"--junitxml={xml}", *files)
     return Part("python", rows_of(xml), status)
+
+
+def rehearsal(folder: Path) -> Part:
+    """Runs the dress rehearsal for 8 B parameters, with short and with long steps side by side."""
+    xml, sizes = folder / "rehearsal.xml", ["env", "REHEARSAL_BILLIONS=8", "REHEARSAL_STEPS_S=2 90"]
+    words = ["-m", "pytest", "-n", "2", f"--junitxml={xml}", "tests/python/launcher/test_rehearsal.py"]
+    status = call(*sizes, sys.executable, *words, limit_s=REHEARSAL_LIMIT_S)
+    return Part("rehearsal", rows_of(xml), status)
 
 
 def margin(folder: Path, seeds: int = MARGIN_SEEDS, *options: str) -> Part:
@@ -291,6 +301,7 @@ PARTS: dict[str, Callable[..., Part]] = {
     "fuzz": fuzz,
     "chaos": chaos,
     "torch": other_torch,
+    "rehearsal": rehearsal,
 }
 
 

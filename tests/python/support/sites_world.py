@@ -29,7 +29,6 @@ from diloco.testing import Host, Link, Process, connect
 SHARDS = 2
 SETTINGS = 'num_fragments = 4\nweights = "equal"\n'  # Beside the large last steps, others would be rounded away.
 HANG_S, STOP_S = 8, 30
-PATIENCE_S = 200.0
 
 
 class BrokenOff(Exception):
@@ -88,6 +87,8 @@ def checksum(file: Path) -> str:
 
 class World:
     """`shapes` has the learners and ranks of each site. A third site reaches the first through a SOCKS proxy."""
+
+    patience_s = 200.0
 
     def __init__(self, folder: Path, shapes: list[tuple[int, int]], stack: ExitStack, has_trainer: bool) -> None:
         self._script = ["--trainer"] * has_trainer + [SUPPORT / "sites_script.py"] + ["trainer"] * has_trainer
@@ -258,7 +259,7 @@ class World:
         self.until(lambda: time.monotonic() >= end, "time to pass")
 
     def until(self, holds: Callable[[], Any], what: str) -> Any:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + self.patience_s
         while True:
             self.look()
             if found := holds():

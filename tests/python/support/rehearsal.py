@@ -1,0 +1,183 @@
+"""Two sites of sites_world.py that stand for a large model. Theirs is small, and their link and disks are slower by
+the same factor. They are launched with the defaults, and go through EVENTS in order."""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from random import Random
+
+import sites_events
+from counting import batches_in
+from launch import SUPPORT, run_program
+from quiet import warnings_in
+from safetensors.torch import load_file
+from sites_rules import Evidence
+from sites_world import BrokenOff, Site, World
+
+from diloco import audit
+from diloco._tools.workload.tail import Tail
+from diloco.testing import Process, connect
+
+LINK_MBIT, DISK_BYTES_PER_S = 1000, 250e6
+EVALUATION_S_PER_BILLION = 40
+_ALWAYS_GIVEN = ("learners", "ranks", "gpus", "out")
+
+
+def slow_disk(scratch: Path, folder: Path, bytes_per_s: float) -> dict[str, str]:
+    """Returns the variables under which the tensor files below `folder` are that slow."""
+    if not (library := scratch / "slow_disk.so").exists():
+        built = run_program("cc", "-shared", "-fPIC", "-Wl,-z,now", "-o", library, SUPPORT / "slow_disk.c")
+        assert built.returncode == 0, built.stderr
+    return {"LD_PRELOAD": str(library), "SLOW_DISK": f"{folder}/", "SLOW_DISK_RATE": str(bytes_per_s)}
+
+
+class Stage(World):
+    """A million parameters stand for a billion, on a link of 1 Mbit/s. A slower one would be full of heartbeats."""
+
+    SCALE = 1000
+
+    def __init__(self, folder: Path, stack: ExitStack, billions: float, step_s: float) -> None:
+        super().__init__(folder, [(1, 2), (1, 2)], stack, has_trainer=True)
+        sizes = 1e9 * billions / self.SCALE, step_s, EVALUATION_S_PER_BILLION * billions
+        self._script = ["--trainer", SUPPORT / "rehearsal_script.py", *sizes]
+        self.patience_s = 600 * billions + 200 * step_s
+        for site in self.sites:
+            site.options = {key: one for key, one in site.options.items() if key in (*_ALWAYS_GIVEN, "listen", "join")}
+        self.first.options["max-tokens"] = 10**6
+
+    def _connect(self) -> None:
+        (site,) = self.joined
+        site.cable = self._stack.enter_context(connect(site.host, self.first.host, rate_mbit=LINK_MBIT / self.SCALE))
+        site.options["join"] = f"{site.name}.invite"
+        self.first.options["listen"] = f"{site.cable.address(self.first.host)}:0"
+
+    def hand_over(self, heir: Site) -> None:
+        budget = self.first.options["max-tokens"]
+        for site in self.sites:
+            site.options = {name: site.options[name] for name in _ALWAYS_GIVEN}
+            site.learners = [f"{site.name}.learner-0"]
+        self.first, self.joined = heir, [self.first]
+        self._connect()
+        heir.options |= {"max-tokens": budget, "take-over": None}
+        self.follow_new_logs()
+
+    def _start(self, site: Site, *words: object, **env: str) -> Process:
+        env |= slow_disk(self.folder, site.out, DISK_BYTES_PER_S / self.SCALE)
+        argv = [sys.executable, *map(str, words)]
+        return self._stack.enter_context(Process(argv, name=site.name, place=site.host, cwd=self.folder, env=env))
+
+    def follow_new_logs(self) -> None:
+        self._logs = [Tail(self.first.out / "events.jsonl")]
+
+    def _read(self) -> list[int]:
+        with suppress(FileNotFoundError, LookupError):
+            stored = json.loads((self.first.out / "state/manifest.json").read_text())
+            return json.loads(stored["manifest"]["data"])["datasets"][0]["read"]
+        return []
+
+    def _is_merged(self, learner: str, before: Counter[tuple[int, int]]) -> bool:
+        return (self._merges - before)[self.rank(learner), 0] > len(self.shard_of)
+
+    def batches_in_model(self) -> list[set[int]]:
+        weights = load_file(self.first.out / "model.safetensors")
+        return batches_in({name: values for name, values in weights.items() if "counts" in name})
+
+    def said(self) -> Counter[str]:
+        """Returns all lines of the launchers so far."""
+        running = [line for site in self.sites if site.launcher for line in list(site.launcher.stdout_lines)]
+        return Counter(running + [line for file in self.folder.glob("*.txt") for line in file.read_text().splitlines()])
+
+
+def start(stage: Stage, _: Random) -> None:
+    stage.launch(stage.first)
+    stage.until(lambda: stage.published and all(stage.published.values()), "the first sync")
+    stage.order("begun")
+
+
+def join(stage: Stage, _: Random) -> None:
+    stage.heal()
+
+
+def evaluation(stage: Stage, _: Random) -> None:
+    stage.order(f"evaluate-{stage.rank('learner-0')}")
+    stage.until(lambda: any(note["event"] == "evaluated" for note in stage.seen.notes), "the evaluation")
+
+
+def snapshot(stage: Stage, _: Random) -> None:
+    """Takes the one that the launcher takes every hour."""
+    stage.command(stage.first, "snapshot", "--learners=learner-*", stage.first.out / "snapshot")
+
+
+def kill(stage: Stage, dice: Random) -> None:
+    sites_events.kill_rank(stage, dice)
+    stage.heal()
+
+
+def stop(stage: Stage, dice: Random) -> None:
+    sites_events.stop_run(stage, dice)
+
+
+def continuation(stage: Stage, _: Random) -> None:
+    for site in stage.sites:
+        stage.launch(site)
+    stage.heal()
+
+
+def take_over(stage: Stage, _: Random) -> None:
+    """The first site is lost, and later joins the other. What was still on the link is lost with it."""
+    (heir,) = stage.joined
+    sites_events.power_off(stage, stage.first)
+    heir.expected = {1}
+    heir.launcher.send_signal(signal.SIGINT)
+    stage.await_end(heir)
+    sites_events.continue_at(stage, heir)
+
+
+def end(stage: Stage, dice: Random) -> None:
+    stage.read_lost_samples()
+    sites_events.spend_budget(stage, dice)
+
+
+# Each event has the codes of the warnings that are true of it.
+EVENTS: dict[Callable[[Stage, Random], None], set[str]] = {
+    start: set(),
+    join: set(),
+    evaluation: set(),
+    snapshot: set(),
+    kill: set(),
+    stop: set(),
+    continuation: set(),
+    take_over: {"work-not-delivered"},
+    end: set(),
+}
+
+
+def bad_starts(seen: Evidence) -> Iterator[str]:
+    """Every process begins with all of the run's weights, and all but the first two with optimizer state."""
+    for number, note in enumerate(note for note in seen.notes if note["event"] == "trains"):
+        if note["foreign"] or note["dtype"] != "torch.bfloat16" or (number >= 2 and not note["adam_steps"]):
+            yield f"a process began with {note}"
+
+
+def rehearse(folder: Path, billions: float, step_s: float) -> tuple[Evidence, dict[str, float], list[str]]:
+    """Returns the evidence, the seconds of each event, and the warnings that were not true."""
+    times, false = {}, []
+    with ExitStack() as stack, suppress(BrokenOff):
+        stage = Stage(folder, stack, billions, step_s)
+        stack.callback(stage.close)
+        for event, true in EVENTS.items():
+            began, before = time.monotonic(), stage.said()
+            event(stage, Random(0))
+            times[event.__name__] = time.monotonic() - began
+            false += (new := warnings_in(stage.said() - before, true))
+            stage.tell("\n".join([f"-- {event.__name__} took {times[event.__name__]:.0f} s", *new]))
+        stage.seen.parts = stage.batches_in_model()
+        stage.seen.audit = audit.audit_files([site.out for site in stage.sites])
+    return stage.seen, times, false
