@@ -23,8 +23,8 @@ constexpr Seconds kSayAgain = 60.0;
 
 }  // namespace
 
-Keeper::Keeper(std::unique_ptr<StateDirectory> directory, const Settings& settings, Told told)
-    : directory_(std::move(directory)), durability_(settings.durability), told_(std::move(told)),
+Keeper::Keeper(std::unique_ptr<StateDirectory> directory, const Settings& settings, Told told, Pace pace)
+    : directory_(std::move(directory)), durability_(settings.durability), told_(std::move(told)), pace_(pace),
       thread_([this] { run(); }) {}
 
 Keeper::~Keeper() { stop(); }
@@ -34,14 +34,33 @@ void Keeper::put(Persist version, std::optional<std::string> records) {
     const std::lock_guard lock(mutex_);
     const FragmentId fragment = version.fragment;
     // What waits is stored with the newest model, or is of a run that has been forgotten.
-    if (!waiting_.empty() && waiting_.begin()->second.model != version.model) {
+    if (std::exchange(model_, version.model) != version.model) {
+      release_held();
+      seen_.clear();
       std::erase_if(waiting_, [&](const auto& entry) { return !version.model->extends(*entry.second.model); });
       for (auto& [other, waits] : waiting_) waits.model = version.model;
     }
-    replaced_ += !waiting_.insert_or_assign(fragment, std::move(version)).second;
-    if (records) data_ = std::move(records);
+    is_paced_ |= pace_.rest > 0.0 && durability_ == Durability::kAsync && version.state->theta->size() >= pace_.least_bytes;
+    replaced_ += !held_.insert_or_assign(fragment, std::move(version)).second;
+    if (records) held_data_ = std::move(records);
+    if (seen_.insert(fragment).second || !is_paced_ || is_urgent_ || !error_.empty()) release_held();
   }
   changed_.notify_all();
+}
+
+void Keeper::set_urgent(bool is_urgent) {
+  const std::lock_guard lock(mutex_);
+  is_urgent_ = is_urgent;
+  if (!is_urgent || held_.empty()) return;
+  release_held();
+  changed_.notify_all();
+}
+
+// Begins a cut, or moves the one that is being written to the present.
+void Keeper::release_held() {
+  for (auto& [fragment, version] : held_) replaced_ += !waiting_.insert_or_assign(fragment, std::move(version)).second;
+  held_.clear();
+  if (held_data_) data_ = std::exchange(held_data_, std::nullopt);
 }
 
 void Keeper::put_ordered(std::map<std::string, std::string> settings) {
@@ -54,40 +73,48 @@ void Keeper::put_ordered(std::map<std::string, std::string> settings) {
 
 void Keeper::put_data(std::string records) {
   const std::lock_guard lock(mutex_);
-  data_ = std::move(records);
+  held_data_ = std::move(records);
 }
 
 void Keeper::stop() {
   {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
+    release_held();
   }
   changed_.notify_all();
   if (thread_.joinable()) thread_.join();
   directory_->release();
 }
 
+void Keeper::await_work(std::unique_lock<std::mutex>& lock, TimePoint rested_at) {
+  const auto has_work = [this] { return stopping_ || ordered_ || !waiting_.empty(); };
+  if (changed_.wait_for(lock, std::chrono::duration<double>(std::max(0.0, rested_at - monotonic_now())), has_work)) return;
+  changed_.wait(lock, [&] { return has_work() || !held_.empty(); });
+  release_held();
+}
+
 void Keeper::run() {
   ::pthread_setname_np(::pthread_self(), "diloco-keeper");
-  Seconds pause = 0.0;
-  TimePoint say_at = 0.0;
+  Seconds pause = 0.0, cut_s = 0.0;
+  TimePoint say_at = 0.0, rested_at = 0.0;
   FragmentId next = 0;  // in turn: a fragment that is merged often does not keep others from the disk
-  bool budget_said = false;
+  bool budget_said = false, has_lost = false;
   // The records of the data must not be newer than the stored weights, so they wait for the versions that came before them.
   std::optional<std::string> records;
   std::set<FragmentId> before_records;
   std::unique_lock lock(mutex_);
   while (true) {
-    changed_.wait(lock, [this] { return stopping_ || ordered_ || !waiting_.empty(); });
+    await_work(lock, rested_at);
     if (pause > 0.0) changed_.wait_for(lock, std::chrono::duration<double>(pause), [this] { return stopping_; });
     while (ordered_) store_ordered(lock);
     std::erase_if(before_records, [this](FragmentId p) { return !waiting_.contains(p); });
-    if (before_records.empty() && data_) {
+    if ((before_records.empty() || is_paced_) && data_) {
       records = std::exchange(data_, std::nullopt);
       for (const auto& [fragment, waits] : waiting_) before_records.insert(fragment);
     }
     if (waiting_.empty() && stopping_) {
-      const bool has_newest = error_.empty();
+      const bool has_newest = error_.empty() && !has_lost;
       lock.unlock();
       if (has_newest && records) directory_->set_data(*records);
       if (has_newest) store_last_data();
@@ -99,9 +126,9 @@ void Keeper::run() {
     Persist version = std::move(at->second);
     waiting_.erase(at);
     next = version.fragment + 1;
-    const bool last_try = stopping_;
+    const bool last_try = stopping_, is_paced = is_paced_, commits = !is_paced || waiting_.empty();
     writing_ = true;
-    if (records && before_records.size() == before_records.count(version.fragment)) {
+    if (records && !has_lost && before_records.size() == before_records.count(version.fragment)) {
       directory_->set_data(*std::exchange(records, std::nullopt));
     }
     lock.unlock();
@@ -109,7 +136,11 @@ void Keeper::run() {
     if (!std::exchange(budget_said, true)) say_budget(*version.model, version.model->plan.fragments[version.fragment].shard);
     std::string error;
     try {
-      directory_->save(version.model, version.fragment, version);
+      const TimePoint began = monotonic_now();
+      if (commits) directory_->save(version.model, version.fragment, version);
+      else directory_->stage(version.model, version.fragment, version);
+      if (is_paced) cut_s += monotonic_now() - began;
+      if (commits) rested_at = monotonic_now() + pace_.rest * std::exchange(cut_s, 0.0);
       if (durability_ == Durability::kMerge) told_.persisted({version.fragment, version.state->version});
     } catch (const std::exception& failed) {
       error = failed.what();
@@ -132,6 +163,8 @@ void Keeper::run() {
       pause = say_at = 0.0;
     } else {
       ++failures_;
+      has_lost |= last_try;
+      cut_s = 0.0;
       pause = std::clamp(2 * pause, kFirstPause, kLongestPause);
       if (!last_try) waiting_.try_emplace(version.fragment, std::move(version));  // unless there is a newer one
     }
@@ -176,7 +209,7 @@ bool Keeper::failing() const {
 std::string Keeper::status_json() const {
   const std::lock_guard lock(mutex_);
   return nlohmann::json{{"state_dir", directory_->path()}, {"stored", stored_}, {"replaced", replaced_},
-                        {"waiting", waiting_.size() + (writing_ ? 1 : 0)}, {"failures", failures_}, {"error", error_},
+                        {"waiting", waiting_.size() + held_.size() + (writing_ ? 1 : 0)}, {"failures", failures_}, {"error", error_},
                         {"rounds_wait", durability_ == Durability::kMerge && !error_.empty()}}
       .dump();
 }

@@ -1,5 +1,8 @@
 // Stores what the core persists, on a thread of its own: nobody waits for a disk but who asked to (durability = merge). Of each
 // fragment the newest version is waiting and one is being written, so a slow disk costs the memory of one fragment.
+//
+// Large versions are paced. They are held back while the disk rests, and then stored as a cut: the fragments and the records of one
+// moment, which a single manifest names all at once. A cut stays in memory until it is written.
 #pragma once
 
 #include <condition_variable>
@@ -8,6 +11,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <string>
 #include <thread>
 
@@ -24,13 +28,19 @@ class Keeper {
     std::function<void(Persisted)> persisted;  // durability = merge: it is on the disk
     std::function<void(LogLevel, std::string)> log;
   };
-  Keeper(std::unique_ptr<StateDirectory> directory, const Settings& settings, Told told);
+  struct Pace {
+    double rest = 10.0;                   // as a multiple of the time that the last cut took; 0 = no pacing
+    std::uint64_t least_bytes = 1 << 20;  // of a fragment's weights. The time of smaller writes is latency, and leaves the disk free.
+  };
+  Keeper(std::unique_ptr<StateDirectory> directory, const Settings& settings, Told told, Pace pace = {0.0, 0});
   ~Keeper();  // stop()
 
   // Never waits.
   void put(Persist version, std::optional<std::string> records = {});
   void put_ordered(std::map<std::string, std::string> settings);  // SyncerCore::ordered_settings()
   void put_data(std::string records);                             // SyncerCore::data_records(), for the next version or the stop
+  // Nothing is held back while it is urgent.
+  void set_urgent(bool is_urgent);
   // Writes what is waiting, once; what fails now is lost, and said. Idempotent.
   void stop();
   // `storage` of `diloco status`, as JSON text.
@@ -39,6 +49,8 @@ class Keeper {
 
  private:
   void run();
+  void await_work(std::unique_lock<std::mutex>& lock, TimePoint rested_at);
+  void release_held();
   void store_ordered(std::unique_lock<std::mutex>& lock);
   void store_last_data();
   void say_budget(const RunModel& model, std::uint32_t shard);
@@ -46,13 +58,16 @@ class Keeper {
   const std::unique_ptr<StateDirectory> directory_;
   const Durability durability_;
   const Told told_;
+  const Pace pace_;
 
   mutable std::mutex mutex_;  // guards the rest, but for the thread
   std::condition_variable changed_;
-  std::map<FragmentId, Persist> waiting_;
+  std::map<FragmentId, Persist> waiting_, held_;
+  std::shared_ptr<const RunModel> model_;  // of the newest version
+  std::set<FragmentId> seen_;              // with that model. The first version of a fragment is not held back.
   std::optional<std::map<std::string, std::string>> ordered_;  // waiting, too
-  std::optional<std::string> data_;
-  bool stopping_ = false, writing_ = false;
+  std::optional<std::string> data_, held_data_;
+  bool stopping_ = false, writing_ = false, is_paced_ = false, is_urgent_ = false;
   std::uint64_t stored_ = 0, replaced_ = 0, failures_ = 0;  // versions; the second never written, as a newer one came
   std::string error_;                                      // "" = the last write succeeded
   std::thread thread_;

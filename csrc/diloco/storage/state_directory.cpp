@@ -191,6 +191,21 @@ Snapshot read_snapshot(const std::string& directory, const Settings& settings, S
   return {index["id"], std::move(run)};
 }
 
+void drop_older_versions(const std::string& directory) {
+  const DirectoryLock lock(directory);
+  auto state = read_state(directory, [](const RunModel&, FragmentId) { return false; });
+  if (!state || !state->damage.empty()) return;
+  for (auto& files : state->manifest.fragments) files.resize(std::min<std::size_t>(files.size(), 1));
+  const std::string text = encode_manifest(state->manifest), fresh = directory + "/" + kNext;
+  Disk disk;
+  for (const char* name : {kBefore, kManifest}) {
+    write_file(disk, fresh, {std::as_bytes(std::span(text))});
+    check_disk(disk.rename(fresh, directory + "/" + name), fresh, "cannot be renamed");
+  }
+  check_disk(disk.sync_directory(directory), directory, "cannot be synced");
+  for (const auto& name : unnamed_files(directory, files_of(state->manifest))) static_cast<void>(disk.remove(directory + "/" + name));
+}
+
 StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk& disk)
     : path_(std::move(path)), settings_(settings), disk_(disk) {
   std::error_code error;
@@ -243,9 +258,30 @@ void StateDirectory::set_aside(bool manifest) {
 
 void StateDirectory::save(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved) {
   lock_->check();
+  Manifest next = write_version(model, fragment, saved);
+  next.data = data_;
+  commit(std::move(next));
+  model_ = model;
+  if (std::exchange(staged_, std::nullopt)) remove_unnamed();
+}
+
+void StateDirectory::stage(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved) {
+  lock_->check();
+  Manifest thinned = current_;
+  if (fragment < thinned.fragments.size()) {
+    auto& files = thinned.fragments[fragment];
+    if (files.size() > 1 && files.size() >= settings_.keep_versions) files.pop_back();
+  }
+  commit(std::move(thinned));
+  staged_ = write_version(model, fragment, saved);
+  model_ = model;
+}
+
+// Returns the manifest that would name it and all staged ones.
+Manifest StateDirectory::write_version(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved) {
   const std::string name = fmt::format("{}{:04}-{}-{:06}.safetensors", kFragment, fragment, to_string(saved.state->version),
                                        ++number_);
-  Manifest next = current_;
+  Manifest next = staged_.value_or(current_);
   if (model != model_) {
     if (next.model && !model->extends(*next.model) && !next.model->extends(*model)) next.fragments.clear();
     next.model = *model;
@@ -254,10 +290,10 @@ void StateDirectory::save(const std::shared_ptr<const RunModel>& model, Fragment
   next.fragments.resize(model->plan.size());
   auto& files = next.fragments.at(fragment);
   std::erase_if(files, [&](const StoredFile& file) { return file.version >= saved.state->version; });  // of a write that failed late
+  if (staged_) std::erase_if(files, [named = files_of(current_)](const StoredFile& file) { return !named.contains(file.name); });
   files.insert(files.begin(), write_fragment(disk_, path_, name, *model, fragment, saved));
   if (files.size() > settings_.keep_versions) files.resize(settings_.keep_versions);
-  commit(std::move(next));
-  model_ = model;
+  return next;
 }
 
 void StateDirectory::save_ordered(std::map<std::string, std::string> ordered) {
@@ -270,13 +306,14 @@ void StateDirectory::save_ordered(std::map<std::string, std::string> ordered) {
 void StateDirectory::save_data() {
   if (data_ == current_.data) return;
   lock_->check();
-  commit(current_);
+  Manifest next = current_;
+  next.data = data_;
+  commit(std::move(next));
 }
 
 void StateDirectory::commit(Manifest next) {
   next.number = ++number_;
   next.ordered = ordered_;
-  next.data = data_;
   const std::string text = encode_manifest(next);
   const std::string fresh = path_ + "/" + kNext, current = path_ + "/" + kManifest, before = path_ + "/" + kBefore;
   write_file(disk_, fresh, {std::as_bytes(std::span(text))});
@@ -296,6 +333,7 @@ void StateDirectory::commit(Manifest next) {
 void StateDirectory::remove_unnamed() {
   std::set<std::string> named = files_of(current_);
   named.merge(files_of(before_));
+  if (staged_) named.merge(files_of(*staged_));
   for (const auto& name : unnamed_files(path_, named, kNext)) static_cast<void>(disk_.remove(path_ + "/" + name));
 }
 
@@ -308,7 +346,8 @@ std::uint64_t StateDirectory::budget_bytes(const RunModel& model, std::uint32_t 
     all += fragment.numel;
   }
   // Beside what is kept: the one being written, and the one that only the manifest before names.
-  return per_parameter * (settings_.keep_versions * all + 2 * largest);
+  const std::uint32_t least = settings_.durability == Durability::kAsync ? 2 : 1;  // A cut is staged beside the last one.
+  return per_parameter * (std::max(settings_.keep_versions, least) * all + 2 * largest);
 }
 
 std::uint64_t StateDirectory::free_bytes() const {

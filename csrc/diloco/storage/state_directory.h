@@ -46,6 +46,9 @@ struct Snapshot {
 // Throws StorageError if it is none or anything is damaged, ConfigError if it is of another run than these settings make.
 Snapshot read_snapshot(const std::string& directory, const Settings& settings, Shard shard = {});
 
+// Leaves only the newest version of each fragment. Throws StorageError, also if a syncer is using the directory.
+void drop_older_versions(const std::string& directory);
+
 // One thread at a time.
 class StateDirectory {
  public:
@@ -61,6 +64,8 @@ class StateDirectory {
 
   // On the disk when it returns. Throws StorageError; then what was stored before still is, and the next call may succeed.
   void save(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved);
+  // Writes a version that counts only with the next save(). It takes the room of the oldest one, unless that is the only one.
+  void stage(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved);
   // Settings that orders have changed. save_ordered() is as save(); if it fails, they go with the next version.
   const std::map<std::string, std::string>& ordered() const { return ordered_; }
   void save_ordered(std::map<std::string, std::string> ordered);
@@ -77,6 +82,7 @@ class StateDirectory {
 
  private:
   void set_aside(bool manifest);
+  Manifest write_version(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved);
   void commit(Manifest next);
   void remove_unnamed();
 
@@ -90,7 +96,8 @@ class StateDirectory {
   std::string data_;
   std::uint64_t number_ = 0;           // of the last write that was tried
   Manifest current_, before_;          // as manifest.json and the one before it have them
-  std::shared_ptr<const RunModel> model_;  // of current_
+  std::optional<Manifest> staged_;     // current_ with the staged versions
+  std::shared_ptr<const RunModel> model_;  // of staged_, or else of current_
 };
 
 }  // namespace diloco

@@ -1,6 +1,7 @@
 #include "diloco/syncer/syncer.h"
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 #include <pthread.h>
 #include <unistd.h>
 
@@ -193,12 +194,16 @@ struct Syncer::Impl {
                                        "from the learners", directory->path(), count_text(fragments, "fragment"),
                                        core_options.saved->epoch));
     }
+    Keeper::Pace pace;
+    // Shards would take their cuts at different moments, and shard 0's records could be far ahead of the others' weights.
+    if (options.shard.count > 1) pace.rest = 0.0;
     keeper = std::make_unique<Keeper>(
         std::move(directory), options.settings,
         Keeper::Told{[this](Persisted persisted) { answer(persisted); },
                      [this](LogLevel level, std::string text) {
                        post([this, level, text = std::move(text)] { log(level, text); });
-                     }});
+                     }},
+        pace);
   }
 
   // The command line that began a run from a snapshot also starts its syncer again, later.
@@ -240,6 +245,7 @@ struct Syncer::Impl {
       clock.works(slack);
       for (TransportEvent& event : events) take(event);
       take_posted();
+      if (keeper) keeper->set_urgent(is_paused || core->parts_of_learners().empty());
       tick_served = clock.now() >= core->next_deadline();
       if (tick_served) handle(Tick{});
       if (monotonic_now() > force_stop_at && !stopped) {
@@ -299,7 +305,9 @@ struct Syncer::Impl {
   }
 
   void store_orders() {
-    if (keeper) keeper->put_ordered(core->ordered_settings());
+    if (!keeper) return;
+    keeper->put_ordered(core->ordered_settings());
+    guarded("status", [&] { is_paused = nlohmann::json::parse(core->status_json(clock.now())).at("paused"); });
   }
 
   void take_posted() {
@@ -485,6 +493,7 @@ struct Syncer::Impl {
   EventLog event_log;
   Disk disk;
   std::unique_ptr<Keeper> keeper;              // null without a state directory
+  bool is_paused = false;                      // as of the last order
   Capture capture;
   Offload offload;
   std::unique_ptr<ServerTransport> transport;  // I/O thread, but for wake(), until `ended`

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <atomic>
 #include <cerrno>
+#include <filesystem>
 #include <nlohmann/json.hpp>
 
 #include "scratch_dir.h"
@@ -96,6 +97,82 @@ TEST(Keeper, TheRecordsOfTheDataAreNeverNewerThanTheStoredWeights) {
   }
   keeper.stop();
   EXPECT_EQ(read_state(folder.path())->run->data, "50");
+}
+
+// Calls a function before each file is made, which sees what a kill at that moment would leave.
+class WatchedDisk : public Disk {
+ public:
+  std::function<void()> look = [] {};
+  int create(const std::string& path, int* file) override {
+    look();
+    return Disk::create(path, file);
+  }
+};
+
+struct Paced {
+  testing::ScratchDir folder;
+  WatchedDisk disk;
+  const std::shared_ptr<const RunModel> model = stored_model();
+  Keeper keeper;
+
+  static Settings settings() {
+    Settings made = stored_settings();
+    made.durability = Durability::kAsync;
+    return made;
+  }
+  explicit Paced(double rest)
+      : keeper(std::make_unique<StateDirectory>(folder.path(), settings(), disk), settings(), {{}, [](LogLevel, const std::string&) {}},
+               {rest, 0}) {
+    put(2);
+    put(3);
+    await_idle();
+  }
+  // The fragments take turns, and the record is the number of the merge.
+  void put(std::uint32_t merge) { keeper.put({stored_version(*model, merge % 2, {1, merge}), merge % 2, model}, std::to_string(merge)); }
+  int status(const char* key) const { return nlohmann::json::parse(keeper.status_json())[key]; }
+  void await_idle() const {
+    while (status("waiting") > 0) std::this_thread::yield();
+  }
+  std::uint64_t stored_cut() const {
+    const SavedRun run = *read_state(folder.path())->run;
+    const std::uint64_t merge = std::stoull(run.data);
+    for (const std::uint64_t n : {merge - 1, merge}) EXPECT_EQ(run.fragments[n % 2]->state->version.n, n);
+    return merge;
+  }
+};
+
+TEST(Keeper, ARestingDiskGetsOnlyOrdersUntilItIsUrgentOrTheEnd) {
+  Paced t(1e7);
+  for (std::uint32_t merge = 4; merge <= 20; ++merge) t.put(merge);
+  t.keeper.put_ordered({{"outer_lr", "0.5"}});
+  while (read_state(t.folder.path())->manifest.ordered.empty()) std::this_thread::yield();
+  EXPECT_EQ(t.stored_cut(), 3u);
+  t.keeper.set_urgent(true);
+  t.await_idle();
+  EXPECT_EQ(t.stored_cut(), 20u);
+  t.keeper.set_urgent(false);
+  for (std::uint32_t merge = 21; merge <= 30; ++merge) t.put(merge);
+  t.keeper.stop();
+  EXPECT_EQ(t.stored_cut(), 30u);
+  EXPECT_EQ(t.status("stored"), 6);
+}
+
+TEST(Keeper, AKillWhileMergesOutrunTheDiskLeavesTheWeightsAndTheRecordsOfOneMoment) {
+  Paced t(0.1);
+  std::uint32_t merge = 4;
+  std::set<std::uint64_t> cuts;
+  t.disk.look = [&] {
+    cuts.insert(t.stored_cut());
+    t.keeper.set_urgent(merge > 40 && merge < 60);
+    for (int i = 0; i < 3 && merge < 100; ++i) t.put(++merge);
+  };
+  t.put(4);
+  t.await_idle();
+  t.keeper.stop();
+  EXPECT_GT(cuts.size(), 4u);
+  drop_older_versions(t.folder.path());
+  EXPECT_EQ(t.stored_cut(), 100u);
+  EXPECT_EQ(std::distance(std::filesystem::directory_iterator(t.folder.path()), {}), 5);  // with the lock and two manifests
 }
 
 TEST(Keeper, ADiskThatIsFullIsSaidAndTriedAgainAndNewerVersionsReplaceOlderOnes) {
