@@ -145,6 +145,7 @@ void bind_objects(py::module_& m) {
   m.def("stored_model", &stored_model, py::arg("directory"));
   m.def("stored_fragment", &stored_fragment, py::arg("directory"), py::arg("fragment"));
   m.def("stored_objects", &stored_objects, py::arg("directory"), GilFree());
+  m.def("drop_older_versions", [](const std::filesystem::path& folder) { drop_older_versions(folder); }, py::arg("directory"), GilFree());
   m.def("store_snapshot", &store_snapshot, py::arg("shards"), py::arg("pieces_of"), py::arg("index"), py::arg("folder"), py::arg("stored"));
   m.def("file_stamp", &file_stamp, py::arg("file"), GilFree());
 

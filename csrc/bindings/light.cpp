@@ -27,6 +27,7 @@
 #include "diloco/storage/shard_folders.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/link_target.h"
+#include "diloco/syncer/memory_limit.h"
 #include "diloco/transport/transport.h"
 #include "diloco/watch/notes.h"
 #include "diloco/watch/run_state.h"
@@ -158,6 +159,7 @@ void bind_light(py::module_& m) {
   m.def("stored_state", &stored, py::arg("directory"), GilFree());
   m.def("try_lock", &lock, py::arg("fd"), py::arg("exclusive") = true, GilFree());
   m.def("open_files_for", &open_files_for, py::arg("learners"), py::arg("lanes"));
+  m.def("memory_limit_bytes", [] { return memory_limit_bytes("/"); });
   m.def("link_target", &link_target, py::arg("path"));
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),

@@ -20,14 +20,14 @@ from pathlib import Path
 
 from diloco._base.light import light
 from diloco._checkpoint import released
-from diloco._checkpoint.atomic import replace_text, replacing, sha256_of, sync
+from diloco._checkpoint.atomic import replace_text, replacing, sha256_of, sync, write_hashed
 from diloco._checkpoint.manifest import Checkpoint, Manifest, Metadata, Object, manifest_text, object_in, read_manifest
 
 QUIET_S = 3.0  # The ranks of an island begin to write within this time.
 _STUCK_S, _SLOWEST_BYTES_PER_S = 120.0, 10e6  # A live writer may show nothing while it copies, and during an fsync.
 _URGENT = "urgent"
 
-Content = Path | Sequence[bytes | memoryview]
+Content = Path | Sequence[bytes | memoryview] | Iterator[bytes | memoryview]
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
@@ -139,7 +139,9 @@ class Writer:
         return self.store.path / f"{self._name}@{self._incarnation}@{sequence}"
 
     def _put(self, folder: Path, content: Content) -> Object:
-        """Stores an object, and writes nothing if the store has an equal one."""
+        """Stores an object. Unless it is a stream, nothing is written if the store has an equal one."""
+        if isinstance(content, Iterator):
+            return self._put_stream(folder, content)
         if not self._link(stored := object_in(folder, sha256_of(content))):
             with replacing(stored.file) as draft:
                 if isinstance(content, Path):
@@ -148,6 +150,16 @@ class Writer:
                     with draft.open("wb") as file:
                         file.writelines(content)
         return stored
+
+    def _put_stream(self, folder: Path, pieces: Iterator[bytes | memoryview]) -> Object:
+        draft = folder / f"stream.safetensors.tmp.{secrets.token_hex(4)}"
+        try:
+            if not self._link(stored := object_in(folder, write_hashed(draft, pieces))):
+                sync(draft)
+                draft.replace(stored.file)
+            return stored
+        finally:
+            draft.unlink(missing_ok=True)
 
     def _link(self, wanted: Object) -> bool:
         """Makes the object a link to an equal and intact one. Returns False if the store or the disk offers none."""

@@ -28,7 +28,7 @@ from diloco._learner.recovery.keeper import Keeper
 from diloco._learner.recovery.load import Replay, load
 from diloco._learner.recovery.positions import continue_loaders
 from diloco._learner.recovery.recover import check_serialisable, recover
-from diloco._learner.recovery.save import account_of_rank, save, save_together
+from diloco._learner.recovery.save import Copies, account_of_rank, save, save_together
 from diloco._learner.script import Script
 from diloco._learner.starting_over import warn_if_starting_over
 from diloco._learner.template.writer import leave_template
@@ -95,6 +95,7 @@ class Runtime:
         self._placement = Placement(session, replica, ring)
         self._traits: Traits | None = None  # from the first step on, if there is a syncer
         self._views = [parameter for parameter in replica.parameters if parameter.real is not parameter.tensor]
+        self.copies = Copies.WITH_THE_MODEL  # in the states that it saves
         self._scheduled_tokens = 0
         self._adopted_in_sync = self._fragments = 0
         self._has_trained = False
@@ -262,13 +263,13 @@ class Runtime:
         return tensors
 
     def state_dict(self) -> dict[str, Any]:
-        return save(self.session, self.replica) | self._saved_buffers()
+        return save(self.session, self.replica, self.copies) | self._saved_buffers()
 
     def _saved_buffers(self) -> dict[str, Any]:
         """Returns the checkpoint's entry with the synchronised buffers that are not sharded."""
         replica = self.replica
         shared = {buffer for buffer, _ in replica.anchors.of_buffers() if not is_sharded(buffer.tensor)}
-        if not shared:
+        if not shared or self.copies is Copies.NONE:
             return {}
         with replica.weights.trained():
             return {"buffers": {buffer.name: values for buffer, values in replica.buffers.copies() if buffer in shared}}
@@ -280,7 +281,7 @@ class Runtime:
         replica.buffers.put((buffer, own if own.shape == anchor.shape else anchor) for buffer, own, anchor in values)
 
     def state_together(self, pending_tokens: int, full: bool) -> dict[str, Any]:
-        return save_together(self.session, self.replica, pending_tokens, full=full)
+        return save_together(self.session, self.replica, pending_tokens, self.copies, full=full)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         context, session, buffers = self.context, self.session, {}

@@ -28,8 +28,11 @@ def unsharded(tensor: Tensor) -> Tensor:
     return full.cpu().clone()
 
 
-def like(values: Tensor, tensor: Tensor) -> Tensor:
-    """Wraps local values in the sharding of `tensor`, or returns them as they are if that is not sharded."""
+def like(values: Tensor, tensor: Tensor, *, moves: bool = True) -> Tensor:
+    """Wraps local values in the sharding of `tensor`, or returns them as they are if that is not sharded.
+
+    With `moves`, those of a DTensor go to its device.
+    """
     if not is_sharded(tensor):
         return values
     if isinstance(tensor, Span):
@@ -41,7 +44,7 @@ def like(values: Tensor, tensor: Tensor) -> Tensor:
     outline = DTensor.from_local(
         values.to("meta"), sharded.device_mesh, sharded.placements, shape=sharded.shape, stride=sharded.stride()
     )
-    return DTensor(values.to(local(tensor).device), outline._spec, requires_grad=False)
+    return DTensor(values.to(local(tensor).device) if moves else values, outline._spec, requires_grad=False)
 
 
 def reshard(model: nn.Module) -> None:

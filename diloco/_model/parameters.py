@@ -54,10 +54,10 @@ class Parameter:
         """Returns the float32 `anchor` with only the digits that this parameter holds. Updates count from there."""
         return anchor.to(self.real.dtype).float()
 
-    def as_parameter(self, values: Tensor) -> Tensor:
+    def as_parameter(self, values: Tensor, *, moves: bool = True) -> Tensor:
         """Converts float32 values of `real` to the parameter's own shape, dtype and sharding."""
         own = (torch.view_as_complex(values) if self.tensor.is_complex() else values).to(self.tensor.dtype)
-        return like(own, self.tensor)
+        return like(own, self.tensor, moves=moves)
 
 
 def dtype_name(dtype: torch.dtype) -> str:

@@ -117,6 +117,22 @@ def _merge(
     return _give(found, table(rows), json_file)
 
 
+@app.command("footprint")
+@exits("bench footprint", _FAILURES)
+def _footprint(
+    millions: Annotated[int, typer.Option(min=10, metavar="N", help="Parameters of the model, in millions.")] = 32,
+    json_file: JsonFile = None,
+) -> int:
+    """Launch a run over two sites, and measure its memory, its disks and how long its training stands still. It writes
+    to the temporary directory. Exits with 1 if a goal is missed.
+    """
+    from diloco._tools.bench.footprint import MEMORY_PER_PARAMETER, measure
+
+    _check(json_file, MEMORY_PER_PARAMETER * millions * 10**6)
+    rows = measure(millions, _say)
+    return _give(report("footprint", rows, millions=millions), table(rows), json_file)
+
+
 @app.command("pretrain")
 @exits("bench pretrain", _FAILURES)
 def _pretrain(turns: _Turns = 3, quick: _Quick = False, json_file: JsonFile = None) -> int:

@@ -124,8 +124,8 @@ def launch(
         typer.Option(
             min=1,
             metavar="N",
-            help="Keep only the last N. The default keeps the last 3, and up to 4 that reach back about a day. One "
-            "that you rename is never removed.",
+            help="Keep only the last N. The default keeps the last 3, and up to 4 that reach back about a day, as "
+            "far as they fit into 600 GB. One that you rename is never removed.",
         ),
     ] = None,
     from_snapshot: Annotated[
@@ -161,7 +161,8 @@ def launch(
         typer.Option(
             metavar="NAME=QUANTITY",
             help="With --kubernetes: learner_cpu, learner_memory, syncer_cpu, syncer_memory, storage, or a resource "
-            "of each learner pod such as rdma/ib; repeatable.",
+            "of each learner pod such as rdma/ib; repeatable. parameters=8e9 fits the memory and the storage to a "
+            "model of that size.",
         ),
     ] = None,
     run_as: Annotated[

@@ -12,11 +12,13 @@ import torch
 from torch.utils.data import IterableDataset
 
 from diloco._base.config import launched
+from diloco._learner.recovery.save import Copies
 from diloco._learner.template.hints import hints_of
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
+from diloco.integrations._checkpoints import copies_for_checkpoint, load_outer_state, saving
 from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, warn_of_equal_batches
 from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
@@ -167,14 +169,20 @@ class JoinedTrainer:
     # ---- checkpoints ----
 
     def _save(self, save: Callable[[str], None], output_dir: str) -> None:
-        save(output_dir)
+        if self._optimizer is None:
+            save(output_dir)
+            return
+        with saving(self._optimizer, copies_for_checkpoint(self._optimizer)):
+            save(output_dir)
+            self._save_learner(self._optimizer, output_dir)
+
+    def _save_learner(self, optimizer: DiLoCoOptimizer, output_dir: str) -> None:
         if self.trainer.is_fsdp_enabled:  # accelerate keeps only torch's own entries of the optimizer's state_dict
             from torch.distributed.checkpoint.state_dict_saver import save as save_shards
 
-            outer = unwrapped(self.trainer.optimizer).outer_state()
-            save_shards({"outer": outer}, checkpoint_id=Path(output_dir, _OUTER_STATE))
-        if self.trainer.is_deepspeed_enabled and self._optimizer is not None:
-            torch.save(self._optimizer.state_dict(), Path(output_dir, _RANK_STATE.format(self.trainer.args)))
+            save_shards({"outer": optimizer.outer_state()}, checkpoint_id=Path(output_dir, _OUTER_STATE))
+        if self.trainer.is_deepspeed_enabled:
+            torch.save(optimizer.state_dict(), Path(output_dir, _RANK_STATE.format(self.trainer.args)))
         if self._loader is not None and self.trainer.args.should_save:
             Path(output_dir, _POSITION).write_text(json.dumps(self._loader.state_dict()))
 
@@ -190,13 +198,12 @@ class JoinedTrainer:
         optimizer = self.wrapper()
         for group, options in zip(groups, loaded, strict=True):
             group.update(options)
-        load(checkpoint)
+        with saving(optimizer, Copies.ON_THE_HOST):  # FSDP loads into a state that it has asked for.
+            load(checkpoint)
         if (own := Path(checkpoint, _RANK_STATE.format(self.trainer.args))).exists():
             optimizer.load_state_dict(torch.load(own, map_location="cpu", weights_only=True))
         if (outer := Path(checkpoint, _OUTER_STATE)).exists():
-            from torch.distributed.checkpoint.state_dict_loader import load as load_shards
-
-            load_shards({"outer": optimizer.outer_state()}, checkpoint_id=outer)
+            load_outer_state(optimizer, outer)
 
     # ---- data ----
 

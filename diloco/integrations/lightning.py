@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._base.config import launched
 from diloco._learner.parts.loss import is_loss
+from diloco._learner.recovery.save import Copies
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader, expect_read_ahead, follow_run
 from diloco.integrations._finish import checked_limit, finish
@@ -27,6 +28,7 @@ from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
 from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
+from diloco.learner import runtime_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -150,6 +152,7 @@ class DiLoCoCallback(Callback):
             reshard(pl_module)
             self._optimizer = DiLoCoOptimizer(made, pl_module, **self._options)
             trainer.optimizers = [self._optimizer]
+        runtime_of(self._optimizer.learner).copies = Copies.ON_THE_HOST
         if self._schedule is not None:
             if trainer.lr_scheduler_configs:
                 raise ValueError(

@@ -326,6 +326,8 @@ std::span<const CodeInfo> codes_table() {
        "Check the room on the disk. `diloco snapshot run1 FOLDER` can write one elsewhere."},
       {"state-moved", kOther, "A shard has been restarted on another disk, because that of `--out` is full.",
        "Make room, stop the run, and launch it again."},
+      {"does-not-fit", kOther, "The run is expected to need more memory or disk than this site has.",
+       "Stop it, and launch it with more of that or with fewer learners. docs/guides/sizing.md has the figures."},
       {"no-room-for-weights", kOther, "No disk takes the newest weights, so the syncer keeps them and waits.",
        "Make room, or copy the weights to another disk with the command in the message."},
       {"weights-lost", kOther, "The syncer ended before its newest weights were known to be stored.",

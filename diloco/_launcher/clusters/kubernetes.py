@@ -145,10 +145,10 @@ def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator
     if balancers := [one["metadata"]["name"] for one in items if one.get("spec", {}).get("type") == "LoadBalancer"]:
         yield f"Other sites dial {options.listen}, which must lead to the load balancer of {', '.join(balancers)}."
     requests = ", ".join(f"{name}={quantity}" for name, quantity in pods.requests_of(options).items())
-    yield (
-        f"Fit the requests to your model with --request; they are {requests}. For each billion parameters, the volume "
-        f"needs about 28 GB, and {8 + 16 * options.learners} GB more for each snapshot."
-    )
+    if "parameters" in options.requests:
+        yield f"The requests are {requests}. Raise them with --request if your script needs much memory or disk itself."
+    else:
+        yield f"Fit the requests to your model, as with --request parameters=8e9; they are {requests}."
     if options.run_as is None:
         yield "Only root can read the pods' keys. An image from diloco's Dockerfile needs --run-as 1000."
     if not options.claim:

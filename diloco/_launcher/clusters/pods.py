@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import re
 from pathlib import Path
 from typing import Any
 
 from diloco._base.display.command import CommandError, settings_from
+from diloco._base.footprint import Footprint
 from diloco._launcher.options import LaunchOptions
 
 Manifest = dict[str, Any]
@@ -18,8 +20,13 @@ _REQUESTS = ("learner_cpu", "learner_memory", "syncer_cpu", "syncer_memory", "st
 def checked_requests(pairs: list[str]) -> dict[str, str]:
     requests = settings_from("--request", [pair if "=" in pair else f"{pair}=" for pair in pairs if "/" not in pair])
     for name, quantity in requests.items():
+        if name == "parameters":
+            if not re.fullmatch(r"[1-9][0-9]{0,14}(\.[0-9]+)?(e1?[0-9])?", quantity):
+                raise CommandError(f"--request: expected a number as in parameters=8e9; got '{quantity}'")
+            continue
         if name not in _REQUESTS:
-            raise CommandError(f"--request: expected one of {', '.join(_REQUESTS)} or a DOMAIN/NAME; got '{name}'")
+            names = ", ".join([*_REQUESTS, "parameters"])
+            raise CommandError(f"--request: expected one of {names} or a DOMAIN/NAME; got '{name}'")
         unit, example = ("m?", "16") if name.endswith("cpu") else ("[MGTP]i?", "64Gi")
         if not re.fullmatch(rf"(?=.*[1-9])[0-9]+(\.[0-9]+)?{unit}", quantity):
             raise CommandError(f"--request: expected a quantity as in {name}={example}; got '{quantity}'")
@@ -33,14 +40,27 @@ def _extended_resource(pair: str) -> tuple[str, str]:
 
 
 def requests_of(options: LaunchOptions) -> dict[str, str]:
-    """Returns a pod's requests. The model's size is not known yet, but a pod without any is evicted first."""
+    """Returns a pod's requests. A pod without any is evicted first, so it has some even if no size is given."""
     ranks, shards, threads = (
         options.ranks,
         options.shards_of_host or 1,
         options.merge_threads or (1 if options.join else 4),
     )
-    usual = (str(2 * ranks), f"{8 * ranks}Gi", str(threads * shards), f"{8 * shards}Gi", "100Gi")
-    return dict(zip(_REQUESTS, usual, strict=True)) | options.requests
+    given = dict(options.requests)
+    needs = Footprint(int(float(given.pop("parameters", 0))), options.learners, bool(options.join))
+    snapshots = needs.snapshots(options.keep_snapshots) if options.snapshot_every_s else 0
+    usual = (
+        str(2 * ranks),
+        _gibibytes(8 * ranks, needs.learner_memory / options.nodes),
+        str(threads * shards),
+        _gibibytes(8 * shards, needs.syncer_memory * shards / options.shards),
+        _gibibytes(100, needs.disk + snapshots),
+    )
+    return dict(zip(_REQUESTS, usual, strict=True)) | given
+
+
+def _gibibytes(least: int, more_bytes: float) -> str:
+    return f"{least + math.ceil(more_bytes / 2**30)}Gi"
 
 
 def resources(options: LaunchOptions, role: str, gpus: int) -> Manifest:

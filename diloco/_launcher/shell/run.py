@@ -30,7 +30,7 @@ from diloco._launcher.shell.syncer import Syncer
 from diloco._launcher.shell.tasks import Task, Tasks, in_thread
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
-from diloco._launcher.state import presence, site_copy
+from diloco._launcher.state import presence, room, site_copy
 from diloco._launcher.state.model_folder import write_folder
 from diloco._launcher.state.roles import check_role, step_down, survey
 
@@ -68,7 +68,7 @@ class _Shell:
         self._client: SyncerClient | None = None
         self._first: Status = {}  # the status with which the launch began
         self._status: Status = {}
-        self._trains = False
+        self._trains = self._has_checked_room = False
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
         self._earlier_model, self._how_to_load = _identity(options.model), ""
         self._tasks = Tasks()
@@ -203,6 +203,9 @@ class _Shell:
         view, away = view_of(status), isinstance(seen.answer, Silence)
         trains = self._machine.phase is Phase.TRAINING and not view.spent
         lines = [*(notices.interval(status, now) if trains else ()), *notices.storage(status, now)]
+        if trains and not self._has_checked_room and status["fragments"]:
+            self._has_checked_room, on_cluster = True, self._placement.signals_all or self._placement.in_pod
+            lines += room.shortages(self._options, status, on_cluster=on_cluster)
         for name, child in self._children.items():
             read = notices.of_learner if name in self._options.names else notices.warnings
             lines += read(name, child.new_lines(), now)
@@ -234,6 +237,8 @@ class _Shell:
                 summary, model = texts.site_summary(options, self._status, rows, seconds, end)
             for line in filter(None, [summary, texts.last_metrics(self._status), *self._notices.summary(), model]):
                 say(line)
+        if self._first and end.has_model and not end.status and (end.is_over or end.complete):
+            room.drop_older_weights(options, self._status)
         if self._about_the_copy:
             say(self._about_the_copy)
         if without := [site for site, has_it in end.sites.items() if not has_it]:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Generator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from diloco._base.display import units
 from diloco._base.display.metrics import nearest_text
 from diloco._base.errors import coded, counted
+from diloco._base.footprint import MOMENTS, WEIGHTS, snapshots_that_fit
 from diloco._base.light import light
 from diloco._base.shard_status import Status
 from diloco._checkpoint.export.extra_files import copy_extra_files, extra_files_of, template_of
@@ -18,12 +20,10 @@ from diloco._launcher.core.events import ending_of
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell.child import module_child
 from diloco._launcher.state.presence import read_record
+from diloco._launcher.state.room import footprint_of
 
 _PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
 _UNFINISHED = "unfinished-snapshot"
-# Bytes for each parameter, if the learners use Adam.
-_OF_SYNCER = {"sgd": 4, "nesterov": 8}
-_MOST_OF_SYNCER, _OF_LEARNER, _OF_CHECKPOINT, _OF_MODEL = 12, 16, 8, 4
 
 
 class Snapshots:
@@ -41,6 +41,8 @@ class Snapshots:
 
     def take(self, status: Callable[[], Status]) -> Generator[None, None, None]:
         """Yields until the snapshot is complete. Raises OSError. If it is cancelled, it leaves no unfinished one."""
+        if not self._options.keep_snapshots:
+            self._thin(snapshots_that_fit(self._expected(status())) - 1)
         self._make_room(self._expected(status()), self._reserve(status()))
         words = [f"--patience-s={_PATIENCE_S}", f"--learners={self._own}", *self._syncer, str(self._target.absolute())]
         child = module_child("snapshot", ["diloco", "snapshot", *words], self._options)
@@ -66,7 +68,7 @@ class Snapshots:
 
     def announcement(self, status: Status) -> str:
         options, each = self._options, self._expected(status)
-        held, count = sum(map(_size_of, self._rotating())), options.keep_snapshots or retention.MOST_KEPT
+        held, count = sum(map(_size_of, self._rotating())), options.keep_snapshots or snapshots_that_fit(each) - 1
         needed, free = (count + 1) * each, self._free()
         short = needed - held + self._reserve(status) > free
         return (
@@ -103,16 +105,20 @@ class Snapshots:
         self._size = _size_of(self._target)
         tokens = light.stored_state(self._target)[1]
         taken = self._target.rename(self._directory.next_snapshot(tokens))
-        learners, rotating = _learners_in(taken), self._rotating()
-        last_with_learners = list(filter(_learners_in, rotating))[-1:]
-        kept = retention.kept([folder.stat().st_mtime for folder in rotating], self._options.keep_snapshots)
-        for index, folder in enumerate(rotating):
-            if index not in kept and folder not in last_with_learners:
-                _remove(folder)
+        learners = _learners_in(taken)
+        self._thin(snapshots_that_fit(self._size))
         about = [units.size(self._size), counted(learners, "learner"), nearest_text(status, tokens)]
         self._say(f"Took the snapshot {taken} ({', '.join(filter(None, about))}).")
         for name, why in read_record(taken / "snapshot.json").get("missing", {}).items():
             self._say(coded("state-not-kept", f"Warning: learner '{name}' is not in that snapshot ({why})."))
+
+    def _thin(self, room: int) -> None:
+        rotating = self._rotating()
+        last_with_learners = list(filter(_learners_in, rotating))[-1:]
+        kept = retention.kept([folder.stat().st_mtime for folder in rotating], self._options.keep_snapshots, room)
+        for index, folder in enumerate(rotating):
+            if index not in kept and folder not in last_with_learners:
+                _remove(folder)
 
     def _rotating(self) -> list[Path]:
         return [folder for folder in self._directory.taken() if folder.resolve() != self._pinned]
@@ -123,18 +129,15 @@ class Snapshots:
 
     def _expected(self, status: Status) -> int:
         connected = 0 if self._options.listen else sum(row["state"] != "gone" for row in status["learners"])
-        return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, connected))
+        needs = footprint_of(self._options, status)
+        return self._size or replace(needs, learners=max(needs.learners, connected)).snapshot
 
     def _reserve(self, status: Status) -> int:
         """Returns the bytes to leave for new versions, the model, its folder and the learners' exit checkpoints."""
         models = 2 if template_of(self._directory.path) else 1
         frozen = sum(file.stat().st_size for file in extra_files_of(self._directory.path))
-        return frozen + _bytes(status, _OF_MODEL * models + _OF_CHECKPOINT * self._options.learners)
-
-
-def _bytes(status: Status, more_per_parameter: int) -> int:
-    of_syncer = _OF_SYNCER.get(status["settings"]["outer_optimizer"], _MOST_OF_SYNCER)
-    return (of_syncer + more_per_parameter) * sum(int(fragment["numel"]) for fragment in status["fragments"])
+        needs = footprint_of(self._options, status)
+        return frozen + needs.version + (WEIGHTS * models + MOMENTS * needs.learners) * needs.parameters
 
 
 def _learners_in(folder: Path) -> int:

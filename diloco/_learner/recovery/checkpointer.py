@@ -15,23 +15,24 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, cycle
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 
 from diloco._base.config import variable
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Metadata
 from diloco._checkpoint.run_directory import RunDirectory
-from diloco._checkpoint.store import QUIET_S, Store, Writer
+from diloco._checkpoint.store import QUIET_S, Content, Store, Writer
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.parts.trained import tokens_of_incarnation
 from diloco._learner.recovery.plan import run_version
 from diloco._learner.recovery.positions import KeptPosition
+from diloco._learner.recovery.rounded import is_large, rounded_entries
 from diloco._learner.recovery.standby import Standby
 from diloco._model.combined_optimizer import inner_optimizers
 from diloco._model.state.schedules import scheduler_steps
-from diloco._model.state.serialise import as_tensor, pack
+from diloco._model.state.serialise import as_tensor, pack, stream
 from diloco._model.state.state import has_nan
 
 _MOST_STEPS = 16  # between two checkpoints of the own objects
@@ -40,7 +41,13 @@ _SMALL_BYTES = 1 << 20  # A larger object is stored only as often as the next tw
 _SHARE_OF_TIME, _BYTES_PER_S = 0.01, 10e6
 _SPARED_BYTES = 12  # of the disk for each parameter, for the last versions and the model
 
-Contents = dict[str, memoryview]
+
+class _Serialised(NamedTuple):
+    size: int
+    pieces: Content
+
+
+Contents = dict[str, _Serialised]
 
 
 class Checkpointer:
@@ -105,7 +112,8 @@ class Checkpointer:
     def save_all(self, after: Callable[[], None]) -> None:
         """Copies the whole state to host memory, and writes it in the background once `after` has returned there."""
         self._saves += 1
-        if self._may_replace() and (contents := self._copy_all(self._replica.state.own)):
+        own, rounds = self._replica.state.own, is_large(self._replica.parameters)
+        if self._may_replace() and (contents := self._whole_state(_copied, own, rounds=rounds)):
             self._start(contents, after)
             self._thread_of_all = self._thread
 
@@ -122,7 +130,7 @@ class Checkpointer:
             ends_others = has_failed and self._session.ranks.size > 1  # The launcher kills them when this rank ends.
             with self._or_warning("the optimizer state"), self._writer.working_on(self._sequence(), urgent=ends_others):
                 self.wait()
-                if contents := self._copy_all(self._replica.state.own, has_failed):
+                if contents := self._whole_state(_streamed, self._replica.state.own, has_failed=has_failed):
                     self._write(self._writer, self._sequence(), contents, self._metadata(contents))
             if ends_others:
                 self._store.await_writers()
@@ -164,21 +172,29 @@ class Checkpointer:
         for name in names:
             with self._or_warning(f"the present state of '{name}'"):
                 start = time.monotonic()
-                content = contents[OWN + name] = _serialised(self._replica.state.own[name].state_dict())
-                if name in self._due_at and len(content) > _SMALL_BYTES:
-                    pause_s = max((time.monotonic() - start) / _SHARE_OF_TIME, len(content) / _BYTES_PER_S)
+                content = contents[OWN + name] = _copied(self._replica.state.own[name].state_dict())
+                if name in self._due_at and content.size > _SMALL_BYTES:
+                    pause_s = max((time.monotonic() - start) / _SHARE_OF_TIME, content.size / _BYTES_PER_S)
                     self._due_at[name] = start + pause_s
         return contents
 
-    def _copy_all(self, own: Iterable[str], has_failed: bool = False) -> Contents:
+    def _whole_state(
+        self,
+        serialise: Callable[[Any], _Serialised],
+        own: Iterable[str],
+        *,
+        has_failed: bool = False,
+        rounds: bool = False,
+    ) -> Contents:
         session, state = self._session, self._replica.state
         with self._or_warning("the optimizer state"):
             moments = state.moments() if session.ranks.rank == 0 or self._ranks_differ() else {}
             if has_nan(moments, or_infinity=has_failed):  # The script may have failed because it diverged.
                 raise ValueError("it is not finite")
+            entries = rounded_entries(moments) if rounds else {"moments": moments}
             return self._copy_own(own) | {
-                OPTIMIZER: _serialised({"outline": state.outline(), "moments": moments}),
-                SCHEDULE: _serialised({"schedule": state.schedule()}),
+                OPTIMIZER: serialise({"outline": state.outline(), **entries}),
+                SCHEDULE: _copied({"schedule": state.schedule()}),
             }
         return {}
 
@@ -230,18 +246,18 @@ class Checkpointer:
             if not standby.closing.wait(QUIET_S):
                 self.wait()
                 with standby.beside_training():
-                    contents = self._copy_all((), has_failed=True)
+                    contents = self._whole_state(_copied, (), has_failed=True)
                 is_intact = all(one.is_between_steps and not one.has_begun_another for one in self._watches)
                 if contents and is_intact and sequence == self._sequence() + 1:
                     self._write(writer, sequence, contents, self._metadata({}))
         return True
 
     def _write(self, writer: Writer, sequence: int, contents: Contents, metadata: Metadata) -> None:
-        size = sum(map(len, contents.values()))
-        if is_large := size > _SMALL_BYTES or OPTIMIZER in contents:
+        size = sum(content.size for content in contents.values())
+        if takes_room := size > _SMALL_BYTES or OPTIMIZER in contents:
             self._check_room(size)
-        writer.commit(sequence, {name: [content] for name, content in contents.items()}, metadata)
-        if is_large or self._session.ranks.rank == 0:  # Any rank may be the one that completes it.
+        writer.commit(sequence, {name: content.pieces for name, content in contents.items()}, metadata)
+        if takes_room or self._session.ranks.rank == 0:  # Any rank may be the one that completes it.
             self._remove_replaced()
 
     def _remove_replaced(self) -> None:
@@ -299,5 +315,11 @@ def _is_running(thread: threading.Thread | None) -> bool:
     return thread is not None and thread.is_alive()
 
 
-def _serialised(state: Any) -> memoryview:
-    return as_tensor(pack(state)).numpy().data
+def _copied(state: Any) -> _Serialised:
+    packed = pack(state)
+    return _Serialised(len(packed), [as_tensor(packed).numpy().data])
+
+
+def _streamed(state: Any) -> _Serialised:
+    """Makes no copy, so the state must not change until it is written."""
+    return _Serialised(*stream(state))

@@ -15,16 +15,19 @@ from typing import Any
 import torch
 
 from diloco._base.errors import log_warning
+from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.recovery.pool import Pool, byte_count
 from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, quantise
+from diloco._learner.recovery.rounded import is_large, rounded_entries
 from diloco._learner.recovery.warm_buffers import WarmBuffers
 from diloco._model.dist.island_model import Box
 from diloco._model.dist.parallelism import real_box_of
 from diloco._model.dtensor import is_sharded
+from diloco._model.host_memory import trim_heap
 from diloco._model.island import Island
 from diloco._model.native import _C
 from diloco._model.parameters import Parameter, travels
-from diloco._model.state.serialise import Shard, as_bytes, as_tensor, pack
+from diloco._model.state.serialise import Rounded, Shard, as_bytes, as_tensor, pack
 from diloco._model.state.state import RESETS, Moments, State, states_of
 
 _HEAD_BYTES = 1 << 20  # of an object, beside its moments
@@ -37,6 +40,11 @@ class _Cut:
 
     snapshot_id: int
     objects: dict[bytes, _C.Buffer | str]  # text: why there is none
+    make_state: Callable[[], Any] | None = None  # until the object `state` is copied
+
+    def copy_state(self) -> None:
+        if self.make_state:
+            self.objects[b"state"], self.make_state = _packed(self.make_state), None
 
 
 class Donor:
@@ -88,8 +96,10 @@ class Donor:
             elif snapshot_id == 0 and not self.pool.divided and self._ready_for(name):
                 allocate = self._buffers.take if self._buffers and name.startswith(b"[") else _C.Buffer
                 return self._give(ticket, _packed(partial(self._donation, name, step), allocate))
-            if self.kept and self.kept.snapshot_id == snapshot_id and name in self.kept.objects:
-                self._give(ticket, self.kept.objects[name])
+            if self.kept and self.kept.snapshot_id == snapshot_id:
+                self.kept.copy_state()
+                if name in self.kept.objects:
+                    self._give(ticket, self.kept.objects[name])
         return None
 
     def _give(self, ticket: int, content: _C.Buffer | str) -> None:
@@ -155,32 +165,46 @@ class Donor:
     def _keep(self, cut: Any, account: dict[str, Any]) -> None:
         snapshot_id, fragments, tensors = cut
         own = self._own_of_all_ranks()
-        moments = self.pool.collect(None, values=True) if self.pool.divided else self._state.moments()
-        if why := moments if isinstance(moments, str) else self.pool.conflict:
+        found = self.pool.collect(None, values=True) if self.pool.divided else self._state.moments()
+        moments = {} if isinstance(found, str) or self.pool.conflict else found
+        if why := found if isinstance(found, str) else self.pool.conflict:
             log_warning(
                 "state-not-kept",
                 "[%s] the snapshot has none of its optimizer state: %s",
                 self._native.learner_id(),
                 why,
             )
-            moments = {}
         if not tensors:
             return  # a replica
         if self._split and self._island and self._island.rank > 0:
             moments = {}  # rank 0 has them whole
 
+        if isinstance(own, str):
+            self.kept = _Cut(snapshot_id, {b"state": own})
+            return
+        life_tokens = self._native.tokens_under_way(lambda: None) + self._native.stats()["tokens"]
+        rounds = is_large(self._state.parameters)
+        # The launcher's snapshots leave out other sites. If one asks after all, it gets the moments of that later step.
+        run = of_this_learner()
+        waits = rounds and run is not None and run.is_of_a_joined_site and not self.pool.divided
+
         def state() -> dict[str, Any]:
+            work, present = self._work(tensors), self._state.moments() if waits and moments else moments
+            if rounds:
+                trim_heap()
             return {
                 "account": account,
-                "life_tokens": self._native.tokens_under_way(lambda: None) + self._native.stats()["tokens"],
+                "life_tokens": life_tokens,
                 "fragments": fragments,
-                "work": self._work(tensors),
+                "work": Rounded(work, is_consumed=True) if rounds else work,  # The moments then take its memory.
                 "outline": self._state.outline(),
-                "moments": moments,
+                **(rounded_entries(present) if rounds else {"moments": present}),
                 "own": own,
             }
 
-        self.kept = _Cut(snapshot_id, {b"state": own if isinstance(own, str) else _packed(state)})
+        self.kept = _Cut(snapshot_id, {}, state)
+        if not waits:
+            self.kept.copy_state()
 
     def _work(self, tensors: Any) -> dict[str, dict[str, Any]]:
         work: dict[str, dict[str, Any]] = {}

@@ -25,6 +25,8 @@ from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.donor import Donor
+from diloco._learner.recovery.rounded import is_large
+from diloco._model.host_memory import trim_heap
 from diloco._model.island import all_come
 
 AWAY_S = 8.0  # A syncer that only restarts is back sooner.
@@ -46,7 +48,8 @@ class Keeper:
         self._session, self._replica, self._donor = session, replica, donor
         self._weights = _Weights(session, replica, run)
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
-        self._writes = self._away = self._kept_away = False
+        self._writes = self._away = self._kept_away = self._owes_weights = False
+        self._is_large = is_large(replica.parameters)
         self._seen_at = time.monotonic()
         self._due_at = self._seen_at + _EVERY_S
         self._snapshot = 0
@@ -71,13 +74,15 @@ class Keeper:
         self._snapshot = snapshot_id
         if self._session.progress.steps % _AGREE_EVERY or self._replica.weights.replays:
             return
-        due, away = self._agree(is_busy=bool(checkpointer and checkpointer.holds_a_copy))
+        of_weights, of_state, away = self._agree(is_busy=bool(checkpointer and checkpointer.holds_a_copy))
         if not away:
             self._alone_with = None
-        if due and not self.is_alone:
-            if job := self._weights.copied(again=True):
+        if (of_weights or of_state) and not self.is_alone:
+            if self._is_large:
+                trim_heap()
+            if of_weights and (job := self._weights.copied(again=True)):
                 self._jobs.put(job)
-            if checkpointer:
+            if of_state and checkpointer:
                 self._jobs.put((written := threading.Event()).set)
                 checkpointer.save_all(after=partial(_await, written, self._thread))  # The weights matter more.
             self._alone_with = self._session.native.anchor_changes() if away else None
@@ -89,14 +94,20 @@ class Keeper:
             job()
 
     def _decide(self, is_busy: bool) -> list[bool]:
-        """Returns whether a copy is due, and whether the syncer is away."""
+        """Returns whether a copy of the weights is due, whether one of the state is, and whether the syncer is away.
+
+        A large learner copies its weights when its state is written, so that it holds one at a time.
+        """
         away, now = self._away, time.monotonic()
         is_busy = is_busy or self._writes or not self._jobs.empty()
+        if self._owes_weights and not (is_busy or away):
+            self._owes_weights = False
+            return [True, False, False]
         due = (now >= self._due_at or (away and not self._kept_away)) and not is_busy
         if due:
-            self._due_at = now + _EVERY_S
+            self._due_at, self._owes_weights = now + _EVERY_S, self._is_large and not away
         self._kept_away = away and (due or self._kept_away)
-        return [due, away]
+        return [due and not self._owes_weights, due, away]
 
     def _agree(self, is_busy: bool) -> list[bool]:
         """Returns rank 0's decision. An island acts on that of the call before, so that no rank waits for it."""
@@ -105,9 +116,10 @@ class Keeper:
         with all_come("step"):
             if earlier := self._decision:
                 earlier[0].wait()
+            is_busy |= self._is_large and bool(earlier and earlier[1][1])  # That copy is about to be made.
             decision = torch.tensor(self._decide(is_busy), dtype=torch.uint8, device="cpu")
             self._decision = island.talk.broadcast([decision]), decision
-        return earlier[1].bool().tolist() if earlier else [False, False]
+        return earlier[1].bool().tolist() if earlier else [False, False, False]
 
     def _write_if_due(self, job: Job | None) -> None:
         if self._session.native.stats()["state"] == "training":

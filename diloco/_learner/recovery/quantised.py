@@ -21,6 +21,7 @@ from diloco._model.state.serialise import Shard
 
 _FIRST = ("exp_avg", "momentum_buffer")
 _SECOND = ("exp_avg_sq", "max_exp_avg_sq", "square_avg")
+AVERAGES = _FIRST + _SECOND
 _FEWEST = 1024  # elements
 _BLOCK = 64
 _MARK = "#quantised"
@@ -35,7 +36,7 @@ def chunk_budget(largest_fragment: int, *, quantised: bool) -> int:
 
 def quantise(key: str, value: Any) -> Any:
     kind = key.rpartition("/")[2]
-    is_large = kind in _FIRST + _SECOND and isinstance(value, Tensor) and value.numel() >= _FEWEST
+    is_large = kind in AVERAGES and isinstance(value, Tensor) and value.numel() >= _FEWEST
     if not (is_large and value.dtype in (torch.float32, torch.bfloat16) and has_plain_storage(own := local(value))):
         return value
     quantised: Any = {_MARK: _exponents(own) if kind in _SECOND else None, "shape": list(own.shape), "dtype": own.dtype}

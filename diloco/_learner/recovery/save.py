@@ -7,6 +7,7 @@ so a state says which rank saved it. One that all ranks saved together says none
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from torch import Tensor
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._model.dtensor import is_sharded, like, local, unsharded
+from diloco._model.host_memory import copy_to_host
 from diloco._model.parameters import Parameter, describe_tensor
 
 FORMAT = 2
@@ -22,13 +24,21 @@ NOT_SAVED = "the saved state has the global weights in their place and none of t
 _TENSORS = ("anchors", "weights")
 
 
+class Copies(Enum):
+    """Where a saved state has its copies of the anchors and the trained weights."""
+
+    WITH_THE_MODEL = auto()
+    ON_THE_HOST = auto()  # which takes no device memory
+    NONE = auto()  # so the state cannot bring unmerged updates back
+
+
 # ---- saving ----
 
 
-def save(session: Session, replica: Replica) -> dict[str, Any]:
+def save(session: Session, replica: Replica, copies: Copies) -> dict[str, Any]:
     """Returns this rank's state."""
     own = {"format": FORMAT, "rank": session.ranks.rank, "ranks": session.ranks.size} | account_of_rank(session)
-    return own | {"anchors": _anchors(replica, short=True)} | _work(session, replica, together=False)
+    return own | _tensors(session, replica, copies, together=False)
 
 
 def account_of_rank(session: Session, settled: Sequence[int] = ()) -> dict[str, Any]:
@@ -36,29 +46,38 @@ def account_of_rank(session: Session, settled: Sequence[int] = ()) -> dict[str, 
     return _account(session, settled) if session.ranks.rank == 0 else _counters(session)
 
 
-def save_together(session: Session, replica: Replica, pending_tokens: int, *, full: bool) -> dict[str, Any]:
+def save_together(
+    session: Session, replica: Replica, pending_tokens: int, copies: Copies, *, full: bool
+) -> dict[str, Any]:
     """Returns a copy of the state that is alike on all ranks, which call it together. `full` gathers tensors."""
     account = session.ranks.of_leader(lambda: _account(session))
     pending = session.ranks.island.tokens_of(pending_tokens) if session.ranks.island else pending_tokens
     own = {"format": FORMAT, "rank": None, "ranks": session.ranks.size, "pending_tokens": pending}
     state: dict[str, Any] = (
-        own | account | {"anchors": _anchors(replica, short=False)} | _work(session, replica, together=True)
+        own | account | _tensors(session, replica, Copies.ON_THE_HOST if full else copies, together=True)
     )
-    for kind in _TENSORS:
-        state[kind] = {name: unsharded(tensor) if full else tensor.clone() for name, tensor in state[kind].items()}
-        if full and session.ranks.island:
+    for kind in _TENSORS if full else ():
+        state[kind] = {name: unsharded(state[kind].pop(name)) for name in list(state[kind])}
+        if session.ranks.island:
             state[kind] = session.ranks.island.of_all_stages(state[kind])
     return state
 
 
-def _work(session: Session, replica: Replica, *, together: bool) -> dict[str, Any]:
-    """Returns the trained weights. If the user has swapped them out, it returns the global ones and no steps."""
+def _tensors(session: Session, replica: Replica, copies: Copies, *, together: bool) -> dict[str, Any]:
+    """Returns the anchors and the trained weights. If those are swapped out, it has the global ones and no steps."""
+    if copies is Copies.NONE:
+        return {}
+    moves = copies is Copies.WITH_THE_MODEL
+    state: dict[str, Any] = {}
     with replica.weights.trained():
         usable = replica.weights.may_use(NOT_SAVED)
         if all(session.ranks.gather(usable)) if together else usable:
-            return {"weights": trained_weights(replica)}
-    weights = replica.anchors.state_dict(aliases=False)
-    return {"weights": weights, "window": []} if together or session.ranks.rank == 0 else {"weights": weights}
+            state["weights"] = trained_weights(replica, copy=together, on_host=not moves)
+    if not state:
+        indexed = enumerate(replica.parameters)
+        state["weights"] = {one.name: one.as_parameter(replica.anchors.of(at), moves=moves) for at, one in indexed}
+        state |= {"window": []} if together or session.ranks.rank == 0 else {}
+    return {"anchors": _anchors(replica, short=not together, moves=moves)} | state
 
 
 def counters_only(steps: int, tokens: int) -> dict[str, Any]:
@@ -103,7 +122,7 @@ def _window(recent: list[int], tokens: int) -> list[int]:
 
 
 @torch.no_grad()
-def _anchors(replica: Replica, *, short: bool) -> dict[str, Tensor]:
+def _anchors(replica: Replica, *, short: bool, moves: bool) -> dict[str, Tensor]:
     """Returns the anchors. With `short`, unsharded ones have their parameter's dtype where that loses nothing."""
     out = {}
     for index, parameter in enumerate(replica.parameters):
@@ -112,15 +131,20 @@ def _anchors(replica: Replica, *, short: bool) -> dict[str, Tensor]:
             own = anchor.to(dtype)
             anchor = own if torch.equal(own.float(), anchor) else anchor
         out[parameter.name] = like(
-            torch.view_as_complex(anchor) if parameter.tensor.is_complex() else anchor, parameter.tensor
+            torch.view_as_complex(anchor) if parameter.tensor.is_complex() else anchor, parameter.tensor, moves=moves
         )
     return out
 
 
-def trained_weights(replica: Replica) -> dict[str, Tensor]:
-    """Returns the weights, inside Weights.trained(). They are copied only if the parameters change afterwards."""
+def trained_weights(replica: Replica, *, copy: bool = False, on_host: bool = False) -> dict[str, Tensor]:
+    """Returns the weights, inside Weights.trained(). They are also copied if the parameters change afterwards."""
     weights = {parameter.name: parameter.tensor.detach() for parameter in replica.parameters}
-    return {name: tensor.clone() for name, tensor in weights.items()} if replica.weights.borrowed else weights
+    if not (copy or replica.weights.borrowed):
+        return weights
+    return {
+        name: like(copy_to_host(local(one)), one, moves=False) if on_host else one.clone()
+        for name, one in weights.items()
+    }
 
 
 # ---- loading ----

@@ -16,6 +16,7 @@ from diloco._learner.parts.ranks import Ranks
 from diloco._learner.recovery.candidates import warn_of_unusable
 from diloco._learner.recovery.plan import Stored
 from diloco._learner.recovery.positions import KeptPosition
+from diloco._learner.recovery.rounded import widened
 from diloco._model.state.placing import placed_like
 from diloco._model.state.schedules import step_counter
 from diloco._model.state.serialise import joined, unpack
@@ -144,7 +145,8 @@ class StateLoader:
         moments: Moments = {}
         for name in (parameter.name for parameter in self._state.parameters):  # one whole tensor at a time
             if (found := joined([part["moments"].get(name) for part in parts])) is not None:
-                moments |= self._state.fitted({name: found})
+                rounded = {key for part in parts for key in part.get("rounded", {}).get(name, ())}
+                moments |= self._state.fitted({name: widened(found, rounded)})
         return moments
 
     @contextmanager

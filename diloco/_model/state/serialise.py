@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import safetensors.torch
@@ -19,6 +19,7 @@ from torch import Tensor
 from diloco._base.safetensors import DTYPES, lay_out
 from diloco._model.dist.parallelism import box_of
 from diloco._model.dtensor import is_sharded, local
+from diloco._model.host_memory import discard
 from diloco._model.native import _C
 from diloco._model.parameters import Parameter, has_plain_storage
 
@@ -32,6 +33,20 @@ class Shard:
     values: Tensor
     offset: Sequence[int]
     shape: Sequence[int]
+
+
+@dataclass(frozen=True)
+class Rounded:
+    """Has the tensors in `value` stored as bfloat16. With `is_consumed`, pack() discards each when it has copied it."""
+
+    value: Any
+    is_consumed: bool = False
+
+
+class _Entry(NamedTuple):
+    tensor: Tensor
+    dtype: torch.dtype
+    is_consumed: bool = False
 
 
 @dataclass(frozen=True)
@@ -64,17 +79,38 @@ def _kind_name(kind: type) -> str:
 def pack(tree: Any, allocate: Callable[[int], _C.Buffer] = _C.Buffer) -> _C.Buffer:
     """Copies every tensor once, from wherever it is; of a DTensor this rank's Shard. TypeError for anything but dense
     tensors, numpy values, numbers, text, bytes, None, and lists, tuples and dictionaries of them."""
-    tensors: dict[str, Tensor] = {}
-    text = json.dumps(_encode(tree, tensors)).encode()
-    tensors["tree"] = as_tensor(bytearray(text))
-    head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}, {})
+    head, places, entries = _laid_out(tree)
     packed = allocate(len(head) + max(place.stop for place in places.values()))
     room = as_tensor(packed)
     room[: len(head)] = as_tensor(bytearray(head))
     room = room[len(head) :]
-    for name, tensor in tensors.items():
-        room[places[name]].view(tensor.dtype).view(tensor.shape).copy_(tensor)
+    for name, (tensor, dtype, is_consumed) in entries.items():
+        room[places[name]].view(dtype).view(tensor.shape).copy_(tensor)
+        if is_consumed:
+            discard(tensor)
     return packed
+
+
+def stream(tree: Any) -> tuple[int, Iterator[bytes | memoryview]]:
+    """Returns the size and the pieces of what pack() would make. It reads each tensor only when its turn has come."""
+    head, places, entries = _laid_out(tree)
+
+    def pieces() -> Iterator[bytes | memoryview]:
+        yield head
+        for name, place in places.items():
+            tensor, dtype, _ = entries[name]
+            if room := bytearray(place.stop - place.start):
+                as_tensor(room, dtype).view(tensor.shape).copy_(tensor.detach())
+                yield memoryview(room)
+
+    return len(head) + max(place.stop for place in places.values()), pieces()
+
+
+def _laid_out(tree: Any) -> tuple[bytes, dict[str, slice], dict[str, _Entry]]:
+    entries: dict[str, _Entry] = {}
+    text = json.dumps(_encode(tree, entries)).encode()
+    entries["tree"] = _Entry(as_tensor(bytearray(text)), torch.uint8)
+    return *lay_out({name: (one.dtype, one.tensor.shape) for name, one in entries.items()}, {}), entries
 
 
 def unpack(packed: bytes | Path) -> Any:
@@ -124,11 +160,11 @@ def tensors_in(tree: Any) -> Iterator[Tensor]:
             yield from tensors_in(value)
 
 
-def _encode(value: Any, tensors: dict[str, Tensor]) -> Any:
+def _encode(value: Any, entries: dict[str, _Entry], within: Rounded | None = None) -> Any:
     """Keeps JSON's scalars as they are, and turns all else into [kind, content...]."""
 
     def node(kind: str, *content: Any) -> list[Any]:
-        return [kind, *(_encode(one, tensors) for one in content)]
+        return [kind, *(_encode(one, entries, within) for one in content)]
 
     match value:
         case None | bool() | int() | float() | str():
@@ -148,8 +184,11 @@ def _encode(value: Any, tensors: dict[str, Tensor]) -> Any:
         case Tensor() if value.is_complex():
             return node("complex", torch.view_as_real(value))
         case Tensor() if has_plain_storage(value) and value.dtype in TORCH_DTYPES:
-            tensors[name := str(len(tensors))] = value
+            name = str(len(entries))
+            entries[name] = _Entry(value, torch.bfloat16, within.is_consumed) if within else _Entry(value, value.dtype)
             return node("tensor", name)
+        case Rounded():
+            return _encode(value.value, entries, value)
         case Shard():
             return node("shard", value.values, value.offset, value.shape)
         case bytes():
@@ -157,7 +196,7 @@ def _encode(value: Any, tensors: dict[str, Tensor]) -> Any:
         case np.ndarray() if value.dtype.kind in "biufc":
             return node("array", value.tobytes(), value.dtype.str, value.shape)
         case np.generic():
-            return _encode(value.item(), tensors)
+            return _encode(value.item(), entries)
         case Mapping():
             return node("counter" if isinstance(value, Counter) else "dict", *value.items())
         case list() | tuple():

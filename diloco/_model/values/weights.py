@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from diloco._base.errors import Warn, counted, name_list
 from diloco._model.dtensor import is_sharded, local, reshard
+from diloco._model.host_memory import copy_to_host
 from diloco._model.nested_optimizers import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
 from diloco._model.parameters import Named, Parameter
 from diloco._model.values import masters as _masters
@@ -344,7 +345,7 @@ class _Kept:
 
     def __init__(self, parameters: list[Parameter], buffers: Buffers, groups: list[dict[str, Any]]) -> None:
         self._buffers, self._copies = buffers, buffers.copies()
-        self._values = [(p, [tensor.to("cpu", copy=True) for tensor in _holders(p)]) for p in parameters]
+        self._values = [(p, [copy_to_host(tensor) for tensor in _holders(p)]) for p in parameters]
         self._modes = [(group, group["train_mode"]) for group in groups]
 
     def put_back(self) -> None:

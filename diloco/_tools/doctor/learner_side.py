@@ -20,13 +20,14 @@ from diloco._base import config, shard_status
 from diloco._base.display.forecast import Forecast
 from diloco._base.display.units import bit_rate, duration, size
 from diloco._base.errors import code_of
+from diloco._base.footprint import Footprint
 from diloco._base.light import light
 from diloco._model.native import _C
 from diloco._model.parameters import Spec
 from diloco._tools.doctor import machine
 from diloco._tools.doctor.interval import encode_seconds, report_interval
 from diloco._tools.doctor.merge import merge_seconds, report_merge
-from diloco._tools.doctor.model import fingerprint, load_specs
+from diloco._tools.doctor.model import fingerprint, load_specs, parameter_count
 from diloco._tools.doctor.report import Report, Wrong
 from diloco._tools.report import cores
 
@@ -335,7 +336,15 @@ class _Learner:
                 f"expected at least {size(budget.usual())} available, got {size(have.available)}: {text}; {advice}",
                 **values,
             )
-        self.report.add("memory", "ok" if budget.most() <= have.available else "note", text, **values)
+        needs = Footprint(parameter_count(self.specs), is_joined=True)
+        values |= {"peak_bytes": needs.learner_memory, "disk_bytes": needs.disk}
+        text += (
+            f". Launched with Adam and preset = auto, it peaks at {size(needs.learner_memory)} during a snapshot, and "
+            f"a joined site with one learner needs {size(needs.disk)} of disk"
+        )
+        self.report.add(
+            "memory", "ok" if max(budget.most(), needs.learner_memory) <= have.available else "note", text, **values
+        )
 
     def check_bandwidth(self) -> None:
         assert self.link

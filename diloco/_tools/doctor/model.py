@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import importlib
+import math
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -43,6 +44,10 @@ def fingerprint(tensors: list[Spec]) -> str:
     """Eight hex digits that are equal for equal models, whatever the order of registration."""
     lines = sorted(f"{name} {shape} {dtype} {sorted(aliases)}" for name, shape, dtype, aliases in tensors)
     return hashlib.blake2b("\n".join(lines).encode(), digest_size=4).hexdigest()
+
+
+def parameter_count(tensors: list[Spec]) -> int:
+    return sum(math.prod(shape) for _, shape, _, _ in tensors)
 
 
 def _call(module: str, function: str, text: str) -> object:

@@ -17,13 +17,14 @@ from diloco._base import config
 from diloco._base.display.forecast import Forecast
 from diloco._base.display.units import size
 from diloco._base.errors import counted
+from diloco._base.footprint import Footprint
 from diloco._base.light import light
 from diloco._model.native import _C
 from diloco._model.parameters import Spec
 from diloco._tools.doctor import machine
 from diloco._tools.doctor.interval import report_interval
 from diloco._tools.doctor.merge import merge_seconds, report_merge
-from diloco._tools.doctor.model import fingerprint, load_specs
+from diloco._tools.doctor.model import fingerprint, load_specs, parameter_count
 from diloco._tools.doctor.report import Report, Wrong
 from diloco._tools.report import cores
 
@@ -319,4 +320,10 @@ class _Syncer:
             bound = max(budget.least, have.available - base)
             text += f"; set payload_memory_bytes = {bound}, or the syncer may be killed before it reaches its own bound"
             tight = True
-        self.report.add("memory", "note" if tight else "ok", text, **values)
+        needs = Footprint(parameter_count(specs), learners, outer_optimizer=self.settings["outer_optimizer"])
+        values |= {"peak_bytes": needs.syncer_memory, "disk_bytes": needs.disk, "snapshots_bytes": needs.snapshots()}
+        text += (
+            f". Launched with Adam and preset = auto, it peaks at {size(needs.syncer_memory)} while it writes. With "
+            f"all learners at this site, --out needs {size(needs.disk)}, and {size(needs.snapshots())} for snapshots"
+        )
+        self.report.add("memory", "note" if tight or needs.syncer_memory > have.available else "ok", text, **values)

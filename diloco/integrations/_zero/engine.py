@@ -124,6 +124,7 @@ class EngineOptimizer(DiLoCoOptimizer):
         return state | {
             kind: {p.name: convert(state[kind][p.name], p.tensor) for p in parameters}
             for kind in ("anchors", "weights")
+            if kind in state
         }
 
 

@@ -370,6 +370,22 @@ def test_more_epochs_continue_from_a_checkpoint_and_a_finished_run_trains_no_fur
     assert (run.batches()[60]["lr"], run.batches()[60]["adam_step"]) == (0.005, 60)
 
 
+@pytest.mark.parametrize("options", ["", "--ranks 2"], ids=["alone", "fsdp2"])
+def test_a_large_trainer_resumes_from_a_checkpoint_without_copies_of_the_weights(run, options):
+    large = "from diloco._base import footprint; footprint.LARGE = 1"
+    fsdp = "from framework_ranks import select_fsdp; select_fsdp(t, 'FULL_STATE_DICT')"
+    resumes = "from transformers.trainer_utils import get_last_checkpoint as last; t.train(last(t.args.output_dir))"
+    for epochs in (1, 2):
+        make = f"t = unchanged_script.make(num_train_epochs={epochs})\n{fsdp if options else ''}"
+        run_text(run, f"{large}\n{make}\n{resumes}", 0, options)
+        assert run.seen("learner-0", ranks=2) == dict.fromkeys(range(SAMPLES), epochs)
+    assert run.batches()[-1]["adam_step"] == len(run.batches()) - 1
+    saved = next(
+        run.own().glob("checkpoint-*/diloco_outer_state/.metadata" if options else "checkpoint-*/optimizer.pt")
+    )
+    assert b"versions" in saved.read_bytes() and b"anchors" not in saved.read_bytes()
+
+
 def test_a_stream_of_longer_samples_says_how_it_moves_the_end_unless_it_has_a_budget(run):
     def stage(length, options=""):
         (run.folder / "stage.py").write_text(

@@ -141,6 +141,19 @@ def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, j
     assert len(copy.manifests) == parts
 
 
+def test_a_large_island_that_is_killed_continues_from_its_rounded_moments(syncer, joined, tmp_path):
+    live = syncer(**SETTINGS, heartbeat_interval_s=0.5, heartbeat_timeout_s=3)
+    job = joined(live, "fsdp", 2, large=True)
+    given = job.wait("trained")["moments"]
+    live.wait_merges("lyon.learner-0", 6, start=0)
+    assert list(diloco.snapshot(live.endpoint, tmp_path / "s")["learners"]) == ["lyon.learner-0"]
+    states, weights = (Store(tmp_path / "timeline-a" / name) for name in ("state/learners/lyon.learner-0", "weights"))
+    until(lambda: weights.checkpoints() and states.checkpoints())
+    job.end()
+    got = joined(live, "fsdp", 3, large=True).wait("recovered")["moments"]
+    assert got == [torch.tensor(one).bfloat16().tolist() for one in given] != given
+
+
 def test_quantised_moments_pass_between_sharded_islands(syncer, joined):
     live = syncer(**SETTINGS)
     given = joined(live, "fsdp", 2).wait("trained")["moments"]

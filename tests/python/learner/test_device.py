@@ -314,3 +314,11 @@ def test_saved_and_recovered_shards_lie_where_the_models_do(device, offload, job
     for report in job("restored", device, 2, SCHEDULE, folder=str(tmp_path), offload=offload):
         assert (report["places"], report["plain"]) == (["cpu" if offload else device], device)
         assert (report["values"], report["whole"]) == ([3.0, 1.75, 1.75], [40, 50])
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+def test_a_trainers_checkpoint_takes_no_device_memory(device, job):
+    for report in job("checkpointed", device, 2, SCHEDULE):
+        sizes, saved = report["sizes"], report["saved"]
+        assert max(sizes["ON_THE_HOST"], sizes["NONE"]) < SAMPLES < sizes["WITH_THE_MODEL"]
+        assert saved["ON_THE_HOST"] == saved["WITH_THE_MODEL"] != saved["NONE"] == []

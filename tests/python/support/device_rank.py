@@ -305,6 +305,46 @@ def restored(device, syncer, folder, offload):
     say("done", places=places, plain=own["plain"].device.type, values=values, whole=list(whole.shape))
 
 
+def checkpointed(device, syncer):
+    """The bytes that an FSDP2 island allocates on the device for a checkpoint, in each way of saving it."""
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+    from torch.utils._python_dispatch import TorchDispatchMode
+
+    from diloco._learner.recovery.save import Copies
+    from diloco._model.dtensor import local
+    from diloco.integrations._checkpoints import saving
+
+    def storages(tree):
+        own = (local(one) for one in tensors_in(tree))
+        return {one.untyped_storage().data_ptr(): one.nbytes for one in own if one.device.type == device}
+
+    class Allocations(TorchDispatchMode):
+        size = 0
+
+        def __torch_dispatch__(self, function, types, arguments=(), options=None):
+            result = function(*arguments, **options or {})
+            self.size += sum(size for at, size in storages(result).items() if at not in storages([arguments, options]))
+            return result
+
+    model = Counter([(2000, 1000)]).to(device)
+    fully_shard(model, mesh=DeviceMesh.from_group(distributed.group.WORLD, device))
+    inner = torch.optim.SGD(model.parameters(), lr=1.0)
+    optimizer = diloco.DiLoCoOptimizer(inner, model, syncer, learner_id="a", tokens=lambda: 1)
+    model.weights[0].grad = torch.ones_like(model.weights[0])
+    optimizer.step()
+    sizes, saved = {}, {}
+    for copies in Copies:
+        with Allocations() as made, optimizer.global_weights(), saving(optimizer, copies):
+            states = [optimizer.state_dict(), optimizer.outer_state().state_dict()]
+        sizes[copies.name], saved[copies.name] = (
+            made.size,
+            [local(one).cpu().mean().item() for one in tensors_in(states)],
+        )
+    optimizer.close(60)
+    say("done", sizes=sizes, saved=saved)
+
+
 def local_values(model):
     return [(one.to_local() if hasattr(one, "to_local") else one).detach() for one in model.parameters()]
 

@@ -1,0 +1,42 @@
+"""Halves the copies that a large learner makes while it trains, by rounding its moments to bfloat16.
+
+Only running averages are rounded, which forget that error as they forget a gradient. Master weights and any other state
+stay exact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import torch
+
+from diloco._base import footprint
+from diloco._base.config import launched
+from diloco._learner.recovery.quantised import AVERAGES
+from diloco._model.dtensor import local
+from diloco._model.parameters import Parameter, has_plain_storage
+from diloco._model.state.serialise import Rounded
+from diloco._model.state.state import Moments
+
+
+def is_large(parameters: Sequence[Parameter]) -> bool:
+    """Returns whether this is a launched learner that economises on its copies."""
+    return launched() and sum(one.tensor.numel() for one in parameters) >= footprint.LARGE
+
+
+def rounded_entries(moments: Moments) -> dict[str, Any]:
+    """Returns the entries of a stored state: the `moments`, and the keys of those that are `rounded`."""
+    keys = {name: [key for key in own if _may_round(key, own[key])] for name, own in moments.items()}
+    marked = {name: own | {key: Rounded(own[key]) for key in keys[name]} for name, own in moments.items()}
+    return {"moments": marked, "rounded": keys}
+
+
+def widened(own: dict[str, Any], rounded: Collection[str]) -> dict[str, Any]:
+    """Gives one parameter's moments their dtype back."""
+    return own | {key: own[key].float() for key in rounded}
+
+
+def _may_round(key: str, value: Any) -> bool:
+    is_average = key.rpartition("/")[2] in AVERAGES and isinstance(value, torch.Tensor)
+    return is_average and value.dtype == torch.float32 and has_plain_storage(local(value))
