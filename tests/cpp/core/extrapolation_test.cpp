@@ -60,10 +60,10 @@ TEST(ExtrapolationRule, AveragedTensorsAndLeadingDirectionsGetTheFactorAndTables
   }
 }
 
-TEST(ExtrapolationRule, TheFactorRisesAtMostEightfoldInASync) {
+TEST(ExtrapolationRule, TheFactorAtMostDoublesInASync) {
   Extrapolation rule;
   rule.bound({.least = 0.6, .trusted = 54.0, .learners = 64}, true);
-  EXPECT_NEAR(factor_after(rule, 1.0, 1), 24.0, 1e-9);
+  EXPECT_NEAR(factor_after(rule, 1.0, 1), 6.0, 1e-9);
 }
 
 TEST(ExtrapolationRule, ALongFirstRoundGetsASmallerFactor) {
@@ -76,7 +76,7 @@ TEST(ExtrapolationRule, ALongFirstRoundGetsASmallerFactor) {
 
 TEST(ExtrapolationRule, TheOtherDirectionsKeepALongStepWhenTheLeadingOnesSwing) {
   Extrapolation rule;
-  rule.bound({.least = 0.6, .trusted = 48.0, .learners = 8, .steps = 2.0}, true);
+  rule.bound({.least = 0.6, .trusted = 24.0, .learners = 8, .steps = 2.0}, true);
   EXPECT_EQ(factor_after(rule, -0.5, 2), 0.6);
   EXPECT_NEAR(rule.bulk_factor(), 4.0, 1e-9);
 }
@@ -108,7 +108,7 @@ TEST(ExtrapolationRule, TheLookaheadAddsNothingWhileTheGradientsStayTheSame) {
   EXPECT_GT(job.retraction, 0.0F);
   EXPECT_NEAR(job.outer.lr * now.steps * now.stride - job.retraction * before.steps * before.stride, 3.0 * now.steps * now.stride, 1e-5);
   EXPECT_EQ(lag_steps(0.9, 100.0, 1), 0.0);
-  EXPECT_NEAR(lag_steps(0.9, 100.0, 2), 4.5, 0.01);
+  EXPECT_NEAR(lag_steps(0.9, 100.0, 2), 5.625, 0.01);
 }
 
 TEST(FitRule, ParametersOf16BitsKeepTheirUplinkCodec) {
