@@ -93,11 +93,14 @@ def the_model_has_every_sample_once(site):
     if site.joins or site.exit.status or not site.model:
         return
     ledger, parts = site.world.ledger, [Counter(samples_in(weights)) for weights in site.model.values()]
+    # A link that stays cut beyond the end may have let a step reach only one shard.
+    cut_off = [one.undelivered for other in site.world.sites if other.cut for one in other.learners.values()]
+    lost = sum(map(Counter, cut_off), ledger.destroyed)
     for counts in parts:
-        owed = ledger.delivered.union(*parts) - ledger.destroyed.keys()
+        owed = ledger.delivered.union(*parts) - lost.keys()
         check(all(counts[sample] == 1 for sample in owed), "a sample is not in the model once")
         check(
-            not site.exit.is_over or counts.total() + ledger.destroyed.total() >= site.syncer.budget,
+            not site.exit.is_over or counts.total() + lost.total() >= site.syncer.budget,
             "the budget is not met",
         )
     ledger.saved_tokens = min(counts.total() for counts in parts)
