@@ -218,8 +218,8 @@ class _Shell:
         trains = self._machine.phase is Phase.TRAINING and not view.spent
         lines = [*(notices.interval(status, now) if trains else ()), *notices.storage(status, now)]
         if trains and not self._has_checked_room and status["fragments"]:
-            self._has_checked_room, on_cluster = True, self._placement.signals_all or self._placement.in_pod
-            lines += room.shortages(self._options, status, on_cluster=on_cluster)
+            self._has_checked_room = True
+            lines += room.shortages(self._options, status, on_cluster=self._placement.on_cluster)
         for name, child in self._children.items():
             read = notices.of_learner if name in self._options.names else notices.warnings
             lines += read(name, child.new_lines(), now)
