@@ -55,11 +55,18 @@ struct SavedFragment {
   TrainedTable trained = {};  // of the whole run when this version was made, or at a snapshot's cut
 };
 
+// The records of a moment after the stored weights. They hold if learners bring back these versions or later ones of their epoch.
+struct LaterRecords {
+  std::vector<Version> versions;  // by fragment
+  std::string data;
+};
+
 struct SavedRun {
   std::uint64_t epoch = 0;  // the highest that any version may have been given
   RunModel model;
   std::vector<std::optional<SavedFragment>> fragments;  // by number in the plan
   std::string data = {};                                // the records of core/syncer/data_record.h
+  std::vector<LaterRecords> later = {};
 
   // It has every fragment of this shard that the run began with.
   bool whole(std::uint32_t shard = 0) const {

@@ -20,6 +20,8 @@ namespace {
 
 constexpr Seconds kFirstPause = 0.1, kLongestPause = 5.0;  // between two tries
 constexpr Seconds kSayAgain = 60.0;
+constexpr double kRestAfterRecords = 150.0;         // as a multiple of the time of their write
+constexpr std::size_t kMostLaterBytes = 8 << 20;  // A manifest has a dozen of them.
 
 }  // namespace
 
@@ -36,14 +38,17 @@ void Keeper::put(Persist version, std::optional<std::string> records) {
     // What waits is stored with the newest model, or is of a run that has been forgotten.
     if (std::exchange(model_, version.model) != version.model) {
       release_held();
-      seen_.clear();
+      newest_.assign(model_->plan.size(), Version{});
       std::erase_if(waiting_, [&](const auto& entry) { return !version.model->extends(*entry.second.model); });
       for (auto& [other, waits] : waiting_) waits.model = version.model;
     }
     is_paced_ |= pace_.rest > 0.0 && durability_ == Durability::kAsync && version.state->theta->size() >= pace_.least_bytes;
+    const bool is_first = std::exchange(newest_.at(fragment), version.state->version).none();
     replaced_ += !held_.insert_or_assign(fragment, std::move(version)).second;
     if (records) held_data_ = std::move(records);
-    if (seen_.insert(fragment).second || !is_paced_ || is_urgent_ || !error_.empty()) release_held();
+    if (is_first || !is_paced_ || is_urgent_ || !error_.empty()) release_held();
+    const bool is_due = monotonic_now() >= later_due_at_ && std::ranges::none_of(newest_, &Version::none);
+    if (is_due && held_data_ && held_data_->size() <= kMostLaterBytes) later_ = {newest_, *held_data_};
   }
   changed_.notify_all();
 }
@@ -88,7 +93,7 @@ void Keeper::stop() {
 }
 
 void Keeper::await_work(std::unique_lock<std::mutex>& lock, TimePoint rested_at) {
-  const auto has_work = [this] { return stopping_ || ordered_ || !waiting_.empty(); };
+  const auto has_work = [this] { return stopping_ || ordered_ || later_ || !waiting_.empty(); };
   if (changed_.wait_for(lock, std::chrono::duration<double>(std::max(0.0, rested_at - monotonic_now())), has_work)) return;
   changed_.wait(lock, [&] { return has_work() || !held_.empty(); });
   release_held();
@@ -108,6 +113,7 @@ void Keeper::run() {
     await_work(lock, rested_at);
     if (pause > 0.0) changed_.wait_for(lock, std::chrono::duration<double>(pause), [this] { return stopping_; });
     while (ordered_) store_ordered(lock);
+    if (later_) store_later(lock);
     std::erase_if(before_records, [this](FragmentId p) { return !waiting_.contains(p); });
     if ((before_records.empty() || is_paced_) && data_) {
       records = std::exchange(data_, std::nullopt);
@@ -183,6 +189,22 @@ void Keeper::store_ordered(std::unique_lock<std::mutex>& lock) {
                     fmt::format("storage: {}; until a version is stored, a restart undoes the last order", failed.what())));
   }
   lock.lock();
+}
+
+void Keeper::store_later(std::unique_lock<std::mutex>& lock) {
+  LaterRecords records = std::move(*later_);
+  lock.unlock();
+  const TimePoint began = monotonic_now();
+  bool has_failed = false;
+  try {
+    directory_->save_later(std::move(records));
+  } catch (const std::exception&) {
+    has_failed = true;
+  }
+  lock.lock();
+  later_.reset();
+  later_due_at_ = began + kRestAfterRecords * (monotonic_now() - began);
+  if (has_failed) release_held();  // The cut reports the error, and is tried until the disk works.
 }
 
 void Keeper::store_last_data() {

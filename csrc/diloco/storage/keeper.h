@@ -2,7 +2,8 @@
 // fragment the newest version is waiting and one is being written, so a slow disk costs the memory of one fragment.
 //
 // Large versions are paced. They are held back while the disk rests, and then stored as a cut: the fragments and the records of one
-// moment, which a single manifest names all at once. A cut stays in memory until it is written.
+// moment, which a single manifest names all at once. A cut stays in memory until it is written. The records are small, and are also
+// stored between two cuts, for the weights that learners bring back after a crash.
 #pragma once
 
 #include <condition_variable>
@@ -52,6 +53,7 @@ class Keeper {
   void await_work(std::unique_lock<std::mutex>& lock, TimePoint rested_at);
   void release_held();
   void store_ordered(std::unique_lock<std::mutex>& lock);
+  void store_later(std::unique_lock<std::mutex>& lock);
   void store_last_data();
   void say_budget(const RunModel& model, std::uint32_t shard);
 
@@ -64,9 +66,11 @@ class Keeper {
   std::condition_variable changed_;
   std::map<FragmentId, Persist> waiting_, held_;
   std::shared_ptr<const RunModel> model_;  // of the newest version
-  std::set<FragmentId> seen_;              // with that model. The first version of a fragment is not held back.
+  std::vector<Version> newest_;            // with that model. The first version of a fragment is not held back.
   std::optional<std::map<std::string, std::string>> ordered_;  // waiting, too
   std::optional<std::string> data_, held_data_;
+  std::optional<LaterRecords> later_;
+  TimePoint later_due_at_ = 0.0;
   bool stopping_ = false, writing_ = false, is_paced_ = false, is_urgent_ = false;
   std::uint64_t stored_ = 0, replaced_ = 0, failures_ = 0;  // versions; the second never written, as a newer one came
   std::string error_;                                      // "" = the last write succeeded

@@ -126,6 +126,11 @@ std::string encode_manifest(const Manifest& manifest) {
   json out = {{"number", manifest.number}, {"epoch", manifest.epoch}, {"settings", manifest.settings}, {"fragments", fragments}};
   if (!manifest.ordered.empty()) out["ordered"] = manifest.ordered;
   if (!manifest.data.empty()) out["data"] = manifest.data;
+  for (const LaterRecords& records : manifest.later) {
+    json versions = json::array();
+    for (const Version& version : records.versions) versions.push_back({version.epoch, version.n});
+    out["later"].push_back({{"versions", versions}, {"data", records.data}});
+  }
   if (manifest.model) out["model"] = to_json(*manifest.model);
   const std::string text = out.dump();
   return envelope(format_of(manifest), sum_of(text)) + text + kEnd;
@@ -150,6 +155,11 @@ Manifest decode_manifest(const std::string& text) {
     manifest.settings = from.at("settings");
     if (from.contains("ordered")) manifest.ordered = from.at("ordered");
     manifest.data = from.value("data", "");
+    for (const auto& one : from.value("later", json::array())) {
+      LaterRecords& records = manifest.later.emplace_back();
+      for (const auto& version : one.at("versions")) records.versions.push_back({count_of(version.at(0)), count_of(version.at(1))});
+      records.data = one.at("data");
+    }
     if (from.contains("model")) manifest.model = model_of(from.at("model"));
     if (format_of(manifest) != format) throw ConfigError("its format is not that of its plan");
     for (const auto& versions : from.at("fragments")) {

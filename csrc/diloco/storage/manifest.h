@@ -20,6 +20,7 @@ struct Manifest {
   std::optional<RunModel> model;                   // none until there are weights
   std::vector<std::vector<StoredFile>> fragments;  // by number in the plan; newest first
   std::string data = {};                           // as in SavedRun
+  std::vector<LaterRecords> later = {};
 };
 
 std::string encode_manifest(const Manifest& manifest);

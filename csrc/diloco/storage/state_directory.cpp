@@ -1,6 +1,7 @@
 #include "diloco/storage/state_directory.h"
 
 #include <algorithm>
+#include <bit>
 #include <cerrno>
 #include <filesystem>
 #include <utility>
@@ -47,6 +48,7 @@ std::shared_ptr<const SavedRun> read_run(const std::string& directory, Manifest&
   run->epoch = manifest.epoch;
   run->model = *manifest.model;
   run->data = manifest.data;
+  run->later = manifest.later;
   run->fragments.resize(manifest.fragments.size());
   for (FragmentId p = 0; p < run->fragments.size(); ++p) {
     if (wanted && !wanted(run->model, p)) continue;
@@ -74,6 +76,13 @@ std::set<std::string> files_of(const Manifest& manifest) {
     for (const auto& file : versions) names.insert(file.name);
   }
   return names;
+}
+
+bool is_ahead(const LaterRecords& records, const Manifest& manifest) {
+  for (FragmentId p = 0; p < std::min(records.versions.size(), manifest.fragments.size()); ++p) {
+    if (!manifest.fragments[p].empty() && records.versions[p] > manifest.fragments[p].front().version) return true;
+  }
+  return false;
 }
 
 // The files of fragments that are not among `named`, and the file `also` if it is there.
@@ -226,6 +235,7 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
     current_ = std::move(state->manifest);
     number_ = current_.number;
     data_ = current_.data;
+    for (const LaterRecords& records : current_.later) later_.emplace(later_.size(), records);
     if (current_.model) model_ = std::make_shared<RunModel>(*current_.model);
     if (!damage_.empty()) set_aside(state->before);
   }
@@ -311,7 +321,17 @@ void StateDirectory::save_data() {
   commit(std::move(next));
 }
 
+void StateDirectory::save_later(LaterRecords records) {
+  later_[std::countr_zero(++later_calls_)] = std::move(records);
+  lock_->check();
+  commit(current_);
+}
+
 void StateDirectory::commit(Manifest next) {
+  next.later.clear();
+  for (const auto& [slot, records] : later_) {
+    if (is_ahead(records, next)) next.later.push_back(records);
+  }
   next.number = ++number_;
   next.ordered = ordered_;
   const std::string text = encode_manifest(next);

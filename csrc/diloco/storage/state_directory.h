@@ -72,6 +72,8 @@ class StateDirectory {
   // The records of the data go with the next version that is saved. save_data() stores them without one.
   void set_data(std::string records) { data_ = std::move(records); }
   void save_data();
+  // Keeps them until newer weights are stored. Older ones are thinned, so that their ages grow geometrically.
+  void save_later(LaterRecords records);
   // Stored orders that have ended, because this life was started with another value than the last.
   const std::map<std::string, std::string>& overruled() const { return overruled_; }
   // Others may have the directory from now on; nothing is saved any more.
@@ -94,6 +96,8 @@ class StateDirectory {
   std::vector<std::string> damage_;
   std::map<std::string, std::string> ordered_, overruled_;
   std::string data_;
+  std::map<int, LaterRecords> later_;  // Slot k is renewed at every 2^(k+1)-th call.
+  std::uint64_t later_calls_ = 0;
   std::uint64_t number_ = 0;           // of the last write that was tried
   Manifest current_, before_;          // as manifest.json and the one before it have them
   std::optional<Manifest> staged_;     // current_ with the staged versions

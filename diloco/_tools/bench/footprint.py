@@ -38,7 +38,7 @@ def measure(millions: int, say: Callable[[str], None]) -> list[Row]:
         run.command("snapshot", "--learners=learner-*", "first", "snapshot")
         run.wait_for("joined/timeline-*/weights/*/manifest-0.json")
         say("the syncer's writes")
-        share = _busy_share(_keeper_of(run.launchers[0].pid))
+        share = _busy_share(_keeper_of(run.launchers[0].pid), millions * 10**6)
         (folder / "end").touch()
         for launcher in run.launchers:
             _await_success(launcher)
@@ -89,33 +89,31 @@ def _keeper_of(launcher: int) -> Path:
     raise ProcessError("the first site has no syncer")
 
 
-def _busy_share(thread: Path) -> float:
-    """Returns the share of the time in which a thread writes, over whole turns of writing and sleeping."""
+def _busy_share(thread: Path, parameters: int) -> float:
+    """Returns the share of the time in which a thread writes, from the start of one cut to that of a later one."""
+    starts, busy_s = [], 0.0
+    for began, ended, size in _bursts(thread):
+        if size >= parameters:  # The smaller ones store only the records.
+            starts.append(began)
+            if began >= starts[0] + _WATCH_S:
+                return busy_s / (began - starts[0])
+        if starts:
+            busy_s += ended - began
+    raise ProcessError(f"the syncer has not both written and rested within {_PATIENCE_S:g} s")
 
-    def written() -> str:
-        return (thread / "io").read_text().partition("wchar:")[2].split()[0]
 
-    def sleeps() -> bool:
-        return (thread / "stat").read_text().split()[2] == "S"
-
-    def when(holds: Callable[[], bool]) -> float:
-        while not holds() and time.monotonic() < deadline:
-            time.sleep(_LOOK_S)
-        return time.monotonic()
-
-    def next_write() -> float:
-        before = written()
-        return when(lambda: written() != before)
-
-    deadline, busy_s = time.monotonic() + _PATIENCE_S, 0.0
-    when(sleeps)
-    first = start = next_write()
-    while start < min(first + _WATCH_S, deadline):
-        busy_s += when(sleeps) - start
-        start = next_write()
-    if start >= deadline:
-        raise ProcessError(f"the syncer has not both written and rested within {_PATIENCE_S:g} s")
-    return busy_s / (start - first)
+def _bursts(thread: Path) -> Iterator[tuple[float, float, int]]:
+    """Yields the start, the end and the bytes of each stretch in which the thread writes."""
+    deadline, began, before = time.monotonic() + _PATIENCE_S, None, None
+    while (now := time.monotonic()) < deadline:
+        written = int((thread / "io").read_text().partition("wchar:")[2].split()[0])
+        if began is None and written != before:
+            began = now
+        if (thread / "stat").read_text().split()[2] == "S":
+            if began is not None and before is not None:
+                yield began, now, written - before
+            began, before = None, written
+        time.sleep(_LOOK_S)
 
 
 def _bytes_in(folder: Path, pattern: str = "*") -> int:

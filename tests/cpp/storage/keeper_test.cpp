@@ -157,6 +157,30 @@ TEST(Keeper, ARestingDiskGetsOnlyOrdersUntilItIsUrgentOrTheEnd) {
   EXPECT_EQ(t.status("stored"), 6);
 }
 
+TEST(Keeper, ARestingDiskGetsLaterRecordsUntilTheNextCut) {
+  Paced t(1e7);
+  t.put(4);
+  while (read_state(t.folder.path())->run->later.empty()) std::this_thread::yield();
+  const LaterRecords later = read_state(t.folder.path())->run->later.front();
+  EXPECT_EQ(later.data, "4");
+  EXPECT_EQ(later.versions, (std::vector<Version>{{1, 4}, {1, 3}}));
+  EXPECT_EQ(t.stored_cut(), 3u);
+  t.keeper.stop();
+  EXPECT_TRUE(read_state(t.folder.path())->run->later.empty());
+}
+
+TEST(Keeper, LaterRecordsAreFewAndReachBack) {
+  testing::ScratchDir folder;
+  Disk disk;
+  const auto model = stored_model();
+  StateDirectory directory(folder.path(), stored_settings(), disk);
+  for (FragmentId p : {0, 1}) directory.save(model, p, stored_version(*model, p, {1, 0}));
+  for (std::uint32_t n = 1; n <= 21; ++n) directory.save_later({{{1, n}, {1, n}}, ""});
+  std::set<std::uint64_t> kept;
+  for (const auto run = read_state(folder.path())->run; const LaterRecords& one : run->later) kept.insert(one.versions[0].n);
+  EXPECT_EQ(kept, (std::set<std::uint64_t>{8, 16, 18, 20, 21}));
+}
+
 TEST(Keeper, AKillWhileMergesOutrunTheDiskLeavesTheWeightsAndTheRecordsOfOneMoment) {
   Paced t(0.1);
   std::uint32_t merge = 4;

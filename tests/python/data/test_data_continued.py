@@ -5,6 +5,8 @@ import os
 import random
 import shutil
 import signal
+import time
+from contextlib import suppress
 from functools import partial
 from itertools import permutations
 from pathlib import Path
@@ -12,7 +14,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from launch import run_diloco
+from counting import BatchCounter
+from launch import run_diloco, slow_disk
 from launched import events, logs, until
 from readers import Life, Tally, one_call, written_off
 from streams import Files, Remembering
@@ -69,6 +72,42 @@ def test_a_kill_in_the_second_epoch_repeats_the_lost_steps_and_reads_little(sync
     seen += second.train(1000)
     assert len(set(seen)) == len(set(epoch)) == len(epoch) >= len(seen) - written_off(run) - BATCH * SYNC / 4
     assert "[data-position]" not in caplog.text and "read again" not in caplog.text
+
+
+@pytest.mark.parametrize("survives", [True, False])
+def test_a_crash_between_two_cuts_continues_at_the_place_of_the_weights_that_are_left(
+    syncer, process, life, tmp_path, monkeypatch, survives
+):
+    def begin(name, share):
+        return life(run, name, ShareLoader(range(10**6), (share, 2), shuffle=False), one_call)
+
+    def stored_places():
+        """Returns how many samples b has read by the cut, and by each later record whose weights a has."""
+        with suppress(FileNotFoundError):
+            stored = json.loads((state / "manifest.json").read_text())["manifest"]
+            later = [
+                one for one in stored.get("later", ()) if one["versions"][0] <= [*a.learner.stats()["versions"][0]]
+            ]
+            records = (json.loads(one.get("data", "{}")) for one in (stored, *later))
+            places = ([mark for data in one.get("datasets", ()) for mark in data["places"]] for one in records)
+            return [sum(mark[2] for mark in marks if mark[4] == "b") for marks in places]
+        return [0]
+
+    monkeypatch.setattr("readers.small_model", lambda: BatchCounter(1 << 16))  # It is large enough to be paced.
+    slow = slow_disk(tmp_path, state := tmp_path / "state", 1e6)
+    run = syncer(options=["--state-dir", str(state)], env=slow, sync_every=SYNC, num_fragments=1)
+    a, b = begin("a", 0), begin("b", 1)
+    while max(places := stored_places()) < places[0] + 6 * SYNC:
+        a.train(1), b.train(1), time.sleep(0.01)
+    run.kill()
+    expected = max(stored_places()) if survives else stored_places()[0]
+    for one in (b, a)[: 2 - survives]:
+        one.kill()
+    run = process(run.restart, env={})
+    while survives and not any(event["event"] == "recover" for event in run.events):
+        a.train(1), time.sleep(0.01)
+    place = begin("b", 1).train(1)[0] // 2
+    assert expected <= place and (survives or place <= expected + 2 * SYNC)
 
 
 def test_stages_with_other_data_begin_at_their_start_and_earlier_data_continue(syncer, stored, life, loader):

@@ -53,3 +53,11 @@ def run_python(*words: object, **options: Any) -> subprocess.CompletedProcess[st
 
 def run_diloco(*words: object, **options: Any) -> subprocess.CompletedProcess[str]:
     return run_python("-m", "diloco", *words, **options)
+
+
+def slow_disk(scratch: Path, folder: Path, bytes_per_s: float) -> dict[str, str]:
+    """Returns the variables under which the tensor files below `folder` are that slow."""
+    if not (library := scratch / "slow_disk.so").exists():
+        built = run_program("cc", "-shared", "-fPIC", "-Wl,-z,now", "-o", library, SUPPORT / "slow_disk.c")
+        assert built.returncode == 0, built.stderr
+    return {"LD_PRELOAD": str(library), "SLOW_DISK": f"{folder}/", "SLOW_DISK_RATE": str(bytes_per_s)}

@@ -75,11 +75,35 @@ std::string Leases::stored() const {
   return all.dump();
 }
 
-void Leases::take_up(const std::string& stored) {
+void Leases::take_up(const SavedRun& run) {
+  later_ = run.later;
+  std::ranges::sort(later_, std::greater(), &LaterRecords::versions);
+  take_records(run.data, false);
+}
+
+void Leases::catch_up() {
+  if (later_.empty() || fragments_.without_weights() > 0) return;
+  const std::vector<LaterRecords> later = std::exchange(later_, {});
+  const auto best = std::ranges::find_if(later, [this](const LaterRecords& records) { return fits(records); });
+  if (best != later.end()) take_records(best->data, true);
+}
+
+bool Leases::fits(const LaterRecords& records) const {
+  if (records.versions.size() != fragments_.size()) return false;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (fragments_[p].origin.epoch != records.versions[p].epoch || fragments_[p].origin.n < records.versions[p].n) return false;
+  }
+  return true;
+}
+
+// What the learners have said before is forgotten, and they repeat it as after any restart.
+void Leases::take_records(const std::string& stored, bool is_later) {
   if (stored.empty()) return;
+  datasets_.clear();
   try {
-    const auto all = nlohmann::json::parse(stored);
+    auto all = nlohmann::json::parse(stored);
     if (all.at("format") != kDataFormat) throw ConfigError(fmt::format("expected format {}, got {}", kDataFormat, all.at("format").dump()));
+    if (is_later) all.erase("retired");  // The ledger has the incarnations of the stored weights.
     write_offs_.take_up(all);
     if (options().shard != 0) return;
     for (const auto& row : all.at("datasets")) {

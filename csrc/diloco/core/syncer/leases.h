@@ -25,7 +25,9 @@ class Leases : Component {
   void settle();
   // Returns the records and the write-offs that they are judged by. They fit the present weights and any later ones.
   std::string stored() const;
-  void take_up(const std::string& stored);  // It throws ConfigError.
+  void take_up(const SavedRun& run);  // It throws ConfigError.
+  // Changes to the newest later records that fit the recovered weights, once all of those are here.
+  void catch_up();
   void add_to(nlohmann::json& status) const;
 
  private:
@@ -54,6 +56,8 @@ class Leases : Component {
     Retries retries;
   };
 
+  void take_records(const std::string& stored, bool is_later);
+  bool fits(const LaterRecords& records) const;
   std::size_t most_holders() const;
   std::vector<const DataRecord*> begun() const;
   LeaseGrant answer(const FrameEvent& frame);
@@ -78,6 +82,7 @@ class Leases : Component {
   std::list<Dataset> datasets_;  // The oldest comes first.
   std::size_t bytes_ = 0;        // of their states and journals. What is freed shows at the next recount.
   TimePoint recount_at_ = 0.0;
+  std::vector<LaterRecords> later_;  // The newest comes first.
 };
 
 }  // namespace diloco::syncer_core

@@ -222,6 +222,7 @@ void Machine::end_session(SessionId id, const std::string& why, bool cut) {
 // Everything that depends on time or on what just changed. Idempotent.
 void Machine::on_tick() {
   if (stopped_) return;
+  leases_.catch_up();
   if (write_offs_.review()) leases_.settle();
   presence_.watch();
   admission_.expire_probes();

@@ -23,7 +23,7 @@ class Machine final : Evictions, public Component {
   explicit Machine(Tables& tables) : Component(tables, *this) {
     if (const auto saved = context().take_saved()) {
       bootstrap_.take_up(*saved);
-      leases_.take_up(saved->data);
+      leases_.take_up(*saved);
     }
   }
 

@@ -248,7 +248,7 @@ void WriteOffs::take_up(const nlohmann::json& record) {
     row.learner = one.at(1);
     row.steps_per_token = one.at(2);
     row.elsewhere_to = row.reported_elsewhere_to = one.size() > 4 ? one.at(4).get<std::uint64_t>() : TokenFates::kAll;
-    row.fates.dropped = SampleSpans(one.at(3).get<std::vector<std::uint64_t>>());
+    row.fates.dropped.add(SampleSpans(one.at(3).get<std::vector<std::uint64_t>>()));
     row.fates.merged_to = reach(row, [&](FragmentId p) { return stored[p][incarnation]; });
     open_.insert(incarnation);
   }
