@@ -68,9 +68,9 @@ PARTS = (
         (
             "overhead_diff_bf16",
             *("overhead_blocked", "overhead_blocked_copy", "overhead_longest_block", "overhead_share"),
-            *("overhead_kill_others", "overhead_rejoin"),
+            *("overhead_kill_others", "overhead_rejoin", "overhead_share_launched"),
         ),
-        (30, 60),
+        (60, 120),
     ),
     Part(
         "fleet",

@@ -6,17 +6,21 @@ Real processes: the native syncer and two learners of 11.2 M parameters (overhea
 
 from __future__ import annotations
 
+import json
 import statistics
+import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from diloco._model.native import _C
 from diloco._tools.bench.rows import Row, speed_row, time_row
-from diloco._tools.bench.timing import in_turn, spread
-from diloco.testing import LearnerProcess, SyncerProcess
+from diloco._tools.bench.timing import in_turn, ratios, spread
+from diloco.testing import LearnerProcess, ProcessError, SyncerProcess
 from diloco.testing.child import Event
 
 FRAGMENTS = SYNC_EVERY = 24  # a fragment is due at every step
@@ -58,7 +62,28 @@ def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
     rows = list(_staging_rows(options))
     with SyncerProcess(num_fragments=FRAGMENTS, sync_every=SYNC_EVERY) as syncer:
         rows += _run_rows(options, syncer, say)
-    return rows
+    say("the same steps under the launcher")
+    return [*rows, _launched_row(options)]
+
+
+def _launched_row(options: Options) -> Row:
+    steps = (1 + options.cycles) * SYNC_EVERY
+    settings = f"--setting=num_fragments={FRAGMENTS}", f"--setting=sync_every={SYNC_EVERY}"
+    script = "-m", "diloco._tools.bench.overhead_launched", steps, "pairs.json"
+    words = "launch", "--gpus=0", "--learners=1", "--out=run", *settings, *script
+    with tempfile.TemporaryDirectory(prefix="diloco-bench-") as folder:
+        with closing(LearnerProcess(*words, module="diloco", name="diloco launch", cwd=folder)) as launcher:
+            if launcher.wait((2 + options.cycles) * ANSWER_S):
+                raise ProcessError(f"the launch has failed\n{launcher.tail()}")
+        pairs = json.loads(Path(folder, "pairs.json").read_text())
+    cycles = [pairs[at : at + SYNC_EVERY] for at in range(SYNC_EVERY, steps, SYNC_EVERY)]
+    return _share_row("overhead_share_launched", "blocked at each step under the launcher", cycles)
+
+
+def _share_row(name: str, text: str, cycles: list[list[Event]]) -> Row:
+    blocked, bare = ([statistics.fmean(pair[key] for pair in one) for one in cycles] for key in ("blocked_s", "bare_s"))
+    each, step = 1e3 * statistics.median(blocked), 1e3 * statistics.median(bare)
+    return Row.beside(name, text, each, "ms", step, "% of a bare step", ratios(blocked, bare, 100), "<=", 0.25)
 
 
 def _staging_rows(options: Options) -> Iterator[Row]:
@@ -134,7 +159,7 @@ def _kill(syncer: SyncerProcess, stays: LearnerProcess, victim: LearnerProcess) 
 
 def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
     """Yields rows about the time blocked and the bytes moved, scaled to one sync of every fragment."""
-    blocked, moved, longest, usual, shares, steps = [], [], [], [], [], []
+    blocked, moved, longest, usual = [], [], [], []
     for cycle in cycles:
         grown = {
             name: cycle[-1][name] - before[name] for name in ("adoptions", "stage_memory_bytes", "adopt_memory_bytes")
@@ -146,8 +171,6 @@ def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
         moved.append((grown["stage_memory_bytes"] + grown["adopt_memory_bytes"]) / syncs)
         longest.append(max(seconds))
         usual.append(statistics.median(seconds))
-        steps.append(statistics.fmean(pair["bare_s"] for pair in cycle))
-        shares.append(100 * statistics.fmean(seconds) / steps[-1])
     text = "blocked for a full sync, 11.2 M parameters"
     for name, rate, beside, goal in (
         ("overhead_blocked", "triad_bytes_per_s", "its bytes, at the triad of one thread", 1.1),
@@ -157,9 +180,7 @@ def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
         yield time_row(name, text, blocked, [size / per_s for size in moved], beside, "<=", goal)
     text = "longest block of a full sync"
     yield time_row("overhead_longest_block", text, longest, usual, "its median block", "<=", 2.0)
-    step, each = 1e3 * statistics.median(steps), 1e3 * statistics.median(blocked) / SYNC_EVERY
-    text = "blocked at each step, % of a bare one"
-    yield Row.beside("overhead_share", text, each, "ms", step, "% of a bare step", spread(shares), "<=", 0.25)
+    yield _share_row("overhead_share", "blocked at each step, % of a bare one", cycles)
 
 
 def _kill_rows(calm: list[Event], kills: list[Killed]) -> Iterator[Row]:

@@ -14,11 +14,12 @@ from diloco._tools.workload.timed import TimedAdamW, step_optimizer
 
 
 class Pair:
-    def __init__(self, model: nn.Module, lr: float) -> None:
+    def __init__(self, model: nn.Module, lr: float, *, reports_loss: bool = False) -> None:
+        self._reports_loss = reports_loss
         self._models = model, copy.deepcopy(model)
         self._inners = [TimedAdamW(one.parameters(), lr=lr) for one in self._models]
 
-    def join(self, syncer: str, learner_id: str) -> diloco.DiLoCoOptimizer:
+    def join(self, syncer: str | None = None, learner_id: str | None = None) -> diloco.DiLoCoOptimizer:
         """Wraps the first optimizer. Call it before steps(), and close the result."""
         self._wrapped = diloco.DiLoCoOptimizer(self._inners[0], self._models[0], syncer=syncer, learner_id=learner_id)
         return self._wrapped
@@ -37,4 +38,8 @@ class Pair:
         optimizer.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]
         inside = step_optimizer(optimizer, self._inners[which], inputs.numel())
+        if self._reports_loss and which == 0:
+            began = time.perf_counter()
+            self._wrapped.report_loss(loss)
+            inside += time.perf_counter() - began
         return time.perf_counter() - start, inside

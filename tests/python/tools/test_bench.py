@@ -95,6 +95,7 @@ OVERHEAD = [
     "overhead_share",
     "overhead_kill_others",
     "overhead_rejoin",
+    "overhead_share_launched",
 ]
 
 
@@ -103,8 +104,10 @@ def test_every_row_of_overhead_is_there_with_its_goal(tmp_path: Path, monkeypatc
     for name in ("FRAGMENTS", "SYNC_EVERY"):
         monkeypatch.setattr(overhead, name, COPY_EVERY)  # a shorter cycle may have no look at the yardstick
 
-    def small_learner(*words: object, module: str, name: str) -> LearnerProcess:
-        code = f"import {module} as m; m.WIDTH, m.BLOCKS, m.COPY_MEGABYTES = 80, 2, 1; m.main()"
+    def small_learner(*words: object, module: str, name: str, **more) -> LearnerProcess:
+        if module == "diloco":
+            return LearnerProcess(*words, module=module, name=name, **more)
+        code = f"import {module} as m; m.SHAPE, m.COPY_MEGABYTES = m.Shape(256, 64, 80, 2, 5), 1; m.main()"
         return LearnerProcess(*words, code=code, name=name, forks=forks())
 
     monkeypatch.setattr(overhead, "LearnerProcess", small_learner)
@@ -118,7 +121,7 @@ def test_every_row_of_overhead_is_there_with_its_goal(tmp_path: Path, monkeypatc
         assert row.keys() >= KEYS
         assert min(row["goal"], row["value"], row["yardstick"], row["ratio"]) > 0
         assert row["yardstick_text"] != row["unit"]  # something that was measured, not one millisecond
-        if row["name"] != "overhead_share":  # in per cent
+        if not row["name"].startswith("overhead_share"):  # in per cent
             assert row["ratio"] == pytest.approx(row["value"] / row["yardstick"])  # of one turn
     assert status == (0 if all(row["reached"] for row in report["results"]) else 1)
 
