@@ -33,6 +33,7 @@ class Footprint:
     learners: int = 1
     is_joined: bool = False
     outer_optimizer: str = "nesterov"
+    is_lockstep: bool = False
 
     @property
     def version(self) -> int:
@@ -42,7 +43,8 @@ class Footprint:
     @property
     def learner_memory(self) -> int:
         """The peak of one learner, if its ranks divide the model."""
-        return LEARNER_MEMORY * self.parameters
+        exact_copies = _IN_SNAPSHOT - _ROUNDED_IN_SNAPSHOT if self.is_lockstep else 0
+        return (LEARNER_MEMORY + exact_copies) * self.parameters
 
     @property
     def syncer_memory(self) -> int:
@@ -63,7 +65,7 @@ class Footprint:
 
     @property
     def snapshot(self) -> int:
-        each = _ROUNDED_IN_SNAPSHOT if self.parameters >= LARGE else _IN_SNAPSHOT
+        each = _ROUNDED_IN_SNAPSHOT if self.parameters >= LARGE and not self.is_lockstep else _IN_SNAPSHOT
         return 0 if self.is_joined else self.version + each * self.learners * self.parameters
 
     def snapshots(self, kept: int | None = None) -> int:

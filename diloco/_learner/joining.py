@@ -21,6 +21,7 @@ from diloco._learner.parts.timing import Timing
 from diloco._learner.parts.transfers import Traffic
 from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.load import wait_for_weights
+from diloco._learner.recovery.rounded import should_economise
 from diloco._learner.rejoining import rejoin
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
@@ -76,6 +77,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
             replica.weights.take_global()
         if island:
             island.joined()
+        replica.state.economises = should_economise(session, parameters)
         runtime.may_lack_weights = config.launched() and not waits_for_all
         runtime.tokens_to_repeat = session.progress.trained_before = tokens_before_restart(session)
         constants.joined(session, replica.buffers, context.uploader, fixed, has_weights=has_weights)

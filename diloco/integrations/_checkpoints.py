@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from diloco._learner.recovery.rounded import is_large
 from diloco._learner.recovery.save import Copies
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
@@ -14,7 +13,7 @@ from diloco.optimizer import DiLoCoOptimizer
 
 def copies_for_checkpoint(optimizer: DiLoCoOptimizer) -> Copies:
     """Leaves out a large learner's unmerged updates. They are outdated a step later, and the run repeats lost ones."""
-    return Copies.NONE if is_large(runtime_of(optimizer.learner).replica.parameters) else Copies.ON_THE_HOST
+    return Copies.NONE if runtime_of(optimizer.learner).replica.state.economises else Copies.ON_THE_HOST
 
 
 @contextmanager

@@ -10,13 +10,14 @@ from collections.abc import Callable
 from diloco._base.display import units
 from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import coded
+from diloco._base.footprint import MOMENTS, WEIGHTS, Footprint
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.writes import time_to_write, written_since
 
-# These are multiples of the weights in float32. A learner has Adam's moments, and the syncer has its momentum too.
-_OF_LEARNER, _OF_SYNCER, _OF_MODEL_AND_FOLDER = 2, 2, 2
+# These are multiples of the weights in float32.
+_OF_LEARNER, _OF_SYNCER, _OF_MODEL_AND_FOLDER = MOMENTS // WEIGHTS, Footprint(1).version // WEIGHTS, 2
 _STEPS_TO_LEAVE, _STEPS_TO_MEASURE = 2, 8
 _MARGIN = 1.5
 

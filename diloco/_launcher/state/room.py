@@ -14,11 +14,13 @@ from diloco._base.shard_status import Status
 from diloco._checkpoint.store import Store
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.site_copy import copies_in
+from diloco._launcher.state.writes import bytes_held
 
 
 def footprint_of(options: LaunchOptions, status: Status) -> Footprint:
     parameters = sum(int(fragment["numel"]) for fragment in status["fragments"])
-    return Footprint(parameters, options.learners, bool(options.join), status["settings"]["outer_optimizer"])
+    outer_optimizer, is_lockstep = status["settings"]["outer_optimizer"], status.get("mode") == "lockstep"
+    return Footprint(parameters, options.learners, bool(options.join), outer_optimizer, is_lockstep)
 
 
 def shortages(options: LaunchOptions, status: Status, *, on_cluster: bool) -> Iterator[str]:
@@ -34,19 +36,9 @@ def shortages(options: LaunchOptions, status: Status, *, on_cluster: bool) -> It
         text = f"{start} {who} will need up to {size(memory)} of memory beside the training itself"
         yield coded("does-not-fit", f"{text}, but this host allows {size(limit)}. The run may be killed for it.")
     with suppress(OSError):
-        if needs.disk > (room := shutil.disk_usage(options.out).free + _bytes_held(options)):
+        if needs.disk > (room := shutil.disk_usage(options.out).free + bytes_held(options.directory)):
             text = f"{start} {options.out} will need up to {size(needs.disk)} without snapshots, but has room for"
             yield coded("does-not-fit", f"{text} {size(room)}. Make room, or the run may not be able to store its end.")
-
-
-def _bytes_held(options: LaunchOptions) -> int:
-    sizes = {}
-    for pattern in ("state/**/*", "timeline-*/**/*", "model*", "model/*"):
-        for file in options.directory.path.glob(pattern):
-            with suppress(OSError):  # The run is replacing its files meanwhile.
-                found = file.stat()
-                sizes[found.st_ino] = found.st_size
-    return sum(sizes.values())
 
 
 def drop_older_weights(options: LaunchOptions, status: Status) -> None:

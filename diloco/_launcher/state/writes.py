@@ -20,6 +20,10 @@ def written_since(run: RunDirectory, unix_time: float) -> int:
     return sum(min(one.st_size, 512 * one.st_blocks) for one in _files(run) if one.st_mtime >= unix_time)
 
 
+def bytes_held(run: RunDirectory) -> int:
+    return sum({one.st_ino: one.st_size for one in _files(run)}.values())
+
+
 def last_write(run: RunDirectory) -> float:
     return max((one.st_mtime for one in _files(run)), default=0.0)
 

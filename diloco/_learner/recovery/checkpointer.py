@@ -28,7 +28,7 @@ from diloco._learner.parts.session import Session
 from diloco._learner.parts.trained import tokens_of_incarnation
 from diloco._learner.recovery.plan import run_version
 from diloco._learner.recovery.positions import KeptPosition
-from diloco._learner.recovery.rounded import is_large, rounded_entries
+from diloco._learner.recovery.rounded import rounded_entries
 from diloco._learner.recovery.standby import Standby
 from diloco._model.combined_optimizer import inner_optimizers
 from diloco._model.state.schedules import scheduler_steps
@@ -112,7 +112,7 @@ class Checkpointer:
     def save_all(self, after: Callable[[], None]) -> None:
         """Copies the whole state to host memory, and writes it in the background once `after` has returned there."""
         self._saves += 1
-        own, rounds = self._replica.state.own, is_large(self._replica.parameters)
+        own, rounds = self._replica.state.own, self._replica.state.economises
         if self._may_replace() and (contents := self._whole_state(_copied, own, rounds=rounds)):
             self._start(contents, after)
             self._thread_of_all = self._thread

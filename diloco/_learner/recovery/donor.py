@@ -18,7 +18,7 @@ from diloco._base.errors import log_warning
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.recovery.pool import Pool, byte_count
 from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, quantise
-from diloco._learner.recovery.rounded import is_large, rounded_entries
+from diloco._learner.recovery.rounded import rounded_entries
 from diloco._learner.recovery.warm_buffers import WarmBuffers
 from diloco._model.dist.island_model import Box
 from diloco._model.dist.parallelism import real_box_of
@@ -183,7 +183,7 @@ class Donor:
             self.kept = _Cut(snapshot_id, {b"state": own})
             return
         life_tokens = self._native.tokens_under_way(lambda: None) + self._native.stats()["tokens"]
-        rounds = is_large(self._state.parameters)
+        rounds = self._state.economises
         # The launcher's snapshots leave out other sites. If one asks after all, it gets the moments of that later step.
         run = of_this_learner()
         waits = rounds and run is not None and run.is_of_a_joined_site and not self.pool.divided

@@ -25,7 +25,6 @@ from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.donor import Donor
-from diloco._learner.recovery.rounded import is_large
 from diloco._model.host_memory import trim_heap
 from diloco._model.island import all_come
 
@@ -49,7 +48,7 @@ class Keeper:
         self._weights = _Weights(session, replica, run)
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._writes = self._away = self._kept_away = self._owes_weights = False
-        self._is_large = is_large(replica.parameters)
+        self._economises = replica.state.economises
         self._seen_at = time.monotonic()
         self._due_at = self._seen_at + _EVERY_S
         self._snapshot = 0
@@ -78,7 +77,7 @@ class Keeper:
         if not away:
             self._alone_with = None
         if (of_weights or of_state) and not self.is_alone:
-            if self._is_large:
+            if self._economises:
                 trim_heap()
             if of_weights and (job := self._weights.copied(again=True)):
                 self._jobs.put(job)
@@ -105,7 +104,7 @@ class Keeper:
             return [True, False, False]
         due = (now >= self._due_at or (away and not self._kept_away)) and not is_busy
         if due:
-            self._due_at, self._owes_weights = now + _EVERY_S, self._is_large and not away
+            self._due_at, self._owes_weights = now + _EVERY_S, self._economises and not away
         self._kept_away = away and (due or self._kept_away)
         return [due and not self._owes_weights, due, away]
 
@@ -116,7 +115,7 @@ class Keeper:
         with all_come("step"):
             if earlier := self._decision:
                 earlier[0].wait()
-            is_busy |= self._is_large and bool(earlier and earlier[1][1])  # That copy is about to be made.
+            is_busy |= self._economises and bool(earlier and earlier[1][1])  # That copy is about to be made.
             decision = torch.tensor(self._decide(is_busy), dtype=torch.uint8, device="cpu")
             self._decision = island.talk.broadcast([decision]), decision
         return earlier[1].bool().tolist() if earlier else [False, False, False]

@@ -7,12 +7,14 @@ stay exact.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
 
 from diloco._base import footprint
 from diloco._base.config import launched
+from diloco._learner.parts.session import Session
 from diloco._learner.recovery.quantised import AVERAGES
 from diloco._model.dtensor import local
 from diloco._model.parameters import Parameter, has_plain_storage
@@ -20,9 +22,20 @@ from diloco._model.state.serialise import Rounded
 from diloco._model.state.state import Moments
 
 
-def is_large(parameters: Sequence[Parameter]) -> bool:
-    """Returns whether this is a launched learner that economises on its copies."""
-    return launched() and sum(one.tensor.numel() for one in parameters) >= footprint.LARGE
+def should_economise(session: Session, parameters: Sequence[Parameter]) -> bool:
+    """Returns whether this is a large launched learner whose copies need not be exact. All ranks call it together.
+
+    Only a lockstep run can be repeated bit for bit, so its copies are exact at any size.
+    """
+
+    def decide() -> bool:
+        if sum(one.tensor.numel() for one in parameters) < footprint.LARGE:
+            return False
+        with suppress(ConnectionError, ValueError):
+            return bool(session.status()["mode"] != "lockstep")
+        return True
+
+    return launched() and session.ranks.of_leader(decide)
 
 
 def rounded_entries(moments: Moments) -> dict[str, Any]:

@@ -13,7 +13,9 @@ from diloco._base import footprint
 from diloco._checkpoint.store import Store, Writer
 from diloco._learner.recovery import donor
 from diloco._learner.recovery.rounded import rounded_entries
+from diloco._learner.recovery.save import Copies
 from diloco._model.state.serialise import Rounded, as_bytes, pack, stream, unpack
+from diloco.integrations._checkpoints import copies_for_checkpoint
 
 
 @pytest.fixture(autouse=True)
@@ -73,6 +75,14 @@ def test_a_snapshot_gives_back_rounded_moments_and_unmerged_work(syncer, trainer
     for name, anchor in first.opt.learner.anchor_state_dict().items():
         work = anchor - first.model.get_parameter(name)
         assert work.any() and torch.equal(second.model.get_parameter(name), anchor - work.bfloat16())
+
+
+def test_a_snapshot_of_a_lockstep_run_is_exact(syncer, trainer, tmp_path):
+    live = syncer(mode="lockstep", sync_every=4)
+    (one := trainer(live, "a", join_timeout_s=100)).train_until_merged()
+    meanwhile(lambda: diloco.snapshot(live.endpoint, tmp_path / "s"), one.idle)
+    assert_equal(unpack(tmp_path / "s/learner-0-part-0.safetensors")["moments"], one.moments())
+    assert copies_for_checkpoint(one.opt) is Copies.ON_THE_HOST
 
 
 def test_a_joined_site_copies_its_moments_only_for_a_snapshot_that_asks(syncer, trainer, tmp_path, monkeypatch):
