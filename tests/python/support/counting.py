@@ -55,4 +55,4 @@ class BatchCounter(torch.nn.Module):
 
 def batches_in(weights: Mapping[str, Tensor]) -> list[set[int]]:
     """Returns the numbers of the batches that each part of a BatchCounter has."""
-    return [set(part.nonzero().flatten().tolist()) for _, part in sorted(weights.items())]
+    return [set(part.nonzero().flatten().tolist()) for name, part in sorted(weights.items()) if "counts" in name]

@@ -3,7 +3,6 @@ the same factor. They are launched with the defaults, and go through EVENTS in o
 
 from __future__ import annotations
 
-import json
 import signal
 import sys
 import time
@@ -14,28 +13,17 @@ from pathlib import Path
 from random import Random
 
 import sites_events
-from counting import batches_in
-from launch import SUPPORT, run_program
+from launch import SUPPORT, slow_disk
 from quiet import warnings_in
-from safetensors.torch import load_file
 from sites_rules import Evidence
 from sites_world import BrokenOff, Site, World
 
 from diloco import audit
-from diloco._tools.workload.tail import Tail
 from diloco.testing import Process, connect
 
 LINK_MBIT, DISK_BYTES_PER_S = 1000, 250e6
 EVALUATION_S_PER_BILLION = 40
 _ALWAYS_GIVEN = ("learners", "ranks", "gpus", "out")
-
-
-def slow_disk(scratch: Path, folder: Path, bytes_per_s: float) -> dict[str, str]:
-    """Returns the variables under which the tensor files below `folder` are that slow."""
-    if not (library := scratch / "slow_disk.so").exists():
-        built = run_program("cc", "-shared", "-fPIC", "-Wl,-z,now", "-o", library, SUPPORT / "slow_disk.c")
-        assert built.returncode == 0, built.stderr
-    return {"LD_PRELOAD": str(library), "SLOW_DISK": f"{folder}/", "SLOW_DISK_RATE": str(bytes_per_s)}
 
 
 class Stage(World):
@@ -44,7 +32,7 @@ class Stage(World):
     SCALE = 1000
 
     def __init__(self, folder: Path, stack: ExitStack, billions: float, step_s: float) -> None:
-        super().__init__(folder, [(1, 2), (1, 2)], stack, has_trainer=True)
+        super().__init__(folder, [(1, 2), (1, 2)], stack, has_trainer=True, is_large=True)
         sizes = 1e9 * billions / self.SCALE, step_s, EVALUATION_S_PER_BILLION * billions
         self._script = ["--trainer", SUPPORT / "rehearsal_script.py", *sizes]
         self.patience_s = 600 * billions + 200 * step_s
@@ -72,22 +60,6 @@ class Stage(World):
         env |= slow_disk(self.folder, site.out, DISK_BYTES_PER_S / self.SCALE)
         argv = [sys.executable, *map(str, words)]
         return self._stack.enter_context(Process(argv, name=site.name, place=site.host, cwd=self.folder, env=env))
-
-    def follow_new_logs(self) -> None:
-        self._logs = [Tail(self.first.out / "events.jsonl")]
-
-    def _read(self) -> list[int]:
-        with suppress(FileNotFoundError, LookupError):
-            stored = json.loads((self.first.out / "state/manifest.json").read_text())
-            return json.loads(stored["manifest"]["data"])["datasets"][0]["read"]
-        return []
-
-    def _is_merged(self, learner: str, before: Counter[tuple[int, int]]) -> bool:
-        return (self._merges - before)[self.rank(learner), 0] > len(self.shard_of)
-
-    def batches_in_model(self) -> list[set[int]]:
-        weights = load_file(self.first.out / "model.safetensors")
-        return batches_in({name: values for name, values in weights.items() if "counts" in name})
 
     def said(self) -> Counter[str]:
         """Returns all lines of the launchers so far."""

@@ -17,6 +17,7 @@ from scheduling import keep_gloo_from_spinning
 from torch import distributed
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
+from diloco._base import footprint
 from diloco._learner.data.order import permutation
 
 PARAMETERS, STEP_S, EVALUATION_S = map(float, sys.argv[1:])
@@ -91,6 +92,7 @@ def select_fsdp2() -> None:
     trainer.is_fsdp_enabled = True
 
 
+footprint.LARGE //= 1000  # as the model, the link and the disks
 keep_gloo_from_spinning()
 torch.manual_seed(0)
 arguments = TrainingArguments(

@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 
 from sites_rules import Evidence, violations
-from sites_world import HANG_S, SHARDS, BrokenOff, Site, World
+from sites_world import HANG_S, BrokenOff, Site, World
 
 from diloco import audit
 
@@ -52,7 +52,7 @@ def kill_learner(world: World, dice: Random) -> None:
 
 def kill_shard(world: World, dice: Random) -> None:
     """It stores in the background, so a version that no learner has adopted yet may go down with it."""
-    shard = dice.randrange(SHARDS)
+    shard = dice.randrange(world.shards)
     world.note_outage(of_one_shard=True)
     kill(world, f"shard {shard}", lambda: world.first.shard(shard))
     world.look()
@@ -129,13 +129,22 @@ def power_off(world: World, *sites: Site) -> None:
 
 
 def kill_everything(world: World, dice: Random) -> None:
+    """A large run continues from its last cut."""
+    cut = world.stored()[0]
     power_off(world, *world.sites)
+    if world.is_large:
+        world.published = cut
+
+
+def reboot_first_site(world: World, dice: Random) -> None:
+    """The learners of the other sites may have newer weights than its disk."""
+    world.heal()
+    power_off(world, world.first)
 
 
 def lose_the_state(world: World, dice: Random) -> None:
     """The learners of the other sites bring the weights back."""
-    world.heal()
-    power_off(world, world.first)
+    reboot_first_site(world, dice)
     shutil.rmtree(world.first.out / "state")
     world.first.options.pop("from-snapshot", None)
     world.seen.forgotten_before = len(world.seen.batches)
@@ -212,7 +221,7 @@ def stop_run_without_a_site(world: World, dice: Random) -> None:
 def signal_while_storage_fails(world: World, dice: Random) -> None:
     """As in `diloco chaos` without a mount, a directory is in the way of each shard's next manifest."""
     world.heal()
-    obstacles = [shard / "manifest.next.json" for shard in world.first.out.glob("state/shard-*")]
+    obstacles = [shard / "manifest.next.json" for shard in world.state_folders()]
     for obstacle in obstacles:
         while not obstacle.is_dir():
             with suppress(FileExistsError):
@@ -311,6 +320,7 @@ TURNS: dict[Event, int] = {
     go_back: 2,
     finish_learner: 2,
     spend_and_raise_budget: 1,
+    reboot_first_site: 2,
 }
 LAST_TURNS: dict[Event, int] = {spend_budget: 2, stop_run: 1}
 
@@ -328,6 +338,10 @@ KEPT: dict[int, list[list[Event]]] = {
 
 def has_trainer(seed: int) -> bool:
     return seed % 4 == 2
+
+
+def is_large(seed: int) -> bool:
+    return seed % 5 in (0, 2)
 
 
 def draw(seed: int, acts: int = 4) -> list[list[Event]]:
@@ -349,7 +363,7 @@ def live(seed: int, folder: Path) -> Evidence:
     dice, acts = Random(seed), draw(seed)
     shapes = [(1, 2), (2, 1), (1, 1)][: dice.choice([2, 3])]
     with ExitStack() as stack, suppress(BrokenOff):
-        world = World(folder, dice.sample(shapes, len(shapes)), stack, has_trainer(seed))
+        world = World(folder, dice.sample(shapes, len(shapes)), stack, has_trainer(seed), is_large(seed))
         stack.callback(world.close)
         if any(stop_run_without_a_site in act for act in acts):
             world.first.options["stop-s"] = 8  # It waits five times as long for that site.
@@ -359,6 +373,8 @@ def live(seed: int, folder: Path) -> Evidence:
             world.heal()
             if violations(world.seen):
                 raise BrokenOff
+            if world.is_large:
+                world.await_pacing()
             if act is acts[-1]:
                 world.read_lost_samples()
             world.command(dice.choice(world.sites), "status")

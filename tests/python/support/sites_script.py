@@ -14,6 +14,7 @@ from counting import BatchCounter
 from torch import distributed
 
 import diloco
+from diloco._base import footprint
 from diloco._learner.data.order import permutation
 
 NAME, RANK, ISLAND = os.environ["DILOCO_LEARNER_ID"], int(os.environ["RANK"]), os.environ["WORLD_SIZE"] != "1"
@@ -93,6 +94,9 @@ def train_in_a_trainer() -> None:
 
 
 model, has_trainer = Model(BATCHES - order("mistake")), "trainer" in sys.argv
+if "large" in sys.argv:
+    footprint.LARGE = 1
+    model.ballast = torch.nn.Parameter(torch.zeros(1 << 18))  # The syncer paces its writes from 1 MiB on.
 if ISLAND and not has_trainer:
     from torch.distributed.fsdp import fully_shard
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from counting import batches_in
-from launch import SUPPORT, forks
+from launch import SUPPORT, forks, slow_disk
 from safetensors.torch import load_file
 from sites_rules import FIRST, Ending, Evidence, Steps
 
@@ -26,9 +26,9 @@ from diloco._tools.weights_file import write_safetensors
 from diloco._tools.workload.tail import Tail
 from diloco.testing import Host, Link, Process, connect
 
-SHARDS = 2
 SETTINGS = 'num_fragments = 4\nweights = "equal"\n'  # Beside the large last steps, others would be rounded away.
 HANG_S, STOP_S = 8, 30
+SLOW_DISK_BYTES_PER_S = 10e6  # The syncer of a large life then stores only about every fifth sync.
 
 
 class BrokenOff(Exception):
@@ -73,7 +73,7 @@ class Site:
         return self._child(f"DILOCO_LEARNER_ID={name}")
 
     def shard(self, index: int) -> int | None:
-        return self._child(f"{index}/{SHARDS}")
+        return self._child(f"{index}/{self.options['shards']}")
 
     def _child(self, word: str) -> int | None:
         """The shard or the learner with this argument or variable, and not one of its ranks."""
@@ -86,12 +86,19 @@ def checksum(file: Path) -> str:
 
 
 class World:
-    """`shapes` has the learners and ranks of each site. A third site reaches the first through a SOCKS proxy."""
+    """`shapes` has the learners and ranks of each site. A third site reaches the first through a SOCKS proxy.
+
+    A large run has one shard, which paces its writes, and learners that economise on their copies.
+    """
 
     patience_s = 200.0
 
-    def __init__(self, folder: Path, shapes: list[tuple[int, int]], stack: ExitStack, has_trainer: bool) -> None:
+    def __init__(
+        self, folder: Path, shapes: list[tuple[int, int]], stack: ExitStack, has_trainer: bool, is_large: bool
+    ) -> None:
         self._script = ["--trainer"] * has_trainer + [SUPPORT / "sites_script.py"] + ["trainer"] * has_trainer
+        self._script += ["large"] * is_large
+        self.is_large, self.shards = is_large, 1 if is_large else 2
         self.folder, self._stack, self._began = folder, stack, time.monotonic()
         self.seen, self.sites = Evidence(), []
         self.retired: set[str] = set()  # learners whose loops have ended before the budget
@@ -111,7 +118,7 @@ class World:
         self.first, *self.joined = self.sites
         self._connect()
         (folder / "settings.toml").write_text(SETTINGS)
-        self.first.options |= {"preset": "pretrain", "shards": SHARDS, "max-tokens": 10**8}
+        self.first.options |= {"preset": "pretrain", "shards": self.shards, "max-tokens": 10**8}
         self.first.options["config"] = "settings.toml"
         self.follow_new_logs()
 
@@ -143,7 +150,7 @@ class World:
         self.follow_new_logs()
 
     def note_outage(self, of_one_shard: bool = False) -> None:
-        kinds = [self.seen.outages] + [self.seen.shard_outages] * of_one_shard
+        kinds = [self.seen.outages] + [self.seen.shard_outages] * (of_one_shard and self.shards > 1)
         self._open_outages += [(kind, len(self.seen.batches)) for kind in kinds]
 
     def end_outages(self) -> None:
@@ -152,7 +159,12 @@ class World:
             kind.append(range(start, len(self.seen.batches)))
 
     def follow_new_logs(self) -> None:
-        self._logs = [Tail(self.first.out / f"events-{shard}.jsonl") for shard in range(SHARDS)]
+        names = ["events.jsonl"] if self.shards == 1 else [f"events-{shard}.jsonl" for shard in range(self.shards)]
+        self._logs = [Tail(self.first.out / name) for name in names]
+
+    def state_folders(self) -> list[Path]:
+        state, shards = self.first.out / "state", self.shards
+        return [state] if shards == 1 else [state / f"shard-{shard}-of-{shards}" for shard in range(shards)]
 
     def tell(self, text: str) -> None:
         print(f"{time.strftime('%T')} {time.monotonic() - self._began:5.1f} s  {text}", flush=True)
@@ -164,6 +176,8 @@ class World:
 
     def _start(self, site: Site, *words: object, **env: str) -> Process:
         argv = [sys.executable, *map(str, words)]
+        if self.is_large:
+            env |= slow_disk(self.folder, site.out / "state", SLOW_DISK_BYTES_PER_S)
         process = Process(argv, name=site.name, place=site.host, cwd=self.folder, env=env, forks=forks())
         self._stack.callback(process.close)
         return process
@@ -225,6 +239,13 @@ class World:
         self.end_outages()
         self.tell("all sites train")
 
+    def await_pacing(self) -> None:
+        def is_ahead_of_the_cut() -> bool:
+            with suppress(FileNotFoundError):
+                return '"later"' in (self.first.out / "state/manifest.json").read_text()
+
+        self.until(is_ahead_of_the_cut, "the syncer to pace its writes")
+
     def read_lost_samples(self) -> None:
         """Returns when the run has read, without a gap, as many samples as it has begun so far."""
         begun = len({sample for row in self.seen.batches for sample in row["samples"]})
@@ -235,8 +256,9 @@ class World:
     def _read(self) -> list[int]:
         """Returns the spans of samples that the stored run counts as read."""
         with suppress(FileNotFoundError, LookupError):
-            stored = json.loads((self.first.out / f"state/shard-0-of-{SHARDS}/manifest.json").read_text())
-            return json.loads(stored["manifest"]["data"])["datasets"][0]["read"]
+            stored = json.loads((self.state_folders()[0] / "manifest.json").read_text())["manifest"]
+            newest = max(stored.get("later", ()), key=lambda records: records["versions"], default=stored)
+            return json.loads(newest["data"])["datasets"][0]["read"]
         return []
 
     def batches_in_model(self) -> list[set[int]]:
@@ -245,7 +267,7 @@ class World:
     def _is_merged(self, learner: str, before: Counter[tuple[int, int]]) -> bool:
         """A learner that is about to end may still get one contribution into each fragment."""
         pid, new = self.rank(learner), self._merges - before
-        return all(new[pid, shard] > list(self.shard_of.values()).count(shard) for shard in range(SHARDS))
+        return all(new[pid, shard] > list(self.shard_of.values()).count(shard) for shard in range(self.shards))
 
     def await_end(self, *sites: Site) -> None:
         for site in sites:
