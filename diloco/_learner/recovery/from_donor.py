@@ -30,7 +30,7 @@ Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
 
 _BESIDE_BYTES = 64 << 20  # An object may have so many more than its tensors were said to have.
 _LOOK_AGAIN_S, _LONGEST_LOOK_S = 0.05, 1.0
-_SIGN_OF_LIFE_S = 2.0
+_SIGN_OF_LIFE_S = 1.0
 
 
 class Donated(NamedTuple):
@@ -40,11 +40,17 @@ class Donated(NamedTuple):
     trouble: str = ""
 
 
-def load_from_donors(session: Session, state: State, patience_s: float, *, with_moments: bool) -> Donated:
-    """Loads as much as donors give. All ranks call it together."""
+def load_from_donors(
+    session: Session, state: State, patience_s: float, adopt: Callable[[], object], *, with_moments: bool
+) -> Donated:
+    """Loads as much as donors give. All ranks call it together.
+
+    They `adopt` new versions meanwhile, because a learner that misses a delta must download that fragment again.
+    """
     moments: Moments = {}
     donors: list[str] = []
-    for news in _on_all_ranks(session.ranks.island, Donations(session, state, patience_s, with_moments=with_moments)):
+    donations = Donations(session, state, patience_s, adopt, with_moments=with_moments)
+    for news in _on_all_ranks(session.ranks.island, donations, adopt):
         state.copies.expect(news.get("masters", ()))
         moments |= state.fitted(news.get("moments", {}))
         if (news.get("moments") or "schedule" in news) and news["learner"] not in donors:
@@ -58,7 +64,7 @@ def load_from_donors(session: Session, state: State, patience_s: float, *, with_
     return Donated(tuple(donors), len(moments), news["schedule"]["step"])
 
 
-def _on_all_ranks(island: Island | None, donations: Donations) -> Iterator[dict[str, Any]]:
+def _on_all_ranks(island: Island | None, donations: Donations, adopt: Callable[[], object]) -> Iterator[dict[str, Any]]:
     """Yields what rank 0 receives, because replicas must have the same moments to the bit."""
     if island is None or island.rank == 0:
         for news in donations:
@@ -67,7 +73,9 @@ def _on_all_ranks(island: Island | None, donations: Donations) -> Iterator[dict[
             yield news
         return
     while True:
-        yield (news := unpack(island.broadcast(None).numpy().tobytes()))
+        while (news := unpack(island.broadcast(None).numpy().tobytes())) is None:
+            adopt()
+        yield news
         if "moments" not in news:
             return
 
@@ -111,8 +119,10 @@ class Donations:
     {"learner", "schedule"}, or {"trouble"} if no donor is left. All moments of one parameter come from one donor.
     """
 
-    def __init__(self, session: Session, state: State, patience_s: float, *, with_moments: bool) -> None:
-        self._session, self._state, self._patience_s = session, state, patience_s
+    def __init__(
+        self, session: Session, state: State, patience_s: float, adopt: Callable[[], object], *, with_moments: bool
+    ) -> None:
+        self._session, self._state, self._patience_s, self._adopt = session, state, patience_s, adopt
         names = {parameter.name for parameter in self._state.parameters} | self._state.foreign
         self._missing = names if self._state.optimizer and with_moments else set()
         self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
@@ -147,13 +157,14 @@ class Donations:
         yield {"trouble": trouble or "no other learner is training"}
 
     def _while_waiting(self) -> None:
-        """Shows the wait, and keeps the other ranks from running into their process group's timeout."""
+        """Shows the wait, adopts, and keeps the other ranks from running into their process group's timeout."""
         self._line.show(self._received, self._expected)
         if time.monotonic() >= self._sign_due_at:
             self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
             report("waits")
             if island := self._session.ranks.island:
-                island.broadcast(as_tensor(pack({"moments": {}})))
+                island.broadcast(as_tensor(pack(None)))
+            self._adopt()
 
     def _pace_s(self, donor: dict[str, Any]) -> float:
         return max(float(donor["step_s"]), self._least_pace_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -113,8 +114,9 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
         if isinstance(plan.schedule, Stored):
             loader.load_schedule(plan.schedule, schedule)
         elif plan.schedule is Live.DONORS:
-            donated = load_from_donors(session, state, patience_s, with_moments=plan.optimizer is Live.DONORS)
-            learner.join(0.0)  # It adopts the versions that have come meanwhile.
+            adopt = partial(learner.join, 0.0)
+            donated = load_from_donors(session, state, patience_s, adopt, with_moments=plan.optimizer is Live.DONORS)
+            adopt()
             if donated.step is None:
                 situation = situation._replace(may_have_donors=False)
                 continue

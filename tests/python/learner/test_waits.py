@@ -14,6 +14,8 @@ from diloco._base.display import waiting
 from diloco._base.patience import Default, Patience
 from diloco._learner import joining
 from diloco._learner.parts import transfers
+from diloco._learner.recovery.donor import Donor
+from diloco.learner import runtime_of
 
 
 def runs_out_at(signs, pace_s=0):
@@ -102,6 +104,17 @@ def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch
     cleanup.callback((new := Trainer(run, "b")).opt.close)
     assert meanwhile(lambda: new.recover(patience_s=Default(3)), evaluate_and_go_on).source == "donor"
     assert_equal(new.moments(), donor.moments())
+
+
+def test_a_learner_adopts_while_it_waits_for_a_donor(syncer, monkeypatch, cleanup):
+    run = syncer(sync_every=4)
+    cleanup.callback((donor := Trainer(run, "a")).opt.close)
+    donor.recover(), donor.train_until_merged()
+    cleanup.callback((new := Trainer(run, "b", join_timeout_s=100)).opt.close)
+    native, answer = runtime_of(new.opt.learner).session.native, Donor.answer
+    enough = native.stats()["adoptions"] + 2 * len(native.stats()["versions"])
+    monkeypatch.setattr(Donor, "answer", lambda *call: native.stats()["adoptions"] > enough and answer(*call))
+    assert meanwhile(new.recover, donor.step).source == "donor"
 
 
 def test_a_delivery_without_a_time_limit_ends_when_it_gets_no_further(syncer, tap, monkeypatch, caplog):

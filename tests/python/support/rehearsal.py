@@ -23,6 +23,9 @@ from diloco.testing import Process, connect
 
 LINK_MBIT, DISK_BYTES_PER_S = 1000, 250e6
 EVALUATION_S_PER_BILLION = 40
+# With the default sizes, half of the small model would be in flight at once. Packets keep their size, so these shrink
+# less than the model, and the link's queue is long enough for a few of each connection.
+SCALED_SETTINGS, QUEUE_MS = "chunk_bytes = 8192\ncredit_window_bytes = 32768\n", 500
 _ALWAYS_GIVEN = ("learners", "ranks", "gpus", "out")
 
 
@@ -38,11 +41,13 @@ class Stage(World):
         self.patience_s = 600 * billions + 200 * step_s
         for site in self.sites:
             site.options = {key: one for key, one in site.options.items() if key in (*_ALWAYS_GIVEN, "listen", "join")}
-        self.first.options["max-tokens"] = 10**6
+        (folder / "settings.toml").write_text(SCALED_SETTINGS)
+        self.first.options |= {"max-tokens": 10**6, "config": "settings.toml"}
 
     def _connect(self) -> None:
         (site,) = self.joined
-        site.cable = self._stack.enter_context(connect(site.host, self.first.host, rate_mbit=LINK_MBIT / self.SCALE))
+        cable = connect(site.host, self.first.host, rate_mbit=LINK_MBIT / self.SCALE, queue_ms=QUEUE_MS)
+        site.cable = self._stack.enter_context(cable)
         site.options["join"] = f"{site.name}.invite"
         self.first.options["listen"] = f"{site.cable.address(self.first.host)}:0"
 

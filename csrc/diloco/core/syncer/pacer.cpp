@@ -10,9 +10,7 @@ namespace {
 bool has_first_download_left(const Session& session) { return session.link.joining() || session.link.first_weights_left() > 0; }
 
 // Another version would replace the change that waits for the learner, which would then need the fragment whole.
-bool change_waits(const Session& session, FragmentId p) {
-  return session.publisher.holds_back(p) || (!session.island() && session.lanes.front().downlink.waits(p));
-}
+bool change_waits(const Session& session, FragmentId p) { return session.publisher.holds_back(p) || session.has_unbegun(p); }
 
 }  // namespace
 

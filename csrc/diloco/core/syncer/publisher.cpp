@@ -85,8 +85,7 @@ void Publisher::prune_retained(FragmentId p) {
 
 void Publisher::queue_image(Session& session, FragmentId p) {
   if (!session.has(p) || session.adopted[p] >= fragments_[p].state->version) return;
-  // One that has not begun gives way; of an island some ranks may have begun it.
-  const bool gives_way = !session.island() && session.lanes.front().downlink.waits(p);
+  const bool gives_way = session.has_unbegun(p);
   const bool on_its_way = session.publisher.sent(p) > session.adopted[p] && !gives_way;
   if (!on_its_way && !waits_its_turn(session, p)) return enqueue(session, p);
   session.publisher.held_back_.insert(p);
@@ -95,7 +94,9 @@ void Publisher::queue_image(Session& session, FragmentId p) {
 
 // Drops the version that is queued. Of an island some ranks may have all of it: it is finished there, or they would never adopt the same.
 void Publisher::withdraw(Session& session, FragmentId p) {
-  if (!session.island() && session.lanes.front().downlink.drop(p)) session.publisher.sent_[p] = session.adopted[p];
+  if (!session.has_unbegun(p)) return;
+  for (BulkLane& lane : session.lanes) lane.downlink.drop(p);
+  session.publisher.sent_[p] = session.adopted[p];
 }
 
 // Whether the newest version can be sent as a change.

@@ -112,6 +112,10 @@ struct Session {
     }
     return all.size() == ranks ? all : std::vector<Digest>();
   }
+  // Whether a version is queued that no rank has begun to receive, so that it can still be replaced.
+  bool has_unbegun(FragmentId fragment) const {
+    return std::ranges::all_of(lanes, [fragment](const BulkLane& lane) { return lane.downlink.waits(fragment); });
+  }
   bool downlink_idle() const {
     return std::ranges::all_of(lanes, [](const BulkLane& lane) { return lane.downlink.idle(); });
   }
