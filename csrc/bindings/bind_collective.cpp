@@ -165,7 +165,7 @@ void bind_collective(py::module_& m) {
       .def("close", [](PyCollectiveLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"),
            GilFree())
       .def("stats", &rank_stats)
-      .def("anchor", &PyCollectiveLearner::anchor, py::arg("index"), py::arg("like"), GilFree())
+      .def("anchor", &PyCollectiveLearner::anchor, py::arg("index"), py::arg("like"), py::arg("into") = py::none(), GilFree())
       .def("describe", [](PyCollectiveLearner& self) { return self.get().describe(); }, GilFree())
       .def("save", &save)
       .def("load", &load, py::arg("state"))

@@ -358,7 +358,7 @@ void bind_learner(py::module_& m) {
       .def("stats", &stats_dict)
       .def("learner_id", [](PyLearner& self) { return self.get().learner_id(); })
       .def("incarnation", [](PyLearner& self) { return self.get().incarnation(); })
-      .def("anchor", &PyLearner::anchor, py::arg("index"), py::arg("like"), GilFree())
+      .def("anchor", &PyLearner::anchor, py::arg("index"), py::arg("like"), py::arg("into") = py::none(), GilFree())
       .def("write_anchor", &write_anchor, py::arg("index"), py::arg("values"), GilFree())
       .def("anchor_changes", [](PyLearner& self) { return self.get().anchor_changes(); })
       .def("refusal", [](PyLearner& self) { return self.get().refusal(); })

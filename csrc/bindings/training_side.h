@@ -8,6 +8,7 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <tuple>
 #include <utility>
@@ -59,8 +60,9 @@ class HeldLearner : public Held<L> {
   L& get() { return *this->native_; }
   LogQueue& log() { return *log_; }
 
-  at::Tensor anchor(std::uint32_t index, const at::Tensor& like) {
-    at::Tensor out = at::empty(like.sizes(), at::TensorOptions().dtype(at::kFloat));
+  at::Tensor anchor(std::uint32_t index, const at::Tensor& like, const std::optional<at::Tensor>& into) {
+    at::Tensor out = into ? *into : at::empty(like.sizes(), at::TensorOptions().dtype(at::kFloat));
+    TORCH_CHECK(out.is_cpu() && out.is_contiguous() && out.scalar_type() == at::kFloat && out.sizes() == like.sizes());
     get().read_anchor(index, static_cast<float*>(out.data_ptr()));
     return out;
   }

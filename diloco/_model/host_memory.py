@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+from collections.abc import Sequence
+from itertools import accumulate
 
 import torch
 from torch import Tensor
@@ -12,12 +14,26 @@ from diloco._model.native import _C
 
 _LIBC = ctypes.CDLL(None)
 _HUGE_BYTES = 4 << 20  # From this size on a Buffer has huge pages, whose first touch is several times faster.
+_ALIGNMENT = 64
 
 
 def copy_to_host(tensor: Tensor) -> Tensor:
     if type(tensor) is not Tensor or tensor.nbytes < _HUGE_BYTES:
         return tensor.to("cpu", copy=True)
-    return torch.frombuffer(_C.Buffer(tensor.nbytes), dtype=tensor.dtype).view(tensor.shape).copy_(tensor)
+    return room_for([tensor])[0].copy_(tensor)
+
+
+def room_for(tensors: Sequence[Tensor], dtype: torch.dtype | None = None) -> list[Tensor]:
+    """Returns host tensors of the same shapes. They share one allocation, so that small ones get huge pages too."""
+    sizes = [one.numel() * (dtype or one.dtype).itemsize for one in tensors]
+    *starts, end = accumulate((size + -size % _ALIGNMENT for size in sizes), initial=0)
+    if end >= _HUGE_BYTES and len(tensors) > 1:
+        trim_heap()
+    room = torch.frombuffer(_C.Buffer(end or _ALIGNMENT), dtype=torch.uint8)
+    return [
+        room[start : start + size].view(dtype or one.dtype).view(one.shape)
+        for one, start, size in zip(tensors, starts, sizes, strict=True)
+    ]
 
 
 def discard(tensor: Tensor) -> None:

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from diloco._learner.parts.session import Session
 from diloco._model.dtensor import unsharded
+from diloco._model.host_memory import room_for
 from diloco._model.parameters import Parameter
 from diloco._model.values.buffers import Buffer, Buffers
 
@@ -33,17 +34,17 @@ class Anchors:
         """Returns the indices of the parameters that only this learner trains."""
         return set(self.parameters_among(self._session.local_tensors()))
 
-    def of(self, index: int) -> Tensor:
+    def of(self, index: int, into: Tensor | None = None) -> Tensor:
         """Returns the anchor of the parameter with this index."""
         native = index if index < self._first_buffer else index + len(self._buffers.all)
-        return self._session.native.anchor(native, self._parameters[index].real)
+        return self._session.native.anchor(native, self._parameters[index].real, into)
 
-    def of_parameters(self) -> Iterator[tuple[Parameter, Tensor]]:
-        """Yields the anchors of the parameters that the run has."""
+    def of_parameters(self, into: Iterable[Tensor]) -> Iterator[tuple[Parameter, Tensor]]:
+        """Yields the anchors of the parameters that the run has. `into` has room for each of all parameters."""
         local = self.local_parameters()
-        for index, parameter in enumerate(self._parameters):
+        for index, (parameter, room) in enumerate(zip(self._parameters, into, strict=True)):
             if index not in local:
-                yield parameter, self.of(index)
+                yield parameter, self.of(index, room)
 
     def of_buffers(self) -> Iterator[tuple[Buffer, Tensor]]:
         """Yields the anchors of the buffers that the run has."""
@@ -54,7 +55,7 @@ class Anchors:
 
     def named(self) -> Iterator[tuple[str, Tensor]]:
         """Yields the anchors of the run's parameters and of all buffers, as they travel."""
-        for parameter, values in self.of_parameters():
+        for parameter, values in self.of_parameters(room_for([one.real for one in self._parameters], torch.float32)):
             yield parameter.name, values
         for index, buffer in enumerate(self._buffers.all, self._first_buffer):
             yield buffer.name, self._session.native.anchor(index, buffer.mirror)

@@ -284,7 +284,8 @@ def states_of(holders: Mapping[str, Stateful]) -> dict[str, Any]:
 
 def has_nan(moments: Moments, *, or_infinity: bool = False) -> bool:
     tensors = (local(one) for one in tensors_in(moments) if has_plain_storage(local(one)) and one.element_size() > 1)
-    return any(one.isnan().any() or (or_infinity and one.isinf().any()) for one in tensors)
+    suspects = (one for one in tensors if not one.sum().isfinite())  # A sum is much faster than a mask.
+    return any(one.isnan().any() or (or_infinity and one.isinf().any()) for one in suspects)
 
 
 def _label(group: dict[str, Any], names: dict[Tensor, str]) -> str:

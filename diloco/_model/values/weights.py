@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 
 from diloco._base.errors import Warn, counted, name_list
 from diloco._model.dtensor import is_sharded, local, reshard
-from diloco._model.host_memory import copy_to_host
+from diloco._model.host_memory import copy_to_host, room_for
 from diloco._model.nested_optimizers import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
-from diloco._model.parameters import Named, Parameter
+from diloco._model.parameters import Named, Parameter, has_plain_storage
 from diloco._model.values import masters as _masters
 from diloco._model.values.buffers import Buffer, Buffers
 from diloco._model.values.copies import Copies
@@ -23,7 +23,7 @@ from diloco._model.values.samples import Sample, Sampler
 from diloco._model.values.swapped import SwapGuard
 from diloco._model.values.undone import UndoWatch, join_undone
 
-Anchors = Callable[[], Iterator[tuple[Parameter, Tensor]]]  # the global weights, one parameter at a time
+Anchors = Callable[[Iterator[Tensor]], Iterator[tuple[Parameter, Tensor]]]  # It reads one parameter at a time.
 BufferAnchors = Callable[[], Iterator[tuple[Buffer, Tensor]]]
 
 _PASS_MASTERS = (
@@ -328,7 +328,7 @@ class Weights:
 
     def _write_global(self) -> None:
         self._drop_caches()
-        for parameter, values in self._anchors():
+        for parameter, values in self._anchors(_places_to_read_into(self._parameters)):
             for tensor in _holders(parameter):
                 tensor.copy_(values)
         self._buffers.put(self._buffer_anchors())
@@ -345,7 +345,11 @@ class _Kept:
 
     def __init__(self, parameters: list[Parameter], buffers: Buffers, groups: list[dict[str, Any]]) -> None:
         self._buffers, self._copies = buffers, buffers.copies()
-        self._values = [(p, [copy_to_host(tensor) for tensor in _holders(p)]) for p in parameters]
+        room = iter(room_for([one for p in parameters for one in _holders(p) if type(one) is Tensor]))
+        self._values = [
+            (p, [next(room).copy_(one) if type(one) is Tensor else copy_to_host(one) for one in _holders(p)])
+            for p in parameters
+        ]
         self._modes = [(group, group["train_mode"]) for group in groups]
 
     def put_back(self) -> None:
@@ -356,6 +360,14 @@ class _Kept:
         self._buffers.put(self._copies)
         for group, mode in self._modes:
             group["train_mode"] = mode
+
+
+def _places_to_read_into(parameters: list[Parameter]) -> Iterator[Tensor]:
+    """Yields each parameter's own memory if its anchor has that form, and otherwise one scratch for all of them."""
+    scratch = torch.empty(max((one.real.numel() for one in parameters), default=0), dtype=torch.float32, device="cpu")
+    for own in (one.real.data for one in parameters):
+        fits = type(own) is Tensor and own.is_cpu and own.dtype == torch.float32 and own.is_contiguous()
+        yield own if fits and has_plain_storage(own) else scratch[: own.numel()].view(own.shape)
 
 
 def _holders(parameter: Parameter) -> list[Tensor]:
