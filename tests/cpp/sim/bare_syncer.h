@@ -32,6 +32,10 @@ struct BareSyncer : ::testing::Test {
       if (auto* cut = std::get_if<CutPeer>(&action)) cuts.push_back(*cut);
       if (auto* file = std::get_if<ServeFile>(&action)) files.push_back(file->request);
       if (auto* init = std::get_if<RunInit>(&action)) handle(InitDone{init->job, run_init(init->init)});
+      if (!merges) continue;
+      if (auto* screen = std::get_if<RunScreen>(&action)) handle(ScreenDone{screen->job, screen->screen->finish(screen->payload->data())});
+      if (auto* merge = std::get_if<RunMerge>(&action)) handle(MergeDone{merge->job, run_merge(merge->merge)});
+      if (auto* persist = std::get_if<Persist>(&action)) handle(Persisted{persist->fragment, persist->state->version});
     }
     return actions;
   }
@@ -107,6 +111,7 @@ struct BareSyncer : ::testing::Test {
     return bytes;
   }
 
+  bool merges = false;  // Otherwise contributions stay where they arrive.
   Settings settings;
   Layout layout = small_layout(2, 4, 5);
   std::mt19937_64 random{3};

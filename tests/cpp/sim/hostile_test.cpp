@@ -295,6 +295,46 @@ TEST_F(HostileIsland, IsAskedForOnePartEachAndMergedWhenAllAreIn) {
   EXPECT_TRUE(cuts.empty());
 }
 
+TEST_F(HostileIsland, AQueuedVersionGivesWayUnlessARankHasBegunIt) {
+  layout = small_layout(2, 1024, 1024);  // A part of a fragment is two credit windows.
+  settings.grace = Grace::kNone;
+  merges = true;
+  const auto read_all = [&](PeerId lane) {
+    for (int window = 0; window < 6; ++window) {
+      Header credit = header_of(MessageType::kCredit, 1, session);
+      credit.total = chunk_bytes_to(lane);
+      credit.offset = credit.total + (1 << 20);
+      frame(lane == 11 ? 10 : lane, credit);
+    }
+  };
+  for (const bool has_begun : {false, true}) {
+    sent.clear();
+    join_island();
+    for (FragmentId p = 0; p < 2; ++p) {
+      Begin anchor;
+      anchor.kind = PayloadKind::kAnchor;
+      anchor.fragment = p;
+      for (const std::uint16_t part : {0, 1}) upload_part(11 + part, part, anchor, 1 + p);
+    }
+    if (has_begun) read_all(12);
+    const SessionId other = join(20, 2, 1 << 20, "other");
+    const Version first = core->fragment(1)->version;
+    frame(20, header_of(MessageType::kStep, 2, other), encode(Step{24, 24, 24, {{1, first}}}));
+    Header header = header_of(MessageType::kBegin, 2, other);
+    header.fragment = header.transfer = 1;
+    header.total = payload_layout(core->layout(), core->plan(), 1, PayloadKind::kContribution, settings).bytes;
+    frame(21, header, encode(contribution(1)));
+    for (header.type = MessageType::kChunk; header.offset < header.total; header.offset += settings.chunk_bytes) {
+      frame(21, header, std::string(std::min(settings.chunk_bytes, header.total - header.offset), '\0'));
+    }
+    ASSERT_GT(core->fragment(1)->version, first);
+    for (const PeerId lane : {11, 12}) {
+      read_all(lane);
+      EXPECT_EQ(last(lane, MessageType::kBegin)->header.version, has_begun ? first : core->fragment(1)->version);
+    }
+  }
+}
+
 TEST_F(Hostile, ALearnerIsNotAskedBeforeAllItsLanesAreThereAndALaneIsBoundOnce) {
   settings.lanes = 2;
   make();

@@ -10,8 +10,8 @@ ROUTINE = {info.name for info in light.codes_table() if info.kind == "routine"} 
 OF_A_DEAD_RANK = {"work-not-delivered", "error-at-exit"}
 
 
-def warnings_in(lines, excused=frozenset()):
-    ends = tuple(f"[{code}]" for code in OF_THE_MACHINE | excused)
+def warnings_in(lines, excused=frozenset(), of_the_machine=OF_THE_MACHINE):
+    ends = tuple(f"[{code}]" for code in of_the_machine | excused)
     found = (line.rstrip() for line in lines if re.search(r"diloco (WARNING|ERROR) |\b[Ww]arning:| error:", line))
     return [line for line in found if not line.endswith(ends)]
 

@@ -122,6 +122,7 @@ def end(stage: Stage, dice: Random) -> None:
     sites_events.spend_budget(stage, dice)
 
 
+OF_THE_LINK = {"slow-sync"}  # It cannot quite carry a sync of 8 B parameters in 16 steps of 2 s.
 # Each event has the codes of the warnings that are true of it.
 EVENTS: dict[Callable[[Stage, Random], None], set[str]] = {
     start: set(),
@@ -153,7 +154,7 @@ def rehearse(folder: Path, billions: float, step_s: float) -> tuple[Evidence, di
             began, before = time.monotonic(), stage.said()
             event(stage, Random(0))
             times[event.__name__] = time.monotonic() - began
-            false += (new := warnings_in(stage.said() - before, true))
+            false += (new := warnings_in(stage.said() - before, true, OF_THE_LINK))
             stage.tell("\n".join([f"-- {event.__name__} took {times[event.__name__]:.0f} s", *new]))
         stage.seen.parts = stage.batches_in_model()
         stage.seen.audit = audit.audit_files([site.out for site in stage.sites])

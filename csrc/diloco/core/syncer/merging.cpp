@@ -264,7 +264,8 @@ void Merging::count_missed(const Round& round) {
   for (Session& session : sessions_.live()) {
     if (!round.pulled.contains(session.account->learner)) continue;
     unsigned& missed = session.merging.missed_[round.fragment];
-    missed = round.waiting.contains(session.id) && session.link.first_weights_left() == 0 ? missed + 1 : 0;
+    const bool downloads_the_model = session.link.joining() || session.link.first_weights_left() > 0 || session.catches_up();
+    missed = round.waiting.contains(session.id) && !downloads_the_model ? missed + 1 : 0;
     if (missed != kSayAt) continue;
     const auto late = std::ranges::count_if(session.merging.missed_, [](const auto& entry) { return entry.second >= kSayAt; });
     if (late > 1) continue;
