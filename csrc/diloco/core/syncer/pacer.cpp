@@ -239,11 +239,12 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
   TimePoint at = 0.0;
   for (Session& session : sessions_.live()) {
     if (!session.has(p) || session.waits_for_whole(p)) continue;
-    if (session.catches_up() && !has_first_download_left(session) && catches_up_by_halves(session)) {
+    const bool is_starting = session.pace.steps() == 0;  // It adopts while it waits for the other fragments, or for a donor.
+    if ((session.catches_up() || is_starting) && !has_first_download_left(session) && catches_up_by_halves(session)) {
       // Its link is full on purpose, so a change may queue behind a half image.
       const LinkCost cost = cost_of_catching_up(session);
       const Seconds slack = pacing().step_s() + Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost);
-      if (!sessions_.stalled(session)) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p), slack));
+      if (is_starting || !sessions_.stalled(session)) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p), slack));
       if (change_waits(session, p)) at = std::max(at, session.pacer.adopts_by_[p]);
       continue;
     }
