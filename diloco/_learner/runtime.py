@@ -192,6 +192,8 @@ class Runtime:
         session = self.session
         # The early phase needs the rate of every step. Later, once per sync is enough.
         if (self.completed_sync or session.progress.steps <= light.EARLY_STEPS) and self._traits and not session.closed:
+            if self.completed_sync:
+                self._traits.count_weights()
             session.native.report_optimizer(*self._traits.report())
         self.replica.watch.look()
         if self.replica.weights.replays:

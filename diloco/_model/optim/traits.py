@@ -6,7 +6,9 @@ import gc
 import math
 import re
 import weakref
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from torch import Tensor
@@ -26,14 +28,25 @@ class Traits:
         ones = _search(tensors) if optimizer is None else [one for _, one in all_optimizers(optimizer)]
         self.orthogonal = any(_orthogonalises(one, group) for one in ones for group in one.param_groups)
         self._ones = [weakref.ref(one) for one in ones]
+        self.count_weights()
+
+    def count_weights(self) -> None:
+        """Notes how many trained weights each group has, which is too slow for every step. A wrapper lists them too."""
+        groups, places = self._groups(), defaultdict(list)
+        for at, (_, group) in enumerate(groups):
+            for tensor in group["params"]:
+                places[tensor].append(at)
+        self._group_count, self._weights = len(groups), Counter[tuple[int, ...]]()
+        for tensor, among in places.items():
+            if tensor.requires_grad:
+                self._weights[tuple(among)] += tensor.numel()
 
     def report(self) -> tuple[bool, float, float | None, float]:
         return self.orthogonal, self.stride(), self.momentum(), self.peak_stride()
 
     def momentum(self) -> float | None:
         """The least momentum of any parameter group, or None if there is no optimizer."""
-        groups = [group for reference in self._ones if (one := reference()) for group in one.param_groups]
-        return min(map(_momentum_of, groups), default=None)
+        return min((_momentum_of(group) for _, group in self._groups()), default=None)
 
     def stride(self) -> float:
         """How far a step moves the median weight when all gradients agree; 0 if the rate does not say, as with SGD."""
@@ -43,14 +56,14 @@ class Traits:
         """The stride at the top of the schedule. It is 0 without one of torch's schedulers, which note that rate."""
         return self._median_stride(lambda group: group.get("max_lr", group.get("initial_lr")))
 
+    def _groups(self) -> list[tuple[Optimizer, dict[str, Any]]]:
+        return [(one, group) for reference in self._ones if (one := reference()) for group in one.param_groups]
+
     def _median_stride(self, rate_of: Callable[[Mapping[str, Any]], object]) -> float:
-        strides: dict[Tensor, float] = {}
-        for one in filter(None, (reference() for reference in self._ones)):
-            for group in one.param_groups:
-                stride = _stride_of(one, group, rate_of(group))
-                for tensor in group["params"]:  # a wrapper lists them too
-                    strides[tensor] = max(stride, strides.get(tensor, 0.0))
-        sizes = sorted((stride, tensor.numel()) for tensor, stride in strides.items() if tensor.requires_grad)
+        strides = [_stride_of(one, group, rate_of(group)) for one, group in self._groups()]
+        if len(strides) != self._group_count:
+            self.count_weights()
+        sizes = sorted((max(strides[at] for at in among), size) for among, size in self._weights.items())
         left = sum(size for _, size in sizes) / 2
         for stride, size in sizes:
             left -= size
@@ -69,12 +82,13 @@ def _classes_from(base: type[object]) -> list[type]:
     return [base, *(found for kind in base.__subclasses__() for found in _classes_from(kind))]
 
 
-def _is_named(optimizer: Optimizer, names: re.Pattern[str]) -> bool:
-    return any(names.search(base.__name__) for base in type(optimizer).__mro__)
+@cache
+def _is_named(kind: type, names: re.Pattern[str]) -> bool:
+    return any(names.search(base.__name__) for base in kind.__mro__)
 
 
 def _orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
-    return _is_named(optimizer, _ORTHOGONAL) or any(group.get(key) for key in _GROUP_KEYS)
+    return _is_named(type(optimizer), _ORTHOGONAL) or any(group.get(key) for key in _GROUP_KEYS)
 
 
 def _momentum_of(group: Mapping[str, Any]) -> float:
@@ -92,7 +106,7 @@ def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], rate: object) -> 
     if not isinstance(rate, float) or not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor
         return 0.0
     if group.get("adjust_lr_fn") == "match_rms_adamw" or (
-        _is_named(optimizer, _NORMALISED) and not group.get("use_muon")
+        _is_named(type(optimizer), _NORMALISED) and not group.get("use_muon")
     ):
         return rate
     if _orthogonalises(optimizer, group):  # the elements of an orthogonal matrix shrink with its longer side
