@@ -47,6 +47,7 @@ void LinkMeter::sent(std::uint64_t bytes, bool last, TimePoint now) {
 void LinkMeter::acknowledged(std::uint64_t bytes, TimePoint now) {
   bytes = std::min(bytes, bytes_in_flight());
   if (bytes == 0) return;
+  quickest_acknowledgement_s_ = std::min(quickest_acknowledgement_s_, now - unacknowledged_.front().at);
   // Until the round trip is known, only bytes that queued behind others tell a narrow link from a long one.
   if (round_trip_s_ || unacknowledged_.front().at < acknowledged_at_) down_.add(bytes, now - downlink_busy_since());
   acknowledged_ += bytes;
@@ -54,8 +55,10 @@ void LinkMeter::acknowledged(std::uint64_t bytes, TimePoint now) {
   while (!unacknowledged_.empty() && unacknowledged_.front().end <= acknowledged_) unacknowledged_.pop_front();
 }
 
+// A PULL may wait for the end of a step. That can take longer than a whole credit window, which would then seem to cost no time.
 TimePoint LinkMeter::downlink_busy_since() const {
-  return unacknowledged_.empty() ? acknowledged_at_ : std::max(acknowledged_at_, unacknowledged_.front().at + round_trip_s());
+  const Seconds latency = std::min(round_trip_s(), quickest_acknowledgement_s_);
+  return unacknowledged_.empty() ? acknowledged_at_ : std::max(acknowledged_at_, unacknowledged_.front().at + latency);
 }
 
 std::uint64_t LinkMeter::largest_owed() const {

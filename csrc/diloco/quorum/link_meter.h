@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <deque>
+#include <limits>
 #include <map>
 #include <optional>
 
@@ -82,6 +83,7 @@ class LinkMeter {
   std::uint64_t joined_at_byte_ = 0, first_weights_end_ = 0;
   bool asked_while_idle_ = false;
   std::optional<Seconds> round_trip_s_;  // the shortest time from a PULL to its BEGIN
+  Seconds quickest_acknowledgement_s_ = std::numeric_limits<Seconds>::infinity();
   TimePoint progress_at_ = 0.0, acknowledged_at_ = 0.0;
 };
 

@@ -39,6 +39,18 @@ TEST(LinkMeter, TimeInAQueueIsNotCountedAsASlowLink) {
   EXPECT_DOUBLE_EQ(link.cost().down, 0.02);
 }
 
+TEST(LinkMeter, ALongStepDoesNotHideTheRateOfTheDownlink) {
+  LinkMeter link;
+  link.pulled(0, 100, 0.0);
+  link.upload_began(0, 90.0);
+  link.sent(400, false, 100.0);
+  for (int second = 101; second < 200; ++second) {
+    link.acknowledged(100, second);
+    link.sent(100, false, second);
+  }
+  EXPECT_NEAR(link.cost().down, 0.01, 1e-5);
+}
+
 TEST(LinkMeter, ALearnerJoinsUntilItHasWhatWasQueuedThen) {
   LinkMeter link;
   link.queued(100);
