@@ -7,10 +7,13 @@ import hashlib
 import os
 import secrets
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 Chunks = Iterable[bytes | memoryview]
+# How mounted buckets refuse to rename a folder. Cloud Storage FUSE says EMFILE for one with too many files.
+_NO_RENAME = (errno.ENOTSUP, errno.ENOSYS, errno.EXDEV, errno.EPERM, errno.EMFILE)
+_COMPLETING = ("manifest", "snapshot.json", "syncer.public")  # A folder counts as whole once it has such a file.
 
 
 @contextmanager
@@ -36,13 +39,43 @@ def replace_text(target: Path, text: str, *, durable: bool = True) -> None:
         draft.write_bytes(text.encode())
 
 
+def move(source: Path, target: Path) -> Path:
+    """Renames a file or a folder, and returns the target.
+
+    Where a folder cannot be renamed, its files move one by one, and the one that completes it comes last.
+    """
+    try:
+        return source.rename(target)
+    except OSError as error:
+        if error.errno not in _NO_RENAME or source.is_symlink() or not source.is_dir():
+            raise
+        if source.stat().st_dev != target.parent.stat().st_dev:
+            raise
+    target.mkdir(exist_ok=True)
+    for entry in sorted(source.iterdir(), key=lambda one: (one.name.startswith(_COMPLETING), one.name)):
+        move(entry, target / entry.name)
+    with suppress(FileNotFoundError):  # In a bucket a folder may vanish with its last file.
+        source.rmdir()
+    return target
+
+
+def renew(file: Path) -> None:
+    """Gives a file the present time. Where times cannot be set, it writes the file's first byte again."""
+    before = file.stat().st_mtime_ns
+    with suppress(OSError):
+        os.utime(file)
+    if file.stat().st_mtime_ns == before:
+        with file.open("r+b", buffering=0) as opened:
+            os.pwrite(opened.fileno(), opened.read(1) or b"\n", 0)
+
+
 def sync(target: Path) -> None:
     """Waits until a file's content or a directory's entries are on the disk."""
     descriptor = os.open(target, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # Some network file systems cannot sync a directory.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):  # Some mounts cannot sync a directory.
             raise
     finally:
         os.close(descriptor)

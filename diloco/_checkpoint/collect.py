@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import wait
@@ -20,7 +21,7 @@ from diloco._base import config, shard_status
 from diloco._base.arguments import address, path, seconds, text
 from diloco._base.interruptible import interruptible, started
 from diloco._base.light import light
-from diloco._checkpoint.atomic import sync, write_hashed
+from diloco._checkpoint.atomic import move, sync, write_hashed
 from diloco._checkpoint.client import Client, Request
 from diloco._checkpoint.snapshot import FORMAT, write_index
 
@@ -75,7 +76,7 @@ def snapshot(
         for file in draft.glob("learner-*"):  # Only now, because the syncer would not wait for a slow disk.
             sync(file)
         write_index(draft, index)
-        draft.rename(target)
+        move(draft, target)
         sync(target.parent)
         for killed in target.parent.glob(f"{glob.escape(target.name)}.partial-*"):
             if killed.name.rpartition("-")[2].isdigit():
@@ -114,7 +115,7 @@ class _Collector:
                 for file in self._draft.glob(f"learner-{number}-*"):
                     file.unlink()
         index = {"format": FORMAT, "id": uuid.uuid4().hex, "colour": cut["colour"], "versions": cut["versions"]}
-        return index | {"learners": learners, "missing": missing}
+        return index | {"learners": learners, "missing": missing, "time": time.time()}
 
     def _keep_alive(self) -> None:
         for shard in self._shards:

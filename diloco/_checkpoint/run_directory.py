@@ -88,11 +88,11 @@ class RunDirectory:
 
     @property
     def rescued(self) -> Path:
-        """A symbolic link to weights that are newer than the state. A full disk usually still has room for a link."""
+        """A link to weights that are newer than the state."""
         return self.path / "rescued"
 
     def moved(self, shard: int | str) -> Path:
-        """Returns a symbolic link to the state of a shard that had to leave a full disk."""
+        """Returns a link to the state of a shard that had to leave a full disk."""
         return self.path / f"moved-{shard}"
 
     @property
@@ -116,9 +116,19 @@ class RunDirectory:
     def stop_file(self) -> Path:
         return self.path / ".stop"
 
+    @property
+    def sigterm_file(self) -> Path:
+        """The sign that the site's launcher has got SIGTERM, after which a kill may come soon."""
+        return self.path / ".sigterm"
+
+    @property
+    def of_site(self) -> RunDirectory:
+        """The --out to which this directory, which a learner was given, belongs."""
+        return RunDirectory(self.path.parent) if self.is_of_a_joined_site else self
+
     def launch_id(self) -> int:
         """Returns a number that differs between the launches of a learner's site, or 0 without a launcher."""
-        file = (RunDirectory(self.path.parent) if self.is_of_a_joined_site else self).lock_file
+        file = self.of_site.lock_file
         return file.stat().st_mtime_ns if file.exists() else 0
 
     def stop_asked(self) -> bool:

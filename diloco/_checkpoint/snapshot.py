@@ -54,3 +54,11 @@ def verify(folder: Path, learner: str) -> None:
 
 def _digest(index: dict[str, Any]) -> str:
     return hashlib.sha256(json.dumps(index).encode()).hexdigest()
+
+
+def taken_at(folder: Path) -> float:
+    """Returns a snapshot's Unix time. Older ones have only that of their folder, which a copy or a bucket loses."""
+    try:
+        return float(read_index(folder)["time"])
+    except (ValueError, KeyError):
+        return folder.stat().st_mtime

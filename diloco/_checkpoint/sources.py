@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -80,4 +81,5 @@ class AtSyncer:
             out.writelines(self._client.stream(f"files/{name}"))
         if light.file_stamp(draft) != self.manifest[name]:
             raise ConnectionError(f"a learner has replaced {name} during its download; try again")
-        os.utime(draft, (0, 0))  # It must not pass for one that a learner of this launch has written.
+        with suppress(OSError):
+            os.utime(draft, (0, 0))  # It must not pass for one that a learner of this launch has written.

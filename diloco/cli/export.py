@@ -24,6 +24,7 @@ from diloco._checkpoint.export.from_state import StoredWeights, UnreadableError
 from diloco._checkpoint.export.held import Held
 from diloco._checkpoint.export.model_file import ModelFile
 from diloco._checkpoint.export.to_file import Draft, drafted
+from diloco._checkpoint.links import target_of
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco.cli.options import KeyFile, SyncerKeyFile
 from diloco.cli.target import Target, find, has_joined, is_run
@@ -190,10 +191,10 @@ def _stored_weights(run: RunDirectory) -> Path | None:
     model, state = run.path / "model.safetensors", run.path / "state"
     if has_joined(run.path):
         return model if model.exists() else None
-    if run.rescued.is_symlink():
-        return run.rescued.resolve()
+    if rescued := target_of(run.rescued):
+        return rescued
     for link in run.path.glob(run.moved("*").name):
-        raise CommandError(f"newer weights are in {link.resolve()}; launch the run, which takes them back", 1)
+        raise CommandError(f"newer weights are in {target_of(link) or link}; launch the run, which takes them back", 1)
     if _has_weights(state):
         return state
     origin = run.origin()  # A syncer stores the weights of a snapshot only once a learner has joined.

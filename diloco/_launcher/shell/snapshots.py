@@ -15,7 +15,9 @@ from diloco._base.footprint import MOMENTS, WEIGHTS, snapshots_that_fit
 from diloco._base.light import light
 from diloco._base.patience import PAUSE_S
 from diloco._base.shard_status import Status
+from diloco._checkpoint.atomic import move
 from diloco._checkpoint.export.extra_files import copy_extra_files, extra_files_of, template_of
+from diloco._checkpoint.snapshot import taken_at
 from diloco._launcher.core import retention
 from diloco._launcher.core.events import ending_of
 from diloco._launcher.options import LaunchOptions, learner_name
@@ -51,16 +53,19 @@ class Snapshots:
             while (code := child.returncode) is None:
                 self._check_room(status())
                 yield
-            if not self._target.exists():
+            if not self._is_complete():
                 said = child.last_output().rpartition("\n")[2]
                 raise OSError(f"its process {ending_of(code).text} ({said}); see {child.log}")
             self._keep(status())
         finally:
             child.kill()
-            if self._target.exists():  # It has become complete at the last moment.
+            if self._is_complete():  # It has become complete at the last moment.
                 with suppress(OSError):
                     self._keep({})
             self._remove_drafts()
+
+    def _is_complete(self) -> bool:
+        return (self._target / "snapshot.json").exists()
 
     def _remove_drafts(self) -> None:
         for draft in self._directory.snapshots.glob(f"{self._target.name}*"):
@@ -104,7 +109,7 @@ class Snapshots:
         copy_extra_files(self._directory.path, self._target)
         self._size = _size_of(self._target)
         tokens = light.stored_state(self._target)[1]
-        taken = self._target.rename(self._directory.next_snapshot(tokens))
+        taken = move(self._target, self._directory.next_snapshot(tokens))
         learners = _learners_in(taken)
         self._thin(snapshots_that_fit(self._size))
         about = [units.size(self._size), counted(learners, "learner"), nearest_text(status, tokens)]
@@ -115,7 +120,7 @@ class Snapshots:
     def _thin(self, room: int) -> None:
         rotating = self._rotating()
         last_with_learners = list(filter(_learners_in, rotating))[-1:]
-        kept = retention.kept([folder.stat().st_mtime for folder in rotating], self._options.keep_snapshots, room)
+        kept = retention.kept([taken_at(folder) for folder in rotating], self._options.keep_snapshots, room)
         for index, folder in enumerate(rotating):
             if index not in kept and folder not in last_with_learners:
                 _remove(folder)
@@ -151,4 +156,4 @@ def _size_of(folder: Path) -> int:
 
 def _remove(folder: Path) -> None:
     """Deletes a snapshot. It loses its name first, so that a half-removed one is never taken for whole."""
-    shutil.rmtree(folder.rename(folder.with_name(f"{_UNFINISHED}-{folder.name}")), ignore_errors=True)
+    shutil.rmtree(move(folder, folder.with_name(f"{_UNFINISHED}-{folder.name}")), ignore_errors=True)

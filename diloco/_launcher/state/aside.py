@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
+from diloco._checkpoint.atomic import move
 from diloco._launcher.options import LaunchOptions
 
 
@@ -27,8 +28,8 @@ class Aside:
     def move(self, home: Path, entries: Iterable[Path]) -> None:
         for entry in entries:
             if entry.exists() or entry.is_symlink():
-                moved = entry.rename(self._place_for(home) / entry.name)
-                self._undo.callback(moved.rename, entry)
+                moved = move(entry, self._place_for(home) / entry.name)
+                self._undo.callback(move, moved, entry)
 
     def _place_for(self, home: Path) -> Path:
         """Files on another disk stay there, behind a link."""

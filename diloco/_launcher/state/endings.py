@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from diloco._checkpoint.atomic import renew
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.view import View
@@ -68,7 +69,7 @@ class Reports:
     def touch(self, node: int) -> None:
         """Shows that the learner's processes on this host are getting further."""
         with suppress(OSError):
-            os.utime(self._files[node])
+            renew(self._files[node])
 
     def touched_at(self) -> float:
         """Returns a sum of the hosts' times, whose clocks may differ. Only its changes mean something."""

@@ -15,6 +15,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.display.metrics import snapshot_texts
 from diloco._base.light import light
 from diloco._checkpoint.export.extra_files import copy_extra_files
+from diloco._checkpoint.links import target_of
 from diloco._checkpoint.run_directory import Origin
 from diloco._checkpoint.snapshot import read_index, verify
 from diloco._checkpoint.sources import copy_missing, weights_in
@@ -114,13 +115,13 @@ def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator
 def rescue_links(options: LaunchOptions) -> list[Path]:
     """Lists the links to weights that had no room in the state directory."""
     directory = options.directory
-    return [one for one in [*directory.path.glob(directory.moved("*").name), directory.rescued] if one.is_symlink()]
+    return [one for one in [*directory.path.glob(directory.moved("*").name), directory.rescued] if target_of(one)]
 
 
 def restore_rescued(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
     directory = options.directory
     for link in rescue_links(options):
-        source, orders, aside = link.resolve(), _lost_orders(options), Aside(options, undo)
+        source, orders, aside = target_of(link) or link, _lost_orders(options), Aside(options, undo)
         target = options.state / source.name if source.name.startswith("shard-") else options.state
         try:
             weights = weights_in(source)

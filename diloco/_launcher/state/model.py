@@ -12,6 +12,7 @@ from pathlib import Path
 from diloco._base.display import units
 from diloco._base.light import light
 from diloco._checkpoint.export.from_state import StoredWeights, UnreadableError
+from diloco._checkpoint.links import target_of
 from diloco._launcher.core.events import WriteModel
 from diloco._launcher.core.view import Steps, lacking
 from diloco._launcher.options import LaunchOptions
@@ -61,7 +62,7 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
 
 def _point_to(rescued: Path, options: LaunchOptions) -> str:
     advice = "the same command takes them back"
-    if not options.directory.rescued.is_symlink():
+    if not target_of(options.directory.rescued):
         advice = f"launch with --from-snapshot {shlex.quote(str(rescued))}, or the run continues from older weights"
     return (
         f"the newest weights could not be stored in {options.state}, and were rescued to {rescued} on "

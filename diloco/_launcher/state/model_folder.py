@@ -12,6 +12,7 @@ from itertools import chain, count
 from pathlib import Path
 
 from diloco._base.display.command import CommandError
+from diloco._checkpoint.atomic import move
 from diloco._checkpoint.export.extra_files import copy_extra_files, drop_unused, template_of
 from diloco._checkpoint.export.folder import draft_in, fill, is_free, is_ours
 from diloco._checkpoint.export.template import TEMPLATE
@@ -36,7 +37,7 @@ def expect_extra_files(options: LaunchOptions, *, in_pod: bool) -> None:
         if not directory.received.exists():
             draft.mkdir(parents=True)
             copy_extra_files(directory.learner_states, draft)
-            draft.rename(directory.received)
+            move(draft, directory.received)
         drop_unused(directory.received)
     shutil.rmtree(draft, ignore_errors=True)
 

@@ -16,7 +16,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.errors import coded
 from diloco._base.light import light
 from diloco._base.patience import Patience
-from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.atomic import renew, replace_text
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core import grace
 from diloco._launcher.state.writes import last_write
@@ -49,7 +49,7 @@ def alone_in(run: RunDirectory, stop_s: float) -> Iterator[None]:
     def beat() -> None:
         while not ended.wait(_BEAT_S):
             with suppress(OSError):
-                os.utime(run.launch_file)
+                renew(run.launch_file)
 
     with run.lock_file.open("a") as lock:
         if light.try_lock(lock.fileno()) == "held" and not run.launch_file.exists():
@@ -57,17 +57,18 @@ def alone_in(run: RunDirectory, stop_s: float) -> Iterator[None]:
         if light.try_lock(lock.fileno()) == "held" or _beats(run, 3 * _BEAT_S):
             text = f"another launch is running in {run.path}; stop it, or choose another --out"
             raise CommandError(coded("launch-running", text), 1)
-        run.stop_file.unlink(missing_ok=True)
+        for file in (run.stop_file, run.sigterm_file):
+            file.unlink(missing_ok=True)
         announce(run)
         threading.Thread(target=beat, name="diloco-presence", daemon=True).start()
         try:
             _outwait_earlier_launch(run, grace.of_earlier_launch(stop_s))
             with suppress(OSError):
-                run.lock_file.touch()
+                renew(run.lock_file)
             yield
         finally:
             ended.set()
-            for file in (run.launch_file, run.stop_file):
+            for file in (run.launch_file, run.stop_file, run.sigterm_file):
                 file.unlink(missing_ok=True)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from diloco._checkpoint.links import make_link
 from diloco._checkpoint.sources import copy_missing, weights_in
 from diloco._launcher.options import LaunchOptions
 
@@ -73,7 +74,7 @@ class SparePlaces:
 
 def _link(link: Path, target: Path) -> None:
     with suppress(OSError):  # the messages name the place too
-        link.symlink_to(target)
+        make_link(link, target)
 
 
 def _drop(link: Path, folder: Path) -> None:

@@ -17,7 +17,7 @@ from diloco._base import config
 from diloco._base.display.command import CommandError
 from diloco._base.errors import coded
 from diloco._base.light import light
-from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.atomic import move, replace_text
 from diloco._checkpoint.export.extra_files import copy_extra_files
 from diloco._checkpoint.manifest import Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
@@ -139,4 +139,8 @@ def _move_learners(source: RunDirectory, target: RunDirectory, site: str) -> Non
     for old, new in ((source.learner_states, target.learner_states), (source.learners, target.learners)):
         for entry in list(old.glob("*learner-*")):
             new.mkdir(parents=True, exist_ok=True)
-            shutil.move(entry, new / learner_name(entry.name.rpartition("learner-")[2], site))
+            renamed = new / learner_name(entry.name.rpartition("learner-")[2], site)
+            try:
+                move(entry, renamed)
+            except OSError:  # The state may be on another disk.
+                shutil.move(entry, renamed)
