@@ -17,7 +17,7 @@ wheel=$(echo "$root"/wheelhouse/diloco-*.whl)
 torch=$($python -c 'import torch; print(torch.__version__)')
 "$(readlink -f "$python")" -m venv "$work/venv"
 clean=$work/venv/bin
-"$clean/python" -m pip install -qq --disable-pip-version-check --no-compile "torch==$torch" numpy rich typer matplotlib safetensors
+"$clean/python" -m pip install -qq --disable-pip-version-check --no-compile "torch==$torch" numpy rich typer matplotlib safetensors python-socks
 "$clean/python" -m pip install -qq --disable-pip-version-check --no-deps "$wheel"
 
 cd /

@@ -133,7 +133,7 @@ if [ -f "$stamp" ] && [ "$(fingerprint | sha256sum)" = "$(cat "$stamp")" ]; then
 else
   install_torch
   say "installing Python packages"
-  pip install -q "setuptools>=77" wheel numpy rich typer matplotlib safetensors \
+  pip install -q "setuptools>=77" wheel numpy rich typer matplotlib safetensors python-socks \
     pytest pytest-timeout pytest-xdist hypothesis ruff mypy
   say "building (the first time takes a few minutes)"
   build configure

@@ -16,6 +16,7 @@ from diloco._base.light import light
 from diloco._checkpoint.run_directory import RunDirectory
 
 MOST_MERGE_THREADS = 256
+EVERYWHERE = ("0.0.0.0", "[::]")
 
 
 @dataclass(frozen=True)
@@ -49,12 +50,21 @@ class LaunchOptions:
     listen: str = ""  # the addresses by which other sites reach this site's shards
     join: str = ""  # those of another site's shards
     site: str = ""  # the name of a site that joins, or that has taken the run over
-    proxy: str = ""
+    proxy: str = ""  # without its password
     alone_s: float = 21600.0  # that a joined site trains without its syncer
     take_over: bool = False
     trainer: bool = False  # whether the launcher joins the script's Hugging Face Trainer
     keep_momentum: bool = False  # when the run goes back
     patient: bool = False  # whether `stop_s` counts only time without progress, as it does unless the user sets it
+    bind: str = ""  # the addresses to which those of `listen` are forwarded
+    key_dir: str = ""  # for the secret keys, if they are not kept in `out`
+    secrets: list[str] = field(default_factory=list)  # of Kubernetes, whose entries become the learners' variables
+    variables: dict[str, str] = field(default_factory=dict)  # of the learners' pods
+
+    @property
+    def bound(self) -> str:
+        """The addresses at which this site's shards take the connections of other sites."""
+        return self.bind or self.listen
 
     @property
     def syncer_gpus(self) -> int:

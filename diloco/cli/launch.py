@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import shlex
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -16,9 +17,9 @@ from diloco._base.errors import coded
 _OF_THE_SYNCER = (
     *("listen", "max_tokens", "preset", "setting", "config", "shards", "merge_device", "merge_threads", "syncer_node"),
     *("shard_nodes", "snapshot_every_s", "keep_snapshots", "from_snapshot", "http", "http_public", "take_over"),
-    "keep_momentum",
+    *("keep_momentum", "bind"),
 )
-_OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s")
+_OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s", "syncer")
 
 
 def _is_given(context: typer.Context, name: str) -> bool:
@@ -207,7 +208,11 @@ def launch(
     ] = None,
     proxy: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="With --join: a SOCKS5 proxy, as of `ssh -D`. All nodes must reach it."),
+        typer.Option(
+            metavar="URL",
+            help="With --join: http://HOST:PORT, or socks5://HOST:PORT as of `ssh -D`, which is the default kind. With "
+            "USER@ before the host, the password is taken from DILOCO_PROXY_PASSWORD. All nodes must reach it.",
+        ),
     ] = None,
     alone_s: Annotated[
         float, typer.Option(min=1, metavar="S", help="With --join: how long the site trains while the syncer is away.")
@@ -224,23 +229,56 @@ def launch(
         bool,
         typer.Option("--keep-momentum", help="With --from-snapshot: keep its outer momentum and unmerged updates."),
     ] = False,
+    bind: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="With --listen: the local address to which a provider, a router or `ssh -R` forwards that one, such "
+            "as 0.0.0.0:29410. With --slurm, this HOST names the node.",
+        ),
+    ] = None,
+    syncer: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="With --join: the address to dial in place of the invitation's."),
+    ] = None,
+    key_dir: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIRECTORY",
+            help="Keep the secret keys in a folder there. By default they are in --out, or in "
+            "~/.local/state/diloco/keys if --out cannot keep a file private.",
+        ),
+    ] = None,
+    secret: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --kubernetes: a Secret of yours, whose entries become variables of the learners; repeatable.",
+        ),
+    ] = None,
+    env: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=VALUE", help="With --kubernetes: a variable of the learners; repeatable."),
+    ] = None,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._launcher.clusters import kubernetes as manifests
     from diloco._launcher.clusters import local
     from diloco._launcher.clusters import slurm as job
-    from diloco._launcher.clusters.pods import checked_requests
+    from diloco._launcher.clusters.pods import checked_requests, checked_secrets, checked_variables
     from diloco._launcher.options import (
         LaunchOptions,
         checked_device,
         checked_http,
         checked_settings,
-        endpoints,
         is_loopback,
     )
     from diloco._launcher.shell.run import run
     from diloco._launcher.sites import addresses
+    from diloco._launcher.sites.private import choose_key_dir
+    from diloco._launcher.sites.proxy import given_proxy
 
+    way_out = given_proxy(proxy)
     on_cluster = slurm or kubernetes is not None
     if join is None:
         _refuse(context, _OF_A_JOINING_SITE, "without --join; add that, or leave it out")
@@ -248,6 +286,14 @@ def launch(
         _refuse(context, _OF_THE_SYNCER, "with --join, since the first site has the syncer; leave it out")
     if (nodes > 1 or shard_nodes) and not on_cluster:
         _refuse(context, ("shard_nodes", "nodes"), "on one machine; add --slurm or --kubernetes, or leave it out")
+    if listen is None:
+        _refuse(context, ("bind",), "without --listen; add the address that other sites dial, or leave it out")
+    if kubernetes is not None:
+        _refuse(context, ("bind", "key_dir"), "with --kubernetes, which has Services and Secrets; leave it out")
+    else:
+        _refuse(context, ("secret", "env"), "without --kubernetes, since learners inherit your variables; leave it out")
+    if not (has_keys := bool(listen or join or slurm)):
+        _refuse(context, ("key_dir",), "without --listen, --join or --slurm; leave it out")
     if from_snapshot is None:
         _refuse(context, ("keep_momentum",), "without --from-snapshot; add that, or leave it out")
     if not learners and listen is None:
@@ -314,13 +360,17 @@ def launch(
         take_over=take_over,
         trainer=trainer,
         keep_momentum=keep_momentum,
+        secrets=checked_secrets(secret or []),
+        variables=checked_variables(env or []),
     )
+    if has_keys and kubernetes is None:
+        options = replace(options, key_dir=os.path.abspath(key_dir) if key_dir else choose_key_dir(options.keys))
     if join:
-        options = addresses.as_joined(options, join, key_file, proxy)
+        options = addresses.as_joined(options, addresses.invitation_at(join, syncer), key_file, way_out)
     else:
-        options = addresses.as_first(options, listen, on_cluster, in_pods=kubernetes is not None)
-    if on_cluster and any(is_loopback(host) for host, _ in endpoints(options.proxy)):
-        text = f"Warning: each node looks for the proxy on its own {options.proxy}."
+        options = addresses.as_first(options, listen, on_cluster, in_pods=kubernetes is not None, bind=bind)
+    if on_cluster and way_out and is_loopback(way_out.host):
+        text = f"Warning: each node looks for the proxy on its own {way_out.host}:{way_out.port}."
         print(coded("loopback-proxy", f"{text} A proxy elsewhere must listen on an address that the nodes reach."))
     if kubernetes is not None:
         return manifests.write(options, kubernetes)

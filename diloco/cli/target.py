@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diloco._base import config, shard_status
+from diloco._launcher.sites.private import is_private, secrets_of
 
 ANSWER_S = 5.0
 _MARKS = ("launch.json", "result.json", "address", "keys/syncer.public", "job.sh")
@@ -84,14 +85,16 @@ def _candidates(run: Path, launch: _Launch | None) -> Iterator[Target]:
     public = next((file for file in (run / "address", run / "keys/listen") if file.exists()), None)
     if not (address := public and config.document(public, "file").strip()):
         return
-    own = run / "keys" / ("learner.secret" if has_joined(run) else "operator.secret")
+    own = secrets_of(run / "keys") / ("learner.secret" if has_joined(run) else "operator.secret")
     if not own.exists():
         # Without keys nothing tells this run from another one that has its port, later or on this other host. So the
         # address counts only for the launchers of earlier releases, which keep neither of these files.
         if not any((run / name).exists() for name in ("launch.json", "result.json")):
             yield Target(address, "", "")
         return
-    keys = str(own), str(run / "keys/syncer.public")
+    if not (launch or is_private(own)):  # This is a copy, whose modes its first launch mends.
+        return
+    keys = str(own), str(own.with_name("syncer.public"))
     yield Target(address, *keys)
     local = ",".join(f"127.0.0.1:{one.rpartition(':')[2]}" for one in address.split(","))
     if local != address and not launch and not has_joined(run):  # The public address may be a router's.

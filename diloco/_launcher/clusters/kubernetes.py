@@ -28,6 +28,8 @@ from diloco._launcher.node.nodes import variables_of_nodes
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites import keys
 from diloco._launcher.sites.admission import record_address
+from diloco._launcher.sites.private import is_private, secrets_of, write_private
+from diloco._launcher.sites.proxy import PASSWORD_FILE
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF
 
 _RUN = Path("/diloco/run")
@@ -107,7 +109,7 @@ def _services(options: LaunchOptions, first: str) -> list[str]:
 
 
 def _write_list(file: Path, items: list[Manifest]) -> None:
-    keys.write_private(file, json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=1) + "\n")
+    write_private(file, json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=1) + "\n")
 
 
 def _name_and_keys(options: LaunchOptions) -> str:
@@ -132,6 +134,9 @@ def _apply(file: Path) -> str:
 
 def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator[str]:
     jobs = " ".join(one["metadata"]["name"] for one in items if one["kind"] == "Job")
+    if not is_private(Path(options.out, "kubernetes.json")):
+        text = f"Warning: others can read the keys in {options.out}. It has only manifests and keys, so move it to a"
+        yield coded("secret-exposed", f"{text} private disk.")
     if options.from_snapshot is not None:
         yield f"First end the earlier Jobs with `kubectl delete --cascade=foreground job {jobs}`."
     if items[0]["kind"] == "PersistentVolumeClaim":
@@ -162,9 +167,14 @@ def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator
     )
 
 
+def _inside(options: LaunchOptions) -> LaunchOptions:
+    """Returns the options for the launcher's command, in which the learners' variables have no place."""
+    return replace(options, out=str(_RUN), variables={})
+
+
 def _syncer(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
     name, secrets = f"{run}-syncer", _contents(options.keys, keys.SYNCER_FILES)
-    inside = replace(options, out=str(_RUN))
+    inside = _inside(options)
     if options.from_snapshot is not None and Path(options.from_snapshot).is_relative_to(options.out):
         inside = replace(inside, from_snapshot=str(_RUN / Path(options.from_snapshot).relative_to(options.out)))
     if options.config:
@@ -199,7 +209,7 @@ def _load_balancer(options: LaunchOptions, app: str, shards: list[int]) -> Manif
 
 def _of_joined_site(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
     """Returns the manifests of a joined site, whose launcher shows the progress and fetches the model."""
-    words = [replace(options, out=str(_RUN)).as_json()]
+    words = [_inside(options).as_json()]
     return [_launcher(options, run, image, f"{run}-launcher", f"{run}-learners", words, {})]
 
 
@@ -227,7 +237,8 @@ def _learners(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
         return []
     name, services = f"{run}-learners", _services(options, f"{run}-syncer")
     address = options.join or ",".join(f"{host}:{_FIRST_PORT + index}" for index, host in enumerate(services))
-    items = [_object("Secret", name, stringData=_contents(options.keys, keys.LEARNER_FILES))]
+    password = [PASSWORD_FILE] if (options.keys / PASSWORD_FILE).exists() else []
+    items = [_object("Secret", name, stringData=_contents(options.keys, (*keys.LEARNER_FILES, *password)))]
     out = _RUN if options.claim else None
     if options.nodes == 1:
         variables = variables_of_learner(options, "$(INDEX)", address, SECRETS, out)
@@ -257,6 +268,7 @@ def _learner_job(
     container = pod["spec"]["containers"][0]
     index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
     container["env"].insert(0, {"name": "INDEX", "valueFrom": index})
+    pods.add_users_variables(container, options)
     container["resources"] = pods.resources(options, "learner", options.ranks if options.gpus is None else options.gpus)
     actions = {
         NEVER_AGAIN: "FailIndex",
@@ -314,7 +326,7 @@ def _job(name: str, pod: Manifest, rules: list[Manifest], **spec: Any) -> Manife
 
 
 def _contents(directory: Path, names: tuple[str, ...]) -> dict[str, str]:
-    return {name: (directory / name).read_text() for name in names}
+    return {name: ((directory if name == "allowed" else secrets_of(directory)) / name).read_text() for name in names}
 
 
 def _object(kind: str, name: str, **body: Any) -> Manifest:

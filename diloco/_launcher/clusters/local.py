@@ -9,7 +9,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.errors import counted
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, Seat
-from diloco._launcher.options import LaunchOptions, endpoints, is_loopback
+from diloco._launcher.options import EVERYWHERE, LaunchOptions, endpoints, is_loopback
 
 
 def visible_gpus() -> list[str]:
@@ -24,10 +24,11 @@ def placement(options: LaunchOptions) -> Placement:
     shares, shard_gpus = _divide_gpus(options)
     cores = divide(options, options.learners * options.ranks, any(shares))
     seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
-    keys, listen = options.keys if options.listen or options.join else None, endpoints(options.listen)
+    keys, listen = options.keys if options.listen or options.join else None, endpoints(options.bound)
     ports = [port for _, port in listen]
-    if listen and is_loopback(host := listen[0][0]):
-        return Placement(seats, host, keys, ports, cores=cores, shard_gpus=shard_gpus, interface=host)
+    if listen and (is_loopback(interface := listen[0][0]) or options.bind):
+        host = "127.0.0.1" if interface in EVERYWHERE else interface
+        return Placement(seats, host, keys, ports, cores=cores, shard_gpus=shard_gpus, interface=interface)
     everywhere = "[::]" if listen and socket.has_dualstack_ipv6() else ""  # the public address may be a router's
     return Placement(seats, keys=keys, ports=ports, cores=cores, shard_gpus=shard_gpus, interface=everywhere)
 

@@ -39,6 +39,30 @@ def _extended_resource(pair: str) -> tuple[str, str]:
     return found[1], found[2]
 
 
+def checked_secrets(names: list[str]) -> list[str]:
+    """Checks the names. The error quotes none, since the user may have given the secret itself."""
+    if not all(re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", name) for name in names):
+        raise CommandError("--secret: expected the name of a Secret, as you gave it to `kubectl create secret generic`")
+    return names
+
+
+def checked_variables(pairs: list[str]) -> dict[str, str]:
+    if not all(re.match(r"[A-Za-z_]\w*=", pair, re.ASCII) for pair in pairs):
+        raise CommandError("--env: expected NAME=VALUE, as in NCCL_DEBUG=INFO")
+    return dict(pair.split("=", 1) for pair in pairs)
+
+
+def add_users_variables(container: Manifest, options: LaunchOptions) -> None:
+    """Adds --env and --secret. Only the launcher's stand-ins for a home and a user may be replaced."""
+    own = {one["name"]: one for one in container["env"]}
+    if taken := sorted(options.variables.keys() & own.keys() - {"HOME", "USER"}):
+        raise CommandError(f"--env: the launcher sets {', '.join(taken)} itself; leave that out")
+    given = {name: {"name": name, "value": value.replace("$", "$$")} for name, value in options.variables.items()}
+    container["env"] = list((own | given).values())
+    if options.secrets:
+        container["envFrom"] = [{"secretRef": {"name": name}} for name in options.secrets]
+
+
 def requests_of(options: LaunchOptions) -> dict[str, str]:
     """Returns a pod's requests. A pod without any is evicted first, so it has some even if no size is given."""
     ranks, shards, threads = (

@@ -23,7 +23,8 @@ from diloco._launcher.clusters.placement import Placement, Seat, ShardHost, dial
 from diloco._launcher.node.nodes import variables_of_nodes
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites.admission import record_address
-from diloco._launcher.sites.keys import make_keys
+from diloco._launcher.sites.provision import provide_keys
+from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.going_back import wanted_snapshot
 
 _MEETING_PORTS = range(20000, 29000)  # below those that the kernel hands out
@@ -40,7 +41,9 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     if pinned := _listening_nodes(options):
         sbatch = [f"--nodelist={','.join(dict.fromkeys(pinned))}", *sbatch]
     options.make_directory()
-    make_keys(options.keys)
+    check_file_system(options.directory.path)
+    if not options.join:
+        provide_keys(options, print)
     if options.listen:
         record_address(options.keys, options.listen)
     script = Path(options.out, "job.sh")
@@ -89,24 +92,24 @@ def _with_gpus_if_offered(options: LaunchOptions, sbatch: list[str], script: Pat
 
 
 def _listening_nodes(options: LaunchOptions) -> list[str]:
-    """Returns each shard's node from --listen. Every job of the run asks for these, so that the address stays."""
+    """Returns each shard's node from --bind or --listen. Every job asks for these, so that the address stays."""
     if not options.listen:
         return []
     known = [line.split() for line in _ask("sinfo", "--all", "-h", "-N", "-o", "%N %n %o").splitlines()]
-    nodes = []
-    for host, _ in endpoints(options.listen):
+    flag, nodes = "--bind" if options.bind else "--listen", []
+    for host, _ in endpoints(options.bound):
         names = [host.strip("[]"), host.partition(".")[0]]
         with suppress(OSError):
             canonical, aliases, addresses = socket.gethostbyaddr(names[0])
             names += [canonical, canonical.partition(".")[0], *aliases, *addresses]
         if not (node := next((row[0] for name in names for row in known if name in row), None)):
             raise CommandError(
-                f"--listen: expected a node of this cluster, got '{host}'. To listen on another host, launch there "
+                f"{flag}: expected a node of this cluster, got '{host}'. To listen on another host, launch there "
                 "with --learners 0 and without --slurm, and let the cluster --join that run"
             )
         nodes.append(node)
     if len(set(nodes)) != (wanted := options.shards if options.shard_nodes else 1):
-        raise CommandError(f"--listen: expected {counted(wanted, 'node')}, got {', '.join(nodes)}; see --shard-nodes")
+        raise CommandError(f"{flag}: expected {counted(wanted, 'node')}, got {', '.join(nodes)}; see --shard-nodes")
     return nodes
 
 
@@ -174,7 +177,7 @@ def placement(options: LaunchOptions) -> Placement:
         for index, node in enumerate(of_shards)
         if node != here
     }
-    host, ports = dialled_as(_address_of(here)), [port for _, port in endpoints(options.listen)]
+    host, ports = dialled_as(_address_of(here)), [port for _, port in endpoints(options.bound)]
     return Placement(
         seats,
         host,

@@ -25,19 +25,24 @@ def reason(silence: Silence) -> str:
 
 class Contact:
     def __init__(self) -> None:
-        self.answered()
+        self._silent_at = self._refused_at = math.inf
+        self._has_answered = False
 
     def answered(self) -> None:
         self._silent_at = self._refused_at = math.inf
+        self._has_answered = True
 
     def verdict(self, silence: Silence, patience_s: float, now: float) -> str:
         """Notes a failed request, and returns why the site gives up, or ""."""
         self._silent_at = min(self._silent_at, now)
-        self._refused_at = min(self._refused_at, now) if silence.code in _REFUSALS else math.inf
-        if silence.code in _REFUSALS or now - self._silent_at < patience_s:
+        # A proxy that has worked may only have lost its directory of users for a while.
+        is_refused = silence.code in _REFUSALS or (silence.code == "proxy-refused" and not self._has_answered)
+        self._refused_at = min(self._refused_at, now) if is_refused else math.inf
+        if is_refused or now - self._silent_at < patience_s:
             return reason(silence) if now - self._refused_at >= _REFUSED_S else ""
         return (
             f"the syncer has not answered for {units.duration(patience_s)}, so the run is over, stopped or out of "
-            f"reach ({silence.text}). If the run goes on, the same command joins it. If the first site is lost, "
-            "launch here with --take-over and --listen in place of --join"
+            f"reach ({silence.text}). If the run goes on, the same command joins it, with --syncer HOST:PORT if its "
+            "address has changed. If the first site is lost, launch here with --take-over and --listen in place of "
+            "--join"
         )

@@ -45,6 +45,7 @@ if __name__ == "__main__":
         _leave_a_witness(sys.argv[3])
     if int(sys.argv[1]) == signal.SIGINT:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # A shell lets its background jobs ignore it.
     for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(ignored_by_python, signal.SIG_DFL)
     os.execvp(sys.argv[4], sys.argv[4:])

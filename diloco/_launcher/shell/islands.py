@@ -13,6 +13,7 @@ from diloco._launcher.core.events import Ending, Silence, ending_of
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.child import Child
+from diloco._launcher.sites.private import secrets_of
 from diloco._launcher.state.endings import NEVER_AGAIN, Reports, task_of
 
 
@@ -30,8 +31,9 @@ class Islands:
         replaced = {f"DILOCO_{name.upper()}" for name in [*settings, "key_file", "syncer_key_file", "site"]}
         inherited = {name: value for name, value in os.environ.items() if name not in replaced}
         patient = options.patient and not self._placement.on_cluster
+        keys = self._placement.keys and secrets_of(self._placement.keys)
         for index, (name, seat) in enumerate(self._seats.items()):
-            own = variables_of_learner(options, index, syncer, self._placement.keys, Path(options.out).absolute())
+            own = variables_of_learner(options, index, syncer, keys, Path(options.out).absolute())
             command = [*seat.prefix, *island_command(sys.executable, options, patient=patient)]
             children[name] = Child(name, command, inherited | seat.variables | own, options.log(name))
         return children

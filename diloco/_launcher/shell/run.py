@@ -31,7 +31,9 @@ from diloco._launcher.shell.tasks import Task, Tasks, in_thread
 from diloco._launcher.shell.waits import Waits, knows_its_pace, short_deadline
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
+from diloco._launcher.sites.private import secrets_of
 from diloco._launcher.state import presence, room, site_copy
+from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.model_folder import write_folder
 from diloco._launcher.state.roles import check_role, step_down, survey
 
@@ -41,9 +43,10 @@ _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
 def run(options: LaunchOptions, placement: Placement) -> int:
     """Returns the exit status: 0, or 128 plus the signal that stopped the launch. CommandError for a failure."""
     options.make_directory()
+    check_file_system(options.directory.path)
     with (
         presence.alone_in(options.directory, options.stop_s),
-        counted_signals() as signals,
+        counted_signals(options.directory.sigterm_file) as signals,
         no_process_left(),
         ExitStack() as stack,
     ):
@@ -80,7 +83,7 @@ class _Shell:
     def run(self, found: events.Found) -> int:
         options = self._options
         if options.join and self._placement.keys:
-            key_file = self._placement.keys / "learner.secret"
+            key_file = secrets_of(self._placement.keys) / "learner.secret"
             client = self._connect(FollowingClient(options.join, key_file, options.proxy, options.directory))
             words = ["diloco._launcher.state.fetch", options.out, client.address, str(key_file)]
             self._children[events.FETCH] = module_child(events.FETCH, words, options)

@@ -23,6 +23,7 @@ from diloco._launcher.node.tied import ended_by_sigint
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.client import NEAR_S, SyncerClient
+from diloco._launcher.sites.private import secrets_of
 from diloco._launcher.state.timeline_files import enter_timeline
 from diloco._launcher.state.writes import last_write
 
@@ -63,7 +64,7 @@ def syncer_command(
         if options.clears_momentum:
             command.append("--clear-momentum")
     if placement.keys:
-        command += ["--key-file", str(placement.keys / "syncer.secret")]
+        command += ["--key-file", str(secrets_of(placement.keys) / "syncer.secret")]
         command += ["--allow-list", str(placement.allow_list or placement.keys / "allowed")]
     if options.config:
         command += ["--config", options.config]
@@ -112,12 +113,13 @@ class Shards:
         for index, child in enumerate(self.children):
             child.command = self._command(options, index)
         self.address = self._at(_hosts(options, placement, placement.host))  # for this site's learners
-        self.public_address = self._at([host for host, _ in endpoints(options.listen)]) or self.address
+        public = options.listen if options.bind else self._at([host for host, _ in endpoints(options.listen)])
+        self.public_address = public or self.address
         pages = _hosts(options, placement, socket.gethostname() if placement.host == "127.0.0.1" else placement.host)
         pages = pages if options.http_host in _LOOPBACK_OF else [options.http_host] * options.shards
         self.urls = [f"http://{host}:{one.http}/" for host, one in zip(pages, ports, strict=True) if one.http]
         here = "127.0.0.1" if placement.bind in _LOOPBACK_OF else placement.bind
-        key_file = placement.keys / "operator.secret" if placement.keys else ""
+        key_file = secrets_of(placement.keys) / "operator.secret" if placement.keys else ""
         self.client = SyncerClient(self._at(_hosts(options, placement, here)), key_file, NEAR_S)
 
     def _at(self, hosts: list[str]) -> str:
@@ -146,7 +148,6 @@ def start_shard(
 ) -> Child:
     _endpoint_file(options, index).unlink(missing_ok=True)
     name, ports = options.shard_names[index], _wanted_ports(options, placement, index)
-    ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
     command = syncer_command(options, placement, index, ports, others)
     variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard), "DILOCO_LAUNCHED": "1"}
     if timeline.name:
@@ -156,7 +157,8 @@ def start_shard(
     if placement.shard_gpus:
         variables["CUDA_VISIBLE_DEVICES"] = placement.shard_gpus[index]
     variables["DILOCO_SITE"] = options.site  # The keys of all other sites are invited ones.
-    child = Child(name, command, variables, options.log(name), ended_by)
+    # A preemption sends SIGTERM to every process, and the shard must outlast the learners' delivery.
+    child = Child(name, command, variables, options.log(name), signal.SIGINT)
     child.start()
     return child
 

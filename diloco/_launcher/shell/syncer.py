@@ -6,12 +6,15 @@ import shlex
 import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import diloco
 from diloco._base.errors import coded
 from diloco._base.shard_status import Status
+from diloco._checkpoint.links import target_of
+from diloco._checkpoint.snapshot import taken_at
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Ending, Found, Observation, Outcome, WriteModel
@@ -23,7 +26,8 @@ from diloco._launcher.shell.shards import Shards, event_log
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.sites.admission import invited_sites, record_address
-from diloco._launcher.sites.keys import make_keys
+from diloco._launcher.sites.keys import allow_list_of
+from diloco._launcher.sites.provision import provide_keys
 from diloco._launcher.state.changes import changes, settings_at_last
 from diloco._launcher.state.event_logs import EventLog, maintained
 from diloco._launcher.state.going_back import (
@@ -76,7 +80,7 @@ class Syncer:
                 self._awaits_weights = enter_timeline(self._options).awaits_weights
         if phase is Phase.STARTING and (taken := self._options.directory.taken()):
             with suppress(OSError):
-                seen = seen._replace(snapshot_age_s=max(0.0, time.time() - taken[-1].stat().st_mtime))
+                seen = seen._replace(snapshot_age_s=max(0.0, time.time() - taken_at(taken[-1])))
         with suppress(OSError):
             drafts = self._options.directory.received.glob("part-form*")
             seen = seen._replace(uploaded=sum(draft.stat().st_size for draft in drafts))
@@ -101,11 +105,13 @@ class Syncer:
     def open(self) -> Generator[None, None, None]:
         """Yields until the shards listen. If it fails or is cancelled, it leaves none of them running."""
         with no_process_left(only_after_error=True):
-            if self._placement.keys:
-                make_keys(self._placement.keys)
+            placement = self._placement
+            if placement.keys and not placement.in_pod:
+                provide_keys(self._options, self._say)
+                placement = replace(placement, allow_list=allow_list_of(placement.keys))
             self._about_the_state += clear_untrained(self._options, self._undo)
             expect_extra_files(self._options, in_pod=self._placement.in_pod)
-            self.shards = Shards(self._options, self._placement)
+            self.shards = Shards(self._options, placement)
             yield from self.shards.start()
             if self._options.listen and not self._placement.in_pod:
                 record_address(self._options.keys, self.shards.public_address)
@@ -152,7 +158,7 @@ class Syncer:
     def write_model(self, wanted: WriteModel, tell: bool) -> Ending:
         self._undo.pop_all()
         self._about_the_model, faults = write_model(self._options, wanted, self._places)
-        if wanted.current and wanted.rescued and self._options.directory.rescued.is_symlink():
+        if wanted.current and wanted.rescued and target_of(self._options.directory.rescued):
             self._undo.callback(self._places.drop_moved)
         if tell and not faults:
             self._say("The model is saved, and the launcher waits until the scripts have ended.")

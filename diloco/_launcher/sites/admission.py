@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,8 +13,10 @@ from diloco._base.light import light
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites import membership
 from diloco._launcher.sites.invitation import Invitation
-from diloco._launcher.sites.keys import read_pair, read_public, write_private
+from diloco._launcher.sites.keys import new_pair, pair_text, read_pair, read_public
 from diloco._launcher.sites.membership import Membership
+from diloco._launcher.sites.private import store_secrets, write_private
+from diloco._launcher.sites.proxy import PASSWORD_FILE, Proxy
 
 _OF_SITE = re.compile(r"\s*\S{40}\s+([\w-]+)\.learner-\*(\s+#.*)?\s*")
 
@@ -43,7 +44,7 @@ def invite(keys: Path, site: str, public_file: Path | None, file: Path) -> None:
             raise CommandError(f"the site {site} is invited already; choose another name, or --revoke it first")
         if file.exists():
             raise CommandError(f"{file} exists already and is not replaced; remove it, or choose another --file")
-        public, secret = (read_public(public_file), "") if public_file else _new_pair(keys)
+        public, secret = (read_public(public_file), "") if public_file else new_pair()
         if any(line.split()[:1] == [public] for line in lines):
             raise CommandError(f"the run knows the key in {public_file} already; each site needs a key of its own")
         syncer = read_public(keys / "syncer.public")
@@ -58,20 +59,26 @@ def revoke(keys: Path, site: str) -> None:
         lines[:] = [line for line in lines if _site_of(line) != site]
 
 
-def accept(options: LaunchOptions, invitation: Invitation, key_file: Path | None) -> None:
-    """Puts the site's keys into its --out, which must be new or belong to this site of this run."""
+def secrets_for(invitation: Invitation, key_file: Path | None, proxy: Proxy | None) -> dict[str, str]:
+    """Returns the secrets of an invited site, by file name."""
     if key_file is None and not invitation.secret_key:
         raise CommandError("--join: this invitation is for the site's own key; add --key-file with its .secret file")
     public, secret = read_pair(key_file) if key_file else (invitation.public_key, invitation.secret_key)
     if public != invitation.public_key:
         raise CommandError(f"--key-file: the invitation is for the key {invitation.public_key}, got {public}")
+    password = {PASSWORD_FILE: proxy.password} if proxy and proxy.password else {}
+    return {"learner.secret": pair_text(public, secret)} | password
+
+
+def accept(options: LaunchOptions, invitation: Invitation, secrets: dict[str, str]) -> None:
+    """Puts the site's keys into its --out, which must be new or belong to this site of this run."""
     keys, identity = options.keys, f"{invitation.site} {invitation.syncer_key}\n"
 
     def write_to(folder: Path) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
         write_private(folder / "site", identity)
         write_private(folder / "syncer.public", f"{invitation.syncer_key} syncer\n")
-        write_private(folder / "learner.secret", f"public {public}\nsecret {secret}\n")
+        store_secrets(folder, secrets, options.key_dir)
         membership.record(folder, Membership(invitation.site, earlier, invitation.address, options.proxy))
 
     if (earlier := invitation.earlier.split()) and membership.syncer_key(options) in earlier:
@@ -104,12 +111,6 @@ def has_joined(options: LaunchOptions) -> bool:
 
 def _site_of(line: str) -> str:
     return found[1] if (found := _OF_SITE.fullmatch(line)) else ""
-
-
-def _new_pair(keys: Path) -> tuple[str, str]:
-    with tempfile.TemporaryDirectory(dir=keys) as scratch:
-        light.write_key_files(scratch, "site")
-        return read_pair(Path(scratch, "site.secret"))
 
 
 @contextmanager

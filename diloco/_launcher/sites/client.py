@@ -13,7 +13,8 @@ from diloco._base.light import light
 from diloco._base.shard_status import Status
 from diloco._launcher.core.events import Command, Silence
 from diloco._launcher.core.view import NO_LABEL
-from diloco._launcher.sites.socks import Tunnel
+from diloco._launcher.sites.proxy import RefusedError, stored_proxy
+from diloco._launcher.sites.tunnel import Tunnel
 
 NEAR_S, FAR_S = 2.0, 10.0  # for an answer from this site, and from another
 
@@ -22,11 +23,11 @@ class SyncerClient:
     """Talks to the syncer. With an empty `key_file` it uses no keys, and with None those of the environment."""
 
     def __init__(self, address: str, key_file: Path | str | None, answer_s: float = FAR_S, proxy: str = "") -> None:
-        self._tunnel = Tunnel(address, proxy)
-        self.address = self._tunnel.address
         self._usual_s = self._answer_s = answer_s
         self.keys = config.key_files(key_file, key_file and Path(key_file).with_name("syncer.public"))
         self.key_files: dict[str, Any] = dict(zip(("key_file", "syncer_key_file"), self.keys, strict=True))
+        self._tunnel = Tunnel(address, stored_proxy(proxy, Path(self.keys[0]).parent) if proxy else None)
+        self.address = self._tunnel.address
 
     @property
     def arguments(self) -> list[str]:
@@ -42,7 +43,9 @@ class SyncerClient:
             ConnectionError,
             ValueError,
         ) as error:  # ValueError for a moment in which shards know different learners
-            return Silence(getattr(error, "code", "no-answer"), self._tunnel.error or str(error))
+            if isinstance(of_proxy := self._tunnel.error, RefusedError):
+                return Silence("proxy-refused", str(of_proxy))
+            return Silence(getattr(error, "code", "no-answer"), str(of_proxy or error))
         if all(answer.status for answer in answers):
             self._answer_s = self._usual_s
         return shard_status.joined(answers) | {"paused": all(answer.status.get("paused", True) for answer in answers)}

@@ -5,27 +5,19 @@ from __future__ import annotations
 import tempfile
 import threading
 import time
+import zlib
 from contextlib import suppress
 from pathlib import Path
 
 from diloco._base import config
 from diloco._base.display.command import CommandError
 from diloco._base.light import light
-from diloco._checkpoint.atomic import replacing
+from diloco._checkpoint.atomic import move
 from diloco._launcher.options import learner_name
+from diloco._launcher.sites.private import secrets_of, store_secrets, write_private
 
 SYNCER_FILES = ("syncer.secret", "syncer.public", "operator.secret", "allowed")
 LEARNER_FILES = ("learner.secret", "syncer.public")
-
-
-def write_private(file: Path, text: str) -> None:
-    """Replaces a file by one that only its owner can read."""
-    try:
-        with replacing(file) as draft:
-            draft.touch(mode=0o600, exist_ok=False)
-            draft.write_text(text)
-    except OSError as error:
-        raise OSError(f"cannot write {file}: {error.strerror}") from None
 
 
 def read_public(file: Path) -> str:
@@ -50,9 +42,27 @@ def _text_of(file: Path) -> str:
         raise CommandError(str(error)) from None
 
 
-def mirrored(mounted: Path) -> Path:
-    """Keeps a copy of a mounted Secret's file current. The kubelet swaps a link, which the syncer would miss."""
-    copy = Path(tempfile.mkdtemp(prefix="diloco-keys-"), mounted.name)
+def new_pair() -> tuple[str, str]:
+    """Returns a new public and secret key."""
+    with tempfile.TemporaryDirectory() as scratch:
+        light.write_key_files(scratch, "new")
+        return read_pair(Path(scratch, "new.secret"))
+
+
+def pair_text(public: str, secret: str) -> str:
+    return f"public {public}\nsecret {secret}\n"
+
+
+def allow_list_of(keys: Path) -> Path:
+    """Returns the list for the syncer to read. It refuses one that others can change, so a share's list is mirrored."""
+    if (folder := secrets_of(keys)) == keys:
+        return keys / "allowed"
+    return mirrored(keys / "allowed", folder / f"allowed-{zlib.crc32(bytes(keys)):08x}")  # Copies of a run share it.
+
+
+def mirrored(mounted: Path, copy: Path | None = None) -> Path:
+    """Keeps a private copy of a file current. In a Secret the kubelet swaps a link, which the syncer would miss."""
+    copy = copy or Path(tempfile.mkdtemp(prefix="diloco-keys-"), mounted.name)
     write_private(copy, mounted.read_text())
 
     def follow() -> None:
@@ -66,18 +76,28 @@ def mirrored(mounted: Path) -> Path:
     return copy
 
 
-def make_keys(directory: Path, site: str = "") -> None:
+def make_keys(directory: Path, site: str = "", key_dir: str = "") -> None:
     """Makes the directory of keys atomically. A run that continues keeps the keys that it has."""
-    if directory.exists():
+    if has_keys(directory):
         return
     with tempfile.TemporaryDirectory(dir=directory.parent) as scratch:
         draft = Path(scratch, "keys")
         draft.mkdir(mode=0o700)
-        public = {name: light.write_key_files(str(draft), name) for name in ("syncer", "learner", "operator")}
-        write_private(
-            draft / "allowed", f"{public['learner']} {learner_name('*', site)}\n{public['operator']} @operator\n"
-        )
-        draft.rename(directory)
+        write_keys(draft, site, key_dir)
+        move(draft, directory)
+
+
+def has_keys(directory: Path) -> bool:
+    return (directory / "syncer.public").exists()
+
+
+def write_keys(directory: Path, site: str, key_dir: str) -> None:
+    pairs = {name: new_pair() for name in ("syncer", "learner", "operator")}
+    for name, (public, _) in pairs.items():
+        write_private(directory / f"{name}.public", f"{public} {name}\n")
+    allowed = f"{pairs['learner'][0]} {learner_name('*', site)}\n{pairs['operator'][0]} @operator\n"
+    write_private(directory / "allowed", allowed)
+    store_secrets(directory, {f"{name}.secret": pair_text(*pair) for name, pair in pairs.items()}, key_dir)
 
 
 def shut_out_earlier_learners(directory: Path, snapshot: str, site: str) -> None:
@@ -87,9 +107,8 @@ def shut_out_earlier_learners(directory: Path, snapshot: str, site: str) -> None
     if record.exists() and record.read_text() == snapshot:
         return
     others = [line for line in allowed.read_text().splitlines() if not line.endswith(f" {learner_name('*', site)}")]
-    with tempfile.TemporaryDirectory(dir=directory) as scratch:
-        public = light.write_key_files(scratch, "learner")
-        for file in Path(scratch).iterdir():
-            file.replace(directory / file.name)
+    public, secret = new_pair()
+    write_private(secrets_of(directory) / "learner.secret", pair_text(public, secret))
+    write_private(directory / "learner.public", f"{public} learner\n")
     allowed.write_text("\n".join([f"{public} {learner_name('*', site)}", *others, ""]))
     record.write_text(snapshot)

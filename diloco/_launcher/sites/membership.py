@@ -9,9 +9,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._checkpoint.atomic import sync
+from diloco._checkpoint.atomic import move, sync
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.sites.keys import read_public, write_private
+from diloco._launcher.sites.keys import has_keys, read_public
+from diloco._launcher.sites.private import write_private
 from diloco._launcher.state import presence
 from diloco._launcher.state.aside import Aside
 
@@ -50,7 +51,7 @@ def new_keys(options: LaunchOptions) -> Iterator[Path]:
         shutil.rmtree(draft, ignore_errors=True)
         yield draft
         with suppress(FileNotFoundError):
-            shutil.copy(options.keys / "name", draft)  # by which Kubernetes finds the volume
+            shutil.copyfile(options.keys / "name", draft / "name")  # by which Kubernetes finds the volume
         for file in [*draft.iterdir(), draft]:
             sync(file)
         Aside(options, ExitStack()).move(directory.path, [directory.ledgers, options.keys])
@@ -59,8 +60,8 @@ def new_keys(options: LaunchOptions) -> Iterator[Path]:
 
 def finish_new_keys(options: LaunchOptions) -> None:
     """Completes a change of keys that a crash has interrupted when the old ones were gone."""
-    if _draft(options).exists() and not options.keys.exists():
-        _draft(options).rename(options.keys)
+    if has_keys(_draft(options)) and not has_keys(options.keys):
+        move(_draft(options), options.keys)
         sync(options.keys.parent)
 
 
