@@ -11,11 +11,11 @@ import sys
 from diloco._base import config
 from diloco._base.log_lines import print_lines
 from diloco._base.patience import WHILE_PROGRESSING_S
-from diloco._learner import exit
-from diloco.sigterm import leave_before_sigkill, sigterm_is_free
+from diloco._learner import exit, loader_workers
+from diloco.sigterm import DELIVER_S, leave_before_sigkill, sigterm_is_free
 
-# With the default --stop-s, these two stay below the 30 s that Slurm gives before SIGKILL. A longer one stretches them.
-_DELIVER_S, _MEET_S, _DEFAULT_STOP_S = 15.0, 10.0, 60
+# With the default --stop-s, this and DELIVER_S stay below the 30 s before Slurm's SIGKILL. A longer one stretches both.
+_MEET_S, _DEFAULT_STOP_S = 10.0, 60
 
 
 def prepare_process() -> None:
@@ -24,8 +24,9 @@ def prepare_process() -> None:
     print_lines(logging.WARNING)  # in the form that the launcher reads, however the script formats its own log
     grace_s = int(os.environ.get(config.GRACE_VARIABLE, 0))
     stretch = max(1.0, grace_s / _DEFAULT_STOP_S)
+    loader_workers.shield()
     if sigterm_is_free():
-        leave_before_sigkill(grace_s if grace_s == WHILE_PROGRESSING_S else stretch * _DELIVER_S, stretch * _MEET_S)
+        leave_before_sigkill(grace_s if grace_s == WHILE_PROGRESSING_S else stretch * DELIVER_S, stretch * _MEET_S)
     faulthandler.register(config.STACKS_SIGNAL, 2)
     atexit.register(_deliver)
 

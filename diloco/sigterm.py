@@ -18,9 +18,11 @@ from diloco._base import config
 from diloco._base.arguments import seconds
 from diloco._base.errors import log_warning
 from diloco._base.patience import WHILE_PROGRESSING_S
-from diloco._learner import exit
+from diloco._checkpoint.run_directory import of_this_learner
+from diloco._learner import exit, loader_workers
 from diloco.optimizer import in_a_step
 
+DELIVER_S = 15.0  # It is half of the time that a preemption usually leaves.
 _GOODBYE_S = 1.0  # for what follows the delivery
 _HALT_AFTER_S = 5.0  # Ranks that have not reached a common step by then try to halt in the present one.
 _SWAPPED_S = 30.0  # for the next step, if no time limit says how long
@@ -32,7 +34,7 @@ def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
 
     Call it once, in the main thread. Without it, SIGTERM ends the process at once, and its unsent updates are lost. The
     handler waits for the current torch call and optimizer step. A second SIGTERM ends the process at once, except in an
-    island or under `diloco launch`.
+    island or under `diloco launch`. The workers of data loaders ignore the signal, and end with the process.
 
     The ranks of an island first train to a common step, at most two steps later. A signal to one rank is enough, and
     the others then raise `diloco.Drained`. If all have the signal and that takes over five seconds, they give up the
@@ -56,6 +58,7 @@ def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
             f"leave_on_sigterm(): SIGTERM has a handler already ({present!r}); expected none. Call close() of the "
             "DiLoCoOptimizer from that handler instead"
         )
+    loader_workers.shield()
     signal.signal(signal.SIGTERM, _Leave(flush_s, meet_s))
 
 
@@ -73,6 +76,9 @@ class _Leave:
         self._again = threading.Timer(_SWAPPED_S if flush_s == WHILE_PROGRESSING_S else flush_s / 2, self._signal_again)
 
     def __call__(self, number: int, _: FrameType | None) -> None:
+        loader_workers.overlook_deaths()
+        if self._is_supervised and self._flush_s == WHILE_PROGRESSING_S:
+            threading.Thread(target=_limit_delivery_if_preempted, daemon=True).start()
         islands = exit.ask_islands_to_finish(self._flush_s)
         if islands or exit.any_is_closing():
             signal.signal(number, self._try_to_halt)
@@ -149,6 +155,13 @@ class _Leave:
         _end_by_sigterm()
 
 
+def _limit_delivery_if_preempted() -> None:
+    """Ends a delivery that has no time limit if the launcher has got SIGTERM too, so that the state is stored."""
+    time.sleep(DELIVER_S)
+    if (run := of_this_learner()) and run.of_site.sigterm_file.exists():
+        exit.deliver_by = time.monotonic()
+
+
 def _after_fork() -> None:
     """Restores the default handler in a forked child.
 
@@ -173,5 +186,6 @@ def _handle_again(handler: _Leave) -> None:
 
 
 def _end_by_sigterm() -> None:
+    loader_workers.end()
     ctypes.pythonapi.PyOS_setsig(signal.SIGTERM, None)  # SIG_DFL; signal.signal() is for the main thread only
     os.kill(os.getpid(), signal.SIGTERM)

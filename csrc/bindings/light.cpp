@@ -2,8 +2,11 @@
 // the syncer's program.
 #include <pybind11/stl.h>
 #include <pybind11/stl/filesystem.h>
+#include <unistd.h>
 
+#include <atomic>
 #include <cmath>
+#include <csignal>
 #include <filesystem>
 #include <map>
 #include <sstream>
@@ -120,6 +123,18 @@ const char* lock(int fd, bool exclusive) {
   return outcome == LockOutcome::kLocked ? "locked" : outcome == LockOutcome::kHeld ? "held" : "unsupported";
 }
 
+// Only a native handler learns who has sent a signal. Like torch's own, it ends a loader's worker with status 0.
+void obey_sigterm_only_from(pid_t sender) {
+  static std::atomic<pid_t> obeyed;
+  obeyed = sender;
+  struct sigaction action{};
+  action.sa_flags = SA_SIGINFO | SA_RESTART;
+  action.sa_sigaction = [](int, siginfo_t* info, void*) {
+    if (info->si_pid == obeyed || info->si_pid == ::getppid()) ::_exit(0);  // The worker's own forks inherit this handler.
+  };
+  ::sigaction(SIGTERM, &action, nullptr);
+}
+
 std::uint64_t open_files_for(std::uint64_t learners, std::uint64_t lanes) {
   return connections_for(learners, learners, lanes) + kOtherDescriptors;
 }
@@ -158,6 +173,7 @@ void bind_light(py::module_& m) {
   m.def("key_pair_in", &key_pair_in, py::arg("text"), py::arg("path"));
   m.def("stored_state", &stored, py::arg("directory"), GilFree());
   m.def("try_lock", &lock, py::arg("fd"), py::arg("exclusive") = true, GilFree());
+  m.def("obey_sigterm_only_from", &obey_sigterm_only_from, py::arg("sender"));
   m.def("open_files_for", &open_files_for, py::arg("learners"), py::arg("lanes"));
   m.def("memory_limit_bytes", [] { return memory_limit_bytes("/"); });
   m.def("link_target", &link_target, py::arg("path"));

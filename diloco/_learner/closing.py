@@ -138,6 +138,7 @@ class Closing:
         stays, follows_progress = finish and self._leave_within_s is None, flush_s == WHILE_PROGRESSING_S
         if finish:
             flush_s = _REST_S if follows_progress else max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
+            flush_s = min(flush_s, max(_GOODBYE_S, exit.deliver_by - time.monotonic()))
         # The weights come before the optimizer state if the syncer cannot replace them. At the end of the run they come
         # before the goodbye too, after which the site would download what it has not kept.
         tokens, budget = session.budget()
