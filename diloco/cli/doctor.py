@@ -6,6 +6,7 @@ Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written.
 from __future__ import annotations
 
 import math
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -60,22 +61,41 @@ def doctor(
         float, typer.Option("--timeout-s", min=1.0, help="Time limit in seconds for all requests to the syncer.")
     ] = 60.0,
     json_file: JsonFile = None,
+    join: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE.invite", help="Check this machine as the invited site. --syncer replaces the address."
+        ),
+    ] = None,
+    proxy: Annotated[
+        str | None, typer.Option(metavar="URL", help="With --join: the same as for diloco launch.")
+    ] = None,
 ) -> int:
-    """Check whether this machine is ready to run a syncer, or with --syncer, a learner. Predict the sync interval."""
+    """Check whether this machine can run a syncer, or with --syncer or --join, a learner. Predict its syncs."""
+    from diloco._launcher.sites.proxy import given_proxy
+
+    way_out = given_proxy(proxy)  # It hides a password before torch is imported, which takes seconds.
+    from diloco._launcher.sites.addresses import invitation_at
+    from diloco._launcher.sites.checkup import check_invitation
     from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
     from diloco._tools.doctor.interval import bytes_per_s
     from diloco._tools.doctor.report import SCHEMA
 
     check_outputs(json_file)
-    if syncer is not None and (bind is not None or insecure or allow_list or setting or config or learners):
+    if proxy is not None and not join:
+        raise CommandError("--proxy has no effect without --join; add that, or leave it out")
+    if join and syncer_key_file:
+        raise CommandError("--syncer-key-file has no effect with --join, since the invitation has that key")
+    asks = "--join" if join else "" if syncer is None else "--syncer"
+    if asks and (bind is not None or insecure or allow_list or setting or config or learners):
         raise CommandError(
-            "--syncer looks at a learner's machine; --bind, --insecure, --allow-list, --setting, --config and "
+            f"{asks} looks at a learner's machine; --bind, --insecure, --allow-list, --setting, --config and "
             "--learners belong to the syncer's machine: give either"
         )
-    if syncer is not None and (preset or merge_threads or merge_device or link):
+    if asks and (preset or merge_threads or merge_device or link):
         raise CommandError(
-            "--syncer asks a running syncer and measures the link; leave out --preset, --merge-threads, "
-            "--merge-device and --link, or --syncer"
+            f"{asks} asks a running syncer and measures the link; leave out --preset, --merge-threads, "
+            f"--merge-device and --link, or {asks}"
         )
     if link is not None and not (model and step_s):
         raise CommandError(f"--link serves to predict the sync interval; give {'--step-s' if model else '--model'} too")
@@ -86,7 +106,13 @@ def doctor(
     if syncer is None and syncer_key_file:
         raise CommandError("--syncer-key-file is about a learner: give --syncer HOST:PORT too")
     model = model or ""
-    if syncer is not None:
+    if join:
+        given = {"--join": join, "--syncer": syncer, "--proxy": way_out and way_out.url, "--key-file": key_file}
+        words = " ".join(f"{flag} {shlex.quote(str(value))}" for flag, value in given.items() if value)
+        invitation, own_key = invitation_at(join, syncer), Path(key_file) if key_file else None
+        asked = LearnerSide(invitation.address, model, step_s, timeout_s)
+        report = check_invitation(invitation, own_key, way_out, asked, f"diloco launch {words} SCRIPT")
+    elif syncer is not None:
         report = check_learner(LearnerSide(syncer, model, step_s, timeout_s, key_files(key_file, syncer_key_file)))
     else:
         pairs = settings_from("--setting", setting or [])

@@ -46,6 +46,7 @@ class LearnerSide:
     timeout_s: float = 60.0
     keys: tuple[str, str] = ("", "")
     memory: Callable[[], machine.Memory] = field(default=machine.memory)
+    is_invited: bool = False  # The way to the syncer has been checked, and a launch will set the run's id.
 
 
 def check_learner(asked: LearnerSide) -> Report:
@@ -86,7 +87,7 @@ class _Learner:
 
     def run(self) -> Report:
         reach = (("address", self.check_address), ("connect", self.check_connect), ("syncer", self.check_syncer))
-        there = all(self.check_shard(shard, reach) for shard in self.shards)
+        there = all(self.check_shard(shard, reach[-1:] if self.asked.is_invited else reach) for shard in self.shards)
         if there and self.report.check("shards", self.check_shards):
             self.report.check("clock", self.check_clock)
             self.report.check("settings", self.check_settings)
@@ -248,7 +249,7 @@ class _Learner:
         except ValueError as error:
             raise Wrong(str(error), next="env | grep DILOCO_") from None
         self.own = config.take_own_settings(ours)
-        run_id = self.status["settings"]["run_id"]
+        run_id = "" if self.asked.is_invited else self.status["settings"]["run_id"]
         theirs = {**self.status["settings"], "run_id": run_id or ours.get("run_id", "")}
         for name, value in {"run_id": "", **ours}.items():
             if value != theirs[name]:

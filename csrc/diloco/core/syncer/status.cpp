@@ -6,6 +6,7 @@
 #include <cmath>
 
 #include "diloco/base/amounts.h"
+#include "diloco/base/version.h"
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
@@ -24,6 +25,7 @@ std::string Status::json_text() const {
   using nlohmann::json;
   json out;
   out["epoch"] = epoch();
+  out["release"] = kVersion;
   out["mode"] = settings().get("mode");
   out["quorum"] = settings().min_quorum;
   out["shard"] = {options().shard, options().shards};
