@@ -14,6 +14,10 @@ class Departure:
     def __init__(self, context: Context) -> None:
         self._context, self._waited, self._patience = context, context.timer(), Patience(PAUSE_S)
 
+    def hold(self) -> None:
+        """Suspends the wait's clock until the next question."""
+        self._waited.pause()
+
     def is_awaited(self, names: Iterable[str], least_s: float) -> bool:
         context = self._context
         self._waited.start()

@@ -166,6 +166,9 @@ class FirstSite:
             return False
         if context.stopping and not context.seen.stop_asked:
             return False
+        if context.spent and not context.stopping and self._shards.stalls:  # Nobody can deliver meanwhile.
+            self._others_leave.hold()
+            return True
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
             limit_s = options.stop_s + grace.WHEN_OVERDUE_S if context.stopping else BUSY_FACTOR * options.stop_s
             view = context.full_answer

@@ -30,6 +30,15 @@ class Shards:
     def lost(self) -> list[str]:
         return [one.name for one in self._processes if not one.active]
 
+    @property
+    def stalls(self) -> bool:
+        """Whether a shard that has answered before is running, and is silent now."""
+        answer = self._context.answer
+        return any(
+            one.running and one.progress and (not answer or at in answer.silent)
+            for at, one in enumerate(self._processes)
+        )
+
     def started(self) -> None:
         for process in self._processes:
             process.state = State.RUNNING

@@ -1,6 +1,7 @@
 """Random lives of a run: the launcher's machine in the simulated world of support/simulated_run."""
 
 import os
+from itertools import product
 from random import Random
 
 import pytest
@@ -136,10 +137,21 @@ def test_a_slow_life_shows_a_stop_that_goes_by_the_clock(monkeypatch):
         live_stored(*life)
 
 
+@pytest.mark.parametrize("phase", [phase.name for phase in PHASES])
+def test_a_preemption_is_a_clean_stop_in_every_phase(phase):
+    for (sites, site), script, ticks in product([(0, 0), (1, 0), (1, 1)], ["asks", "counts"], [0, 1, 3, 6]):
+        plan = sites, 2, 2, script, 5, False, None, True, 0, 0, True
+        live_stored(plan, [(site, phase, ticks, "machine_is_preempted", 0)])
+
+
 # Each of these showed a fault only once in thousands of lives.
 @pytest.mark.parametrize(
     ("plan", "events"),
     [
+        (
+            (1, 0, 2, "ignores", 0, False, None, False),
+            [*[(0, "TRAINING", 0, "answers_are_lost", 0)] * 2, (0, "TRAINING", 2, "shard_answers_late", 3)],
+        ),
         (
             (1, 2, 2, "asks", 5, True, None, True),
             [

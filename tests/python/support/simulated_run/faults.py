@@ -6,6 +6,7 @@ from diloco._launcher.core.events import FETCH, Outcome
 
 FAULTS = {}
 _SECONDS = (2, 15, 70, 400)
+_GRACE_S = 30
 
 
 def fault(function):
@@ -173,6 +174,16 @@ def job_is_requeued(site, _):
     site.signals, site.wanted = site.signals or [signal.SIGTERM], True
     for learner in site.learners.values():
         learner.terminate()
+
+
+@fault
+def machine_is_preempted(site, size):
+    """Every process gets SIGTERM, which only the shards ignore. What is left after the grace is killed."""
+    if site.machine and not site.killed_at:
+        job_is_requeued(site, size)
+        fetch_dies(site, size)
+        site.killed_at = site.world.now + _GRACE_S
+        site.owed = {sample for learner in site.learners.values() for sample in learner.samples}
 
 
 @fault

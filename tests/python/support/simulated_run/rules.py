@@ -77,6 +77,20 @@ def only_a_deadline_ends_a_learner_that_works(learner, is_killed):
     check(has_deadline or not (is_killed and learner.is_busy), "a learner was killed while it worked")
 
 
+def _is_only_preempted(world):
+    is_quick = not (world.plan.step_s or world.plan.store_s or world.plan.pods)
+    return is_quick and [fault for fault, _ in world.happened] == ["machine_is_preempted"]
+
+
+def a_preemption_needs_no_kill(site):
+    check(not _is_only_preempted(site.world), "a preempted launch outlasted its grace")
+
+
+def a_preemption_is_a_clean_stop(site):
+    if site.killed_at and _is_only_preempted(site.world):
+        check(not (site.exit.failures or site.owed & site.world.ledger.destroyed.keys()), "a preemption lost work")
+
+
 def success_means_a_current_model(site):
     syncer = site.syncer
     if site.exit.status:
@@ -158,6 +172,7 @@ def no_process_is_left(site):
 
 
 AT_EXIT = [
+    a_preemption_is_a_clean_stop,
     success_means_a_current_model,
     the_model_has_every_sample_once,
     success_means_a_current_folder,

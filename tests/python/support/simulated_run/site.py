@@ -39,6 +39,7 @@ class Site:
         self.reports, self.has_finished = {}, {}  # the files, and the truth
         self.wanted = False  # whether somebody has given its command
         self.stop_asked, self.pods = False, set()
+        self.killed_at, self.owed = None, set()  # the end of a preemption's grace, and the site's samples until then
 
     def take_role(self, name, joins):
         plan, self.name, self.joins = self.world.plan, name, joins
@@ -57,6 +58,7 @@ class Site:
         return not (self.machine or (self.learners and not self.in_pod) or (self.syncer.shards and not self.joins))
 
     def launch(self):
+        self.killed_at = None
         self.machine, self.exit, self.wanted, self.began = (
             Machine(self.options, self.in_pod),
             None,
@@ -74,7 +76,7 @@ class Site:
         self.world.progress_at = self.world.now
 
     def crash(self):
-        """The kernel sends SIGTERM to the launcher's children."""
+        """The kernel signals the launcher's children."""
         self.machine, self.fetch, self.served, self.pending = None, None, (), {}
         for learner in () if self.in_pod else self.learners.values():
             learner.terminate()

@@ -12,7 +12,7 @@ from diloco._launcher.core.opening import START_TRAINED_S
 from .directory import Directory
 from .faults import FAULTS
 from .ledger import Ledger
-from .rules import check
+from .rules import a_preemption_needs_no_kill, check
 from .site import Site
 from .syncer import Syncer
 
@@ -157,6 +157,10 @@ class World:
                 site.tick_launcher()
 
     def _let_faults_happen(self):
+        for site in self.sites:
+            if site.killed_at and self.now > site.killed_at and not site.idle:
+                a_preemption_needs_no_kill(site)
+                FAULTS["host_dies"](site, 0)
         for event in list(self._waiting):
             site = self.sites[event.site % len(self.sites)]
             if site.machine and site.machine.phase is event.phase:
