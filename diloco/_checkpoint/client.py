@@ -13,6 +13,7 @@ from diloco._base.patience import Patience
 from diloco._base.safetensors import DTYPES
 
 _SLICE_S = 0.2  # between two looks at Ctrl-C, and between two signs of life
+_RECONNECT_S = 15.0
 _MOST_OPEN_WRITES = 3  # The syncer holds less than 4 MiB of requests for a client.
 
 
@@ -45,6 +46,7 @@ class Client:
     Args:
         incarnation: That of the learner which asks.
         while_waiting: It is called several times a second, and may raise.
+        resumes: Whether reads go on over a new connection after a cut, as some proxies make them every minute.
     """
 
     def __init__(
@@ -54,8 +56,12 @@ class Client:
         patience_s: float,
         incarnation: int = 0,
         while_waiting: Callable[[], None] = lambda: None,
+        *,
+        resumes: bool = False,
     ) -> None:
         self._connection = light.Connection(address, patience_s, keys)
+        self._keys, self._resumes = keys, resumes
+        self._has_answered = False  # over the present connection, since the last error
         self.address, self._patience_s, self._incarnation = address, patience_s, incarnation
         self._while_waiting = while_waiting
         self._open: deque[tuple[int, Request]] = deque()
@@ -74,7 +80,13 @@ class Client:
         number, request = self._open.popleft()
         offset, end = request.offset, request.offset + request.size
         while offset < end:
-            piece = self._reply_to(number, step_s)
+            try:
+                piece = self._reply_to(number, step_s)
+            except ConnectionError:
+                if not (self._resumes and self._has_answered):
+                    raise
+                number = self._resume(request._replace(offset=offset, size=end - offset))
+                continue
             end = min(end, max(offset, piece.size))
             size, is_held = min(light.PIECE_BYTES, end - offset), piece.outcome is light.Outcome.SKIPPED
             if len(piece.data) < size and request.name.startswith("weights/"):
@@ -120,6 +132,24 @@ class Client:
         if time.monotonic() >= self._sent_at + _SLICE_S:
             self._give_credit()
 
+    def _resume(self, rest: Request) -> int:
+        """Connects again, and repeats the rest of a request and all open ones. Returns the number of the first."""
+        deadline = time.monotonic() + _RECONNECT_S
+        while True:
+            self._while_waiting()
+            try:
+                self._connection = light.Connection(self.address, _RECONNECT_S, self._keys)
+                break
+            except ConnectionError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(_SLICE_S)
+        requests = [rest, *(request for _, request in self._open)]
+        self._open, self._received, self._has_answered = deque(), 0, False
+        for request in requests:
+            self.ask(request)
+        return self._open.popleft()[0]
+
     def _give_credit(self) -> None:
         self._send(light.Verb.CREDIT, Request(offset=self._received))
 
@@ -135,7 +165,7 @@ class Client:
             if not (received := self._connection.receive(min(_SLICE_S, patience.limit_s))):
                 self.keep_alive()
                 continue
-            reply = Reply(*received)
+            reply, self._has_answered = Reply(*received), True
             if reply.data:
                 self._received += len(reply.data)
                 self._give_credit()
@@ -153,6 +183,7 @@ class Client:
     def _give_up(self, why: str, kind: type[Exception] = ConnectionError) -> Exception:
         """Cancels the open requests, and returns the error to raise."""
         self._open.clear()
+        self._has_answered = False
         self._send(light.Verb.CANCEL, Request())
         return with_code("no-answer", kind(why)) if kind is ConnectionError else kind(why)
 

@@ -65,7 +65,7 @@ def weights_in(folder: Path) -> Source:
 def connect_for_files(
     syncer: str, keys: tuple[str, str], incarnation: int = 0, while_waiting: Callable[[], None] = lambda: None
 ) -> Client:
-    return Client(light.parse_endpoints(syncer)[0], keys, _PATIENCE_S, incarnation, while_waiting)
+    return Client(light.parse_endpoints(syncer)[0], keys, _PATIENCE_S, incarnation, while_waiting, resumes=True)
 
 
 class AtSyncer:
