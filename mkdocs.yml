@@ -57,6 +57,7 @@ nav:
   - Run it:
       - docs/guides/launch.md
       - docs/guides/sites.md
+      - docs/guides/rented.md
       - docs/guides/slurm.md
       - docs/guides/kubernetes.md
       - docs/guides/watch.md

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `make setup`: system packages, .venv with torch, the package built in place. Seconds when nothing changed.
-# `tools/setup.sh test` also installs the extra `test` (170 MB to download), Prometheus and, as root,
-# headless Chromium, for `make test-all`. `tools/setup.sh system` stops after the system packages of the C++ build.
+# `tools/setup.sh test` also installs the extra `test` (170 MB to download), Prometheus and, as root, headless Chromium, squid and
+# sshd, for `make test-all`. `tools/setup.sh system` stops after the system packages of the C++ build.
 # `tools/setup.sh quality` adds the texts, images and libraries of the quality study.
 #   PYTHON      interpreter the environment is made from (default: python3)
 #   CMAKE_ARGS  further arguments to the configure step
@@ -21,6 +21,10 @@ system_packages() {
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(slurmctld slurmd slurm-client munge); fi
   # The tests that need a browser or perf are skipped without them, so only root installs them unasked.
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(chromium-headless-shell fonts-dejavu-core linux-perf); fi
+  # These are ssh, and the libraries of the squid and the sshd that are unpacked below.
+  if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then
+    wanted+=(openssh-client libwrap0 libecap3 libltdl7 libnetfilter-conntrack3)
+  fi
   if [ "${1:-}" = quality ]; then wanted+=(dataset-fashion-mnist python3-doc fortunes); fi
   if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then wanted+=(python3 python3-venv); fi
   if ! "$PYTHON" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null; then
@@ -105,18 +109,19 @@ print(f"torch=={torch.__version__}\nnumpy=={numpy.__version__}")' > .venv/diloco
   echo "$wanted" > "$mark"
 }
 
-# Debian's prometheus and promtool, unpacked into .venv/bin: installing the package would start a service.
-prometheus_programs() {
-  if [ -x .venv/bin/promtool ] || command -v promtool >/dev/null || ! command -v apt-get >/dev/null; then return; fi
-  say "unpacking Debian's Prometheus: 20 MB, 95 MB unpacked"
-  local work
+# unpack PACKAGE FILE...: puts programs of a Debian package into .venv/bin. Installing the package would start a service.
+unpack() {
+  local package=$1 work
+  shift
+  if [ -x ".venv/bin/${1##*/}" ] || command -v "${1##*/}" >/dev/null || ! command -v apt-get >/dev/null; then return; fi
+  say "unpacking Debian's $package"
   work=$(mktemp -d)
-  download() { (cd "$work" && apt-get download -qq prometheus 2>/dev/null); }
+  download() { (cd "$work" && apt-get download -qq "$package" 2>/dev/null); }
   if download || { [ "$(id -u)" -eq 0 ] && apt-get update -qq && download; }; then
-    dpkg-deb -x "$work"/prometheus_*.deb "$work"
-    mv "$work"/usr/bin/{prometheus,promtool} .venv/bin/
+    dpkg-deb -x "$work"/*.deb "$work"
+    cp "${@/#/$work/}" .venv/bin/
   else
-    say "apt-get cannot download prometheus, so its tests are skipped; run apt-get update as root, then make again"
+    say "apt-get cannot download $package, so its tests are skipped; run apt-get update as root, then make again"
   fi
   rm -rf "$work"
 }
@@ -144,7 +149,11 @@ fi
 "$VENV_PYTHON" -m compileall -q diloco
 if [ "${1:-}" = test ]; then
   test_packages
-  prometheus_programs
+  unpack prometheus usr/bin/{promtool,prometheus}
+  if [ "$(id -u)" -eq 0 ]; then
+    unpack squid usr/lib/squid/basic_ncsa_auth usr/sbin/squid
+    unpack openssh-server usr/sbin/sshd
+  fi
 fi
 if [ "${1:-}" = quality ]; then
   test_packages

@@ -1,6 +1,6 @@
 """What a far site pays for a long link, with keys and the preset `pretrain`.
 
-    python benchmarks/python/long_link [download] [restart] [rounds] [sites] [scale] [--json FILE]
+    python benchmarks/python/long_link [download] [restart] [rounds] [proxy] [ssh] [sites] [scale] [--json FILE]
 
 Two network namespaces are joined by an emulated link, which needs root. Every figure stands beside a baseline of the
 same run. docs/results/performance.md has the method and the results. The exit status is 1 if a goal is missed.
@@ -13,6 +13,7 @@ import json
 import sys
 from pathlib import Path
 
+import closed
 import sites
 import transfers
 from way import Options
@@ -24,6 +25,8 @@ PARTS = {
     "download": transfers.download,
     "restart": transfers.restart,
     "rounds": transfers.rounds,
+    "proxy": closed.proxy,
+    "ssh": closed.ssh,
     "sites": sites.launches,
     "scale": transfers.scale,
 }

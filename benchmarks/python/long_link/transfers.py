@@ -24,17 +24,17 @@ class Exported(NamedTuple):
 class Run:
     """A syncer on the near host, and a learner on each of `hosts`. It begins once all fragments have been merged."""
 
-    def __init__(self, way: Way, *hosts: Host, stored: bool = False) -> None:
+    def __init__(self, way: Way, *hosts: Host, stored: bool = False, route: Callable[[str], str] = str) -> None:
         self.way, self.keys = way, Keys(way.folder, "near", "far", "@operator")
         options = ["--state-dir", str(way.folder / "state")] if stored else []
         self.syncer = way.enter_context(
             SyncerProcess(bind=f"{way.address}:0", place=way.near, keys=self.keys, preset="pretrain", options=options)
         )
-        self.learners = [self._start(host) for host in hosts]
+        self.learners = [self._start(host, route if host is way.far else str) for host in hosts]
         self.await_all(lambda version: version[1] > 0)
 
-    def _start(self, host: Host) -> Process:
-        words = self.syncer.endpoint, host.name, self.way.options.millions, self.way.options.step_s
+    def _start(self, host: Host, route: Callable[[str], str]) -> Process:
+        words = route(self.syncer.endpoint), host.name, self.way.options.millions, self.way.options.step_s
         script = Path(__file__).resolve().with_name("learner.py")
         return self.way.python(host, script, *words, env=self.keys.environment(host.name))
 

@@ -9,6 +9,7 @@ import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -65,12 +66,21 @@ class Way(ExitStack):
         (device,) = json.loads(self.far.run("ip", "-j", "-s", "link", "show", self.link.device(self.far)))
         return int(device["stats64"][direction]["bytes"])
 
-    def raw_tcp_mbit(self, *, both_ways: bool = False) -> float:
-        """Of one connection, in each direction that is used. Its first 20 round trips do not count."""
+    def raw_tcp_mbit(
+        self,
+        *,
+        both_ways: bool = False,
+        route: Callable[[str], str] = str,
+        dial: Callable[[tuple[str, int]], socket.socket] = socket.create_connection,
+    ) -> float:
+        """Of one connection, in each direction that is used. Its first 20 round trips do not count.
+
+        `route` says by which address the far host reaches one of the near host.
+        """
         with ExitStack() as stack:
             listener = stack.enter_context(self.near.call(lambda: socket.create_server((self.address, 0))))
-            far = stack.enter_context(self.far.socket(socket.SOCK_STREAM))
-            far.connect(listener.getsockname())
+            host, port = route(f"{self.address}:{listener.getsockname()[1]}").split(":")
+            far = stack.enter_context(self.far.call(lambda: dial((host, int(port)))))
             near = stack.enter_context(listener.accept()[0])
             writers, data = [near, far] if both_ways else [near], bytearray(1 << 20)
             for writer in writers:

@@ -43,7 +43,7 @@ const std::vector<std::string> kOtherVariables = {
     "DILOCO_BUILD_DIR", "DILOCO_KEY_FILE", "DILOCO_LEARNER_ID", "DILOCO_LEDGER_DIR", "DILOCO_LOG_LEVEL",
     "DILOCO_SANITIZE",  "DILOCO_SOAK",     "DILOCO_SYNCER",     "DILOCO_SYNCER_KEY_FILE", "DILOCO_LEARNER_DIR",
     "DILOCO_LAUNCHED",  "DILOCO_SHARE",    "DILOCO_RUN_DIR",    "DILOCO_SITE",       "DILOCO_TIMELINE",
-    "DILOCO_AWAIT_WEIGHTS"};
+    "DILOCO_AWAIT_WEIGHTS", "DILOCO_PROXY_PASSWORD"};
 const std::vector<std::string> kLevels = {"debug", "info", "warning", "error"};
 
 struct Arguments {

@@ -96,7 +96,7 @@ std::string read_guarded_file(const std::string& path, bool secret) {
   }
   if (secret && (info.st_mode & 077) != 0) {
     refuse(path, "can be used by others (mode " + octal(info.st_mode) + "): expected 0600; chmod 600 it, and if others may have "
-                 "read it, make new keys with `diloco keygen`");
+                 "read it, make new keys with `diloco keygen`. A mounted bucket or share may ignore chmod, so keep keys on another disk");
   }
   if ((info.st_mode & 022) != 0) {
     refuse(path, "can be changed by others (mode " + octal(info.st_mode) + "): expected 0644 or less; chmod 644 it, and look "

@@ -88,6 +88,9 @@ def restore_secrets(keys: Path, key_dir: str, say: Callable[[str], None]) -> boo
     if is_exposed or not is_in_place:
         store_secrets(keys, {file.name: file.read_text() for file in files}, key_dir)
     if is_exposed:
+        for file in filter(Path.exists, files):  # A restored backup stays where it is.
+            with suppress(OSError):
+                file.chmod(0o600)
         text = f"Warning: others could read the secret keys in {found}. Those in {secrets_of(keys)} are private now."
         say(coded("secret-exposed", text))
     for file in (secrets_of(keys) / name for name in ("syncer.public", "allowed")):

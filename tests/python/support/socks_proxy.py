@@ -1,5 +1,9 @@
-"""A SOCKS5 proxy for one IPv4 target: python socks_proxy.py BIND TARGET [NAME_OF_TARGET]. It prints its port."""
+"""A SOCKS5 proxy for one IPv4 target: python socks_proxy.py BIND TARGET [NAME_OF_TARGET]. It prints its port.
 
+With LOGIN=USER:PASSWORD in its environment it demands those.
+"""
+
+import os
 import select
 import socket
 import socketserver
@@ -11,10 +15,19 @@ class Connection(socketserver.BaseRequestHandler):
     def read(self, count: int) -> bytes:
         return self.request.recv(count, socket.MSG_WAITALL)
 
+    def admits(self) -> bool:
+        (version, methods), wanted = self.read(2), 2 if "LOGIN" in os.environ else 0
+        is_offered = version == 5 and wanted in self.read(methods)
+        self.request.sendall(bytes([5, wanted if is_offered else 255]))
+        if not (is_offered and wanted):
+            return is_offered
+        is_right = self.read(self.read(2)[1]) + b":" + self.read(self.read(1)[0]) == os.environb[b"LOGIN"]
+        self.request.sendall(bytes([1, not is_right]))
+        return is_right
+
     def handle(self) -> None:
-        version, methods = self.read(2)
-        assert version == 5 and 0 in self.read(methods)
-        self.request.sendall(b"\5\0")
+        if not self.admits():
+            return
         assert self.read(3) == b"\5\1\0"
         host = socket.inet_ntoa(self.read(4)) if self.read(1) == b"\1" else self.read(self.read(1)[0]).decode()
         port = int.from_bytes(self.read(2))
