@@ -24,6 +24,7 @@ from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.indexed import IndexedLease, IndexedShare
 from diloco._learner.data.leased_files import LeasedFiles
 from diloco._learner.data.leased_sequence import LeasedSequence
+from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import SiteCount, SiteShare, fixed_or_leased
 from diloco._learner.data.source import Data, Kind, Source, Tokens
 from diloco._learner.data.stream_share import StreamShare
@@ -200,7 +201,8 @@ class ShareLoader(Loader):
 
     def _attach(self, session: Session, tokens: Tokens, kept: Mapping[str, Any]) -> int:
         self._source.attach(session, self._cutter(), tokens, kept)
-        session.described.setdefault("batch", f"{self._cutter().step:,} samples")
+        each = self.dataset.samples_per_position if isinstance(self.dataset, SampledBatches) else 1
+        session.described.setdefault("batch", f"{self._cutter().step * each:,} samples")
         if (samples := self._source.samples_read(self._cutter())) and not self.leases:
             logger.info("[%s] continues its share of the data after %d samples", session.learner_id, samples)
         return samples
@@ -241,6 +243,11 @@ def _session_of(learner: DiLoCoOptimizer | Learner) -> Session:
 def expect_read_ahead(loader: ShareLoader) -> None:
     """For the integrations, if their loop holds one batch that it has not trained on."""
     loader._source.reads_ahead = True
+
+
+def ends_epoch(loader: ShareLoader) -> bool:
+    """For the integrations: whether a leased map-style dataset has just given this learner's last batch of an epoch."""
+    return isinstance(loader._source, IndexedLease) and loader._source.ends_epoch()
 
 
 def follow_run(loader: ShareLoader, *, tolerant: bool = True) -> ShareLoader:

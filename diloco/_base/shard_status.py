@@ -14,6 +14,9 @@ from diloco._base.light import light
 
 Status = dict[str, Any]
 
+EARLY_STOP = "early_stop"  # the metric by which a script under --trainer ends the run
+IN_BATCHES = "sampled batches"  # the name of a dataset whose positions are the batches of a script's own sampler
+
 
 class Answer(NamedTuple):
     address: str
@@ -84,6 +87,11 @@ def joined(answers: Sequence[Answer]) -> Status:
     """Returns the status of the whole run, by the rules of csrc/diloco/watch/joined_status.cpp."""
     rows = [{"index": index, **answer._asdict()} for index, answer in enumerate(answers)]
     return dict(json.loads(light.joined_status(json.dumps(rows))))
+
+
+def has_stopped_early(status: Status) -> bool:
+    """Returns whether a script has ended the run since this syncer started. A later launch may train on."""
+    return bool(status.get("figures", {}).get(EARLY_STOP, {}).get("recent"))
 
 
 def written_off(status: Status) -> int:

@@ -87,6 +87,16 @@ class RunDirectory:
         return self.path / "learners"
 
     @property
+    def layout_mark(self) -> Path:
+        """An empty file in a run whose launches may choose their ranks, which those of earlier releases did not."""
+        return self.path / ".laid-out"
+
+    @property
+    def script_results(self) -> Path:
+        """The folder in which unchanged scripts take turns, and note what they have saved."""
+        return self.path / ".scripts"
+
+    @property
     def rescued(self) -> Path:
         """A link to weights that are newer than the state."""
         return self.path / "rescued"

@@ -13,7 +13,10 @@ def around(owner: Any, method: str, function: Callable[..., Any]) -> None:
     setattr(owner, method, functools.update_wrapper(functools.partial(function, former), former))
 
 
-def around_all(kind: type, method: str, function: Callable[..., Any]) -> None:
-    """Does what around() does for every object of a class, which becomes the second argument of `function`."""
+def around_all(kind: object, method: str, function: Callable[..., Any]) -> None:
+    """Does what around() does for every object of a class, which becomes the second argument of `function`.
+
+    It also takes a module and the name of one of its functions.
+    """
     former = getattr(kind, method)
     setattr(kind, method, functools.wraps(former)(lambda *given, **named: function(former, *given, **named)))

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import chain, islice, repeat
 from typing import Any
 
+from diloco._learner.data.sampled import SampledBatches
 from diloco.data import ShareLoader, follow_run
 from diloco.integrations._share import LoaderShare, options_of, share_of
 
@@ -33,15 +34,22 @@ class Batches:
             follow_run(self.loader)
         elif sampler is not getattr(plain, "sampler", None):
             raise ValueError(
-                "share= cannot tell how this Trainer repeats the prompts of a stream. Give each learner a dataset of "
-                "its own and pass share=False"
+                "learners cannot tell how this Trainer repeats the prompts of a stream. Load it without streaming, or "
+                "give each learner a dataset of its own and pass share=False"
             )
         else:
             self.loader = share_of(plain, share, seed, ranks)
-        self.dataset = self.loader.dataset
+        self.dataset = dataset if isinstance(self.loader.dataset, SampledBatches) else self.loader.dataset
         self.repeats: int = sampler.repeat_count if self.are_prompts else 1
         self.owed = 0  # repeats of the last batch
         self._last: Any = None
+
+    @property
+    def per_epoch(self) -> float:
+        """The batches of an epoch if this learner had them all, or 0 for a stream without a length."""
+        loader = self.loader
+        size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else 0
+        return size * self.repeats / (loader.batch_size * loader.ranks[1])
 
     def __len__(self) -> int:
         return len(self.loader) * self.repeats

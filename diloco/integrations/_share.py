@@ -15,6 +15,8 @@ from torch.utils.data import (
 )
 
 from diloco._base.errors import log_warning
+from diloco._base.shard_status import IN_BATCHES
+from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import fixed_or_leased
 from diloco.data import ShareLoader, follow_run
 from diloco.optimizer import DiLoCoOptimizer
@@ -37,16 +39,19 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int])
     """Makes a loader of this rank's part of the share, with the dataset and the options of `loader`."""
     if isinstance(loader, ShareLoader):
         raise ValueError("the loader is a ShareLoader and share= was given too; expected the share in one of the two")
-    if why := _not_plain(loader):
+    if why := _not_divisible(loader):
         raise ValueError(
-            f"share= expected a DataLoader that batches its dataset in random or sequential order, got {why}. Give "
-            "each learner a dataset of its own and pass share=False to the integration (docs/guides/frameworks.md)"
+            f"expected a DataLoader whose batches the learners can divide, got {why}. Use a plain DataLoader, or give "
+            "each learner a dataset of its own and pass share=False to the integration"
         )
-    shuffle = _plain_type(loader.sampler) is RandomSampler or getattr(loader.sampler, "shuffle", False)
-    options = options_of(loader)
-    return follow_run(
-        ShareLoader(loader.dataset, share, loader.batch_size, shuffle=shuffle, seed=seed, ranks=ranks, **options)
-    )
+    batcher, options = loader.batch_sampler, options_of(loader) | {"seed": seed, "ranks": ranks}
+    if _has_plain_order(loader):
+        shuffle = _plain_type(batcher.sampler) is RandomSampler or getattr(batcher.sampler, "shuffle", False)
+        options |= {"shuffle": shuffle, "drop_last": batcher.drop_last}
+        return follow_run(ShareLoader(loader.dataset, share, batcher.batch_size, **options))
+    batches = SampledBatches(loader.dataset, batcher, seed)
+    options |= {"ranks": (0, 1)} if batches.is_of_one_rank else {}
+    return follow_run(ShareLoader(batches, share, name=IN_BATCHES, **options))
 
 
 def options_of(loader: Any) -> dict[str, Any]:
@@ -64,20 +69,31 @@ def _plain_type(one: object) -> type:
     return kind
 
 
-def _not_plain(loader: Any) -> str:
+def _not_divisible(loader: Any) -> str:
     """Returns what a ShareLoader could not imitate, or ""."""
-    if _plain_type(loader) is not DataLoader:
+    if not _iterates_as(loader, DataLoader):
         return f"a {type(loader).__name__}"
-    if loader.batch_size is None or _plain_type(loader.batch_sampler) is not BatchSampler:
-        return "one with a batch_sampler or without a batch_size"
-    if isinstance(loader.dataset, IterableDataset):
-        return ""
-    sampler: Any = loader.sampler
-    if _plain_type(sampler) not in (RandomSampler, SequentialSampler, DistributedSampler):
-        return f"one with a {type(sampler).__name__}"
-    if _plain_type(sampler) is RandomSampler and (sampler.replacement or len(sampler) != len(loader.dataset)):
-        return "one whose RandomSampler has replacement or num_samples"
+    if loader.batch_sampler is None:
+        return "one without a batch_size"
+    if type(loader.sampler).__name__ == "RepeatSampler":  # The repeats of a batch must stay in one learner.
+        return "one with a RepeatSampler"
     return ""
+
+
+def _iterates_as(one: object, kind: Any) -> bool:
+    return getattr(_plain_type(one), "__iter__", None) is kind.__iter__
+
+
+def _has_plain_order(loader: Any) -> bool:
+    """Whether it cuts the whole dataset into batches, in a random or in its own order."""
+    if isinstance(loader.dataset, IterableDataset):
+        return True
+    if not _iterates_as(loader.batch_sampler, BatchSampler):
+        return False
+    sampler = loader.batch_sampler.sampler
+    if _plain_type(sampler) in (RandomSampler, SequentialSampler):
+        return len(sampler) == len(loader.dataset) and not getattr(sampler, "replacement", False)
+    return _plain_type(sampler) is DistributedSampler
 
 
 def warn_of_equal_batches(optimizer: DiLoCoOptimizer, where: str) -> None:

@@ -72,6 +72,21 @@ def _innermost(prepared: Any) -> Any:
     return prepared
 
 
+def wrap_in_place(accelerated: Any, model: Any, wrap: Callable[[Any, Any], DiLoCoOptimizer]) -> DiLoCoOptimizer:
+    """Puts a learner into accelerate's optimizer, to which the scheduler and the accelerator refer."""
+    prepared = _innermost(accelerated)
+    found = prepared.optimizer
+    if isinstance(found, DiLoCoOptimizer):
+        if not found.learner.closed:
+            return found
+        found = found.inner
+    reshard(model)
+    wrapper = wrap(found, model)
+    # It keeps the step() that a GradScaler calls, so setting its attribute would not be enough.
+    prepared.__init__(wrapper, device_placement=False, scaler=prepared.scaler)
+    return wrapper
+
+
 class JoinedTrainer:
     """Wraps the optimizer as late as possible, when the model is sharded and has the weights of its checkpoint."""
 
@@ -96,7 +111,6 @@ class JoinedTrainer:
         self._optimizer: DiLoCoOptimizer | None = None
         self._loader: ShareLoader | None = None
         self.has_position = False
-        self.tokens = 0  # that all ranks have trained on in this process
         self.generates_every = 0  # batches, if the Trainer generates its text and counts the tokens then
         around(trainer, "train", self.train)
         around(trainer, "_load_optimizer_and_scheduler", self._load)
@@ -138,18 +152,7 @@ class JoinedTrainer:
         hints_of(self.trainer.model).tokenizer = self.trainer.processing_class
         if self.trainer.is_deepspeed_enabled:
             return self._wrap(None, self.trainer.model_wrapped)
-        prepared = _innermost(self.trainer.optimizer)
-        found = prepared.optimizer
-        if isinstance(found, DiLoCoOptimizer):
-            if not found.learner.closed:
-                return found
-            found = found.inner
-        reshard(self.trainer.model)
-        wrapper = self._wrap(found, self.trainer.model)
-        # In place, because the scheduler and the accelerator refer to this object. It keeps the step() that a
-        # GradScaler calls, so setting its attribute would not be enough.
-        prepared.__init__(wrapper, device_placement=False, scaler=prepared.scaler)
-        return wrapper
+        return wrap_in_place(self.trainer.optimizer, self.trainer.model, self._wrap)
 
     def train(self, train: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         try:
@@ -210,7 +213,9 @@ class JoinedTrainer:
     def _make_loader(self, share: LoaderShare, make: Callable[[], Any]) -> Batches:
         trainer, args = self.trainer, self.trainer.args
         if trainer.accelerator.split_batches:
-            raise ValueError("share= expected split_batches to be off; give the batch size of one device instead")
+            raise ValueError(
+                "learners that divide their data expected split_batches to be off; give the batch size of one device instead"
+            )
         # The ShareLoader divides the batches among the ranks, so it needs the DataLoader before accelerate does that.
         trainer.accelerator.prepare_data_loader = lambda loader, **_: loader
         try:

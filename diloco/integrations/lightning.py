@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
-import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._base.config import launched
@@ -29,13 +28,13 @@ from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
 from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
+from diloco.integrations._tokens import count_tokens as count_tokens
 from diloco.learner import runtime_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer
-    from lightning.pytorch.strategies import DeepSpeedStrategy, FSDPStrategy, ModelParallelStrategy
     from lightning.pytorch.trainer.states import RunningStage
     from lightning.pytorch.utilities.exceptions import SIGTERMException
     from lightning.pytorch.utilities.types import LRSchedulerConfig
@@ -44,22 +43,6 @@ except ModuleNotFoundError as error:
 
 _AFTER_SIGTERM_S = 2.0  # for the last merge, when the signal came during the last step
 _OUTER_STATE = "diloco_outer_state"  # in a checkpoint of ModelParallelStrategy: the state, or its key among the shards
-
-
-def count_tokens(batch: Any) -> int:
-    """Counts the elements of `input_ids`, or of a first integer tensor with two or more dimensions, or else samples."""
-    if isinstance(batch, Mapping) and "input_ids" in batch:
-        return int(batch["input_ids"].numel())
-    while isinstance(batch, (Mapping, list, tuple)) and batch:
-        batch = next(iter(batch.values())) if isinstance(batch, Mapping) else batch[0]
-    if not isinstance(batch, torch.Tensor):
-        raise TypeError(
-            f"cannot tell how many tokens are in a batch that begins with a {type(batch).__name__}; expected a tensor. "
-            "Give DiLoCoCallback(tokens=...) a function of the batch"
-        )
-    if batch.dim() >= 2 and not batch.is_floating_point():
-        return batch.numel()
-    return len(batch) if batch.dim() else 1
 
 
 class DiLoCoCallback(Callback):
@@ -195,9 +178,9 @@ class DiLoCoCallback(Callback):
         loaders = trainer.fit_loop._combined_loader.flattened
         shared = [loader for loader in loaders if isinstance(loader, ShareLoader)]
         for loader in shared:
-            if loader.ranks != _data_ranks(trainer):
+            if loader.ranks != data_ranks(trainer):
                 raise ValueError(
-                    f"the ShareLoader has ranks={loader.ranks}; expected {_data_ranks(trainer)}, this rank among the "
+                    f"the ShareLoader has ranks={loader.ranks}; expected {data_ranks(trainer)}, this rank among the "
                     "data-parallel ones. Pass that, or give share= and a plain DataLoader"
                 )
         if not shared and self._share is None:
@@ -217,7 +200,7 @@ class DiLoCoCallback(Callback):
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         _take_back_prefetched(trainer, checkpoint)
-        if not isinstance(trainer.strategy, ModelParallelStrategy) or self._optimizer is None:
+        if not is_a(trainer.strategy, "ModelParallelStrategy") or self._optimizer is None:
             return
         if "optimizer_states" not in checkpoint:
             return
@@ -250,7 +233,7 @@ class DiLoCoCallback(Callback):
     # ---- training ----
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        ranks_per_batch = trainer.world_size // _data_ranks(trainer)[1]  # tensor-parallel ranks are neighbours
+        ranks_per_batch = trainer.world_size // data_ranks(trainer)[1]  # tensor-parallel ranks are neighbours
         self.optimizer.add_tokens(self._tokens(batch) if trainer.global_rank % ranks_per_batch == 0 else 0)
 
     def on_train_batch_end(
@@ -313,10 +296,15 @@ def _ended_by_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, former)
 
 
+def is_a(one: object, kind: str) -> bool:
+    """Compares classes by name, because `lightning` and `pytorch_lightning` each have their own."""
+    return any(base.__name__ == kind for base in type(one).__mro__)
+
+
 def _refuse_unsupported(strategy: Any) -> None:
-    if isinstance(strategy, DeepSpeedStrategy):
+    if is_a(strategy, "DeepSpeedStrategy"):
         what = "DeepSpeedStrategy, whose engine steps its own flat copies of the parameters"
-    elif isinstance(strategy, FSDPStrategy):
+    elif is_a(strategy, "FSDPStrategy"):
         what = "FSDPStrategy, which is FSDP1 and flattens the parameters"
     else:
         return
@@ -325,7 +313,7 @@ def _refuse_unsupported(strategy: Any) -> None:
     )
 
 
-def _data_ranks(trainer: Trainer) -> tuple[int, int]:
+def data_ranks(trainer: Trainer) -> tuple[int, int]:
     place = trainer.distributed_sampler_kwargs or {"rank": 0, "num_replicas": 1}
     return place["rank"], place["num_replicas"]
 
@@ -340,7 +328,7 @@ class _IntoShare:
         if mode != RunningStage.TRAINING:
             return self._prepare(loader, shuffle=shuffle, mode=mode)
         # Not the seed of seed_everything(): learners may differ in that, and they must agree on the order.
-        shared = share_of(loader, self._share, 0, _data_ranks(self._trainer))
+        shared = share_of(loader, self._share, 0, data_ranks(self._trainer))
         if shared.leases and self._trainer.reload_dataloaders_every_n_epochs:
             raise ValueError(
                 "leased data expected one loader for the whole of fit(), got reload_dataloaders_every_n_epochs; set "

@@ -182,10 +182,8 @@ class DiLoCoCallback(TrainerCallback):
         if state.num_input_tokens_seen == 0 and args.include_num_input_tokens_seen != "non_padding":
             new = args.train_batch_size * args.world_size
             self._warn_of_samples()
-        if self.joined:
-            self.joined.tokens += new // self._ranks_per_batch
-            if self.joined.trainer.is_deepspeed_enabled and not self._generates_every:
-                return  # the batch was counted before its step
+        if self.joined and self.joined.trainer.is_deepspeed_enabled and not self._generates_every:
+            return  # the batch was counted before its step
         self.optimizer.add_tokens(len(range(args.process_index, new // self._ranks_per_batch, args.world_size)))
 
     def _warn_of_samples(self) -> None:

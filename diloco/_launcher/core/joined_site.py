@@ -260,10 +260,10 @@ class JoinedSite:
             return Phase.SAVING
         # Under --trainer all scripts follow one plan, so the others are about to end too.
         has_failed = context.failures or self._learners.failed
-        ends_soon = self._options.trainer and bool(view.connected) and not (view.budget or has_failed)
+        ends_soon = self._options.trainer and bool(view.connected) and not (view.ends_by_budget or has_failed)
         if (ends := view.spent or view.stopping) or ends_soon:
             context.say_once("others", "Waiting for the other sites to finish. Ctrl-C fetches the model as it is now.")
-        may_end = context.spent or self._told_to_stop or not (view.budget or view.connected or context.failures)
+        may_end = context.spent or self._told_to_stop or not (view.ends_by_budget or view.connected or context.failures)
         last_steps_s = PACES * max((one.step_s + one.upload_s for one in view.members.values()), default=0.0)
         limit_s = context.late_s + last_steps_s if ends_soon else self._options.stop_s if may_end else 0
         timer = self._others_finish if ends_soon else self._no_end

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from diloco._base.shard_status import Status
+from diloco._base.shard_status import Status, has_stopped_early
 
 Steps = Mapping[int, int]  # the number of outer steps, by fragment
 NO_LABEL = "none"  # A site that returns confirms this, since the syncer takes no empty label.
@@ -58,6 +58,7 @@ class View(NamedTuple):
     storage_error: str = ""
     rounds_wait: bool = False  # for the disk
     uptime_s: float = 0.0
+    stopped_early: bool = False  # whether a script has decided so for all learners
     # Only a run with --listen has the rest.
     timeline: str = ""  # it changes when the run goes back to a snapshot or begins anew
     awaits_weights: bool = False  # whether the syncer has lost its state, and takes only trained weights
@@ -69,6 +70,11 @@ class View(NamedTuple):
     @property
     def spent(self) -> bool:
         return 0 < self.budget <= self.tokens
+
+    @property
+    def ends_by_budget(self) -> bool:
+        """Whether the budget ends the run, and not its scripts."""
+        return bool(self.budget) and not self.stopped_early
 
     @property
     def connected(self) -> list[str]:
@@ -124,6 +130,7 @@ def view_of(status: Status) -> View:
         storage_error=storage["error"],
         rounds_wait=storage["rounds_wait"],
         uptime_s=status["uptime_s"],
+        stopped_early=has_stopped_early(status),
         timeline=sites.get("timeline", ""),
         awaits_weights=sites.get("awaits_weights", False),
         stopping=sites.get("stopping", False),

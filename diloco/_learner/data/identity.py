@@ -24,6 +24,7 @@ from diloco._learner.data.strand import become_worker
 _SAMPLES = _FIELDS = 8  # These are the protocol's numbers.
 _SAMPLES_OF_A_FILE = 4
 _FLOATS = 256  # of one field
+_COMPUTED = re.compile(r"/ref_(\w+_)?logps")  # TRL computes these fields with the model, so they differ between GPUs.
 _FOLDER = re.compile(r"\A(?:\w+://|/|\./|\.\./|~/)[^\n]{0,1000}/(?=[^\n/]+\Z)|\A\S{1,1000}/(?=[^\s/]+\.\w+\Z)")
 
 
@@ -32,7 +33,7 @@ def digests_of(dataset: Any, given: str | None, options: dict[str, Any]) -> list
     if given is not None:
         return [_digest(given.encode(errors="replace"))] * _SAMPLES
     try:
-        with _random_states_kept():
+        with random_states_kept():
             return _read(_Probe(dataset, options.get("worker_init_fn")), options)
     except Exception as error:  # of the script's own dataset
         text = "the dataset's samples cannot be compared with the run's (%s); give ShareLoader an identity="
@@ -76,9 +77,7 @@ class _Probe(IterableDataset[int]):
                 yield from first[name] if first[name] == second[name] else [0] * _SAMPLES
 
     def _trial(self, seed: int) -> dict[str, list[int]]:
-        torch.default_generator.manual_seed(seed)
-        random.seed(seed)
-        np.random.seed(seed)
+        seed_generators(seed)
         return self._digests()
 
     def _digests(self) -> dict[str, list[int]]:
@@ -123,6 +122,8 @@ def _by_field(sample: Any, path: str = "") -> dict[str, int]:
     if isinstance(sample, Mapping) or (isinstance(sample, tuple) and len(sample) <= _FIELDS):
         items = sample.items() if isinstance(sample, Mapping) else enumerate(sample)
         return {name: digest for key, value in items for name, digest in _by_field(value, f"{path}/{key}").items()}
+    if _COMPUTED.fullmatch(path):
+        return {path: 0}
     with suppress(TypeError, ValueError, RuntimeError):
         return {path: _digest(_content(sample))}
     return {path: 0}
@@ -153,8 +154,15 @@ def _digest(content: bytes) -> int:
     return zlib.crc32(content) or 1
 
 
+def seed_generators(seed: int) -> None:
+    """Seeds the global generators of Python, numpy and torch's CPU."""
+    torch.default_generator.manual_seed(seed)
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+
+
 @contextmanager
-def _random_states_kept() -> Iterator[None]:
+def random_states_kept() -> Iterator[None]:
     of_torch, of_python, of_numpy = torch.get_rng_state(), random.getstate(), np.random.get_state()
     try:
         yield

@@ -14,6 +14,7 @@ from diloco._learner.data.fixed import FixedShare
 from diloco._learner.data.journal import Cursor
 from diloco._learner.data.leased_steps import LeasedSteps
 from diloco._learner.data.order import permutation
+from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.source import Data, Record
 from diloco._learner.data.spans import Spans
 
@@ -37,7 +38,10 @@ class _Samples:
         self._data, self._sampler = data, _Batches()
         if len(self) < shares:
             raise ValueError(f"expected a sample for each of {shares} shares, got {len(self)} samples")
-        self._loader = DataLoader(data.dataset, batch_sampler=self._sampler, **data.options)
+        self._sampled = data.dataset if isinstance(data.dataset, SampledBatches) else None
+        self._loader = DataLoader(
+            self._sampled.dataset if self._sampled else data.dataset, batch_sampler=self._sampler, **data.options
+        )
         self._orders: dict[tuple[int, int], torch.Tensor] = {}
 
     def __getstate__(self) -> dict[str, Any]:
@@ -51,7 +55,10 @@ class _Samples:
 
     def loaded(self, batches: Iterable[Iterable[int]]) -> Iterator[Any]:
         size = len(self)
-        self._sampler.batches = ([self._index(position, size) for position in batch] for batch in batches)
+        if sampled := self._sampled:
+            self._sampler.batches = (sampled.indices(position) for (position,) in batches)
+        else:
+            self._sampler.batches = ([self._index(position, size) for position in batch] for batch in batches)
         yield from self._loader
 
     def _index(self, position: int, size: int) -> int:
@@ -145,6 +152,9 @@ class IndexedLease(LeasedSteps):
             read = saved["epoch"] * size + min(size, saved["position"] * saved["share"][1])
             saved = {**saved, "share": "lease", "read": [0, read] if read else []}
         super().load(saved)
+
+    def ends_epoch(self) -> bool:
+        return self._epoch_of(0) > self._epoch
 
     def _read_in_shares(self, record: Record) -> Spans:
         return Spans.below(record.read_in_shares(len(self._samples)))

@@ -5,11 +5,20 @@ One learner of the run is the first. It finishes last, and only it pushes to a h
 
 from __future__ import annotations
 
+import logging
 import os
 import runpy
 import sys
+import traceback
 
-from diloco.integrations._unchanged.hooks import Hooks
+from diloco._base.advice import for_unchanged_script
+from diloco._base.errors import logger
+from diloco.integrations._unchanged.devices import fit_devices
+from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
+from diloco.integrations._unchanged.lightning.hooks import LightningHooks
+from diloco.integrations._unchanged.loop.hooks import LoopHooks
+from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.services import group_wandb_runs
 
 
 def _run(program: list[str]) -> None:
@@ -24,20 +33,42 @@ def _run(program: list[str]) -> None:
         runpy.run_path(os.path.abspath(program[0]), run_name="__main__")
 
 
+def _fit_warning(record: logging.LogRecord) -> bool:
+    record.msg, record.args = for_unchanged_script(record.getMessage()), ()
+    return True
+
+
+def _fit_error(error: Exception) -> None:
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    if frame.f_globals.get("__name__", "").startswith("diloco."):
+        error.args = tuple(for_unchanged_script(one) if isinstance(one, str) else one for one in error.args)
+
+
 def main() -> None:
     role, *program = sys.argv[1:]
-    hooks = Hooks(is_first=role == "first")
+    logger.addFilter(_fit_warning)
+    group_wandb_runs()
+    script = Script(is_first=role == "first")
+    fit_devices(script)
+    HuggingFaceHooks(script)
+    LightningHooks(script)
+    loops = LoopHooks(script)
     try:
         _run(program)
     except SystemExit as ending:
-        if ending.code:
+        if ending.code or type(ending) is not SystemExit:  # A learner that is stopped raises a subclass.
             raise
-    if not hooks.has_trained:
+    except Exception as error:
+        _fit_error(error)
+        raise
+    if not script.has_trained:
         sys.exit(
-            "--trainer expected the script to call train() of a Hugging Face Trainer, and it has ended without that. "
-            "If it starts another program that trains, launch that one. For any other loop, leave out --trainer and "
-            "wrap the optimizer in diloco.DiLoCoOptimizer"
+            "--trainer expected the script to call train() of a Hugging Face Trainer or fit() of Lightning's, or to "
+            "train on what accelerate has prepared, and it has ended without that. If it starts another program that "
+            "trains, launch that one. For any other loop, leave out --trainer and follow docs/guides/training.md"
         )
+    loops.close()
+    script.close()
 
 
 if __name__ == "__main__":

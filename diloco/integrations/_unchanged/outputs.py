@@ -1,61 +1,92 @@
-"""Keeps apart what the learners of one script write: their folders, their W&B runs and their pushes to a hub."""
+"""A learner trains into folders of its own, and copies them afterwards to where the script wanted them."""
 
 from __future__ import annotations
 
+import json
 import os
-import zlib
-from collections.abc import Callable
+import shutil
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from diloco._base.config import variable
-from diloco._base.errors import logger
-from diloco.integrations._around import around_all
+from diloco._checkpoint.atomic import replace_text, replacing
+from diloco._checkpoint.run_directory import of_this_learner
 
 
-def group_wandb_runs() -> None:
-    """Gives each learner a W&B run in one group.
+class Outputs:
+    def __init__(self, own: Path, record: Path) -> None:
+        """`record` lists the copies that the site's learners have made."""
+        self._own, self._record = own, record
+        self._wanted: dict[Path, Path] = {}  # by the folder that stands in for it
 
-    Only a run with several sites has an id, and there the directories and addresses differ.
-    """
-    learner, folder = variable("DILOCO_LEARNER_ID"), variable("DILOCO_RUN_DIR", "run")
-    launch = f"{Path(folder).name}-{zlib.crc32(os.fsencode(folder + variable('DILOCO_SYNCER'))):08x}"
-    os.environ.setdefault("WANDB_RUN_GROUP", variable("DILOCO_RUN_ID", launch))
-    os.environ.setdefault("WANDB_NAME", learner)
-    for name in {"WANDB_NAME", "WANDB_RUN_ID"} & os.environ.keys():
-        os.environ[name] = _with_learner(os.environ[name])
+    def is_own(self, path: str | os.PathLike[str]) -> bool:
+        return Path(path).resolve().is_relative_to(self._own.resolve())
+
+    def redirect(self, folder: str, name: str = "") -> str:
+        """Returns the folder that stands in for this one. By default it has the same name, which a hub may use."""
+        if self.is_own(folder):
+            return folder
+        wanted = Path(os.path.abspath(folder))
+        own = self._own / (name or wanted.name)
+        if not _is_the_launchers(wanted):
+            self._wanted[own] = wanted
+        return str(own)
+
+    def publish(self) -> list[Path]:
+        """Replaces the earlier copies by this learner's files, and returns the folders that have some.
+
+        A file that the script or the user has put there is never removed, and gives way only to a newer one.
+        """
+        sources = {
+            wanted / file.relative_to(own): file
+            for own, wanted in self._wanted.items()
+            for file in own.rglob("*")
+            if file.is_file()
+        }
+        filled = [one for one in dict.fromkeys(self._wanted.values()) if any(one in file.parents for file in sources)]
+        copies = self._untouched_copies()
+        for target, source in sources.items():
+            there, new = _stamp(target), _stamp(source)
+            if there < new or (target in copies and there != new):
+                _copy(source, target)
+                copies.add(target)
+        for outdated in copies - sources.keys():
+            if any(one in outdated.parents for one in filled):
+                outdated.unlink(missing_ok=True)
+                with suppress(OSError):
+                    os.removedirs(outdated.parent)
+        replace_text(self._record, json.dumps({str(file): _stamp(file) for file in copies if file.exists()}))
+        return filled
+
+    def _untouched_copies(self) -> set[Path]:
+        with suppress(OSError, ValueError):
+            stamps = json.loads(self._record.read_text())
+            return {Path(name) for name in stamps if _stamp(Path(name)) == stamps[name]}
+        return set()
 
 
-def keep_apart(args: Any, *, pushes: bool) -> None:
-    """Gives the training arguments this learner's own folder and run name.
-
-    The folder keeps its name, which is also the default name on the hub. A second call changes nothing.
-    """
-    own, chosen = Path(variable("DILOCO_LEARNER_DIR")), Path(os.path.abspath(args.output_dir))
-    if not chosen.resolve().is_relative_to(own.resolve()):
-        args.output_dir = str(own / chosen.name)
-    if args.run_name:
-        args.run_name = _with_learner(args.run_name)
-    if not pushes:
-        args.push_to_hub = False
-        if getattr(args, "log_completions_hub_repo", None):  # of TRL
-            args.log_completions_hub_repo = None
+def _is_the_launchers(folder: Path) -> bool:
+    """Whether the launcher writes its own model there."""
+    if (run := of_this_learner()) is None:
+        return False
+    out = (run.path.parent if run.is_of_a_joined_site else run.path).resolve()
+    return folder.resolve() in (out, out / "model")
 
 
-def _with_learner(name: str) -> str:
-    learner = variable("DILOCO_LEARNER_ID")
-    return name if name.endswith(learner) else f"{name}-{learner}"
+def _stamp(file: Path) -> list[int]:
+    with suppress(FileNotFoundError):
+        found = file.stat()
+        return [found.st_mtime_ns, found.st_size]
+    return []
 
 
-def skip_pushes(kind: Any) -> None:
-    """Turns off the pushes of a class, and of its subclasses, which may have copied the method."""
-    for method in {"push_to_hub", "_upload_modified_files"} & vars(kind).keys():
-        around_all(kind, method, _skip)
-    for subclass in kind.__subclasses__():
-        skip_pushes(subclass)
-
-
-def _skip(push: Callable[..., Any], owner: Any, /, *_: Any, **__: Any) -> None:
-    logger.info("[%s] leaves the push to the first learner of the run", variable("DILOCO_LEARNER_ID"))
-    if hasattr(owner, "save_model"):  # a Trainer saves before it pushes
-        owner.save_model(_internal_call=True)
+def _copy(source: Path, target: Path) -> None:
+    """Copies a file in one step. Those of a Trainer's checkpoints are large and never edited, so it links them."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with replacing(target) as draft:
+        if any(folder.name.startswith("checkpoint-") for folder in source.parents[:2]):
+            with suppress(OSError):
+                draft.hardlink_to(source)
+                return
+        shutil.copyfile(source, draft)
+        with suppress(OSError):  # Some network file systems refuse it.
+            shutil.copystat(source, draft)

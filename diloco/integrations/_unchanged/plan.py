@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from statistics import fmean
 from typing import Any
@@ -12,56 +12,78 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from diloco._learner.data.spans import Spans
-from diloco._learner.parts.session import Session
-from diloco.data import follow_run
+from diloco.data import ends_epoch, expect_read_ahead, follow_run, share
 from diloco.integrations._batches import Batches
-from diloco.integrations._trainer import JoinedTrainer
+from diloco.integrations._share import LoaderShare
+from diloco.integrations._unchanged.peers import EarlyStop, wait_for_the_others
+from diloco.learner import runtime_of
+from diloco.optimizer import DiLoCoOptimizer
 
 _MEASURED_BATCHES = 64
 
 
-class Plan:
-    """Gives the Trainer its batches, and measures the run's progress.
+def share_for(dataset: Any) -> LoaderShare:
+    """Returns how a dataset is divided. With leases an epoch has every sample once, however fast each learner is."""
+    return share() if isinstance(dataset, IterableDataset) else "lease"
 
-    Without a len(), its epochs end where the run's do.
+
+def batches_of(plain: Any, ranks: tuple[int, int]) -> Batches:
+    dataset = getattr(plain, "dataset", None)
+    return Batches(plain, dataset, getattr(plain, "sampler", None), share_for(dataset), 0, ranks)
+
+
+class Plan:
+    """Gives a script its batches, and measures the run's progress.
 
     It counts in batches of this learner's size. Every answer is the same on all ranks.
+
+    Attributes:
+        steps: How many the script would make alone. They may be infinite.
+        progress: The share of those that all learners have done. It waits while lost work is made up for.
     """
 
-    def __init__(self, joined: JoinedTrainer, batches: Batches, max_steps: int) -> None:
-        args, loader = joined.trainer.args, follow_run(batches.loader, tolerant=False)
-        self._joined, self._batches, self.dataset = joined, batches, batches.dataset
-        self._samples = loader.batch_size * loader.ranks[1]  # of a batch
+    def __init__(
+        self, batches: Batches, steps: float, epochs: float, accumulated: int, tokens_of: Callable[[Any], int]
+    ) -> None:
+        """Plans for so many `steps` or `epochs`, whichever end first."""
+        self._batches, self.accumulated, self.tokens_of = batches, accumulated, tokens_of
+        self.loader = follow_run(batches.loader, tolerant=False)
+        self.dataset, self.per_epoch = batches.dataset, batches.per_epoch
+        self._samples = self.loader.batch_size * self.loader.ranks[1]  # of a batch
         self._stream = copy.copy(self.dataset) if isinstance(self.dataset, IterableDataset) else None  # at its start
-        self._per_epoch = self._in_batches(len(self.dataset)) if hasattr(self.dataset, "__len__") else 0.0
-        self._epochs = 0  # if the leases say exactly when they are over
-        accumulated = args.gradient_accumulation_steps
-        if max_steps > 0:
-            self.steps, self._total = max_steps, max_steps * accumulated
-        elif self._per_epoch and args.num_train_epochs > 0:
-            self.steps = math.ceil(args.num_train_epochs * math.ceil(self._per_epoch / accumulated))
-            self._total = args.num_train_epochs * self._per_epoch
-            self._epochs = args.num_train_epochs if self._stream is None and args.num_train_epochs % 1 == 0 else 0
-        else:
-            raise ValueError("expected max_steps, or epochs of a dataset with a length; set max_steps in the script")
-        self._own = 0  # batches of this process
+        if epochs <= 0 or (steps == math.inf and not self.per_epoch):
+            raise ValueError("expected max_steps, or epochs of a dataset with a length; limit the script's steps")
+        of_epochs = epochs * math.ceil(self.per_epoch / accumulated) if self.per_epoch else math.inf
+        self._total = steps * accumulated if steps < of_epochs else epochs * self.per_epoch
+        self.steps: float = fewer if (fewer := min(steps, of_epochs)) == math.inf else math.ceil(fewer)
+        self._epochs = epochs
+        self._is_exact = steps >= of_epochs and self._stream is None and epochs % 1 == 0  # The leases tell the end.
+        self._own = self._stepped = self._tokens = 0  # Of this process: batches, those in a step, and their tokens.
+        self._estimate = self.progress = 0.0
+        self._endless = self._without_end()
         self.has_begun = False
 
-    def begin(self, session: Session) -> None:
+    def begin(self, optimizer: DiLoCoOptimizer) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
-        self._session, self.has_begun = session, True
+        runtime = runtime_of(optimizer.learner)
+        runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
+        self._session = session = runtime.session
+        self._early_stop, self.has_begun = EarlyStop(optimizer), True
+        session.described["batches of a step"] = str(self.accumulated)
         self._first_tokens, self.budget = session.ranks.of_leader(session.budget)
-        self._first_read = self._read()
-        if not self.budget:
+        self._first_read, self._steps_seen = self._read(), session.progress.steps
+        is_measured = self._stream is not None and not self._batches.are_prompts and not self.budget
+        self._stream_tokens = session.ranks.of_leader(self._measure_stream) if is_measured else 0.0
+        self._measure(self._first_tokens)
+        if not self.budget and self.steps < math.inf:
             if self._stream is not None and self._batches.are_prompts:
                 raise ValueError(
                     "the tokens of generated text cannot be foreseen, so a stream of prompts has no known end; "
                     "expected --max-tokens, or a dataset that is loaded without streaming"
                 )
             session.described["planned samples"] = f"{self._total * self._samples / self._batches.repeats:,.0f}"
-            if self._stream is None and self._per_epoch:
-                session.described["planned epochs"] = f"{self._total / self._per_epoch:.3g}"
-            self._stream_tokens = 0.0 if self._stream is None else session.ranks.of_leader(self._measure_stream)
+            if self._stream is None and self.per_epoch:
+                session.described["planned epochs"] = f"{self._total / self.per_epoch:.3g}"
             if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
                 session.described["planned tokens of the whole run"] = f"{self._stream_tokens * self._total:.3g}"
 
@@ -77,29 +99,77 @@ class Plan:
                     self._own += 1
                     yield batch
 
+    def endless(self) -> Iterator[Any]:
+        """Returns the batches of all epochs. The loader is in the next epoch as soon as it has given the last batch."""
+        return self._endless
+
+    def any_batch(self) -> Any:
+        """Returns a batch that does not count as read."""
+        plain = self._batches.plain
+        return next(iter(plain if self._stream is None else self._start_of_stream()))
+
+    def after_step(self) -> None:
+        """Follows the run. A GradScaler may have skipped the step, whose tokens then count for the next."""
+        progress = self._session.progress
+        if progress.steps > self._steps_seen:
+            self._steps_seen, self._tokens = progress.steps, self._tokens + progress.recent[-1]
+        self._stepped = self._own
+        self._measure(self._session.budget()[0])
+        self._early_stop.look()
+
+    def end(self, *, early: bool, waits: bool) -> None:
+        """Prepares this learner's finish. It tells the others of an `early` one, and `waits` for their work."""
+        if early:
+            self._early_stop.announce()
+        if waits and (self._early_stop.is_due or not self.budget):
+            wait_for_the_others(self._session)
+
     @property
     def epoch(self) -> float:
-        return self._read() / self._per_epoch if self._stream is None else float(self._batches.loader.epoch)
+        return self._read() / self.per_epoch if self._stream is None else float(self.loader.epoch)
 
     @property
-    def progress(self) -> float:
-        """The share of the plan that all learners have done.
+    def read(self) -> float:
+        """About how many batches all learners have taken."""
+        return round(self._estimate, 6) + self._own - self._stepped
 
-        The leases tell of the others' samples only now and then, so their tokens give an estimate.
-        """
-        tokens = self._session.budget()[0] if self._own else self._first_tokens
+    @property
+    def step(self) -> float:
+        """The step of the script's schedule that the run has reached."""
+        if self.steps == math.inf:
+            return self.read / self.accumulated
+        return step if (step := round(self.progress * self.steps, 6)) < self.steps else self.steps - 1
+
+    @property
+    def has_read_all(self) -> bool:
         if self.budget:
-            return tokens / self.budget
-        if self._stream is not None:
-            return float(tokens / (self._stream_tokens * self._total))
-        since = (tokens - self._first_tokens) * self._own / max(1, self._joined.tokens)
-        return float(max(self._read(), self._first_read + since) / self._total)
+            return False
+        return self.loader.epoch >= self._epochs or (self._is_exact and self._read() >= self._total)
 
     @property
     def is_done(self) -> bool:
-        if self._epochs and not self.budget:
-            return bool(self._batches.loader.epoch >= self._epochs or self._read() >= self._total)
-        return self.progress >= 1
+        is_estimated = bool(self.budget) or not self._is_exact
+        return self._early_stop.is_due or self.has_read_all or (is_estimated and self.progress >= 1)
+
+    def _measure(self, tokens: int) -> None:
+        """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""
+        since = (tokens - self._first_tokens) * self._own / max(1, self._tokens)
+        read = tokens / self._stream_tokens if self._stream_tokens else max(self._read(), self._first_read + since)
+        self._estimate = max(self._estimate, read)
+        self.progress = max(self.progress, tokens / self.budget if self.budget else read / self._total)
+
+    def _without_end(self) -> Iterator[Any]:
+        if self._stream is not None:  # Only its next batch shows whether a stream has ended.
+            expect_read_ahead(self.loader)
+        while True:
+            batches = iter(self.loader)
+            held = list(islice(batches, 1))
+            while held:
+                reads_ahead = self._stream is not None or ends_epoch(self.loader)
+                held += islice(batches, reads_ahead)
+                self._own += 1
+                yield held.pop(0)
+                held += islice(batches, not reads_ahead)
 
     def _in_batches(self, samples: int) -> float:
         return samples * self._batches.repeats / self._samples
@@ -114,7 +184,9 @@ class Plan:
 
         The run does not count a stream's samples. All learners take its first batches to have the usual tokens.
         """
+        return fmean(map(self.tokens_of, islice(self._start_of_stream(), _MEASURED_BATCHES))) * self.loader.ranks[1]
+
+    def _start_of_stream(self) -> DataLoader[Any]:
         assert self._stream is not None
         plain = self._batches.plain
-        loader = DataLoader(self._stream, plain.batch_size, collate_fn=plain.collate_fn, drop_last=True)
-        return fmean(map(self._joined.tokens_of, islice(loader, _MEASURED_BATCHES))) * self._batches.loader.ranks[1]
+        return DataLoader(self._stream, plain.batch_size, collate_fn=plain.collate_fn, drop_last=True)

@@ -4,30 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
-from transformers import optimization
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from diloco.integrations._recover import scheduled_values
-
-_FOLLOW_A_METRIC = (ReduceLROnPlateau, getattr(optimization, "GreedyLR", ReduceLROnPlateau))
-
-
-def stretch(trainer: Any) -> None:
-    """Replaces the Trainer's scheduler by one that follows the run. A second call does nothing."""
-    if not isinstance(trainer.lr_scheduler, (Stretched, *_FOLLOW_A_METRIC)):
-        trainer.lr_scheduler = trainer.callback_handler.lr_scheduler = Stretched(trainer)
-        if trainer.is_deepspeed_enabled and trainer.model_wrapped.lr_scheduler is not None:
-            trainer.model_wrapped.lr_scheduler = trainer.lr_scheduler
 
 
 class Stretched:
     """Stands in for the scheduler wherever that would be stepped."""
 
-    def __init__(self, trainer: Any) -> None:
-        self._own = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)  # accelerate wraps DeepSpeed's
-        self._is_smooth = trainer._created_lr_scheduler  # A script's own function may need whole steps.
+    def __init__(self, scheduler: Any, optimizer: Any, *, is_smooth: bool = False) -> None:
+        """`is_smooth` allows fractions of steps, which a script's own function may not expect."""
+        self._own, self._is_smooth = scheduler, is_smooth
         self._reached = getattr(self._own, "last_epoch", 0)
-        self._optimizer = trainer.optimizer
+        self._optimizer = optimizer
         self._first = scheduled_values(self._optimizer.param_groups)
         if isinstance(self._own, LRScheduler):  # or torch warns of a step before the optimizer's first
             vars(self._own.optimizer)["_opt_called"] = True
@@ -47,7 +36,7 @@ class Stretched:
         elif hasattr(self._own, "last_batch_iteration"):  # one of DeepSpeed's
             self._own.step(int(step) - 1)
         else:
-            while self._reached < int(step):
+            while self._reached < min(int(step), getattr(self._own, "total_steps", step + 1) - 1):
                 self._reached += 1
                 self._own.step()
 

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import sys
-import time
 from collections.abc import Callable
 from typing import Any
 
-from transformers import TrainerCallback
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from transformers import TrainerCallback, optimization
 
-from diloco._base.display.waiting import WaitLine
-from diloco._base.patience import PAUSE_S, Patience
-from diloco._base.rank_reports import report
-from diloco._learner.parts.session import Session
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
 from diloco.integrations._trainer import JoinedTrainer
 from diloco.integrations._unchanged.plan import Plan
-from diloco.integrations._unchanged.stretched import Stretched, stretch
+from diloco.integrations._unchanged.stretched import Stretched
 from diloco.learner import runtime_of
 
-_ASK_EVERY_S = 0.2
+_FOLLOW_A_METRIC = (ReduceLROnPlateau, getattr(optimization, "GreedyLR", ReduceLROnPlateau))
 
 
 class Pace(TrainerCallback):
@@ -31,7 +28,8 @@ class Pace(TrainerCallback):
 
     def __init__(self, joined: JoinedTrainer, *, finishes_last: bool) -> None:
         self._joined, self._finishes_last = joined, finishes_last
-        self._max_steps, self._progress = joined.trainer.args.max_steps, 0.0
+        self._max_steps, self._trains = joined.trainer.args.max_steps, False
+        around(joined.trainer, "evaluate", self._evaluate)
         around(joined.trainer, "get_train_dataloader", self._make_plan)
         around(joined.trainer, "get_batch_samples", self._take_batches)
         if not joined.trainer.is_deepspeed_enabled:  # whose engine loads the scheduler
@@ -40,7 +38,8 @@ class Pace(TrainerCallback):
     def _make_plan(self, make: Callable[[], Batches]) -> Plan:
         args = self._joined.trainer.args
         args.max_steps = sys.maxsize  # join() leases data only with a number of steps
-        self._plan = Plan(self._joined, make(), self._max_steps)
+        steps, epochs = (self._max_steps, math.inf) if self._max_steps > 0 else (math.inf, args.num_train_epochs)
+        self._plan = Plan(make(), steps, epochs, args.gradient_accumulation_steps, self._joined.tokens_of)
         args.max_steps = self._plan.steps
         self._joined.has_position = True  # The run has it, so none is derived from tokens.
         return self._plan
@@ -66,21 +65,21 @@ class Pace(TrainerCallback):
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self._plan.has_begun:
             return
-        runtime = runtime_of(self._joined.wrapper().learner)
-        runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
-        self._session = session = runtime.session
-        self._plan.begin(session)
+        self._session = session = runtime_of(self._joined.wrapper().learner).session
+        self._plan.begin(self._joined.wrapper())
+        self._trains = True
         self._follow(state)
-        if self._resumed_at and not self._progress and session.ranks.rank == 0:
+        if self._resumed_at and not self._plan.progress and session.ranks.rank == 0:
             text = f"the checkpoint is at step {self._resumed_at} and the run is new, so the schedule begins again"
             session.warn("schedule-restarts", text)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        before = self._progress
+        before = self._plan.progress
+        self._plan.after_step()
         self._follow(state)
         for name in ("logging_steps", "eval_steps", "save_steps"):
             if 0 < (part := getattr(args, name) or 0) < 1:  # of the whole training
-                setattr(state, name, 1 if self._progress // part > before // part else sys.maxsize)
+                setattr(state, name, 1 if self._plan.progress // part > before // part else sys.maxsize)
         self._end_if_done(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -89,11 +88,16 @@ class Pace(TrainerCallback):
 
     def _follow(self, state: Any) -> None:
         plan, scheduler = self._plan, self._joined.trainer.lr_scheduler
-        progress = self._progress = max(self._progress, plan.progress)  # It waits while lost work is made up for.
         state.epoch, state.max_steps = plan.epoch, max(plan.steps, state.global_step + 1)
         if isinstance(scheduler, Stretched):
-            step = round(progress * plan.steps, 6)
-            scheduler.go_to(step if step < plan.steps else plan.steps - 1)
+            scheduler.go_to(plan.step)
+
+    def _evaluate(self, evaluate: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        """Evaluates, and ends the whole run if a callback stops because of the result."""
+        metrics = evaluate(*arguments, **options)
+        if self._trains and not self._session.closed and self._joined.trainer.control.should_training_stop:
+            self._plan.end(early=True, waits=self._finishes_last)
+        return metrics
 
     def _end_if_done(self, args: Any, state: Any, control: Any) -> None:
         if not self._plan.is_done:
@@ -101,31 +105,14 @@ class Pace(TrainerCallback):
         state.max_steps, control.should_training_stop = state.global_step, True
         control.should_evaluate |= args.eval_strategy == "steps"
         control.should_save |= args.save_strategy == "steps"
-        if self._finishes_last and not self._plan.budget:
-            _wait_for_the_others(self._session)
+        self._plan.end(early=False, waits=self._finishes_last)
 
 
-def _wait_for_the_others(session: Session) -> None:
-    """Waits until the other learners have finished.
-
-    Without a budget the syncer does not hold a learner back, and the model that it pushes would lack their work.
-    """
-    patience = Patience(PAUSE_S)
-    line = WaitLine("the other learners to finish", lambda text: session.warn("long-wait", text))
-
-    def they_train() -> bool:
-        try:
-            status = session.status()
-        except ConnectionError:
-            return False
-        others = [row for row in status["learners"] if row["id"] != session.learner_id and row["state"] != "gone"]
-        late = [row["id"] for row in others if row["step"] and not row["finished"]]
-        line.show()
-        if late and not patience.lasts(time.monotonic(), late, max(row["step_s"] for row in others)):
-            session.warn("finished-late", f"'{late[0]}' still trains, so what this script saves lacks its last steps")
-            return False
-        report("waits")
-        return bool(late) and status["mode"] != "lockstep"  # where they would wait for this one
-
-    while session.ranks.of_leader(they_train):
-        time.sleep(_ASK_EVERY_S)
+def stretch(trainer: Any) -> None:
+    """Replaces the Trainer's scheduler by one that follows the run. A second call does nothing."""
+    if not isinstance(trainer.lr_scheduler, (Stretched, *_FOLLOW_A_METRIC)):
+        own = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)  # accelerate wraps DeepSpeed's
+        stretched = Stretched(own, trainer.optimizer, is_smooth=trainer._created_lr_scheduler)
+        trainer.lr_scheduler = trainer.callback_handler.lr_scheduler = stretched
+        if trainer.is_deepspeed_enabled and trainer.model_wrapped.lr_scheduler is not None:
+            trainer.model_wrapped.lr_scheduler = stretched

@@ -1,0 +1,1 @@
+"""Joins a script around the Trainer of Hugging Face."""

@@ -1,0 +1,102 @@
+"""Changes the classes of transformers, so that the script's Trainer joins when it begins to train."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sized
+from typing import Any
+
+from diloco._base import config, shard_status
+from diloco._base.errors import log_warning
+from diloco._base.patience import RECOVERY_S
+from diloco.integrations._around import around_all
+from diloco.integrations._unchanged.devices import ranks_of_learner
+from diloco.integrations._unchanged.imports import after_import
+from diloco.integrations._unchanged.plan import share_for
+from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.services import keep_apart, skip_pushes
+from diloco.learner import runtime_of
+
+
+class HuggingFaceHooks:
+    def __init__(self, script: Script) -> None:
+        self._script = script
+        after_import("transformers.training_args", self._change_arguments)
+        after_import("transformers.trainer", self._change_trainer)
+        if not script.is_first:
+            after_import("transformers.utils.hub", lambda module: skip_pushes(module.PushToHubMixin))
+
+    def _change_arguments(self, module: Any) -> None:
+        around_all(module.TrainingArguments, "__post_init__", self._make_arguments)
+
+    def _change_trainer(self, module: Any) -> None:
+        around_all(module.Trainer, "__init__", self._make_trainer)
+        around_all(module.Trainer, "train", self._train)
+        if not self._script.is_first:
+            skip_pushes(module.Trainer)
+
+    def _make_arguments(self, make: Callable[[Any], None], args: Any) -> None:
+        """Gives new arguments the learner's `output_dir`, where scripts look for a checkpoint before any Trainer."""
+        make(args)
+        self._keep_apart(args)
+
+    def _make_trainer(
+        self, make: Callable[..., None], trainer: Any, /, model: Any = None, args: Any = None, *more: Any, **named: Any
+    ) -> None:
+        if args is not None:  # the script may have changed them
+            _refuse_common_server(args)
+            self._keep_apart(args)
+        make(trainer, model, args, *more, **named)
+
+    def _train(self, train: Callable[..., Any], trainer: Any, /, *arguments: Any, **options: Any) -> Any:
+        from diloco.integrations._unchanged.hugging_face.pace import Pace
+        from diloco.integrations.transformers import DiLoCoCallback, join
+
+        script, args = self._script, trainer.args
+        joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callback_handler.callbacks)
+        script.begin_training("call of train()", joins=joins)
+        self._keep_apart(args)
+        if not joins:
+            return train(trainer, *arguments, **options)
+        if args.world_size != ranks_of_learner():
+            raise ValueError(
+                f"expected the Trainer to divide its batches among {ranks_of_learner()} ranks, and it trains on each "
+                "alone. Without GPUs, set use_cpu=True in its arguments"
+            )
+        _keep_the_runs_order(args, trainer.train_dataset)
+        callback = join(trainer, share=share_for(trainer.train_dataset), recover=True, evaluate_global=True)
+        assert callback.joined is not None
+        trainer.callback_handler.callbacks.insert(0, Pace(callback.joined, finishes_last=script.is_first))
+        result = callback.joined.train(train, trainer, *arguments, **options)
+        if args.load_best_model_at_end and (best := trainer.state.best_model_checkpoint):
+            metric, value = "eval_" + args.metric_for_best_model.removeprefix("eval_"), float(trainer.state.best_metric)
+            script.note_best(best, metric, value, greater_is_better=args.greater_is_better)
+        script.end_training(runtime_of(callback.optimizer.learner).session.ranks)
+        return result
+
+    def _keep_apart(self, args: Any) -> None:
+        args.output_dir = self._script.outputs.redirect(args.output_dir)
+        keep_apart(args, pushes=self._script.is_first)
+
+
+def _refuse_common_server(args: Any) -> None:
+    """Refuses a vLLM server for several learners, each of which would load its policy into it."""
+    has_server = getattr(args, "use_vllm", False) and getattr(args, "vllm_mode", "") == "server"
+    if has_server and not config.variable("DILOCO_SHARE").endswith("/1"):
+        raise ValueError(
+            "expected a vLLM server for each learner, and those of this site would overwrite each other's policy in "
+            "one. Set vllm_mode to colocate, or launch with --learners 1 and give each site its own server"
+        )
+
+
+def _keep_the_runs_order(args: Any, dataset: Any) -> None:
+    """Keeps the random order in which the run has begun this dataset, as earlier releases did with any strategy."""
+    strategy = getattr(args, "train_sampling_strategy", "")
+    if strategy not in ("group_by_length", "batch_rebalance") or not isinstance(dataset, Sized):
+        return
+    answers = shard_status.ask(
+        config.variable("DILOCO_SYNCER"), RECOVERY_S, config.key_files(None, None), need_all=True
+    )
+    if any((one["name"], one["size"]) == ("", len(dataset)) for one in shard_status.joined(answers).get("data", ())):
+        args.train_sampling_strategy = "random"
+        text = "the run has begun these data in a random order, which therefore replaces train_sampling_strategy=%r"
+        log_warning("argument-replaced", text, strategy)

@@ -1,0 +1,82 @@
+"""Changes Lightning's Trainer, under both of the package's names, so that it joins when it begins to fit.
+
+Lightning's entry point for callbacks would load diloco into every program, and comes too late to choose the devices.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from diloco._base.config import variable
+from diloco._base.errors import log_warning
+from diloco.integrations._around import around_all
+from diloco.integrations._unchanged.devices import ranks_of_learner
+from diloco.integrations._unchanged.imports import after_import
+from diloco.integrations._unchanged.script import Script
+from diloco.learner import runtime_of
+
+
+class LightningHooks:
+    def __init__(self, script: Script) -> None:
+        self._script = script
+        for package in ("lightning.pytorch", "pytorch_lightning"):
+            after_import(package, self._change)
+
+    def _change(self, package: Any) -> None:
+        around_all(package.Trainer, "__init__", self._make_trainer)
+        around_all(package.Trainer, "fit", self._fit)
+        around_all(package.callbacks.ModelCheckpoint, "setup", self._set_up_checkpoints)
+
+    def _make_trainer(self, make: Callable[..., None], trainer: Any, /, **options: Any) -> None:
+        if not self._script.has_trained or options.get("devices") != 1:  # Scripts often test on one device.
+            ranks = int(variable("LOCAL_WORLD_SIZE", "1"))
+            if (given := options.get("devices", "auto")) not in ("auto", -1, ranks):
+                log_warning("argument-replaced", "the Trainer gets devices=%d from --ranks, and not %r", ranks, given)
+            options |= {"devices": ranks, "num_nodes": ranks_of_learner() // ranks}
+        make(trainer, **options)
+        if not self._script.leads_site:  # or the learners would count the same versions, and write the same logs
+            trainer._default_root_dir = str(self._script.folder)
+            for logger in trainer.loggers:
+                vars(logger).update(
+                    dict.fromkeys(vars(logger).keys() & {"_root_dir", "_save_dir"}, trainer._default_root_dir)
+                )
+
+    def _fit(self, fit: Callable[..., None], trainer: Any, /, *arguments: Any, **options: Any) -> None:
+        from diloco.integrations._unchanged.lightning.pace import Pace
+        from diloco.integrations.lightning import DiLoCoCallback
+
+        joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callbacks)
+        self._script.begin_training("call of fit()", joins=joins)
+        self._keep_apart(trainer)
+        if not joins:
+            return fit(trainer, *arguments, **options)
+        trainer.callbacks.insert(0, pace := Pace(finishes_last=self._script.is_first))
+        fit(trainer, *arguments, **options)
+        saver = trainer.checkpoint_callback
+        if getattr(saver, "monitor", None) and saver.best_model_score is not None:
+            best = saver.best_model_path, saver.monitor, float(saver.best_model_score)
+            self._script.note_best(*best, greater_is_better=saver.mode == "max")
+        session = runtime_of(pace.optimizer.learner).session
+        if not (session.progress.steps or self._script.leads_site):
+            raise SystemExit  # It came too late, and has none of the checkpoints that the rest of the script expects.
+        self._script.end_training(session.ranks)
+
+    def _set_up_checkpoints(
+        self, set_up: Callable[..., None], saver: Any, /, trainer: Any, *more: Any, **named: Any
+    ) -> None:
+        set_up(saver, trainer, *more, **named)  # It chooses the folder if the script names none.
+        self._keep_apart(trainer)
+
+    def _keep_apart(self, trainer: Any) -> None:
+        """Gives the checkpoints folders of this learner, which stay the same when it is restarted."""
+        script = self._script
+        for number, saver in enumerate(trainer.checkpoint_callbacks):
+            folder, name = str(getattr(saver, "dirpath", None) or ""), f"checkpoints-{number}"
+            if "://" in folder:
+                if not (script.leads_site or folder.endswith(script.folder.name)):
+                    saver.dirpath = f"{folder}/{script.folder.name}"
+            elif folder:
+                script.outputs.redirect(folder, name)
+                saver.dirpath = os.path.realpath(script.folder / name)

@@ -1,0 +1,198 @@
+"""Makes the epochs, the schedule and the end of Lightning's Trainer follow the whole run."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import SequentialSampler
+
+from diloco.data import ShareLoader
+from diloco.integrations._around import around
+from diloco.integrations._evaluation import on_global_weights
+from diloco.integrations._tokens import tokens_or_samples
+from diloco.integrations._unchanged.plan import Plan, batches_of
+from diloco.integrations._unchanged.stretched import Stretched
+from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a
+
+_REFUSED_CALLBACKS = ("LearningRateFinder", "BatchSizeFinder", "StochasticWeightAveraging")
+
+
+class Pace(DiLoCoCallback):
+    """Joins the Trainer, whose `current_epoch` becomes the run's. `global_step` counts one learner's steps."""
+
+    def __init__(self, *, finishes_last: bool) -> None:
+        super().__init__(share=False, recover=True, tokens=lambda batch: self._plan.tokens_of(batch))
+        self._finishes_last = finishes_last
+        self._epochs: _Epochs | None = None
+        self._has_global_weights = False
+        self._validations = 0
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        super().setup(trainer, pl_module, stage)
+        if stage == "fit":
+            _refuse_unsupported(trainer)
+            self._trainer = trainer
+            around(trainer._data_connector, "_prepare_dataloader", self._make_plan)
+
+    def _make_plan(self, prepare: Callable[..., Any], plain: Any, shuffle: bool, mode: str) -> Any:
+        trainer = self._trainer
+        if mode != "train":
+            return prepare(plain, shuffle=shuffle, mode=mode)
+        if self._epochs is not None:
+            raise _refusal("several training loaders. Combine their datasets into one")
+        batches, accumulated = batches_of(plain, data_ranks(trainer)), trainer.accumulate_grad_batches
+        limit = _limit_of(trainer, plain, batches.per_epoch)
+        epochs = math.inf if trainer.max_epochs in (None, -1) else trainer.max_epochs
+        steps = math.inf if trainer.max_steps < 0 else trainer.max_steps
+        if limit:
+            steps, epochs = min(steps, epochs * math.ceil(limit / accumulated)), math.inf
+        self._plan: Plan = Plan(batches, steps, epochs, accumulated, tokens_or_samples(plain.batch_size))
+        self._epochs = _Epochs(self._plan, plain, trainer.fit_loop, limit)
+        return self._epochs
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        super().on_fit_start(trainer, pl_module)
+        for config in trainer.lr_scheduler_configs:
+            is_torchs = isinstance(config.scheduler, LRScheduler)
+            if is_a(config.scheduler, "ReduceLROnPlateau") or (config.interval == "epoch" and not is_torchs):
+                continue
+            if not (is_torchs and pl_module.automatic_optimization):
+                raise _refusal("a scheduler that the module steps itself. Let Lightning step one of torch's")
+            config.scheduler = Stretched(config.scheduler, config.scheduler.optimizer)
+
+    def _shares(self, trainer: Any) -> list[ShareLoader]:
+        return [self._plan.loader]
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        loop = trainer.fit_loop
+        self._has_position, loop._data_fetcher.prefetch_batches = True, 0
+        super().on_train_start(trainer, pl_module)
+        self._plan.begin(self.optimizer)
+        if self._plan.budget:
+            loop.max_epochs = loop.epoch_loop.max_steps = -1
+        around(loop.epoch_loop.val_loop, "run", self._validate)
+        around(trainer, "save_checkpoint", self._on_global_weights)
+        around(loop, "on_advance_end", self._end_epoch)
+        self._enter_epoch()
+
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        if not trainer.fit_loop._should_accumulate():
+            self._plan.after_step()
+            self._follow()
+        super().on_train_batch_end(trainer, pl_module, outputs, batch, batch_idx)
+        if isinstance(trainer.val_check_interval, float):  # a part of the run's epoch
+            before, self._validations = self._validations, self._due_validations()
+            trainer.val_check_batch = 1 if trainer.is_last_batch or self._validations > before else sys.maxsize
+
+    def _due_validations(self) -> int:
+        """Returns how many validations the run has passed in this epoch, without the one at its end."""
+        assert self._epochs is not None
+        part, length = self._trainer.val_check_interval, self._epochs.length
+        if not (isinstance(part, float) and part and length):
+            return 0
+        return min(int((self._plan.read / length - self._trainer.current_epoch) / part + 1e-9), int(1 / part) - 1)
+
+    def _end_epoch(self, end: Callable[[], None]) -> None:
+        end()
+        if not self.optimizer.learner.closed:
+            self._enter_epoch()
+
+    def _enter_epoch(self) -> None:
+        assert self._epochs is not None
+        counters = self._trainer.fit_loop.epoch_progress.current
+        counters.ready = counters.started = counters.processed = counters.completed = self._epochs.number
+        self._validations = self._due_validations()
+        self._follow()
+
+    def _follow(self) -> None:
+        assert self._epochs is not None
+        trainer, plan, length = self._trainer, self._plan, self._epochs.length
+        epoch = plan.step * plan.accumulated // length if plan.budget and length else trainer.current_epoch
+        for config in trainer.lr_scheduler_configs:
+            if isinstance(config.scheduler, Stretched):
+                config.scheduler.go_to((plan.step if config.interval == "step" else epoch) // config.frequency)
+        if plan.is_done:
+            trainer.should_stop, trainer.fit_loop.min_epochs, trainer.fit_loop.epoch_loop.min_steps = True, None, None
+            self._finish(trainer, trainer.lightning_module)
+
+    def _finish(self, trainer: Any, pl_module: Any) -> None:
+        if not (self.optimizer.learner.closed or trainer.received_sigterm):
+            stops_early = any(one.stopping_reason.value for one in trainer.early_stopping_callbacks)
+            if stops_early or self._plan.is_done:
+                self._plan.end(early=stops_early, waits=self._finishes_last)
+        super()._finish(trainer, pl_module)
+
+    def _validate(self, validate: Callable[[], Any]) -> Any:
+        results = self._on_global_weights(validate)
+        for metrics in results:
+            for name, value in metrics.items():
+                self.optimizer.report(name, float(value))
+        return results
+
+    def _on_global_weights(self, call: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        if self._has_global_weights:  # A validation may save a checkpoint.
+            return call(*arguments, **options)
+        self._has_global_weights = True
+        try:
+            with on_global_weights(self.optimizer, self._trainer.lightning_module):
+                return call(*arguments, **options)
+        finally:
+            self._has_global_weights = False
+
+
+class _Epochs:
+    """Stands in for the training loader. It has the length of a whole epoch, from which modules plan their schedule."""
+
+    def __init__(self, plan: Plan, plain: Any, loop: Any, limit: int) -> None:
+        self._plan, self._loop, self._limit = plan, loop, limit
+        self.dataset, self.batch_size, self.length = plain.dataset, plain.batch_size, limit or plan.per_epoch
+
+    @property
+    def number(self) -> int:
+        return int(self._plan.read // self._limit) if self._limit else self._plan.loader.epoch
+
+    def __len__(self) -> int:
+        if not self._plan.per_epoch:
+            raise TypeError("a stream has no length")
+        return math.ceil(self._plan.per_epoch)
+
+    def __iter__(self) -> Iterator[Any]:
+        plan, fetcher = self._plan, self._loop._data_fetcher
+        if not plan.has_begun:
+            return
+        number = self.number
+        for batch in plan.endless():
+            if is_last := self.number > number:
+                fetcher.length = fetcher.fetched + 1
+            yield batch
+            if is_last:
+                return
+
+
+def _limit_of(trainer: Any, plain: Any, per_epoch: float) -> int:
+    """Returns the batches to which the script cuts an epoch, or 0."""
+    given, whole = trainer.limit_train_batches, math.ceil(per_epoch)
+    limit = given if isinstance(given, int) else int(given * whole)
+    if limit == 0 or limit >= whole > 0:
+        return 0
+    if isinstance(plain.sampler, SequentialSampler) and trainer.max_epochs != 1:
+        raise _refusal("limit_train_batches over data that are not shuffled. Give the loader a Subset")
+    return limit
+
+
+def _refuse_unsupported(trainer: Any) -> None:
+    found = {
+        "reload_dataloaders_every_n_epochs": trainer.reload_dataloaders_every_n_epochs,
+        "overfit_batches": trainer.overfit_batches,
+        **{name: any(is_a(one, name) for one in trainer.callbacks) for name in _REFUSED_CALLBACKS},
+    }
+    if names := [name for name, used in found.items() if used]:
+        raise _refusal(f"{' and '.join(names)}. Leave that out")
+
+
+def _refusal(what: str) -> ValueError:
+    return ValueError(f"--trainer cannot divide among learners the training of a Lightning script with {what}")

@@ -1,0 +1,1 @@
+"""Joins a script's own loop over what accelerate has prepared."""

@@ -1,0 +1,88 @@
+"""Changes the classes of accelerate, so that a script joins when its training loop asks for the first batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from diloco.integrations._around import around_all
+from diloco.integrations._trainer import unwrapped
+from diloco.integrations._unchanged.imports import after_import
+from diloco.integrations._unchanged.loop.joined import JoinedLoop
+from diloco.integrations._unchanged.loop.source import FORM, Extent, training_loops
+from diloco.integrations._unchanged.script import Script
+from diloco.optimizer import DiLoCoOptimizer
+
+
+class _Prepared(NamedTuple):
+    accelerator: Any
+    plain: Any
+    loader: Any
+
+
+class LoopHooks:
+    def __init__(self, script: Script) -> None:
+        self._script = script
+        self._prepared: list[_Prepared] = []
+        self._loop: JoinedLoop | None = None
+        self._joined: object = None  # the loop's statement and its plain loader
+        after_import("accelerate.accelerator", self._change_accelerator)
+        after_import("accelerate.data_loader", self._change_loaders)
+
+    def close(self) -> None:
+        """Finishes a loop that the script has left before its end."""
+        if self._loop:
+            self._loop.close()
+
+    @property
+    def _is_joined_otherwise(self) -> bool:
+        return self._script.has_trained and self._loop is None
+
+    def _change_accelerator(self, module: Any) -> None:
+        around_all(module.Accelerator, "prepare_data_loader", self._prepare_loader)
+        around_all(module.Accelerator, "prepare_optimizer", self._prepare_optimizer)
+        around_all(module.Accelerator, "backward", self._backward)
+
+    def _change_loaders(self, module: Any) -> None:
+        for kind in (module.DataLoaderShard, module.DataLoaderDispatcher):
+            around_all(kind, "__iter__", self._iterate)
+
+    def _prepare_loader(
+        self, prepare: Callable[..., Any], accelerator: Any, /, data_loader: Any, *more: Any, **named: Any
+    ) -> Any:
+        loader = prepare(accelerator, data_loader, *more, **named)
+        if not self._is_joined_otherwise:
+            self._prepared.append(_Prepared(accelerator, data_loader, loader))
+        return loader
+
+    def _prepare_optimizer(self, prepare: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        optimizer = prepare(*arguments, **options)
+        if isinstance(unwrapped(optimizer), DiLoCoOptimizer) and not self._script.has_trained:
+            self._script.begin_training("training loop", joins=False)
+        return optimizer
+
+    def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        found = [one for one in self._prepared if one.loader is loader]
+        found += [one for one in self._prepared if one.loader.dataset is loader.dataset]  # skip_first_batches()
+        if self._is_joined_otherwise or not found or not (loops := training_loops()):
+            yield from iterate(loader)
+            return
+        accelerator, plain, _ = found[0]
+        if self._loop is None or self._joined != (loops[0].node, plain) or not self._loop.has_epochs_left:
+            self._script.begin_training("training loop over one loader")
+            self._loop = JoinedLoop(
+                self._script, accelerator, plain, Extent(loops, accelerator.gradient_accumulation_steps)
+            )
+            self._joined = loops[0].node, plain
+        yield from self._loop.epoch(loader)
+
+    def _backward(self, backward: Callable[..., None], accelerator: Any, /, loss: Any, **options: Any) -> None:
+        if self._loop:
+            self._loop.backward(lambda: backward(accelerator, loss, **options), loss)
+        elif self._script.has_trained or not accelerator._optimizers:
+            backward(accelerator, loss, **options)
+        else:
+            raise ValueError(
+                f"--trainer expected the backward pass in a loop of the form {FORM}, or in a function that this "
+                "calls, and a loader from accelerate's prepare(). It cannot divide another loop among learners"
+            )

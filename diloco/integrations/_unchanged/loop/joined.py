@@ -1,0 +1,167 @@
+"""A script's own loop as a learner."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+from torch import nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from diloco._learner.parts.loss import is_loss
+from diloco._learner.recovery.save import Copies
+from diloco._model.nested_optimizers import tensors_of
+from diloco.integrations._around import around
+from diloco.integrations._evaluation import on_global_weights
+from diloco.integrations._finish import finish
+from diloco.integrations._tokens import tokens_or_samples
+from diloco.integrations._trainer import wrap_in_place
+from diloco.integrations._unchanged.devices import ranks_of_learner
+from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
+from diloco.integrations._unchanged.loop.source import Extent
+from diloco.integrations._unchanged.plan import Plan, batches_of
+from diloco.integrations._unchanged.script import Script
+from diloco.learner import runtime_of
+from diloco.optimizer import DiLoCoOptimizer
+
+
+class JoinedLoop:
+    """Gives each of the script's epochs this learner's part of the run's. Between them it has the global weights.
+
+    An epoch of which the run has nothing left is idle. It has one batch, because scripts expect a loss, and no step.
+    """
+
+    def __init__(self, script: Script, accelerator: Any, plain: Any, extent: Extent) -> None:
+        _refuse_unsupported(accelerator)
+        self._script, self._accelerator, self._extent = script, accelerator, extent
+        self._epochs, self._between_epochs = list(extent.epochs), ExitStack()
+        self._is_idle, self._own = False, 0
+        batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
+        accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
+        steps = extent.batches / accumulated
+        self._plan = Plan(batches, steps, extent.epochs.stop, accumulated, tokens_or_samples(plain.batch_size))
+        schedulers = schedulers_of(prepared, accelerator._schedulers)
+        self._schedules = [Schedule(one, prepared) for one in schedulers]
+        self._engine = (
+            accelerator.deepspeed_engine_wrapped.engine if accelerator.distributed_type == "DEEPSPEED" else None
+        )
+        self._model = self._engine or _model_of(accelerator, prepared)
+        self._optimizer = self._join(prepared)
+        self._session = runtime_of(self._optimizer.learner).session
+        shared = {f"scheduler {at}": one for at, one in enumerate(schedulers) if isinstance(one, ReduceLROnPlateau)}
+        self._is_recovered = self._optimizer.recover(data=batches.loader, shared=shared).step > 0
+        self._plan.begin(self._optimizer)
+        # Idle epochs at the start would use up the patience of a script that stops early, so it gets them at the end.
+        self._skipped = max(0, batches.loader.epoch - extent.epochs.start) if extent.may_stop_early else 0
+        self._finish_if_done()
+
+    def _join(self, prepared: Any) -> DiLoCoOptimizer:
+        if self._engine:
+            from diloco.integrations import deepspeed
+
+            return deepspeed.join(self._engine)
+        optimizer = wrap_in_place(prepared, self._model, DiLoCoOptimizer)
+        runtime_of(optimizer.learner).copies = Copies.NONE  # load_state() comes before the learner, and needs none.
+        around(prepared, "step", self._step)
+        return optimizer
+
+    @property
+    def has_epochs_left(self) -> bool:
+        return bool(self._epochs)
+
+    def epoch(self, loader: Any) -> Iterator[Any]:
+        """Yields the batches of the script's next epoch, in place of accelerate's `loader`."""
+        from accelerate.utils import send_to_device
+
+        self._between_epochs.close()
+        number, plan = self._epochs.pop(0) + self._skipped, self._plan
+        until = number + 1 if self._epochs else math.inf  # A budget may outlast the script's epochs.
+        self._is_idle = self._session.closed or plan.loader.epoch >= until
+        for schedule in self._schedules:
+            schedule.before_epoch(self._skipped + self._extent.epochs.start)
+            schedule.is_idle = self._is_idle
+        device = getattr(loader, "device", self._accelerator.device)
+        loader.begin()
+        loader.remainder = -1  # No batch is padded, so gather_for_metrics() has nothing to drop.
+        for batch in [plan.any_batch()] if self._is_idle else plan.endless():
+            loader.end_of_dataloader = is_last = self._is_idle or plan.has_read_all
+            if not self._is_idle:
+                self._own += 1
+                self._optimizer.add_tokens(plan.tokens_of(batch))
+            yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
+            self._after_batch()
+            if is_last or self._session.closed or plan.loader.epoch >= until:
+                break
+        loader.end()
+        self._finish_if_done()
+        self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
+
+    def backward(self, backward: Callable[[], None], loss: Any) -> None:
+        """Makes the backward pass, in which DeepSpeed also steps."""
+        if not (self._is_idle and self._engine):
+            backward()
+        if not (self._is_idle or self._session.closed) and is_loss(loss):
+            self._optimizer.report_loss(loss.detach())
+        if self._engine and not self._is_idle:
+            self._after_step()
+
+    def close(self) -> None:
+        self._between_epochs.close()
+        if not self._session.closed:
+            self._plan.end(early=True, waits=False)
+            finish(self._optimizer, self._model, None)
+
+    def _step(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        if not self._is_idle:
+            self._between_epochs.close()  # A script may step on the rest of its gradients after an epoch.
+            step(*arguments, **options)
+            self._after_step()
+        elif scaler := self._accelerator.scaler:  # It forgets that it has unscaled the gradients.
+            scaler.update(scaler.get_scale())
+
+    def _after_step(self) -> None:
+        if self._accelerator.sync_gradients:
+            self._plan.after_step()
+            self._finish_if_done()
+
+    def _after_batch(self) -> None:
+        plan = self._plan
+        if self._is_idle:
+            self._model.zero_grad()
+        for schedule in self._schedules:
+            schedule.after_batch(self._own, plan.step * plan.accumulated, is_recovered=self._is_recovered)
+
+    def _finish_if_done(self) -> None:
+        if self._plan.is_done and not self._session.closed:
+            self._plan.end(early=False, waits=self._script.is_first)
+            finish(self._optimizer, self._model, None)
+            self._is_idle = True
+            self._script.end_training(self._session.ranks)
+
+
+def _model_of(accelerator: Any, optimizer: Any) -> nn.Module:
+    """Returns the prepared model that the optimizer trains, or a list of them."""
+    trained = set(tensors_of(optimizer))
+    models = [one for one in accelerator._models if not trained.isdisjoint(one.parameters())]
+    if not models:
+        raise ValueError("--trainer expected the script to give its model to accelerate's prepare(), and it has not")
+    return models[0] if len(models) == 1 else nn.ModuleList(models)
+
+
+def _refuse_unsupported(accelerator: Any) -> None:
+    parallel, count = accelerator.parallelism_config, len(accelerator._optimizers)
+    if accelerator.num_processes != ranks_of_learner():
+        what = "ranks that each train alone. Without GPUs, set ACCELERATE_USE_CPU=true"
+    elif count != 1:
+        what = f"{count} prepared optimizers. Give all parameters to one, and that to prepare()"
+    elif accelerator.split_batches and accelerator.num_processes > 1:
+        what = "split_batches. Give the batch size of one device"
+    elif accelerator.distributed_type == "FSDP" and not accelerator.is_fsdp2:
+        what = "FSDP1. Use FSDP2 or DDP"
+    elif parallel and parallel.non_data_parallel_size > 1:
+        what = "tensor, context or sequence parallelism. Use FSDP2, ZeRO or DDP"
+    else:
+        return
+    raise ValueError(f"--trainer cannot join a loop with {what}")

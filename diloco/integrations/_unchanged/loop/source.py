@@ -1,0 +1,193 @@
+"""Reads from a script's source how long its loop trains.
+
+accelerate is told neither the epochs nor the steps. Yet the learners must divide them, and must have merged their work
+before the script goes on to save its model. Nothing is rewritten, and a loop of an unknown form is refused.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import math
+import re
+import textwrap
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from types import FrameType
+from typing import Any, NamedTuple
+
+FORM = "`for batch in loader`, alone or inside `for epoch in range(...)`"
+_LIMIT = "a limit such as `if steps >= max_steps: break`"
+_PLUMBING = ("diloco", "accelerate", "tqdm", "rich")
+_WRAPPERS = ("enumerate", "tqdm", "track")
+_SETS_RATE = re.compile(r"(for (\w+) in .*param_groups:[\s\S]*\b\2|\S*param_groups\[\w+\])\['lr'\] \*?= ")
+_PURE = ("len", "int", "min", "max", "ceil", "range", "get")
+
+
+class Statement(NamedTuple):
+    """A loop that is running in a frame."""
+
+    node: ast.For | ast.While
+    frame: FrameType
+
+    def value(self, expression: ast.expr) -> Any:
+        """Evaluates an expression without side effects, or raises ValueError."""
+        with suppress(Exception):  # of the script's own objects
+            if all(_called(one) in _PURE for one in ast.walk(expression) if isinstance(one, ast.Call)):
+                return eval(ast.unparse(expression), self.frame.f_globals, self.frame.f_locals)
+        raise self.refusal(f"it cannot tell the value of `{ast.unparse(expression)}` before the loop")
+
+    def nodes(self) -> Iterator[ast.AST]:
+        """Yields the loop's code, and that of the functions which it calls directly."""
+        for node in ast.walk(self.node):
+            yield node
+            if isinstance(node, ast.Call):
+                with suppress(ValueError, TypeError, OSError, SyntaxError):
+                    if inspect.isroutine(function := self.value(node.func)):
+                        yield from ast.walk(_parsed(textwrap.dedent(inspect.getsource(function))))
+
+    def refusal(self, why: str) -> ValueError:
+        where = f"line {self.node.lineno} of {self.frame.f_code.co_filename}"
+        return ValueError(f"--trainer cannot divide the loop in {where} among learners: {why}")
+
+
+def training_loops() -> list[Statement]:
+    """Returns the loops around the caller from the innermost on, if that one makes backward passes."""
+    frame, loops = inspect.currentframe(), []
+    while frame := frame and frame.f_back:
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in _PLUMBING:
+            found = _loops_at("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
+            if not (found or loops):  # It takes a batch outside any loop.
+                return []
+            loops += [Statement(node, frame) for node in found]
+    is_its_header = bool(loops) and loops[0].frame.f_lineno < loops[0].node.body[0].lineno
+    return loops if is_its_header and any(_called(node) == "backward" for node in loops[0].nodes()) else []
+
+
+class Extent:
+    """Describes how long a loop trains.
+
+    Attributes:
+        epochs: The numbers of its passes over the loader. Those of a script that has resumed do not begin at 0.
+        batches: After how many it leaves, as by `if done >= max_steps: break`.
+        may_stop_early: Whether it may also leave for another reason.
+    """
+
+    def __init__(self, loops: list[Statement], accumulated: int) -> None:
+        inner = loops[0]
+        if len(loops) > 2 or not isinstance(inner.node, ast.For) or isinstance(_bare(inner.node.iter), ast.Call):
+            raise loops[-1].refusal(f"expected {FORM}")
+        if any(_sets_rate(node) for node in inner.nodes()):
+            raise inner.refusal("it sets the learning rate from one learner's steps. Use a scheduler such as LambdaLR")
+        self.epochs = _epochs_of(loops[1]) if loops[1:] else range(1)
+        counters = dict(_counters(inner.node, []))
+        for node in ast.walk(inner.node):
+            if isinstance(node, ast.Assign):  # One that is set back counts something else, such as patience.
+                counters.pop(ast.unparse(node.targets[0]), None)
+        index = _index_of(inner.node)
+        limits = [test for test in _exits(inner.node) if _mentions(test, {*counters, index})]
+        counters |= {index: []} if len(self.epochs) == 1 else {}
+        self.batches = min((_limit_of(inner, test, counters, accumulated) for test in limits), default=math.inf)
+        steps = {name for name, conditions in counters.items() if all(map(_is_a_period, conditions))}
+        if not limits and any(_mentions(test, steps) for test in _exits(loops[-1].node)):
+            raise loops[-1].refusal(f"expected {_LIMIT} in the loop over the batches too")
+        self.may_stop_early = any(not _mentions(test, steps) for test in _exits(loops[-1].node))
+
+
+def _limit_of(loop: Statement, test: ast.expr, counters: dict[str, list[ast.expr]], accumulated: int) -> float:
+    """Returns after how many batches a condition holds."""
+    *guards, last = test.values if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And) else [test]
+    if not all(loop.value(guard) for guard in guards):
+        return math.inf
+    match last:
+        case ast.Compare(left, [ast.GtE() | ast.Gt() | ast.Eq() as sign], [right]) if ast.unparse(left) in counters:
+            if (limit := loop.value(right)) is None or limit < 0:
+                return math.inf
+            periods = (_period_of(loop, condition, accumulated) for condition in counters[ast.unparse(left)])
+            return float(limit + isinstance(sign, ast.Gt)) * math.prod(periods)
+    raise loop.refusal(f"expected {_LIMIT}, got `{ast.unparse(test)}`")
+
+
+def _period_of(loop: Statement, condition: ast.expr, accumulated: int) -> int:
+    """Returns in every how many batches a script's condition for a step holds."""
+    for node in ast.walk(condition):
+        match node:
+            case ast.Attribute(attr="sync_gradients"):
+                return accumulated
+            case ast.BinOp(op=ast.Mod(), right=period):
+                return int(loop.value(period))
+    raise loop.refusal(f"it cannot tell when it reaches its limit, which depends on `{ast.unparse(condition)}`")
+
+
+def _counters(node: ast.AST, conditions: list[ast.expr]) -> Iterator[tuple[str, list[ast.expr]]]:
+    """Yields the variables that a loop counts up, each with the conditions under which it does."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.AugAssign) and isinstance(child.op, ast.Add):
+            is_one = ast.unparse(child.value) == "1"
+            yield ast.unparse(child.target), conditions if is_one else [child.value]  # That has no period.
+        yield from _counters(child, [*conditions, child.test] if isinstance(child, ast.If) else conditions)
+
+
+def _epochs_of(loop: Statement) -> range:
+    over = _bare(loop.node.iter) if isinstance(loop.node, ast.For) else None
+    if isinstance(over, ast.Call) and _called(over) in ("range", "trange"):
+        epochs = range(*map(loop.value, over.args))
+        if len(over.args) != 2 or isinstance(over.args[0], ast.Constant):
+            return range(len(epochs))
+        first = max(0, epochs.start - ast.unparse(over.args[1]).endswith("+ 1"))
+        return range(first, first + len(epochs))
+    if over and isinstance(epochs := getattr(value := loop.value(over), "iterable", value), range):  # as of tqdm
+        return range(len(epochs))
+    raise loop.refusal(f"expected {FORM}")
+
+
+@cache
+def _parsed(source: str) -> ast.Module:
+    return ast.parse(source)
+
+
+@cache
+def _loops_at(source: str, line: int) -> list[ast.For | ast.While]:
+    loops = (node for node in ast.walk(_parsed(source)) if isinstance(node, ast.For | ast.While))
+    return [node for node in loops if node.lineno <= line <= (node.end_lineno or 0)][::-1]
+
+
+def _exits(node: ast.AST) -> Iterator[ast.expr]:
+    """Yields the conditions under which a loop is left. Loops inside it have their own."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.If) and any(
+            isinstance(one, ast.Break | ast.Return) for one in child.body + child.orelse
+        ):
+            yield child.test
+        if not isinstance(child, ast.For | ast.While | ast.FunctionDef):
+            yield from _exits(child)
+
+
+def _called(node: ast.AST) -> str:
+    return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
+
+
+def _bare(over: ast.expr) -> ast.expr:
+    """Returns what a loop goes over, without numbering and progress bars."""
+    if isinstance(over, ast.NamedExpr):
+        return _bare(over.value)
+    return _bare(over.args[0]) if isinstance(over, ast.Call) and _called(over) in _WRAPPERS and over.args else over
+
+
+def _index_of(loop: ast.For) -> str:
+    is_enumerated = any(_called(one) == "enumerate" for one in ast.walk(loop.iter))
+    return ast.unparse(loop.target.elts[0]) if is_enumerated and isinstance(loop.target, ast.Tuple) else ""
+
+
+def _is_a_period(condition: ast.expr) -> bool:
+    return bool(re.search("sync_gradients| % ", ast.unparse(condition)))
+
+
+def _mentions(test: ast.expr, names: set[str]) -> bool:
+    return any(isinstance(one, ast.expr) and ast.unparse(one) in names for one in ast.walk(test))
+
+
+def _sets_rate(node: ast.AST) -> bool:
+    return isinstance(node, ast.For | ast.Assign) and bool(_SETS_RATE.match(ast.unparse(node)))

@@ -1,0 +1,73 @@
+"""How the learners of an unchanged script end together."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+
+from diloco._base.display.waiting import WaitLine
+from diloco._base.patience import PAUSE_S, Patience
+from diloco._base.rank_reports import report
+from diloco._base.shard_status import EARLY_STOP, has_stopped_early
+from diloco._learner.parts.session import Session
+from diloco.learner import runtime_of
+from diloco.optimizer import DiLoCoOptimizer
+
+_ASK_EVERY_S, _LOOK_EVERY_S = 0.2, 2.0
+
+
+class EarlyStop:
+    """Passes one script's decision to stop on to all learners. It travels as a metric, which any site may report."""
+
+    def __init__(self, optimizer: DiLoCoOptimizer) -> None:
+        self._optimizer, self._session = optimizer, runtime_of(optimizer.learner).session
+        self._is_heard = self.is_due = False
+        if self._session.ranks.rank == 0:
+            self._ask()
+        self.look()
+
+    def announce(self) -> None:
+        self.is_due = True
+        self._optimizer.report(EARLY_STOP, 1.0)
+
+    def look(self) -> None:
+        """Updates `is_due` without waiting for the syncer. All ranks call it together."""
+        self.is_due = self.is_due or self._session.ranks.of_leader(self._latest)
+
+    def _latest(self) -> bool:
+        if time.monotonic() > self._ask_at:
+            self._ask_at = float("inf")
+            threading.Thread(target=self._ask, name="diloco-early-stop").start()
+        return self._is_heard
+
+    def _ask(self) -> None:
+        with suppress(OSError, ValueError):
+            self._is_heard = has_stopped_early(self._session.status())
+        self._ask_at: float = time.monotonic() + _LOOK_EVERY_S
+
+
+def wait_for_the_others(session: Session) -> None:
+    """Waits until the other learners have finished.
+
+    Without a budget the syncer does not hold a learner back, and the model that it pushes would lack their work.
+    """
+    patience = Patience(PAUSE_S)
+    line = WaitLine("the other learners to finish", lambda text: session.warn("long-wait", text))
+
+    def they_train() -> bool:
+        try:
+            status = session.status()
+        except ConnectionError:
+            return False
+        others = [row for row in status["learners"] if row["id"] != session.learner_id and row["state"] != "gone"]
+        late = [row["id"] for row in others if row["step"] and not row["finished"]]
+        line.show()
+        if late and not patience.lasts(time.monotonic(), late, max(row["step_s"] for row in others)):
+            session.warn("finished-late", f"'{late[0]}' still trains, so what this script saves lacks its last steps")
+            return False
+        report("waits")
+        return bool(late) and status["mode"] != "lockstep"  # where they would wait for this one
+
+    while session.ranks.of_leader(they_train):
+        time.sleep(_ASK_EVERY_S)

@@ -1,0 +1,140 @@
+"""The life of an unchanged script in one rank: before its training, during it, and afterwards."""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from diloco._base.config import variable
+from diloco._base.errors import log_warning
+from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.run_directory import RunDirectory
+from diloco._learner.data.identity import seed_generators
+from diloco._learner.parts.ranks import Ranks
+from diloco.integrations._around import around_all
+from diloco.integrations._unchanged.imports import after_import
+from diloco.integrations._unchanged.outputs import Outputs
+from diloco.integrations._unchanged.turns import Turns
+
+_SEED = 42  # A stored run's data depend on it, so it must stay the same in every release.
+_SAVERS = {
+    "torch": ["save"],
+    "safetensors.torch": ["save_file"],
+    "accelerate.accelerator": ["Accelerator.save_state", "Accelerator.save_model"],
+    "peft.peft_model": ["PeftModel.save_pretrained"],
+    "transformers.modeling_utils": ["PreTrainedModel.save_pretrained"],
+    "transformers.processing_utils": ["ProcessorMixin.save_pretrained"],
+    "transformers.tokenization_utils_base": ["PreTrainedTokenizerBase.save_pretrained"],
+    "transformers.trainer": ["Trainer.save_model", "Trainer.save_state", "Trainer.save_metrics"],
+}
+
+
+class Script:
+    """Makes the learners of a site look like one run of their script.
+
+    Before training they draw the same random numbers. While they train, only one at a time saves to a common path.
+    Afterwards they run the rest of the script one after another, and the site's first learner is the last.
+
+    Attributes:
+        is_first: Whether this is the first learner of the whole run, which finishes last and pushes to a hub.
+        leads_site: Whether this is the first learner of its site.
+    """
+
+    def __init__(self, *, is_first: bool) -> None:
+        self.is_first, self.leads_site = is_first, variable("DILOCO_SHARE").startswith("0/")
+        self.folder = Path(variable("DILOCO_LEARNER_DIR"))
+        self.has_trained = self._has_joined = self._has_warned = self._is_over = self._saves = False
+        self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
+        records = RunDirectory(self.folder.parents[1]).script_results
+        self.outputs = Outputs(self.folder, records / "copies")
+        self._turns = Turns(records, self.folder.name, is_leader=self._is_leader, goes_last=self.leads_site)
+        self._result_file = records / f"{self.folder.name}.json"
+        self._result: dict[str, Any] = {}
+        self._watch = register_optimizer_step_pre_hook(self._warn_of_another_loop)
+        for module, names in _SAVERS.items():
+            after_import(module, partial(self._watch_savers, names))
+        seed_generators(_SEED)
+        self._seeds = np.random.SeedSequence(_SEED)
+        around_all(np.random, "default_rng", self._make_generator)
+
+    def begin_training(self, what: str, *, joins: bool = True) -> None:
+        """Notes that training begins. A script that makes its own learner may train as often as it likes."""
+        if self._has_joined:
+            raise RuntimeError(
+                f"--trainer expected one {what}, whose schedule it stretches over the run, and got a second. "
+                "Launch each stage as a script of its own"
+            )
+        self.has_trained, self._has_joined = True, joins
+        self._watch.remove()
+
+    def note_best(self, checkpoint: str, metric: str, value: float, *, greater_is_better: bool) -> None:
+        """Tells the launcher which checkpoint the script has chosen."""
+        cost = -value if greater_is_better else value
+        self._result["best"] = {"path": checkpoint, "metric": metric, "value": value, "cost": cost}
+
+    def end_training(self, ranks: Ranks) -> None:
+        """Waits until this learner may run the rest of the script. All of `ranks` call it together."""
+        self._turns.take(ranks)
+        self._is_over = True
+        self.publish()
+
+    def close(self) -> None:
+        """Publishes the last files of a script that has ended, and lets the next learner go on."""
+        self.end_training(Ranks())
+        self._is_over = False
+        self._turns.close()
+
+    def publish(self) -> None:
+        """Brings the script's folders up to date, once it has trained."""
+        if not (self._is_over and self._is_leader):
+            return
+        try:
+            self._result["folders"] = [str(folder) for folder in self.outputs.publish()]
+        except OSError as error:
+            raise OSError(
+                f"the script's files are in {self.folder}, and cannot be copied from there: {error}"
+            ) from None
+        with suppress(OSError):
+            replace_text(self._result_file, json.dumps(self._result))
+
+    def _make_generator(self, make: Callable[..., Any], /, seed: Any = None) -> Any:
+        is_common = seed is None and not self.has_trained and os.getpid() == self._pid
+        return make(self._seeds.spawn(1)[0] if is_common else seed)
+
+    def _watch_savers(self, names: list[str], module: Any) -> None:
+        for name in names:
+            kind, _, function = name.rpartition(".")
+            around_all(getattr(module, kind) if kind else module, function, self._save)
+
+    def _save(self, save: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        if self._saves or os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
+            return save(*arguments, **options)
+        paths = [one for one in (*arguments[1:], *options.values()) if isinstance(one, str | os.PathLike)]
+        is_common = bool(paths) and not self.outputs.is_own(paths[0])
+        self._saves = True
+        try:
+            with self._turns.briefly() if is_common else nullcontext():
+                result = save(*arguments, **options)
+        finally:
+            self._saves = False
+        self.publish()
+        return result
+
+    def _warn_of_another_loop(self, *_: Any) -> None:
+        """Warns once of a step that is not joined. The error comes at the script's end, since a Trainer may follow."""
+        if not self._has_warned:
+            self._has_warned = True
+            log_warning(
+                "never-joined",
+                "the script steps an optimizer that neither a Trainer nor accelerate has prepared, so --trainer does "
+                "not join that training to the run",
+            )

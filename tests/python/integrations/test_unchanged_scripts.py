@@ -1,0 +1,168 @@
+"""Each kind of script runs alone and under `diloco launch --trainer`, and must leave the same results."""
+
+import csv
+import json
+import re
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+import torch
+from launch import SUPPORT, run_diloco
+from launched import logs, until
+from transformers import LlamaForCausalLM
+from unchanged.counting_task import EPOCHS, SAMPLES, held_out_loss, make_model
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.frameworks]
+
+
+class Place:
+    """A working directory. The run and the notes of the batches lie beside it."""
+
+    def __init__(self, root, name, program):
+        self.folder, self.out, self.program = root / name, root / f"{name}-run", program
+        self.notes = root / ("notes-alone" if name == "alone" else "notes")
+        self.folder.mkdir(), self.notes.mkdir(exist_ok=True)
+
+    def alone(self, kind, options):
+        command = ["env", f"NOTES={self.notes}", sys.executable, *script(kind, options)]
+        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True)
+        assert (self.folder / "result").exists(), done.stderr
+        return done.returncode
+
+    def launch(self, kind, options, words, **variables):
+        env = {name: str(value) for name, value in (variables | {"NOTES": self.notes}).items()}
+        words = ["--trainer", "--out", self.out, *words.split(), *script(kind, options)]
+        self.launcher = self.program("launch", *words, module="diloco", cwd=self.folder, env=env)
+
+    def end(self, status=0):
+        assert self.launcher.wait(200) == status, self.launcher.tail() + logs(self.out)
+        return "\n".join(self.launcher.stdout_lines + self.launcher.stderr_lines)
+
+    def files(self):
+        """Without the steps in their names, which are one learner's, and without what each rank saves."""
+        names = [str(one.relative_to(self.folder)) for one in self.folder.rglob("*") if one.is_file()]
+        return sorted(
+            re.sub(r"(checkpoint-|step=)\d+", "N", name) for name in names if not re.search("rng_|random_", name)
+        )
+
+    def losses(self):
+        return {name: float(loss) for name, loss in map(str.split, (self.folder / "result").read_text().splitlines())}
+
+    def batches(self):
+        return [json.loads(line) for file in self.notes.glob("batches-*") for line in file.read_text().splitlines()]
+
+    def seen(self):
+        return Counter(sample for row in self.batches() for sample in row["samples"])
+
+    def exported(self):
+        if not (file := self.out / "model/model.ckpt").exists():
+            return LlamaForCausalLM.from_pretrained(self.out / "model")
+        (module := torch.nn.ModuleDict({"model": make_model()})).load_state_dict(torch.load(file)["state_dict"])
+        return module.model
+
+
+def script(kind, options):
+    return [str(SUPPORT / f"unchanged/with_{kind}.py"), json.dumps(options)]
+
+
+@pytest.fixture
+def place(program, warm_starts, tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hub"))
+    return lambda name: Place(tmp_path, name, program)
+
+
+TABLE = {
+    "trainer": ("trainer", {}, ""),
+    "lightning": ("lightning", {}, ""),
+    "accelerate": ("accelerate", {}, ""),
+    "own-sampler": ("trainer", {"sampler": True}, "--ranks 2"),
+    "by-length": ("trainer", {"arguments": {"train_sampling_strategy": "group_by_length"}}, ""),
+    "rebalanced": ("trainer", {"arguments": {"train_sampling_strategy": "batch_rebalance"}}, "--ranks 2"),
+    "failing": ("trainer", {"status": 1}, ""),
+    "lightning-ddp": ("lightning", {}, "--ranks 2"),
+    "old-package": ("lightning", {"package": "pytorch_lightning", "by_epoch": True}, ""),
+    "accelerate-ddp": ("accelerate", {}, "--ranks 2"),
+}
+
+
+@pytest.mark.parametrize(("kind", "options", "words"), TABLE.values(), ids=TABLE)
+def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, words, record_property):
+    alone, launched = place("alone"), place("launched")
+    if kind == "trainer":  # an earlier try
+        make_model().save_pretrained(launched.folder / "tuned")
+    status = alone.alone(kind, options)
+    launched.launch(kind, options, words, MEET=2)
+    launched.end(status)
+    losses, expected = launched.losses(), alone.losses()["alone"]
+    record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
+    assert launched.files() == alone.files()
+    assert list(losses) == ["learner-1", "learner-0"] and max(losses.values()) < 1.05 * expected < 0.8
+    assert held_out_loss(launched.exported()) == pytest.approx(losses["learner-0"], abs=1e-6)
+    assert launched.seen() == alone.seen() == dict.fromkeys(range(SAMPLES), EPOCHS)
+    if "sampler" in options:
+        assert sorted(row["samples"] for row in launched.batches()) == sorted(row["samples"] for row in alone.batches())
+
+
+SCHEDULES = {
+    "lightning-steps": ("lightning", {"arguments": {"max_steps": 40, "accumulate_grad_batches": 2}}),
+    "lightning-limit": (
+        "lightning",
+        {"by_epoch": True, "arguments": {"limit_train_batches": 10, "val_check_interval": 0.5}},
+    ),
+    "lightning-stream": ("lightning", {"stream": True, "arguments": {"max_steps": 70}}),
+    "accelerate-steps": ("accelerate", {"max_steps": 40, "accumulated": 2}),
+    "accelerate-epochs": ("accelerate", {"by_epoch": True}),
+    "accelerate-stream": ("accelerate", {"stream": True, "max_steps": 70}),
+}
+
+
+@pytest.mark.parametrize(("kind", "options"), SCHEDULES.values(), ids=SCHEDULES)
+def test_one_learner_has_the_rates_of_the_script(place, kind, options):
+    alone, launched = place("alone"), place("launched")
+    launched.launch(kind, options, "--learners 1")
+    launched.end(alone.alone(kind, options))
+    assert [row["lr"] for row in launched.batches()] == pytest.approx([row["lr"] for row in alone.batches()])
+    if kind == "lightning":
+        ours, theirs = (next(one.folder.rglob("metrics.csv")).read_text().splitlines() for one in (launched, alone))
+        validated = [[row["step"] for row in csv.DictReader(one) if row["val_loss"]] for one in (ours, theirs)]
+        assert validated[0][: len(validated[1])] == validated[1]
+
+
+@pytest.mark.parametrize("kind", ["lightning", "accelerate"])
+def test_a_killed_learner_continues_its_epoch_schedule_and_optimizer(place, kind):
+    (launched := place("launched")).launch(
+        kind, {}, "--learners 1 --preset finetune --setting sync_every=8", KILL_AT=150
+    )
+    assert "with 1 learner restart" in launched.end()
+    rows = launched.batches()
+    assert rows[149]["pid"] != rows[150]["pid"] and rows[150]["adam_step"] > 100
+    assert rows[149]["lr"] * 0.9 < rows[153]["lr"] < rows[125]["lr"] and 240 <= len(rows) <= 240 + 3 * 8
+    assert min(launched.seen().values()) == EPOCHS and launched.losses()["learner-0"] < 0.75
+
+
+@pytest.mark.parametrize("kind", ["lightning", "accelerate"])
+def test_a_budget_outlasts_the_scripts_epochs_and_stretches_its_schedule(place, kind):
+    options = {"epochs": 1, "arguments": {"max_epochs": 1}}
+    (launched := place("launched")).launch(kind, options, f"--learners 1 --max-tokens {150 * 64}")
+    launched.end()
+    rates = [row["lr"] for row in launched.batches()]
+    assert len(rates) == 150 and rates[70] > 0.005 and rates[-1] < 0.0005
+
+
+@pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])
+def test_early_stopping_at_a_joined_site_ends_the_run(place, kind):
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch"} if kind == "trainer" else {}
+    options, first, lyon = {"stops": "lyon.learner-0", "arguments": best}, place("first"), place("lyon")
+    first.launch(kind, options, "--learners 1 --listen 127.0.0.1:0 --max-tokens 1e9", MEET=2)
+    until(lambda: "lets another site join" in first.launcher.tail())
+    assert run_diloco("invite", first.out, "lyon", cwd=lyon.folder).returncode == 0
+    lyon.launch(kind, options, "--learners 1 --join lyon.invite", MEET=2)
+    assert "The final weights are" in lyon.end()
+    said = first.end()
+    assert held_out_loss(first.exported()) == held_out_loss(lyon.exported())
+    opening = re.search(r'<section id="ending">(.*?)</section>', (first.out / "report.html").read_text(), re.S)[1]
+    assert re.search(r"stopped the run early.*took.*lyon \d+%.*Load the model with", opening, re.S)
+    if kind != "accelerate":
+        assert re.search(r"The best model is in \S+, with e?val_loss.*The run has trained", said, re.S)

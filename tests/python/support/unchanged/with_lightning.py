@@ -1,0 +1,45 @@
+"""Trains with Lightning, and tests its last checkpoint."""
+
+import importlib
+
+import counting_task as task
+import datasets
+import torch
+from torch.optim.lr_scheduler import OneCycleLR, StepLR
+from torch.utils.data import DataLoader
+
+options = task.options()
+pl = importlib.import_module(options.get("package", "lightning.pytorch"))
+
+
+class Module(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.model = task.make_model()
+
+    def training_step(self, batch):
+        task.note(batch, self.trainer.optimizers[0])
+        return self.model(**batch).loss
+
+    def validation_step(self, batch):
+        self.log("val_loss", self.model(**batch).loss, sync_dist=True)
+
+    def configure_optimizers(self):
+        adamw = torch.optim.AdamW(self.parameters(), task.RATE)
+        if options.get("by_epoch"):
+            return [adamw], [StepLR(adamw, 1, 0.5)]
+        scheduler = OneCycleLR(adamw, task.RATE, self.trainer.estimated_stepping_batches)
+        return [adamw], [{"scheduler": scheduler, "interval": "step"}]
+
+
+callbacks = [pl.callbacks.ModelCheckpoint("tuned", "best", monitor="val_loss"), pl.callbacks.ModelCheckpoint()]
+if options.get("stops") == task.NAME:
+    callbacks.append(pl.callbacks.EarlyStopping("val_loss", 100, 1))
+usual = {"max_epochs": task.EPOCHS, "accelerator": "cpu", "devices": 1, "enable_progress_bar": False}
+trainer = pl.Trainer(callbacks=callbacks, logger=pl.loggers.CSVLogger("."), **usual | options.get("arguments", {}))
+rows, streams = task.make_rows(), options.get("stream", False)
+rows = datasets.Dataset.from_list(rows).to_iterable_dataset().with_format("torch") if streams else rows
+trainer.fit(Module(), DataLoader(rows, task.BATCH, shuffle=not streams), DataLoader(task.HELD_OUT, 128))
+trainer.save_checkpoint("final.ckpt")
+Module.load_from_checkpoint("tuned/best.ckpt")
+task.write_result(Module.load_from_checkpoint("final.ckpt").model)

@@ -1,0 +1,38 @@
+"""Trains with Hugging Face's Trainer, and tests the model that it finds under the name of its output_dir."""
+
+import counting_task as task
+import datasets
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler
+from transformers import EarlyStoppingCallback, LlamaForCausalLM, Trainer, TrainingArguments
+
+options = task.options()
+
+
+class Neighbours(BatchSampler):
+    def __iter__(self):
+        return ([*range(first, first + task.BATCH)] for first in self.sampler if first % task.BATCH == 0)
+
+
+class Noting(Trainer):
+    def training_step(self, model, inputs, *more):
+        task.note(inputs, self.optimizer)
+        return super().training_step(model, inputs, *more)
+
+    def get_train_dataloader(self):
+        if not options.get("sampler"):
+            return super().get_train_dataloader()
+        return self.accelerator.prepare(DataLoader(rows, batch_sampler=Neighbours(RandomSampler(rows), 4, False)))
+
+
+usual = {"num_train_epochs": task.EPOCHS, "per_device_train_batch_size": task.BATCH, "learning_rate": task.RATE}
+usual |= {"use_cpu": True, "disable_tqdm": True, "per_device_eval_batch_size": 128, "eval_strategy": "epoch"}
+arguments, rows = TrainingArguments("tuned", **usual | options.get("arguments", {})), task.make_rows()
+data = datasets.Dataset.from_list(rows).shuffle()
+trainer = Noting(task.make_model(), arguments, train_dataset=data, eval_dataset=task.HELD_OUT)
+if options.get("stops") == task.NAME:
+    trainer.add_callback(EarlyStoppingCallback(1, 100))
+trainer.train()
+trainer.save_model()
+trainer.save_model("final")
+trainer.accelerator.wait_for_everyone()
+task.write_result(LlamaForCausalLM.from_pretrained("tuned"))
