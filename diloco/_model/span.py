@@ -59,3 +59,9 @@ class Span(Tensor):
         full[self.start : self.start + values.numel()] = values.reshape(-1)
         dist.all_reduce(full)
         return full.view(self.shape)
+
+
+def device_of_collectives(tensor: Tensor) -> torch.device:
+    """Returns where the default process group can move a tensor. NCCL cannot move one that ZeRO has offloaded."""
+    kinds = [device.type for device in dist.distributed_c10d._get_default_group()._device_types]
+    return tensor.device if tensor.device.type in kinds else torch.device(kinds[0])

@@ -36,7 +36,7 @@ def join(
         **options: The keyword arguments of `Learner`, except `island` and `masters`.
 
     Raises:
-        ValueError: The engine uses offloading or another feature that docs/reference/stacks.md lists as refused.
+        ValueError: The engine uses NVMe or another feature that docs/reference/stacks.md lists as refused.
     """
     if not hasattr(engine, "zero_optimization_stage"):
         raise TypeError(f"expected the engine that deepspeed.initialize() returns first, got {type(engine).__name__}")

@@ -28,7 +28,8 @@ def refuse_unsupported(engine: Any) -> None:
     found = {
         "ZeRO stage 0": zero.stage == 0,
         **{f"{name} to NVMe": one and one.device == "nvme" for name, one in offloads.items()},
-        **{f"{name} to the CPU": one and one.device == "cpu" for name, one in offloads.items()},
+        "an optimizer that is only partly offloaded": getattr(zero.offload_optimizer, "ratio", 1) < 1,
+        "super_offload": getattr(zero.offload_optimizer, "super_offload", False),
         **{name: getattr(zero, name) for name in _UNTESTED},
         "zero_hpz_partition_size": zero.zero_hpz_partition_size > 1,
         "fp16": engine.fp16_enabled() or getattr(engine.optimizer, "torch_autocast_gradscaler", None),

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from diloco._model.span import Span
+from diloco._model.span import Span, device_of_collectives
 
 
 class Piece(NamedTuple):
@@ -60,7 +60,7 @@ class Rows:
             source, values = values, stored.new_empty(len(mine))
             self._copied.append((source, _common(values, mine, own)))
         if wanted != piece.ranges:
-            self._crossing = stored.new_empty(0)
+            self._crossing = stored.new_empty(0, device=device_of_collectives(stored))
             for other in set(range(len(wanted))) - {rank}:
                 self._lent[other] += filter(len, [_common(stored, own, wanted[other])])
                 self._borrowed[other] += filter(len, [_common(values, mine, piece.ranges[other])])
@@ -83,11 +83,11 @@ class Rows:
         if self._crossing is None:
             return
         sizes_out, sizes_in = ([sum(map(len, each)) for each in side] for side in (sources, targets))
-        sent = torch.cat([self._crossing, *(one for each in sources for one in each)])
+        sent = torch.cat([self._crossing, *(one.to(self._crossing.device) for each in sources for one in each)])
         received = sent.new_empty(sum(sizes_in))
         dist.all_to_all_single(received, sent, sizes_in, sizes_out)
         if places := [one for each in targets for one in each]:
-            torch._foreach_copy_(places, received.split_with_sizes([len(one) for one in places]))
+            torch._foreach_copy_(places, received.to(places[0].device).split_with_sizes([len(one) for one in places]))
 
 
 def _common(values: Tensor, held: range, other: range) -> Tensor:

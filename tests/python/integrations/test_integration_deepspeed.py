@@ -31,6 +31,12 @@ def beside_a_plain_process(start, how, ranks, dtype):
         return reports, syncer.weights()
 
 
+def offloaded(stage, *parts):
+    """torch's AdamW stands in for DeepSpeed's, which is compiled at its first use."""
+    zero = {f"offload_{part}": {"device": "cpu", "pin_memory": False} for part in parts}
+    return {"stage": stage, "zero": zero, "zero_force_ds_cpu_optimizer": False}
+
+
 @functools.cache
 def without_deepspeed(start, dtype):
     return beside_a_plain_process(start, dtype, 1, dtype)
@@ -47,6 +53,8 @@ def without_deepspeed(start, dtype):
         ({"stage": 3}, 1),
         ({"stage": 2, "bf16": {"enabled": False}}, 3),
         ({"stage": 3, "bf16": {"enabled": False}}, 4),
+        (offloaded(2, "optimizer"), 2),
+        (offloaded(3, "optimizer", "param"), 2),
     ],
 )
 def test_zero_trains_like_a_plain_process(start, how, ranks):

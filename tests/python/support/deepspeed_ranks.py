@@ -212,7 +212,8 @@ def zero_refuses(syncer):
         join(engine_of(Model(), stage=0), syncer)
     offload = {"offload_optimizer": {"device": "cpu", "pin_memory": False}}
     engine = engine_of(Model(), stage=2, zero=offload, zero_force_ds_cpu_optimizer=False)
-    with pytest.raises(ValueError, match="with offload_optimizer to the CPU"):
+    engine.zero_offload_optimizer().ratio = 0.5
+    with pytest.raises(ValueError, match="only partly offloaded"):
         join(engine, syncer)
     engine.zero_offload_optimizer().device = "nvme"  # DeepSpeed itself would have to compile its driver
     with pytest.raises(ValueError, match="with offload_optimizer to NVMe"):
@@ -242,7 +243,6 @@ def zero_refuses_features(syncer):
     for owner, attribute, value, name in [
         *((zero, name, True, name) for name in ("zenflow", "reflow", *quantized)),
         (zero, "zero_hpz_partition_size", 2, "zero_hpz_partition_size"),
-        (zero, "offload_param", offload(device="cpu"), "offload_param to the CPU"),
         (zero, "offload_param", offload(device="nvme"), "offload_param to NVMe"),
         (engine.optimizer, "torch_autocast_gradscaler", object(), "fp16"),
         (engine, "pipeline_parallelism", True, "pipeline parallelism"),
