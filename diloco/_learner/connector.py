@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
-from diloco._base import config
+from diloco._base import config, shard_status
 from diloco._base.arguments import address, path, seconds, text
+from diloco._base.patience import RECOVERY_S
 from diloco._learner.closing import EXIT_FLUSH_S
 from diloco._learner.default_id import default_learner_id
 from diloco._learner.device_defaults import device_defaults
@@ -14,6 +16,8 @@ from diloco._learner.placement import RingOptions
 from diloco._model.island import Island, make_island
 from diloco._model.native import _C
 from diloco._model.values.buffers import Buffer
+
+SPLIT_FROM_BYTES = 8e9  # of host memory. Split ranks cannot halt in mid-step, so a small saving is not worth it.
 
 
 class Connector:
@@ -37,7 +41,7 @@ class Connector:
         default_id = default_learner_id(self.syncer) if unnamed else ""
         self.name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
         for switch in ("split_replicas", "device_kernels"):
-            if not isinstance(value := getattr(options, switch), bool):
+            if not isinstance(value := getattr(options, switch), bool) and value is not getattr(LearnerOptions, switch):
                 raise TypeError(f"{switch}: expected True or False, got {value!r}")
 
     def _settings(self) -> tuple[dict[str, str], dict[str, int]]:
@@ -56,8 +60,18 @@ class Connector:
             self.name,
             texts | {"shards": str(1 + self.syncer.count(","))},
             split_replicas=self._options.split_replicas,
+            splitting_pays=self._splitting_pays,
             device_buffer_bytes=own["device_buffer_bytes"],
         )
+
+    def _splitting_pays(self, ranks: int) -> bool:
+        """Whether so many replicas should share their anchors unasked. Only a launch's syncer is sure to answer."""
+        saved = (ranks - 1) * 4 * sum(parameter.tensor.numel() for parameter in self.parameters)
+        if self._launched and saved >= SPLIT_FROM_BYTES:
+            with suppress(ConnectionError):
+                status = shard_status.joined(shard_status.ask(self.syncer, RECOVERY_S, self.keys, need_all=False))
+                return bool(status["settings"]["error_feedback"] == "false")  # which refuses split ranks
+        return False
 
     def native(
         self, island: Island | None, buffers: list[Buffer], fixed: dict[str, str], kept: Sequence[int] = ()

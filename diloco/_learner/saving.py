@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import Any
 
@@ -27,6 +28,12 @@ def copy_of_state(model: Named, island: Island | None) -> dict[str, Any]:
     return state
 
 
+def _describes(key: str, weights: set[str]) -> bool:
+    """Whether bitsandbytes keeps the scales of one of these weights under that key. No export has frozen weights."""
+    found = re.fullmatch(r"(.*?)(weight\..+|SCB|weight_format)", key)
+    return found is not None and f"{found[1]}weight" in weights
+
+
 def warn_of_other_names(session: Session, replica: Replica, fixed: dict[str, str]) -> None:
     """Warns if the export will not have the keys of the model's state_dict().
 
@@ -47,6 +54,8 @@ def warn_of_other_names(session: Session, replica: Replica, fixed: dict[str, str
         return
     registered = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
     other = keys - {without_wrappers(name) for name, _ in registered}
+    frozen = {without_wrappers(name) for name, one in model.named_parameters() if not one.requires_grad}
+    other = {key for key in other if not _describes(key, frozen)}
     other |= {*(one.name for one in replica.parameters), *(one.name for one in replica.buffers.all)} - keys
     other -= replica.untrained.transient() - keys
     other |= {mask.name for mask in replica.untrained.masks if " " not in fixed[mask.name]}

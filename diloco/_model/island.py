@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias
@@ -151,7 +151,8 @@ def make_island(
     learner_id: str,
     settings: dict[str, str],
     *,
-    split_replicas: bool,
+    split_replicas: bool | None,
+    splitting_pays: Callable[[int], bool],
     device_buffer_bytes: int,
 ) -> Island | None:
     """Forms the island, or returns None for a single process.
@@ -192,6 +193,8 @@ def make_island(
         by_name = {buffer.name: buffer for buffer in buffers}
         buffers = [by_name[spec.name] for spec in held.specs if spec.name in by_name]
         split = None
+        if split_replicas is None and layout.stages == 1 and not layout.has_shards():
+            split_replicas = gather(talk, talk.rank() == 0 and splitting_pays(talk.size()))[0]
         if split_replicas:
             apart = "they begin with different values" if differing else ""
             apart = apart or ("they hold different parts of the model" if len(set(held.boxes)) > 1 else "")
