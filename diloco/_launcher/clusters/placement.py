@@ -45,6 +45,7 @@ class Placement:
     shard_hosts: dict[int, ShardHost] = field(default_factory=dict)
     allow_list: Path | None = None  # in place of the one in `keys`
     terminate: Callable[[str], bool] = lambda _: False  # It returns whether the cluster has sent that learner SIGTERM.
+    unused_gpus: int = 0  # that the launcher sees
 
     @property
     def on_cluster(self) -> bool:

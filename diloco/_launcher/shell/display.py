@@ -19,7 +19,7 @@ from diloco._base.display import units
 from diloco._base.display.metrics import metrics_text
 from diloco._base.display.terminal import LiteralConsole
 from diloco._base.light import light
-from diloco._base.shard_status import Status
+from diloco._base.shard_status import IN_BATCHES, Status
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.options import LaunchOptions
 
@@ -69,10 +69,49 @@ def details_of(status: Status, budget: int) -> str:
     """Returns the scripts' metrics. Without a budget, only the data show how far the run has come."""
     notes = [] if budget else light.data_notes(json.dumps(status.get("data", [])))[-1:]
     clauses = [note[0].lower() + note[1:].removesuffix(".") for note in notes]
-    plans = {row.get("script", {}).get("planned epochs") for row in status["learners"] if row["state"] != "gone"}
-    if clauses and (epochs := max(filter(None, plans), default="")):
+    clauses = [
+        one.replace("samples of", "batches of").removesuffix(f" '{IN_BATCHES}'") if IN_BATCHES in one else one
+        for one in clauses
+    ]
+    if clauses and (epochs := _planned(status, "epochs")):
         clauses[0] += f", and the script plans {epochs} epoch{'s' * (epochs != '1')}"
     return "; ".join(filter(None, [*clauses, metrics_text(status.get("figures", {}))]))
+
+
+def share_of_plan(status: Status) -> float:
+    """Returns how much of what the scripts plan to train on is merged, or 0 if they have not told a plan."""
+    with suppress(ValueError, LookupError, ZeroDivisionError):
+        if tokens := _planned(status, "tokens of the whole run"):
+            return float(status["run_tokens"] / float(tokens))
+        edges = status["data"][-1]["read"]
+        return float((sum(edges[1::2]) - sum(edges[::2])) / float(_planned(status, "samples").replace(",", "")))
+    return 0.0
+
+
+def _planned(status: Status, what: str) -> str:
+    plans = (row.get("script", {}).get(f"planned {what}", "") for row in status["learners"] if row["state"] != "gone")
+    return max(plans, default="")
+
+
+class _Rate:
+    """Measures how fast an amount grows. That happens in steps, so it measures from the end of one."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque()  # the time and the amount, whenever that has changed
+        self._amount: float | None = None
+
+    def per_second(self, amount: float) -> float:
+        """Returns the rate, or 0 if it is not known yet."""
+        now, samples = time.monotonic(), self._samples
+        if self._amount not in (None, amount):
+            samples.append((now, amount))
+        self._amount = amount
+        while len(samples) > 1 and samples[-1][0] - samples[1][0] >= _RATE_WINDOW_S:
+            samples.popleft()
+        if not samples or samples[-1][0] - samples[0][0] < _LEAST_WINDOW_S:
+            return 0.0
+        then, before = samples[0]
+        return max(0, amount - before) / (now - then)
 
 
 class _Console(LiteralConsole):
@@ -86,16 +125,17 @@ class Display:
     def __init__(self) -> None:
         self._console = _Console()
         self._live = Live(console=self._console, auto_refresh=False, transient=True)
-        self._samples: deque[tuple[float, int]] = deque()  # the time and the count, whenever the count has changed
-        self._tokens: int | None = None
+        self._tokens, self._plan = _Rate(), _Rate()
         self._line_at, self._states = 0.0, [""]
 
     def say(self, text: str) -> None:
         with suppress(OSError):
             self._console.print(Text(_CONTROL.sub("", text)), soft_wrap=True)
 
-    def show(self, tokens: int, budget: int, waiting: str, rows: list[Row], details: str = "") -> None:
-        headline = "; ".join(filter(None, [self._headline(tokens, budget), _CONTROL.sub("", details)]))
+    def show(
+        self, tokens: int, budget: int, waiting: str, rows: list[Row], details: str = "", of_plan: float = 0.0
+    ) -> None:
+        headline = "; ".join(filter(None, [self._headline(tokens, budget, of_plan), _CONTROL.sub("", details)]))
         states = [row.state for row in rows]
         if self._console.is_interactive:
             with suppress(OSError):
@@ -110,26 +150,15 @@ class Display:
         with suppress(OSError):
             self._live.stop()
 
-    def _headline(self, tokens: int, budget: int) -> str:
+    def _headline(self, tokens: int, budget: int, of_plan: float) -> str:
         parts = [units.tokens_of_budget(tokens, budget)]
-        if rate := self._rate(tokens):
+        if rate := self._tokens.per_second(tokens):
             parts.append(f"{rate:,.0f} tokens/s")
             if tokens < budget:
                 parts.append(f"{units.duration((budget - tokens) / rate)} left")
+        if not budget and 0 < of_plan < 1 and (pace := self._plan.per_second(of_plan)):
+            parts.append(f"{units.duration((1 - of_plan) / pace)} left")
         return ", ".join(parts)
-
-    def _rate(self, tokens: int) -> float:
-        """Returns the tokens per second, or 0. Tokens come in whole steps, so it measures from the end of one."""
-        now, samples = time.monotonic(), self._samples
-        if self._tokens not in (None, tokens):
-            samples.append((now, tokens))
-        self._tokens = tokens
-        while len(samples) > 1 and samples[-1][0] - samples[1][0] >= _RATE_WINDOW_S:
-            samples.popleft()
-        if not samples or samples[-1][0] - samples[0][0] < _LEAST_WINDOW_S:
-            return 0.0
-        then, before = samples[0]
-        return max(0, tokens - before) / (now - then)
 
 
 def _picture(headline: str, tokens: int, budget: int, waiting: str, rows: list[Row]) -> RenderableType:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from diloco._base.display.forecast import Forecast, forecast_of
 from diloco._base.errors import coded, counted
@@ -25,6 +25,7 @@ _LASTS_S = 20.0
 class Notices:
     def __init__(self) -> None:
         self._stated: Forecast | None = None
+        self._has_stated_batch = False
         self._held_at = 0.0  # when the stated forecast last held
         self._warned_at: dict[str, float] = {}
         self._kept: dict[str, tuple[str, list[str]]] = {}  # by gist, the first text and all who gave one
@@ -39,6 +40,17 @@ class Notices:
         elif stated is None or now - self._held_at > max(_LASTS_S, stated.seconds):
             self._stated, self._held_at = found, now
             yield str(found)
+
+    def batch(self, status: Status, names: Collection[str]) -> Iterator[str]:
+        """Reports the site's whole batch once, when the first of its scripts has told its own."""
+        for script in (row["script"] for row in status["learners"] if row["id"] in names and row["state"] != "gone"):
+            size = re.fullmatch(r"([0-9,]+)( samples)?", script.get("batch") or script.get("tokens per step", ""))
+            if size and not self._has_stated_batch:
+                self._has_stated_batch, accumulated = True, script.get("batches of a step", "")
+                each = int(size[1].replace(",", "")) * int(accumulated or 1)
+                rest = ", before any gradient accumulation" if size[2] and not accumulated else ""
+                whole = counted(each * len(names), "sample" if size[2] else "token")
+                yield f"The whole batch of this site has {whole}, {each:,} in each learner{rest}."
 
     def storage(self, status: Status, now: float) -> Iterator[str]:
         """Reports storage errors from the status, because the syncer's log may be on the full disk."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from diloco._base.display import units
 from diloco._base.display.metrics import metrics_text
 from diloco._base.errors import coded, counted
-from diloco._base.shard_status import Status, written_off
+from diloco._base.shard_status import Status, has_stopped_early, written_off
 from diloco._launcher.clusters.cores import Cores
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.events import Exit
@@ -58,6 +58,22 @@ def joining(options: LaunchOptions, status: Status, trains: bool) -> str:
     )
 
 
+def use_of_gpus(options: LaunchOptions, placement: Placement) -> str:
+    """Says how this site's learners use their GPUs, and how large that makes the batch."""
+    ranks, each = options.learners * options.ranks * options.nodes, options.gpus
+    if placement.seats and (named := placement.seats[0].variables.get("CUDA_VISIBLE_DEVICES")) is not None:
+        each = len(named.split(",")) if named else 0
+    if not each:
+        use = "The learners train on the CPU." if each == 0 else "Each learner has the GPUs that the cluster gives it."
+    else:
+        use = f"Each learner has {counted(each * options.nodes, 'GPU')} for {counted(options.ranks * options.nodes, 'rank')}."
+    if each and each > options.ranks:
+        use += f" The rest stay idle unless the script spreads its model over them; --ranks {each} uses them all."
+    if placement.unused_gpus:
+        use += f" No learner has the other {counted(placement.unused_gpus, 'GPU')}."
+    return f"{use} The whole batch of this site is that of {counted(ranks, 'rank')}."
+
+
 def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
     who = "The syncer" if options.shards == 1 else f"Each of the {options.shards} shards"
     device = f"torch's device {options.merge_device}" if options.merge_device else "the CPU"
@@ -82,6 +98,8 @@ def summary(
     """Returns the run's summary. It needs `logs` if learners may have outlived a syncer and its ledger."""
     tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
     lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
+    if has_stopped_early(last):
+        lines.append("A script has stopped the run early, at all sites.")
     if ledger["processed"]:
         added = f" added {tokens - first['run_tokens']:,} tokens and" if first["run_tokens"] else ""
         restarts = counted(sum(row.restarts for row in rows), "learner restart")
@@ -123,7 +141,8 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
 
 
 def last_metrics(status: Status) -> str:
-    return f"The scripts last reported {metrics_text(status['figures'])}." if status.get("figures") else ""
+    metrics = metrics_text(status.get("figures", {}))
+    return f"The scripts last reported {metrics}." if metrics else ""
 
 
 def without_model(options: LaunchOptions, sites: list[str], status: int) -> str:

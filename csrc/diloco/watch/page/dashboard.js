@@ -141,11 +141,12 @@ const figureText = (value) => (value === null ? "not finite" : precise(value));
 const lossesFirst = (names) => [...new Set(names)].sort().sort((a, b) => b.endsWith("loss") - a.endsWith("loss"));
 
 function figurePlots(view) {
-  return lossesFirst(Object.keys(view.curves.figures)).map((name, index) => {
+  return lossesFirst(Object.keys(view.curves.figures)).filter((name) => name !== "early_stop").map((name, index) => {
     const points = view.curves.figures[name];
     const [tokens, value] = points.at(-1);
     const scale = points.map((point) => point[1]).filter((one) => one !== null);
     const title = html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), ` at ${count(tokens)} tokens`);
+    if (points.length === 1) return html("section", {}, title);
     return html("section", {}, title, plot(view, points, { scale, dots: points.length <= 60, ...(index > 0 && { width: 330, height: 110 }) }));
   });
 }

@@ -1,0 +1,79 @@
+"""What a launch leaves for its user to read: where the scripts have saved, and the opening of the report."""
+
+from __future__ import annotations
+
+import html
+import os
+import re
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from diloco._base.display import units
+from diloco._base.display.metrics import metrics_text
+from diloco._base.shard_status import Status
+from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.run_directory import RunDirectory
+from diloco._launcher.core.events import Exit
+from diloco._launcher.core.view import site_of, view_of
+from diloco._launcher.state.presence import read_record
+from diloco._launcher.state.site_copy import learners_directory
+
+_OPENING = re.compile(r'(<section id="ending">.*?</section>)?<p id="limit"( hidden)?>', re.DOTALL)
+
+
+def saved_by_scripts(run: RunDirectory) -> list[str]:
+    """Returns lines about the best model and the folders of this launch's unchanged scripts."""
+    results: list[dict[str, Any]] = []
+    with suppress(OSError):
+        files = sorted(RunDirectory(learners_directory(run)).script_results.glob("*.json"))
+        results = [read_record(file) for file in files if file.stat().st_mtime >= run.lock_file.stat().st_mtime]
+    lines = []
+    if chosen := [one["best"] for one in results if "best" in one and os.path.exists(one["best"]["path"])]:
+        best = min(chosen, key=lambda one: one["cost"])
+        lines.append(
+            f"The best model is in {_short(best['path'])}, with {best['metric']} {best['value']:.4g}. The run's own "
+            "model, which is named below, has the last weights."
+        )
+    if folders := dict.fromkeys(_short(folder) for one in results for folder in one.get("folders", ())):
+        lines.append(f"What the script has saved is in {' and '.join(folders)}.")
+    return lines
+
+
+def open_report(
+    run: RunDirectory, status: Status, end: Exit, seconds: float, models: list[str], *, was_stopped: bool
+) -> None:
+    """Puts how the launch has ended at the top of the syncer's report, in place of what the syncer last waited for."""
+    lines = [f"It has trained on {status['run_tokens']:,} tokens, and this launch took {units.duration(seconds)}."]
+    if metrics := metrics_text(status.get("figures", {})):
+        lines.append(f"Its last metrics are {metrics}.")
+    rows = "".join(f"<div>{html.escape(line)}</div>" for line in [*lines, _shares(status), *models] if line)
+    opening = f'<section id="ending"><h1>{html.escape(_ending(status, end, was_stopped))}</h1>{rows}</section><p id="limit" hidden>'
+    with suppress(OSError, UnicodeError):
+        report = run.path / "report.html"
+        replace_text(report, _OPENING.sub(lambda _: opening, report.read_text("utf-8"), count=1))
+
+
+def _ending(status: Status, end: Exit, was_stopped: bool) -> str:
+    if end.failures:
+        return f"The launch has failed: {end.failures[0].text}."
+    if end.is_over:
+        return "The run has spent its budget."
+    if view_of(status).stopped_early:
+        return "A script has stopped the run early."
+    return "The run was stopped, and the same command continues it." if was_stopped else "The run has finished."
+
+
+def _shares(status: Status) -> str:
+    by_site: Counter[str] = Counter()
+    for learner, tokens in status["counted_tokens"].items():
+        by_site[site_of(learner) or "the first site"] += tokens
+    if len(+by_site) < 2:
+        return "One site did all the work."
+    shares = (f"{site} {tokens / by_site.total():.0%}" for site, tokens in by_site.most_common())
+    return f"The sites' shares of the work are: {', '.join(shares)}."
+
+
+def _short(path: str) -> str:
+    return os.path.relpath(path) if Path(path).is_relative_to(Path.cwd()) else path
