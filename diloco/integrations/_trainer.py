@@ -213,9 +213,7 @@ class JoinedTrainer:
     def _make_loader(self, share: LoaderShare, make: Callable[[], Any]) -> Batches:
         trainer, args = self.trainer, self.trainer.args
         if trainer.accelerator.split_batches:
-            raise ValueError(
-                "learners that divide their data expected split_batches to be off; give the batch size of one device instead"
-            )
+            raise ValueError("divided data expected split_batches to be off; give the batch size of one device instead")
         # The ShareLoader divides the batches among the ranks, so it needs the DataLoader before accelerate does that.
         trainer.accelerator.prepare_data_loader = lambda loader, **_: loader
         try:

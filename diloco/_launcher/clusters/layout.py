@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from diloco._launcher import accelerate_config
-from diloco._launcher.accelerate_config import AccelerateConfig
 from diloco._launcher.clusters.local import visible_gpus
 from diloco._launcher.options import LaunchOptions
+from diloco.integrations._unchanged import accelerate_config
+from diloco.integrations._unchanged.accelerate_config import AccelerateConfig
 
 
 def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) -> tuple[LaunchOptions, str]:
@@ -21,10 +22,8 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
     keys, program = accelerate_config.trl_keys(options.program)
     name = named or keys.get("accelerate_config") or accelerate_config.default_file()
     if not named and ("kubernetes" in given or _began_without_layout(options)):
-        return (
-            options,
-            f"This run does not use accelerate's configuration {name}. --accelerate-config would." if name else "",
-        )
+        line = f"This run does not use accelerate's configuration {name}, unless you name it with --accelerate-config."
+        return options, line if name else ""
     config = accelerate_config.read(name, keys) if name and name != "none" else None
     if config:
         options = replace(options, program=program, variables=config.variables)
@@ -36,7 +35,15 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
     keeps_one_rank = "learners" in given and not (named or "accelerate_config" in keys)  # as in earlier releases
     if "ranks" not in given and not keeps_one_rank and options.gpus != 0 and options.learners:
         options = _on_nodes(options, config) if on_cluster else _on_this_host(options, config, "learners" in given)
-    return replace(options, is_laid_out=not _began_without_layout(options)), str(config or "")
+    return options, str(config or "")
+
+
+def mark_if_new(options: LaunchOptions) -> None:
+    """Lets the later launches of a new run choose as its first one has."""
+    if options.trainer and not _began_without_layout(options):
+        options.make_directory()
+        with suppress(OSError):
+            options.directory.layout_mark.touch()
 
 
 def _began_without_layout(options: LaunchOptions) -> bool:
@@ -57,7 +64,7 @@ def _on_this_host(options: LaunchOptions, config: AccelerateConfig | None, has_l
         return options
     if options.gpus or has_learners:
         each = options.gpus or max(1, gpus // options.learners)
-    elif config and config.kind in ("FSDP2", "DeepSpeed"):  # The model may not fit on fewer.
+    elif config and config.is_sharded:  # The model may not fit on fewer.
         each = next(count for count in range(min(config.processes, gpus), gpus + 1) if gpus % count == 0)
     elif config and not config.kind:
         each = 1

@@ -66,7 +66,8 @@ def use_of_gpus(options: LaunchOptions, placement: Placement) -> str:
     if not each:
         use = "The learners train on the CPU." if each == 0 else "Each learner has the GPUs that the cluster gives it."
     else:
-        use = f"Each learner has {counted(each * options.nodes, 'GPU')} for {counted(options.ranks * options.nodes, 'rank')}."
+        gpus = counted(each * options.nodes, "GPU")
+        use = f"Each learner has {gpus} for {counted(options.ranks * options.nodes, 'rank')}."
     if each and each > options.ranks:
         use += f" The rest stay idle unless the script spreads its model over them; --ranks {each} uses them all."
     if placement.unused_gpus:

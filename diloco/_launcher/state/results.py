@@ -49,7 +49,8 @@ def open_report(
     if metrics := metrics_text(status.get("figures", {})):
         lines.append(f"Its last metrics are {metrics}.")
     rows = "".join(f"<div>{html.escape(line)}</div>" for line in [*lines, _shares(status), *models] if line)
-    opening = f'<section id="ending"><h1>{html.escape(_ending(status, end, was_stopped))}</h1>{rows}</section><p id="limit" hidden>'
+    title = html.escape(_ending(status, end, was_stopped))
+    opening = f'<section id="ending"><h1>{title}</h1>{rows}</section><p id="limit" hidden>'
     with suppress(OSError, UnicodeError):
         report = run.path / "report.html"
         replace_text(report, _OPENING.sub(lambda _: opening, report.read_text("utf-8"), count=1))

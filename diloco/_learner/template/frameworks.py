@@ -15,6 +15,8 @@ from diloco._learner.template.hints import hints_of
 from diloco._learner.template.subject import Describe, Subject, saved_tensors
 from diloco._model.parameters import without_wrappers
 
+_SENTENCE_MODELS = ("SentenceTransformer", "SparseEncoder", "CrossEncoder")
+
 
 def framework_of(model: nn.Module) -> tuple[nn.Module, Describe] | None:
     """Finds the outermost module that a framework saves and that has all trainable parameters."""
@@ -23,6 +25,7 @@ def framework_of(model: nn.Module) -> tuple[nn.Module, Describe] | None:
     known: list[tuple[str, str, Describe]] = [
         ("lightning.pytorch", "LightningModule", _lightning),
         ("pytorch_lightning", "LightningModule", _lightning),
+        *(("sentence_transformers", name, _sentence_model) for name in _SENTENCE_MODELS),
         ("peft", "PeftModel", hugging_face.describe),
         ("transformers.modeling_utils", "PreTrainedModel", hugging_face.describe),
     ]
@@ -30,6 +33,23 @@ def framework_of(model: nn.Module) -> tuple[nn.Module, Describe] | None:
     trained = {one for one in model.parameters() if one.requires_grad}
     found = ((module, describe) for module in model.modules() for kind, describe in classes if isinstance(module, kind))
     return next((pair for pair in found if trained <= set(pair[0].parameters())), None)
+
+
+def _sentence_model(subject: Subject, others: Path) -> Template:
+    """Describes the transformer inside a model of sentence-transformers, which saves its pooling and prompts itself."""
+    model = subject.module
+    inner = model.transformers_model
+    prefix = next((f"{without_wrappers(path)}." for path, one in model.named_modules() if one is inner), None)
+    if prefix is None:
+        raise ValueError("expected a model of transformers in it")
+    inner.save_pretrained = lambda *_, **__: None  # Its weights come from the run.
+    try:
+        model.save(str(others), create_model_card=False)
+    finally:
+        del inner.save_pretrained
+    entries = {name.removeprefix(prefix): one for name, one in subject.entries.items() if name.startswith(prefix)}
+    template = hugging_face.describe(subject._replace(module=inner, entries=entries), others)
+    return template._replace(load=f"sentence_transformers.{subject.class_name}(PATH)")
 
 
 def _lightning(subject: Subject, others: Path) -> Template:

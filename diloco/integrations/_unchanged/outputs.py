@@ -17,6 +17,7 @@ class Outputs:
         """`record` lists the copies that the site's learners have made."""
         self._own, self._record = own, record
         self._wanted: dict[Path, Path] = {}  # by the folder that stands in for it
+        self._copied: dict[Path, list[int]] = {}  # the stamps of the files that this process has copied
 
     def is_own(self, path: str | os.PathLike[str]) -> bool:
         return Path(path).resolve().is_relative_to(self._own.resolve())
@@ -45,10 +46,11 @@ class Outputs:
         filled = [one for one in dict.fromkeys(self._wanted.values()) if any(one in file.parents for file in sources)]
         copies = self._untouched_copies()
         for target, source in sources.items():
-            there, new = _stamp(target), _stamp(source)
-            if there < new or (target in copies and there != new):
+            new = _stamp(source)
+            if self._copied.get(source) != new and (target in copies or _stamp(target) <= new):
                 _copy(source, target)
                 copies.add(target)
+                self._copied[source] = new
         for outdated in copies - sources.keys():
             if any(one in outdated.parents for one in filled):
                 outdated.unlink(missing_ok=True)

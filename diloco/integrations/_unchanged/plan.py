@@ -60,6 +60,7 @@ class Plan:
         self._is_exact = steps >= of_epochs and self._stream is None and epochs % 1 == 0  # The leases tell the end.
         self._own = self._stepped = self._tokens = 0  # Of this process: batches, those in a step, and their tokens.
         self._estimate = self.progress = 0.0
+        self._epoch_of_held: int | None = None  # while a batch is read ahead
         self._endless = self._without_end()
         self.has_begun = False
 
@@ -100,7 +101,7 @@ class Plan:
                     yield batch
 
     def endless(self) -> Iterator[Any]:
-        """Returns the batches of all epochs. The loader is in the next epoch as soon as it has given the last batch."""
+        """Returns the batches of all epochs. `whole_epochs` rises as soon as the last batch of one is taken."""
         return self._endless
 
     def any_batch(self) -> Any:
@@ -129,6 +130,10 @@ class Plan:
         return self._read() / self.per_epoch if self._stream is None else float(self.loader.epoch)
 
     @property
+    def whole_epochs(self) -> int:
+        return self.loader.epoch if self._epoch_of_held is None else self._epoch_of_held
+
+    @property
     def read(self) -> float:
         """About how many batches all learners have taken."""
         return round(self._estimate, 6) + self._own - self._stepped
@@ -144,7 +149,7 @@ class Plan:
     def has_read_all(self) -> bool:
         if self.budget:
             return False
-        return self.loader.epoch >= self._epochs or (self._is_exact and self._read() >= self._total)
+        return self.whole_epochs >= self._epochs or (self._is_exact and self._read() >= self._total)
 
     @property
     def is_done(self) -> bool:
@@ -166,7 +171,9 @@ class Plan:
             held = list(islice(batches, 1))
             while held:
                 reads_ahead = self._stream is not None or ends_epoch(self.loader)
+                epoch = self.loader.epoch
                 held += islice(batches, reads_ahead)
+                self._epoch_of_held = epoch if held[1:] else None
                 self._own += 1
                 yield held.pop(0)
                 held += islice(batches, not reads_ahead)

@@ -175,8 +175,10 @@ def test_lightning_takes_a_share_loader_and_refuses_what_it_cannot_share(
 
     assert fit(ShareLoader(ROWS, (1, 2), BATCH, shuffle=False)) == list(range(1, SAMPLES, 2))
     assert "train on the same batches" not in caplog.text
-    with pytest.raises(ValueError, match=r"got one with a WeightedRandomSampler.*share=False"):
-        fit(DataLoader(ROWS, BATCH, sampler=WeightedRandomSampler([1.0] * SAMPLES, 8)), share=(0, 2))
+    only_fives = WeightedRandomSampler([float(row == 5) for row in range(SAMPLES)], 4 * BATCH)
+    assert fit(DataLoader(ROWS, BATCH, sampler=only_fives), share=(0, 2)) == [5] * 2 * BATCH
+    with pytest.raises(ValueError, match=r"got one without a batch_size.*share=False"):
+        fit(DataLoader(ROWS, None), share=(0, 2))
     with pytest.raises(ValueError, match="expected the share in one of the two"):
         fit(ShareLoader(ROWS, (1, 2)), share=(0, 2))
     with pytest.raises(ValueError, match=r"has ranks=\(1, 2\); expected \(0, 1\)"):
@@ -191,14 +193,6 @@ def test_lightning_begins_at_the_users_position_and_does_not_return_to_it() -> N
             learner = diloco.integrations.lightning.DiLoCoCallback(syncer.endpoint, learner_id="a")
             lightning_trainer(learner, max_steps=2).fit(model, loader)
     assert models[0].seen + models[1].seen == list(range(20, 36))
-
-
-def test_the_trainer_refuses_a_sampler_that_it_cannot_share(nobody: str, tmp_path: Path) -> None:
-    trainer = hf_trainer(Model(), tmp_path)
-    trainer.args.train_sampling_strategy = trainer.args.group_by_length = "group_by_length"  # its new and old names
-    diloco.integrations.transformers.join(trainer, nobody, share=(0, 2))
-    with pytest.raises(ValueError, match=r"got one with a LengthGroupedSampler.*share=False"):
-        trainer.train()
 
 
 def test_samples_count_where_the_trainer_finds_no_tokens(

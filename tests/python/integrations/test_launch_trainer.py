@@ -118,7 +118,7 @@ def run(program, tmp_path, monkeypatch, preloaded):
 def test_a_lone_learner_has_the_steps_rates_and_evaluations_of_the_plain_script(run, arguments):
     run.launch("--learners 1", logging_steps=1, **arguments)
     run.end()
-    assert not (run.folder / "results").exists()
+    run.assert_global(load_file("results/tuned/model.safetensors"))
     (plain := make(logging_steps=1, **arguments)).train()
     for key, compared in (("loss", "learning_rate"), ("loss", "epoch"), ("eval_loss", "step")):
         expected = [row[compared] for row in plain.state.log_history if key in row]
@@ -400,6 +400,47 @@ def test_a_stream_of_longer_samples_says_how_it_moves_the_end_unless_it_has_a_bu
     stage(4)
     assert "planned tokens of the whole run from 160 to 320" in stage(8)
     assert "has trained on 480 tokens" in stage(4, "--max-tokens 480")
+
+
+def test_data_that_were_begun_at_random_are_not_read_again_by_length(run):
+    """Earlier releases replaced that strategy, and their runs must continue."""
+    for arguments in ({"max_steps": 20}, {"num_train_epochs": 1, "train_sampling_strategy": "group_by_length"}):
+        run.launch("--learners 1", **arguments)
+        run.end()
+    assert run.seen("learner-0") == Counter(range(SAMPLES))
+
+
+@pytest.mark.parametrize("name", ["zero2", "zero3"])
+def test_trls_key_chooses_zero_and_its_precision(run, name):
+    config = {"accelerate_config": name, "use_cpu": False, "max_steps": 8}
+    run.launch_trl("--learners 1 --ranks 2", "sft", lambda n: {"text": f"{n} 1 2 3"}, **config)
+    said = run.end()
+    assert f"{name}.yaml chooses DeepSpeed with bf16" in said and "What the script has saved is in tuned." in said
+    assert len(list(run.folder.glob("tuned/checkpoint-8/global_step8/bf16_zero_pp_rank_*_optim_states.pt"))) == 2
+    saved, merged = load_file("tuned/model.safetensors"), load_file("run/model.safetensors")
+    assert saved and all(saved[key].equal(merged[key].bfloat16()) for key in saved)
+
+
+@pytest.mark.parametrize(
+    "setting", ["", "--setting error_feedback=true --setting wire_dtype=int4"], ids=["plain", "feedback"]
+)
+def test_a_large_ddp_island_shares_its_anchors_where_the_syncer_allows_it(run, setting):
+    large = "from diloco._learner import connector; connector.SPLIT_FROM_BYTES = 1"
+    parts = "import diloco, os; assert diloco.status(os.environ['DILOCO_SYNCER'])['learners'][0]['parts'] =="
+    trains = "(t := unchanged_script.make(max_steps=12)).train(); t.save_model()"
+    run_text(run, f"{large}\n{trains}\n{parts} {1 if setting else 2}", 0, f"--ranks 2 {setting}")
+    run.assert_global(load_file("results/tuned/model.safetensors"))
+
+
+def test_a_lone_rank_trains_a_model_that_is_spread_over_devices(run):
+    spread = "t.model.hf_device_map = {'model': 'cpu', 'lm_head': 'cpu'}"
+    run_text(run, f"t = unchanged_script.make(max_steps=4)\n{spread}\nt.train()", 0)
+
+
+def test_learners_do_not_share_a_vllm_server(run):
+    config = {"reward_funcs": ["think_format_reward"], "num_generations": 4, "use_vllm": True, "vllm_mode": "server"}
+    run.launch_trl("--max-restarts 0", "grpo", lambda n: {"prompt": f"{n} 1"}, **config)
+    assert "expected a vLLM server for each learner" in run.end(1)
 
 
 def test_a_script_that_joins_is_not_joined_again(run):

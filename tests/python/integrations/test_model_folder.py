@@ -15,6 +15,7 @@ from launch import run_diloco
 from launched import logs, training, until
 from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+from walkthrough import blocks
 
 import diloco
 
@@ -66,6 +67,17 @@ def test_a_whole_model_has_its_frozen_and_tied_weights(train, kind, tmp_path):
     assert_alike(loaded(done.stdout), model)
     again, trouble = AutoModelForCausalLM.from_pretrained(tmp_path / "model", output_loading_info=True)
     assert not any(trouble.values()) and again.num_parameters() == model.num_parameters()
+
+
+def test_the_guide_gives_a_folder_the_names_of_the_hub(train, tmp_path, monkeypatch):
+    train(model := language_model("mixtral"))
+    monkeypatch.chdir(tmp_path)
+    model.save_pretrained("plain")
+    (recipe,) = blocks(Path(__file__).parents[3] / "docs/guides/model.md", "python")
+    exec(recipe.replace("run1/", ""))
+    expected = load_file("plain/model.safetensors")
+    assert expected.keys() != load_file("model/model.safetensors").keys()
+    torch.testing.assert_close(load_file("for-the-hub/model.safetensors"), expected)
 
 
 @pytest.mark.filterwarnings("ignore:Setting `save_embedding_layers`")

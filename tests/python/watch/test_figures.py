@@ -159,6 +159,10 @@ def test_the_page_follows_a_run_through_a_refusal_a_restart_and_going_back(synce
     running.wait()
     running = start("first")
     until(lambda: newest(running.status()) == {"eval_loss": (1000, 4.0), odd: (1000, -4.0)})
+    with closing(Browser(installed("chromium-headless-shell"), tmp_path / "one-value")) as browser:
+        browser.open(URL)
+        until(lambda: browser.texts("#figures h2"))
+        assert not browser.texts("#figures svg")
     train(3.0)
     assert "nearest figures: eval_loss 2.5 at 3,000 tokens" in train(2.5, "good")
     train(7.0)

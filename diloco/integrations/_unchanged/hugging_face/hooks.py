@@ -37,6 +37,7 @@ class HuggingFaceHooks:
     def _make_arguments(self, make: Callable[[Any], None], args: Any) -> None:
         """Gives new arguments the learner's `output_dir`, where scripts look for a checkpoint before any Trainer."""
         make(args)
+        _refuse_common_server(args)
         self._keep_apart(args)
 
     def _make_trainer(

@@ -153,7 +153,7 @@ class _Epochs:
 
     @property
     def number(self) -> int:
-        return int(self._plan.read // self._limit) if self._limit else self._plan.loader.epoch
+        return int(self._plan.read // self._limit) if self._limit else self._plan.whole_epochs
 
     def __len__(self) -> int:
         if not self._plan.per_epoch:

@@ -78,7 +78,7 @@ class JoinedLoop:
         self._between_epochs.close()
         number, plan = self._epochs.pop(0) + self._skipped, self._plan
         until = number + 1 if self._epochs else math.inf  # A budget may outlast the script's epochs.
-        self._is_idle = self._session.closed or plan.loader.epoch >= until
+        self._is_idle = self._session.closed or plan.whole_epochs >= until
         for schedule in self._schedules:
             schedule.before_epoch(self._skipped + self._extent.epochs.start)
             schedule.is_idle = self._is_idle
@@ -92,7 +92,7 @@ class JoinedLoop:
                 self._optimizer.add_tokens(plan.tokens_of(batch))
             yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
             self._after_batch()
-            if is_last or self._session.closed or plan.loader.epoch >= until:
+            if is_last or self._session.closed or plan.whole_epochs >= until:
                 break
         loader.end()
         self._finish_if_done()

@@ -62,7 +62,9 @@ def training_loops() -> list[Statement]:
             if not (found or loops):  # It takes a batch outside any loop.
                 return []
             loops += [Statement(node, frame) for node in found]
-    is_its_header = bool(loops) and loops[0].frame.f_lineno < loops[0].node.body[0].lineno
+    is_its_header = bool(loops) and loops[0].frame.f_lineno < max(
+        loops[0].node.body[0].lineno, loops[0].node.lineno + 1
+    )
     return loops if is_its_header and any(_called(node) == "backward" for node in loops[0].nodes()) else []
 
 
@@ -77,7 +79,7 @@ class Extent:
 
     def __init__(self, loops: list[Statement], accumulated: int) -> None:
         inner = loops[0]
-        if len(loops) > 2 or not isinstance(inner.node, ast.For) or isinstance(_bare(inner.node.iter), ast.Call):
+        if len(loops) > 2 or not isinstance(inner.node, ast.For) or not _takes_all(inner, _bare(inner.node.iter)):
             raise loops[-1].refusal(f"expected {FORM}")
         if any(_sets_rate(node) for node in inner.nodes()):
             raise inner.refusal("it sets the learning rate from one learner's steps. Use a scheduler such as LambdaLR")
@@ -96,6 +98,23 @@ class Extent:
         self.may_stop_early = any(not _mentions(test, steps) for test in _exits(loops[-1].node))
 
 
+def _takes_all(loop: Statement, over: ast.expr) -> bool:
+    """Whether nothing that may cut or repeat the batches stands between a loop and its loader."""
+    if isinstance(over, ast.Call):
+        return False
+    kind = type(getattr(value := loop.value(over), "iterable", value))  # as of tqdm
+    return kind.__module__ != "itertools" and kind is not zip
+
+
+def _index_offset(loop: Statement, test: ast.expr) -> int:
+    """Returns by how much the number of trained batches exceeds their index where a condition is tested."""
+    assert isinstance(loop.node, ast.For)
+    call = next(one for one in ast.walk(loop.node.iter) if isinstance(one, ast.Call) and _called(one) == "enumerate")
+    start = sum(map(loop.value, [*call.args[1:], *(one.value for one in call.keywords)]))
+    backwards = [one for one in ast.walk(loop.node) if isinstance(one, ast.Call) and _called(one) == "backward"]
+    return int(any(one.lineno < test.lineno for one in backwards) - start)
+
+
 def _limit_of(loop: Statement, test: ast.expr, counters: dict[str, list[ast.expr]], accumulated: int) -> float:
     """Returns after how many batches a condition holds."""
     *guards, last = test.values if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And) else [test]
@@ -105,6 +124,7 @@ def _limit_of(loop: Statement, test: ast.expr, counters: dict[str, list[ast.expr
         case ast.Compare(left, [ast.GtE() | ast.Gt() | ast.Eq() as sign], [right]) if ast.unparse(left) in counters:
             if (limit := loop.value(right)) is None or limit < 0:
                 return math.inf
+            limit += _index_offset(loop, test) if ast.unparse(left) == _index_of(loop.node) else 0
             periods = (_period_of(loop, condition, accumulated) for condition in counters[ast.unparse(left)])
             return float(limit + isinstance(sign, ast.Gt)) * math.prod(periods)
     raise loop.refusal(f"expected {_LIMIT}, got `{ast.unparse(test)}`")
@@ -176,7 +196,8 @@ def _bare(over: ast.expr) -> ast.expr:
     return _bare(over.args[0]) if isinstance(over, ast.Call) and _called(over) in _WRAPPERS and over.args else over
 
 
-def _index_of(loop: ast.For) -> str:
+def _index_of(loop: ast.AST) -> str:
+    assert isinstance(loop, ast.For)
     is_enumerated = any(_called(one) == "enumerate" for one in ast.walk(loop.iter))
     return ast.unparse(loop.target.elts[0]) if is_enumerated and isinstance(loop.target, ast.Tuple) else ""
 

@@ -22,6 +22,10 @@ class AccelerateConfig(NamedTuple):
     gpus: str | None  # that it names
     variables: dict[str, str]
 
+    @property
+    def is_sharded(self) -> bool:
+        return self.kind not in ("", "DDP")
+
     def __str__(self) -> str:
         precision = self.variables.get("ACCELERATE_MIXED_PRECISION", "no")
         choices = f"{self.kind or 'single processes'} with {precision} mixed precision"

@@ -1,0 +1,199 @@
+"""The parts of `--trainer` that need no launch."""
+
+import ast
+import inspect
+import math
+import os
+import random
+import re
+import runpy
+import threading
+import time
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler
+
+import diloco
+from diloco._base.advice import for_unchanged_script
+from diloco._launcher.shell.display import Display, Row, share_of_plan
+from diloco._learner.data.identity import digests_of
+from diloco.integrations._share import share_of
+from diloco.integrations._unchanged.devices import device_map_of_rank
+from diloco.integrations._unchanged.loop.source import Extent, training_loops
+from diloco.integrations._unchanged.outputs import Outputs
+from diloco.integrations._unchanged.turns import Turns
+
+
+class FoundError(Exception):
+    pass
+
+
+def extent_of(folder, text):
+    """Runs a script up to its first batch. A bar stands for a new line, and each space after it for one level."""
+    (file := folder / "loop.py").write_text(
+        "import itertools, tqdm\nn, k, off = 0, 10, None\n" + text.replace("|", "\n")
+    )
+    plumbing = {"__name__": "accelerate", "FoundError": FoundError, "Extent": Extent, "find": training_loops}
+    exec("def batches(): raise FoundError(find() and Extent(find(), 4)); yield", plumbing)
+    with pytest.raises(FoundError) as found:
+        runpy.run_path(str(file), {"loader": plumbing["batches"](), "a": mock.Mock()})
+    return found.value.args[0]
+
+
+EPOCHS = "for e in range(3):| for i, b in enumerate(tqdm.tqdm(loader)):|  a.backward(b)|"
+
+
+@pytest.mark.parametrize(
+    ("text", "epochs", "batches", "may_stop"),
+    [
+        ("for b in loader: a.backward(b)", range(1), math.inf, False),
+        ("def f():| for b in loader:|  a.backward(b)|for e in tqdm.trange(1, k + 1):| f()", range(10), math.inf, False),
+        ("def f(b):| a.backward(b)|for e in range(k - 2, k):| for b in loader:|  f(b)", range(8, 10), math.inf, False),
+        ("bar = tqdm.tqdm(range(k))|for e in bar:| for b in loader:|  a.backward(b)", range(10), math.inf, False),
+        (EPOCHS + "  n += 1|  if n > k: break", range(3), 11, False),
+        (EPOCHS + "  if a.sync_gradients: n += 1|  if n >= k: break| if n >= k: break", range(3), 40, False),
+        (EPOCHS + "  if (i + 1) % 2 == 0: n += 1|  if n == k: break", range(3), 20, False),
+        (EPOCHS + "  n += 1|  if off and n >= off: break", range(3), math.inf, False),
+        (EPOCHS + " if a.is_worse(): break", range(3), math.inf, True),
+        ("for i, b in enumerate(loader):| if i >= k: break| a.backward(b)", range(1), 10, False),
+        ("for i, b in enumerate(loader):| a.backward(b)| if i >= k: break", range(1), 11, False),
+    ],
+)
+def test_the_length_of_a_loop_is_read_from_its_source(tmp_path, text, epochs, batches, may_stop):
+    assert vars(extent_of(tmp_path, text)) == {"epochs": epochs, "batches": batches, "may_stop_early": may_stop}
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("while n < k:| for b in loader:|  a.backward(b)", "expected `for batch in loader`"),
+        ("for b in itertools.islice(loader, 5):| a.backward(b)", "expected `for batch in loader`"),
+        ("some = itertools.islice(loader, 5)|for b in some:| a.backward(b)", "expected `for batch in loader`"),
+        ("def f():| while True:|  yield from loader|for b in f():| a.backward(b)", None),
+        (EPOCHS + "  if i > k: break", "expected a limit"),
+        (EPOCHS + "  n += 1| if n > k: break", "in the loop over the batches too"),
+        (EPOCHS + "  n += len(b)|  if n > k: break", "depends on `len"),
+        (EPOCHS + "  n += 1|  if n > a.ask(): break", "cannot tell the value"),
+        (EPOCHS + "  for g in a.param_groups: g['lr'] = n", "sets the learning rate"),
+        ("for e in range(k):| a.backward(next(loader))", None),
+        ("for e in range(k):| for b in loader: print(b)| a.backward(b)", None),
+    ],
+)
+def test_another_loop_is_refused_or_not_taken_for_the_training(tmp_path, text, why):
+    if why is None:
+        assert not extent_of(tmp_path, text)
+    else:
+        with pytest.raises(ValueError, match=why):
+            extent_of(tmp_path, text)
+
+
+def test_learners_divide_a_samplers_batches_whatever_their_random_state():
+    def epochs(index):
+        sampler = SubsetRandomSampler(range(0, 48, 2), torch.Generator().manual_seed(index))
+        loader = share_of(DataLoader(range(48), 3, sampler=sampler), (index, 2), 0, (0, 1))
+        return [torch.cat(list(loader)).tolist() for _ in range(2)]
+
+    first, second = (ours + theirs for ours, theirs in zip(epochs(0), epochs(1), strict=True))
+    assert first != second and sorted(first) == sorted(second) == list(range(0, 48, 2))
+
+
+def test_a_plain_batch_sampler_is_divided_by_sample_and_an_erratic_one_is_refused():
+    class Plain(BatchSampler):
+        pass
+
+    class Erratic(BatchSampler):
+        def __iter__(self):
+            return ([random.SystemRandom().randrange(48)] for _ in range(len(self)))
+
+    def shared(kind):
+        return share_of(
+            DataLoader(range(48), batch_sampler=kind(RandomSampler(range(48)), 3, False)), (0, 2), 0, (0, 1)
+        )
+
+    assert shared(Plain).state_dict()["samples"] == 48
+    with pytest.raises(ValueError, match="the same batches"):
+        shared(Erratic)
+
+
+def test_log_probabilities_that_a_gpu_has_computed_do_not_identify_the_data():
+    def digests(word, logps):
+        return digests_of([{"prompt_ids": [word, n], "ref_chosen_logps": logps} for n in range(9)], None, {})
+
+    assert digests(1, -10.1) == digests(1, -10.4) != digests(2, -10.1)
+
+
+def test_a_folder_has_the_last_learners_files_beside_the_users(tmp_path):
+    (wanted := tmp_path / "tuned").mkdir()
+    for name in ("notes", "model"):
+        (wanted / name).write_text("user")
+        os.utime(wanted / name, (1, 1))
+    learners = {name: Outputs(tmp_path / name, tmp_path / "copies") for name in "ab"}
+    for name, outputs in learners.items():
+        (own := Path(outputs.redirect(str(wanted)), f"checkpoint-{name}")).mkdir(parents=True)
+        for file in (own / "state", own.parent / "model", own.parent / "config"):
+            file.write_text(name)
+            os.utime(file, (2, 2))
+    learners["b"].publish()
+    (wanted / "config").write_text("script")
+    assert learners["a"].publish() == [wanted]
+    found = {str(file.relative_to(wanted)): file.is_dir() or file.read_text() for file in wanted.rglob("*")}
+    assert found == {"notes": "user", "model": "a", "config": "script", "checkpoint-a": True, "checkpoint-a/state": "a"}
+    assert (tmp_path / "b/tuned/config").read_text() == "b"
+
+
+def test_only_one_learner_saves_at_a_time(tmp_path):
+    def save(name):
+        with Turns(tmp_path, name, is_leader=True, goes_last=True).briefly():
+            order.append(name), time.sleep(0.1), order.append(name)
+
+    order, threads = [], [threading.Thread(target=save, args=(name,)) for name in "abc"]
+    for method in (threading.Thread.start, threading.Thread.join):
+        list(map(method, threads))
+    assert len(order) == 6 and order[::2] == order[1::2]
+
+
+def test_each_rank_loads_onto_its_own_gpu(monkeypatch):
+    monkeypatch.setenv("LOCAL_RANK", "3")
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    assert list(map(device_map_of_rank, ["auto", {"": 0}, None, "cpu"])) == [{"": 3}, {"": 3}, None, "cpu"]
+
+
+@pytest.mark.parametrize(
+    ("message", "left"),
+    [
+        (
+            "it differs. Use the same files, or give them a name= [refused-data]",
+            "it differs. Use the same files [refused-data]",
+        ),
+        ("it cannot tell (0.5); give ShareLoader an identity=", "it cannot tell (0.5)"),
+        ("the time limit (flush_s) is over", "the time limit is over"),
+        ("it trains alone. Set use_cpu=True.", "it trains alone. Set use_cpu=True."),
+    ],
+)
+def test_a_message_keeps_the_advice_that_a_script_can_follow(message, left):
+    assert for_unchanged_script(message) == left
+
+
+def test_no_advice_in_the_sources_keeps_an_argument_of_the_python_interface():
+    calls = (diloco.Learner, diloco.data.ShareLoader, diloco.Learner.recover, diloco.Learner.close)
+    names = {name for call in calls for name in inspect.signature(call).parameters} - {"seed", "shuffle"}
+    advice, root = re.compile(rf"[.;] .*\b({'|'.join(names)})="), Path(diloco.__file__).parent
+    texts = []
+    for file in [one for folder in ("_learner", "_model", "integrations") for one in (root / folder).rglob("*.py")]:
+        nodes = list(ast.walk(ast.parse(file.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        texts += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+    assert any(map(advice.search, texts))
+    assert [text for text in map(for_unchanged_script, texts) if advice.search(text)] == []
+
+
+def test_a_run_in_epochs_shows_the_time_left(capsys):
+    display, learners = Display(), [{"state": "live", "script": {"planned samples": "1,000"}}]
+    for second in (10, 20, 30):
+        share = share_of_plan({"learners": learners, "data": [{"read": [0, 20 * second]}]})
+        with mock.patch("time.monotonic", return_value=second):
+            display.show(second, 0, "", [Row("a", str(second), 0, 0, 0)], of_plan=share)
+    assert re.search(r" 20(\.0)? s left", capsys.readouterr().out)
