@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 _OF_THE_API = re.compile(
-    r"\b(share|identity|name|per_rank|ranks|masters|island|tokens|snapshot|recover|finish)="
+    r"\b(share|identity|name|per_rank|ranks|masters|island|tokens|snapshot|own|recover|finish)="
     r"|\b(flush_s|meet_s|patience_s|join_timeout_s|give_up_after_s|local_buffers|main_input_name|learner_id)\b"
     r"|\b(ShareLoader|ProgressLR|DiLoCoOptimizer|DiLoCoCallback|global_state_dict|add_tokens|recover\()"
 )

@@ -3,9 +3,12 @@
 import csv
 import json
 import re
+import signal
 import subprocess
 import sys
 from collections import Counter
+from itertools import groupby
+from operator import itemgetter
 
 import pytest
 import torch
@@ -41,17 +44,19 @@ class Place:
         return "\n".join(self.launcher.stdout_lines + self.launcher.stderr_lines)
 
     def files(self):
-        """Without the steps in their names, which are one learner's, and without what each rank saves."""
+        """Without the steps in their names, and without what ranks and learners add to a checkpoint."""
         names = [str(one.relative_to(self.folder)) for one in self.folder.rglob("*") if one.is_file()]
         return sorted(
-            re.sub(r"(checkpoint-|step=)\d+", "N", name) for name in names if not re.search("rng_|random_", name)
+            re.sub(r"(checkpoint-|step=)\d+", "N", name)
+            for name in names
+            if not re.search("rng_|random_|diloco_data", name)
         )
 
     def losses(self):
         return {name: float(loss) for name, loss in map(str.split, (self.folder / "result").read_text().splitlines())}
 
     def batches(self):
-        return [json.loads(line) for file in self.notes.glob("batches-*") for line in file.read_text().splitlines()]
+        return [json.loads(line) for file in self.notes.glob("batches-*") for line in file.read_text().split("\n")[:-1]]
 
     def seen(self):
         return Counter(sample for row in self.batches() for sample in row["samples"])
@@ -131,14 +136,19 @@ def test_one_learner_has_the_rates_of_the_script(place, kind, options):
 
 
 @pytest.mark.parametrize("kind", ["lightning", "accelerate"])
-def test_a_killed_learner_continues_its_epoch_schedule_and_optimizer(place, kind):
-    (launched := place("launched")).launch(
-        kind, {}, "--learners 1 --preset finetune --setting sync_every=8", KILL_AT=150
-    )
+def test_a_learner_continues_its_epoch_and_schedule_after_a_stop_and_after_a_kill(place, kind):
+    launched, words = place("launched"), "--learners 1 --preset finetune --setting sync_every=8"
+    launched.launch(kind, {}, words, SLOW_FROM=80)
+    until(lambda: len(launched.batches()) > 80)
+    launched.launcher.send_signal(signal.SIGINT)
+    launched.end(130)
+    launched.launch(kind, {}, words, KILL_AT=170)
     assert "with 1 learner restart" in launched.end()
     rows = launched.batches()
-    assert rows[149]["pid"] != rows[150]["pid"] and rows[150]["adam_step"] > 100
-    assert rows[149]["lr"] * 0.9 < rows[153]["lr"] < rows[125]["lr"] and 240 <= len(rows) <= 240 + 3 * 8
+    first, second, third = ([*life] for _, life in groupby(rows, itemgetter("pid")))
+    idle = kind == "accelerate"  # The script may stop early, so its two idle epochs come last.
+    assert second[0]["adam_step"] == len(first) and second[0]["lr"] == pytest.approx(first[-1]["lr"], rel=0.02)
+    assert 0.9 * second[-1]["lr"] < third[0]["lr"] < second[-3 * 8]["lr"] and len(rows) - 2 * idle <= 240 + 3 * 8
     assert min(launched.seen().values()) == EPOCHS and launched.losses()["learner-0"] < 0.75
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -160,7 +161,7 @@ def test_the_page_follows_a_run_through_a_refusal_a_restart_and_going_back(synce
     running = start("first")
     until(lambda: newest(running.status()) == {"eval_loss": (1000, 4.0), odd: (1000, -4.0)})
     with closing(Browser(installed("chromium-headless-shell"), tmp_path / "one-value")) as browser:
-        browser.open(URL)
+        browser.open(url_of(running))
         until(lambda: browser.texts("#figures h2"))
         assert not browser.texts("#figures svg")
     train(3.0)

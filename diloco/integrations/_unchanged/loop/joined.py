@@ -50,9 +50,10 @@ class JoinedLoop:
         self._model = self._engine or _model_of(accelerator, prepared)
         self._optimizer = self._join(prepared)
         self._session = runtime_of(self._optimizer.learner).session
-        shared = {f"scheduler {at}": one for at, one in enumerate(schedulers) if isinstance(one, ReduceLROnPlateau)}
-        self._is_recovered = self._optimizer.recover(data=batches.loader, shared=shared).step > 0
+        kept: list[Any] = [*self._schedules, *(one for one in schedulers if isinstance(one, ReduceLROnPlateau))]
+        self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
         self._plan.begin(self._optimizer)
+        self._follow()
         # Idle epochs at the start would use up the patience of a script that stops early, so it gets them at the end.
         self._skipped = max(0, batches.loader.epoch - extent.epochs.start) if extent.may_stop_early else 0
         self._finish_if_done()
@@ -91,7 +92,9 @@ class JoinedLoop:
                 self._own += 1
                 self._optimizer.add_tokens(plan.tokens_of(batch))
             yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
-            self._after_batch()
+            if self._is_idle:
+                self._model.zero_grad()
+            self._follow()
             if is_last or self._session.closed or plan.whole_epochs >= until:
                 break
         loader.end()
@@ -126,12 +129,9 @@ class JoinedLoop:
             self._plan.after_step()
             self._finish_if_done()
 
-    def _after_batch(self) -> None:
-        plan = self._plan
-        if self._is_idle:
-            self._model.zero_grad()
+    def _follow(self) -> None:
         for schedule in self._schedules:
-            schedule.after_batch(self._own, plan.step * plan.accumulated, is_recovered=self._is_recovered)
+            schedule.follow(self._own, self._plan.step * self._plan.accumulated)
 
     def _finish_if_done(self) -> None:
         if self._plan.is_done and not self._session.closed:

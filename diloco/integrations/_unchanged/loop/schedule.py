@@ -29,21 +29,26 @@ class Schedule:
         self._is_moving = self.is_idle = False
         self._new_calls = self._calls = self._epoch_calls = 0
         self._first: tuple[int, int] | None = None  # the calls and this learner's batches, after the first call
+        self._per_batch: float | None = None  # A learner that recovers knows it before its first step.
         around_all(type(scheduler), "step", self._step)  # An attribute of the object would enter its state_dict().
 
-    def after_batch(self, own: int, of_run: float, *, is_recovered: bool) -> None:
+    def state_dict(self) -> dict[str, Any]:
+        return {"calls for each batch": self._per_batch}
+
+    def load_state_dict(self, state: dict[str, Any], /) -> None:
+        self._per_batch = state["calls for each batch"]
+
+    def follow(self, own: int, of_run: float) -> None:
         """Makes the steps that the script has asked for, given the batches of this learner and of the run."""
         calls, self._new_calls = self._new_calls, 0
-        if not calls or self.is_idle:
+        if self.is_idle or not (calls or (self._per_batch and not own)):
             return
         self._calls += calls
         if self._first:
-            per_batch = (self._calls - self._first[0]) / (own - self._first[1])
-            self._go_to(self._calls + (of_run - own) * per_batch)
-        else:
+            self._per_batch = (self._calls - self._first[0]) / (own - self._first[1])
+        elif calls:
             self._first = self._calls, own
-            if not is_recovered:  # Otherwise the recovered rate is nearer to the truth.
-                self._go_to(self._calls)
+        self._go_to(self._calls + (of_run - own) * (self._per_batch or 0))
 
     def before_epoch(self, skipped: int) -> None:
         """Makes the steps that came between two epochs, and one for each that the script has `skipped`."""

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 FORM = "`for batch in loader`, alone or inside `for epoch in range(...)`"
 _LIMIT = "a limit such as `if steps >= max_steps: break`"
 _PLUMBING = ("diloco", "accelerate", "tqdm", "rich")
+_STARTERS = ("runpy", "fire", "click", "typer", "hydra")  # They call the script, perhaps from loops of their own.
 _WRAPPERS = ("enumerate", "tqdm", "track")
 _SETS_RATE = re.compile(r"(for (\w+) in .*param_groups:[\s\S]*\b\2|\S*param_groups\[\w+\])\['lr'\] \*?= ")
 _PURE = ("len", "int", "min", "max", "ceil", "range", "get")
@@ -57,7 +58,9 @@ def training_loops() -> list[Statement]:
     """Returns the loops around the caller from the innermost on, if that one makes backward passes."""
     frame, loops = inspect.currentframe(), []
     while frame := frame and frame.f_back:
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in _PLUMBING:
+        if (package := frame.f_globals.get("__name__", "").partition(".")[0]) in _STARTERS:
+            break
+        if package not in _PLUMBING:
             found = _loops_at("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
             if not (found or loops):  # It takes a batch outside any loop.
                 return []

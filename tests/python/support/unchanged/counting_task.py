@@ -41,7 +41,7 @@ def held_out_loss(model):
 
 
 def note(batch, optimizer):
-    """Notes a batch for the test, which may let the learners meet at their first one, or kill one."""
+    """Notes a batch for the test, which may let the learners meet at their first one, or slow or kill one."""
     notes, state = Path(os.environ["NOTES"]), getattr(optimizer, "state", {})
     row = {
         "samples": (batch["input_ids"][:, -1] - 8).tolist(),
@@ -53,7 +53,9 @@ def note(batch, optimizer):
         print(json.dumps(row), file=opened)
     while len(list(notes.glob("batches-*-0"))) < int(os.environ.get("MEET", 0)):
         time.sleep(0.05)
-    if file.read_text().count("\n") == int(os.environ.get("KILL_AT", 0)):
+    if (count := file.read_text().count("\n")) > float(os.environ.get("SLOW_FROM", "inf")):
+        time.sleep(0.5)
+    if count == int(os.environ.get("KILL_AT", 0)):
         os.kill(os.getpid(), 9)
     time.sleep(0.01 * (NAME != "alone"))  # It leaves a core to the syncer.
 
