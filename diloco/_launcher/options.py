@@ -53,7 +53,7 @@ class LaunchOptions:
     proxy: str = ""  # without its password
     alone_s: float = 21600.0  # that a joined site trains without its syncer
     take_over: bool = False
-    trainer: bool = False  # whether the launcher joins the script's Hugging Face Trainer
+    trainer: bool = False  # whether the launcher joins an unchanged script
     keep_momentum: bool = False  # when the run goes back
     patient: bool = False  # whether `stop_s` counts only time without progress, as it does unless the user sets it
     bind: str = ""  # the addresses to which those of `listen` are forwarded
@@ -65,6 +65,8 @@ class LaunchOptions:
     def bound(self) -> str:
         """The addresses at which this site's shards take the connections of other sites."""
         return self.bind or self.listen
+
+    accelerate: dict[str, str] = field(default_factory=dict)  # the variables that its configuration stands for
 
     @property
     def syncer_gpus(self) -> int:

@@ -103,8 +103,8 @@ def launch(
         bool,
         typer.Option(
             "--trainer",
-            help="Join the Hugging Face or TRL Trainer of an unchanged script. Without --max-tokens, its epochs or "
-            "steps are those of the whole run.",
+            help="Join an unchanged script around Hugging Face's Trainer, Lightning or accelerate. Without --max-tokens, "
+            "its epochs or steps are those of the whole run. Without --learners and --ranks, it uses all GPUs.",
         ),
     ] = False,
     slurm: Annotated[
@@ -260,10 +260,18 @@ def launch(
         list[str] | None,
         typer.Option(metavar="NAME=VALUE", help="With --kubernetes: a variable of the learners; repeatable."),
     ] = None,
+    accelerate_config: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE",
+            help="With --trainer: accelerate's configuration, the name of one of TRL's, or none. The default is the "
+            "one that `accelerate launch` or `trl` would use.",
+        ),
+    ] = None,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._launcher.clusters import kubernetes as manifests
-    from diloco._launcher.clusters import local
+    from diloco._launcher.clusters import layout, local
     from diloco._launcher.clusters import slurm as job
     from diloco._launcher.clusters.pods import checked_requests, checked_secrets, checked_variables
     from diloco._launcher.options import (
@@ -296,6 +304,8 @@ def launch(
         _refuse(context, ("key_dir",), "without --listen, --join or --slurm; leave it out")
     if from_snapshot is None:
         _refuse(context, ("keep_momentum",), "without --from-snapshot; add that, or leave it out")
+    if not trainer:
+        _refuse(context, ("accelerate_config",), "without --trainer; add that, or leave it out")
     if not learners and listen is None:
         raise CommandError("--learners: expected at least 1, or --listen so that other sites bring them; got 0")
     if slurm and kubernetes is not None:
@@ -363,6 +373,11 @@ def launch(
         secrets=checked_secrets(secret or []),
         variables=checked_variables(env or []),
     )
+    if trainer and learners:
+        named = [name for name in context.params if _is_given(context, name)]
+        options, line = layout.laid_out(options, accelerate_config, named)
+        if line:
+            print(line, flush=True)
     if has_keys and kubernetes is None:
         options = replace(options, key_dir=os.path.abspath(key_dir) if key_dir else choose_key_dir(options.keys))
     if join:
@@ -374,6 +389,7 @@ def launch(
         print(coded("loopback-proxy", f"{text} A proxy elsewhere must listen on an address that the nodes reach."))
     if kubernetes is not None:
         return manifests.write(options, kubernetes)
+    layout.mark_if_new(options)
     if slurm:
         return job.submit(options, sbatch_words)
     return run(options, local.placement(options))

@@ -26,14 +26,14 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
         return options, line if name else ""
     config = accelerate_config.read(name, keys) if name and name != "none" else None
     if config:
-        options = replace(options, program=program, variables=config.variables)
+        options = replace(options, program=program, accelerate=config.variables)
     elif "mixed_precision" in keys and not name:
-        options = replace(options, program=program, variables={"ACCELERATE_MIXED_PRECISION": keys["mixed_precision"]})
+        options = replace(options, program=program, accelerate={"ACCELERATE_MIXED_PRECISION": keys["mixed_precision"]})
     on_cluster = "slurm" in given or "kubernetes" in given
     if config and config.gpus is not None and not on_cluster:
         os.environ.setdefault("CUDA_VISIBLE_DEVICES", config.gpus)
     keeps_one_rank = "learners" in given and not (named or "accelerate_config" in keys)  # as in earlier releases
-    if "ranks" not in given and not keeps_one_rank and options.gpus != 0 and options.learners:
+    if "ranks" not in given and not keeps_one_rank and options.gpus != 0:
         options = _on_nodes(options, config) if on_cluster else _on_this_host(options, config, "learners" in given)
     return options, str(config or "")
 

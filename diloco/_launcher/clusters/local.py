@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from dataclasses import replace
 
 from diloco._base.display.command import CommandError
 from diloco._base.errors import counted
@@ -21,20 +22,21 @@ def visible_gpus() -> list[str]:
 
 
 def placement(options: LaunchOptions) -> Placement:
-    shares, shard_gpus = _divide_gpus(options)
+    shares, shard_gpus, unused = _divide_gpus(options)
     cores = divide(options, options.learners * options.ranks, any(shares))
     seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
     keys, listen = options.keys if options.listen or options.join else None, endpoints(options.bound)
     ports = [port for _, port in listen]
+    placed = Placement(seats, keys=keys, ports=ports, cores=cores, shard_gpus=shard_gpus, unused_gpus=unused)
     if listen and (is_loopback(interface := listen[0][0]) or options.bind):
         host = "127.0.0.1" if interface in EVERYWHERE else interface
-        return Placement(seats, host, keys, ports, cores=cores, shard_gpus=shard_gpus, interface=interface)
+        return replace(placed, host=host, interface=interface)
     everywhere = "[::]" if listen and socket.has_dualstack_ipv6() else ""  # the public address may be a router's
-    return Placement(seats, keys=keys, ports=ports, cores=cores, shard_gpus=shard_gpus, interface=everywhere)
+    return replace(placed, interface=everywhere)
 
 
-def _divide_gpus(options: LaunchOptions) -> tuple[list[list[str]], list[str]]:
-    """Returns the GPUs of each learner, and those of the shards, which are the last ones."""
+def _divide_gpus(options: LaunchOptions) -> tuple[list[list[str]], list[str], int]:
+    """Returns the GPUs of each learner, those of the shards, which are the last ones, and how many are left."""
     gpus = [] if (options.gpus == 0 or not options.learners) and not options.syncer_gpus else visible_gpus()
     if options.syncer_gpus and not gpus:
         raise CommandError("--merge-device cuda: expected a GPU, and none is visible; leave it out to merge on the CPU")
@@ -63,4 +65,4 @@ def _divide_gpus(options: LaunchOptions) -> tuple[list[list[str]], list[str]]:
                 f"CUDA_VISIBLE_DEVICES: expected different GPUs within a learner, and {name} would get "
                 f"{','.join(share)}, of which CUDA uses none. List each learner's GPUs in turn, as in 0,1,0,1"
             )
-    return shares, gpus[left:]
+    return shares, gpus[left:], left - each * options.learners

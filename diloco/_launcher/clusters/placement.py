@@ -69,7 +69,7 @@ def variables_of_learner(
     options: LaunchOptions, index: int | str, syncer: str, keys: Path | None, out: Path | None
 ) -> dict[str, str]:
     """Returns a learner's environment. `out` is the run's directory, if the learner can reach it."""
-    variables = {
+    variables = options.accelerate | {
         "DILOCO_LAUNCHED": "1",
         "DILOCO_SYNCER": syncer,
         "DILOCO_LEARNER_ID": learner_name(index, options.site),

@@ -7,6 +7,7 @@ import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
+from diloco._base.advice import for_unchanged_script
 from diloco._base.display.command import CommandError
 from diloco._base.errors import coded
 from diloco._base.shard_status import Status
@@ -19,7 +20,7 @@ from diloco._launcher.core.view import View, view_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.child import Child, module_child
-from diloco._launcher.shell.display import Display, details_of, rows_of
+from diloco._launcher.shell.display import Display, details_of, rows_of, share_of_plan
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.kernels import missing_kernels
 from diloco._launcher.shell.notices import Notices
@@ -32,7 +33,7 @@ from diloco._launcher.shell.waits import Waits, knows_its_pace, short_deadline
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.sites.private import secrets_of
-from diloco._launcher.state import presence, room, site_copy
+from diloco._launcher.state import presence, results, room, site_copy
 from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.model_folder import write_folder
 from diloco._launcher.state.roles import check_role, step_down, survey
@@ -106,12 +107,12 @@ class _Shell:
         return client
 
     def _observe(self) -> Observation:
-        results = self._tasks.poll()
+        done = self._tasks.poll()
         codes = {name: code for name, child in self._children.items() if (code := child.take_end()) is not None}
         if codes and not self._signals and self._placement.preempted():
             self._display.say("The job is being preempted.")
             self._signals.append(signal.SIGTERM)
-        seen = Observation({name: self._islands.ending(name, code) for name, code in codes.items()}, results=results)
+        seen = Observation({name: self._islands.ending(name, code) for name, code in codes.items()}, results=done)
         if self._client and self._machine.phase not in (Phase.CLOSING, Phase.EXPORTING):
             if isinstance(status := self._client.status(), Silence):
                 seen = seen._replace(answer=status)
@@ -196,6 +197,8 @@ class _Shell:
         address, settings = (syncer.shards.address, syncer.settings) if syncer else (options.join, options.settings)
         self._children |= self._islands.children(address, settings)
         lines = syncer.begin(self._status, trains) if syncer else [texts.joining(options, self._status, trains)]
+        if trains and options.learners:
+            lines.append(texts.use_of_gpus(options, self._placement))
         with suppress(OSError):
             Path(options.out, "address").write_text(f"{syncer.shards.public_address if syncer else options.join}\n")
         for line in lines:
@@ -205,12 +208,16 @@ class _Shell:
         self._is_cut_short |= line.endswith("[stop-cut-short]") and self._machine.phase is not Phase.TRAINING
         self._display.say(line)
 
+    def _fitted(self, message: str) -> str:
+        return for_unchanged_script(message) if self._options.trainer else message
+
     def _text(self, said: Say) -> str:
         if said in self._kept_texts:
             return self._kept_texts[said]
+        text = self._fitted(said.text)
         if not (child := self._children.get(said.log_of)):
-            return coded(said.code, said.text) if said.code else said.text
-        return f"{coded(said.code, said.text)}. The end of {child.log}:\n{child.last_output()}"
+            return coded(said.code, text) if said.code else text
+        return f"{coded(said.code, text)}. The end of {child.log}:\n{child.last_output()}"
 
     def _show(self, seen: Observation, before: Phase) -> None:
         if not self._first:
@@ -220,12 +227,13 @@ class _Shell:
         view, away = view_of(status), isinstance(seen.answer, Silence)
         trains = self._machine.phase is Phase.TRAINING and not view.spent
         lines = [*(notices.interval(status, now) if trains else ()), *notices.storage(status, now)]
+        lines += notices.batch(status, self._options.names)
         if trains and not self._has_checked_room and status["fragments"]:
             self._has_checked_room = True
             lines += room.shortages(self._options, status, on_cluster=self._placement.on_cluster)
         for name, child in self._children.items():
             read = notices.of_learner if name in self._options.names else notices.warnings
-            lines += read(name, child.new_lines(), now)
+            lines += read(name, map(self._fitted, child.new_lines()), now)
             if ending := seen.ended.get(name):
                 has_died = trains and ending.outcome in (Outcome.KILLED, Outcome.FAILED)
                 lines += notices.of_ending(name, now, has_died=has_died)
@@ -243,7 +251,9 @@ class _Shell:
             waiting = "the syncer does not answer" if away else status["waiting"] if expects_rounds else ""
             if waiting and view.paused and not away:
                 waiting = "merging is paused; `diloco ctl DIRECTORY resume` at the first site resumes it"
-            self._display.show(view.tokens, view.budget, waiting, rows, details_of(status, view.budget))
+            self._display.show(
+                view.tokens, view.budget, waiting, rows, details_of(status, view.budget), share_of_plan(status)
+            )
         else:
             self._display.close()
         rotate(self._options.log("launch"))
@@ -252,13 +262,16 @@ class _Shell:
         options, say, seconds = self._options, self._display.say, time.monotonic() - self._began
         self._waits.close()
         self._display.close()
-        if self._first and (self._status["run_tokens"] or self._status["trained"]):
+        saved = results.saved_by_scripts(options.directory) if options.trainer else []
+        if has_trained := self._first and (self._status["run_tokens"] or self._status["trained"]):
             rows = rows_of(options, self._status, self._machine.learners)
             if self._syncer:
                 summary, model = self._syncer.summary(self._first, self._status, rows, seconds)
             else:
                 summary, model = texts.site_summary(options, self._status, rows, seconds, end)
-            for line in filter(None, [summary, texts.last_metrics(self._status), *self._notices.summary(), model]):
+            for line in filter(
+                None, [*saved, summary, texts.last_metrics(self._status), *self._notices.summary(), model]
+            ):
                 say(line)
         if self._first and end.has_model and not end.status and (end.is_over or end.complete):
             room.drop_older_weights(options, self._status)
@@ -278,7 +291,11 @@ class _Shell:
         )
         if end.complete:
             self._islands.forget()
-        if not end.failures and (end.status or not (end.is_over or end.complete or self._machine.learners.skipped)):
+        was_stopped = bool(end.status or not (end.is_over or end.complete or self._machine.learners.skipped))
+        if self._syncer and has_trained:
+            models = [*saved, how_to_load]
+            results.open_report(options.directory, self._status, end, seconds, models, was_stopped=was_stopped)
+        if was_stopped and not end.failures:
             say("The same command joins the run again." if options.join else "The same command continues the run.")
         if how_to_load:
             say(how_to_load)

@@ -99,7 +99,7 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
         make_model().save_pretrained(launched.folder / "tuned")
     status = alone.alone(kind, options)
     launched.launch(kind, options, words, MEET=2)
-    launched.end(status)
+    assert f"The whole batch of this site has {16 if words else 8} samples" in launched.end(status)
     losses, expected = launched.losses(), alone.losses()["alone"]
     record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
     assert launched.files() == alone.files()

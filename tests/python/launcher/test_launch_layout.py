@@ -77,12 +77,12 @@ def test_the_option_comes_before_trls_key_and_that_before_the_default_file(launc
     os.mkdir("accelerate"), shutil.copy(SHIPPED / "zero1.yaml", "accelerate/default_config.yaml")
     (tmp_path / "sft.yaml").write_text("accelerate_config: zero2\nnum_processes: 2")
     sft, stage = "-m trl.scripts.sft --config sft.yaml", "ACCELERATE_DEEPSPEED_ZERO_STAGE"
-    assert launch()[0].variables[stage] == "1" and not launch("--accelerate-config none")[0].variables
+    assert launch()[0].accelerate[stage] == "1" and not launch("--accelerate-config none")[0].accelerate
     options, _ = launch(program=sft)
-    assert (options.variables[stage], options.learners, options.ranks) == ("2", 4, 2)
+    assert (options.accelerate[stage], options.learners, options.ranks) == ("2", 4, 2)
     options, _ = launch(program=f"{sft} --accelerate_config zero3")
-    assert (options.variables[stage], options.program) == ("3", sft.split())
-    assert launch("--accelerate-config zero3", program=sft)[0].variables[stage] == "3"
+    assert (options.accelerate[stage], options.program) == ("3", sft.split())
+    assert launch("--accelerate-config zero3", program=sft)[0].accelerate[stage] == "3"
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])
@@ -94,7 +94,7 @@ def test_a_run_continues_as_it_began(launch, tmp_path, is_earlier):
     for _ in range(2):
         options, said = launch()
         assert options.ranks == (1 if is_earlier else 4)
-        assert ("does not use accelerate's configuration" in said) == is_earlier == (not options.variables)
+        assert ("does not use accelerate's configuration" in said) == is_earlier == (not options.accelerate)
 
 
 @pytest.mark.parametrize(("name", "why"), [("fsdp1", "got FSDP1"), ("zero4", "one of TRL's"), ("bad", "Correct it")])
