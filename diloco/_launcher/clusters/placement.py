@@ -45,6 +45,7 @@ class Placement:
     shard_hosts: dict[int, ShardHost] = field(default_factory=dict)
     allow_list: Path | None = None  # in place of the one in `keys`
     terminate: Callable[[str], bool] = lambda _: False  # It returns whether the cluster has sent that learner SIGTERM.
+    unused_gpus: int = 0  # that the launcher sees
 
     @property
     def on_cluster(self) -> bool:
@@ -68,7 +69,7 @@ def variables_of_learner(
     options: LaunchOptions, index: int | str, syncer: str, keys: Path | None, out: Path | None
 ) -> dict[str, str]:
     """Returns a learner's environment. `out` is the run's directory, if the learner can reach it."""
-    variables = {
+    variables = options.accelerate | {
         "DILOCO_LAUNCHED": "1",
         "DILOCO_SYNCER": syncer,
         "DILOCO_LEARNER_ID": learner_name(index, options.site),
