@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from diloco._base.errors import log_warning
+from diloco._checkpoint.atomic import move
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._model.state.state import FrameworkState
 
@@ -90,8 +91,11 @@ def _bring_back(folder: Path, metric: float, *, copies: bool) -> bool:
         with suppress(OSError, ValueError, KeyError):
             if json.loads((earlier / "trainer_state.json").read_text())["best_metric"] == metric:
                 if copies:
-                    shutil.copytree(earlier, draft := folder.with_name("best.tmp"), dirs_exist_ok=True)
-                    draft.rename(folder)
+                    draft = folder.with_name("best.tmp")
+                    for file in filter(Path.is_file, earlier.rglob("*")):  # A bucket may refuse copytree()'s modes.
+                        (copy := draft / file.relative_to(earlier)).parent.mkdir(parents=True, exist_ok=True)
+                        shutil.copyfile(file, copy)
+                    move(draft, folder)
                 return True
     return False
 

@@ -46,12 +46,14 @@ class Download:
     """Downloads the global weights.
 
     Raises ConnectionError if a shard fails or sends nothing for `patience_s`, and ValueError if the addresses are not
-    those of one run.
+    those of one run. With `resumes`, a cut connection is no failure.
     """
 
-    def __init__(self, syncer: str, keys: tuple[str, str], patience_s: float) -> None:
+    def __init__(self, syncer: str, keys: tuple[str, str], patience_s: float, *, resumes: bool = False) -> None:
         addresses = shard_status.addresses(syncer)
-        calls = [started(partial(_Shard, addresses, index, keys, patience_s)) for index in range(len(addresses))]
+        calls = [
+            started(partial(_Shard, addresses, index, keys, patience_s, resumes)) for index in range(len(addresses))
+        ]
         try:
             shard_status.ask(syncer, patience_s, keys, need_all=True)
             first, *_ = self._shards = [result_of(call) for call in calls]
@@ -105,9 +107,13 @@ class _Piece(NamedTuple):
 class _Shard:
     """Downloads the fragments of one shard."""
 
-    def __init__(self, addresses: list[str], index: int, keys: tuple[str, str], patience_s: float) -> None:
+    def __init__(
+        self, addresses: list[str], index: int, keys: tuple[str, str], patience_s: float, resumes: bool
+    ) -> None:
         self.stop, self._index = threading.Event(), index
-        self._client = Client(addresses[index], keys, patience_s, while_waiting=partial(_check, self.stop))
+        self._client = Client(
+            addresses[index], keys, patience_s, while_waiting=partial(_check, self.stop), resumes=resumes
+        )
         if not (run := self._client.read("run")):
             raise ConnectionError(f"{addresses[index]} has no weights yet: no learner has joined")
         (tensors, self.fixed, self._fragments), self.outline = light.decode_run(run, len(addresses))

@@ -14,7 +14,8 @@ from itertools import count
 from pathlib import Path
 
 from diloco._base.errors import name_list
-from diloco._checkpoint.atomic import replace_text, sync
+from diloco._base.light import light
+from diloco._checkpoint.atomic import move, replace_text, sync
 from diloco._checkpoint.export.splice import Stored, metadata_of, splice, tensors_in
 from diloco._checkpoint.export.template import Entry, read_template, untrained_file
 
@@ -36,8 +37,21 @@ def is_free(folder: Path) -> bool:
 
 
 def _edited(folder: Path) -> list[Path]:
-    """Lists the exported files that have been changed since."""
-    return [one for one in _listed(folder) if one.stat().st_mtime > (folder / _LIST).stat().st_mtime]
+    """Lists the exported files that have been changed since. A copy changes only their times."""
+    rows = (line.split("/") for line in (folder / _LIST).read_text().splitlines()) if is_ours(folder) else ()
+    written = {row[0]: row[1:] for row in rows if len(row) == 3}
+
+    def is_edited(one: Path) -> bool:
+        if one.name not in written:  # Version 0.3 listed only names.
+            return one.stat().st_mtime > (folder / _LIST).stat().st_mtime
+        time, checksum = written[one.name]
+        return str(one.stat().st_mtime_ns) != time and _checksum(one) != checksum
+
+    return list(filter(is_edited, _listed(folder)))
+
+
+def _checksum(entry: Path) -> str:
+    return ",".join(str(light.file_stamp(one.resolve())) for one in [entry, *sorted(entry.rglob("*"))] if one.is_file())
 
 
 def _listed(folder: Path) -> list[Path]:
@@ -128,7 +142,7 @@ def _keep_edits(made: Path, folder: Path) -> str:
     aside = next(one for number in count(1) if not (one := folder / f"edited-{number}").exists())
     aside.mkdir()
     for one in edits:
-        one.rename(aside / one.name)
+        move(one, aside / one.name)
     return f"Your version of {name_list([one.name for one in edits])} is now in {aside}, since the model is new.\n"
 
 
@@ -140,7 +154,9 @@ def _move(made: Path, folder: Path) -> None:
     for one in _listed(folder):
         if one.is_dir() or one.name not in new:
             shutil.rmtree(one) if one.is_dir() else one.unlink()
-    replace_text(folder / _LIST, "".join(f"{name}\n" for name in sorted(new)))
+    names = "".join(f"{name}\n" for name in sorted(new))
+    written = "".join(f"{one.name}/{one.stat().st_mtime_ns}/{_checksum(one)}\n" for one in sorted(made.iterdir()))
+    replace_text(folder / _LIST, names)
     for name in new:
-        (made / name).replace(folder / name)
-    sync(folder)
+        move(made / name, folder / name)
+    replace_text(folder / _LIST, names + written)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from diloco._base.errors import log_warning
 from diloco._base.light import light
+from diloco._checkpoint.atomic import move
 from diloco._checkpoint.client import Client, Request
 from diloco._checkpoint.run_directory import of_this_learner
 
@@ -78,7 +79,7 @@ class Uploader:
         """Removes the files that others have sent. The site's own count from now on, and the syncer takes no more."""
         if self._run:
             with suppress(OSError):
-                shutil.rmtree(self._run.received.rename(self._run.received.with_suffix(".tmp")))
+                shutil.rmtree(move(self._run.received, self._run.received.with_suffix(".tmp")))
 
     def close(self, within_s: float) -> None:
         within_s = within_s if self._has_files() else min(within_s, _PAUSE_S)

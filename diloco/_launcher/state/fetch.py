@@ -42,7 +42,7 @@ _FETCH_S = 7 * 86400  # The launcher ends this process when the syncer is lost.
 def main(out: str, address: str, key_file: str) -> int:
     site = RunDirectory(Path(out))
     line = FollowingClient(address, key_file, "", site)
-    asking, download = started(line.status), Download(address, line.keys, _FETCH_S)
+    asking, download = started(line.status), Download(address, line.keys, _FETCH_S, resumes=True)
     if isinstance(status := result_of(asking), Silence):
         raise CommandError(status.text, 1)
     metadata: Metadata = record_of(status) | {"outline": download.outline}

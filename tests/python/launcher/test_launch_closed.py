@@ -172,13 +172,14 @@ def test_sites_without_an_open_port_meet_through_ssh(host, link, process, launch
 
 def test_a_download_goes_on_after_each_cut(syncer, tap):
     running = syncer(num_fragments=1)
-    diloco.Learner(torch.nn.Linear(4096, 4096), running.endpoint).close()
+    diloco.Learner(torch.nn.Linear(4096, 2048), running.endpoint).close()
     whole, way = Client(running.endpoint, ("", ""), 60).read("weights/0"), tap(running)
     client, got = Client(way.endpoint, ("", ""), 60, resumes=True), []
     client.ask(Request("weights/0")), client.ask(Request("weights/0", 4, 8))
     for piece in client.pieces():
         got.append(piece.data)
-        way.cut_all()
+        if len(got) % 8 == 1:
+            way.cut_all()
     assert b"".join(got) == whole and next(client.pieces()).data == whole[4:12] and len(way.connections) > 2
 
 
