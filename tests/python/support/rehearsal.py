@@ -23,6 +23,9 @@ from diloco.testing import Process, connect
 
 LINK_MBIT, DISK_BYTES_PER_S = 1000, 250e6
 EVALUATION_S_PER_BILLION = 40
+# With the default sizes, half of the small model would be in flight at once. Packets keep their size, so these shrink
+# less than the model, and the link's queue is long enough for a few of each connection.
+SCALED_SETTINGS, QUEUE_MS = "chunk_bytes = 8192\ncredit_window_bytes = 32768\n", 500
 _ALWAYS_GIVEN = ("learners", "ranks", "gpus", "out")
 
 
@@ -38,11 +41,13 @@ class Stage(World):
         self.patience_s = 600 * billions + 200 * step_s
         for site in self.sites:
             site.options = {key: one for key, one in site.options.items() if key in (*_ALWAYS_GIVEN, "listen", "join")}
-        self.first.options["max-tokens"] = 10**6
+        (folder / "settings.toml").write_text(SCALED_SETTINGS)
+        self.first.options |= {"max-tokens": 10**6, "config": "settings.toml"}
 
     def _connect(self) -> None:
         (site,) = self.joined
-        site.cable = self._stack.enter_context(connect(site.host, self.first.host, rate_mbit=LINK_MBIT / self.SCALE))
+        cable = connect(site.host, self.first.host, rate_mbit=LINK_MBIT / self.SCALE, queue_ms=QUEUE_MS)
+        site.cable = self._stack.enter_context(cable)
         site.options["join"] = f"{site.name}.invite"
         self.first.options["listen"] = f"{site.cable.address(self.first.host)}:0"
 
@@ -117,6 +122,7 @@ def end(stage: Stage, dice: Random) -> None:
     sites_events.spend_budget(stage, dice)
 
 
+OF_THE_LINK = {"slow-sync"}  # It cannot quite carry a sync of 8 B parameters in 16 steps of 2 s.
 # Each event has the codes of the warnings that are true of it.
 EVENTS: dict[Callable[[Stage, Random], None], set[str]] = {
     start: set(),
@@ -148,7 +154,7 @@ def rehearse(folder: Path, billions: float, step_s: float) -> tuple[Evidence, di
             began, before = time.monotonic(), stage.said()
             event(stage, Random(0))
             times[event.__name__] = time.monotonic() - began
-            false += (new := warnings_in(stage.said() - before, true))
+            false += (new := warnings_in(stage.said() - before, true, OF_THE_LINK))
             stage.tell("\n".join([f"-- {event.__name__} took {times[event.__name__]:.0f} s", *new]))
         stage.seen.parts = stage.batches_in_model()
         stage.seen.audit = audit.audit_files([site.out for site in stage.sites])
