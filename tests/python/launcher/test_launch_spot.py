@@ -53,8 +53,8 @@ def preempt(launcher):
             os.kill(pid, signal.SIGTERM)
 
 
-def assert_each_sample_once(out):
-    assert load_file(out / "model.safetensors")["marks"].round().tolist() == [1] * SAMPLES, logs(out)
+def assert_each_sample_once(out, samples=SAMPLES):
+    assert load_file(out / "model.safetensors")["marks"].round().tolist() == [1] * samples, logs(out)
 
 
 def bucket(home, *flags):
@@ -80,7 +80,7 @@ def readable_secrets(folder):
 
 @pytest.mark.parametrize(("ranks", "start"), [(1, "fork"), (2, "fork"), (2, "spawn")])
 def test_a_preemption_loses_no_sample_and_no_optimizer_state(program, tmp_path, ranks, start):
-    words, out = ("launch", *RUN, "--ranks", ranks, "--out", "run", MARKS, SAMPLES, 2 // ranks, start), tmp_path / "run"
+    words, out = ("launch", *RUN, "--ranks", ranks, "--out", "run", MARKS, 640, 2 // ranks, start), tmp_path / "run"
     trains(first := program(*words, module="diloco", cwd=tmp_path), tmp_path)
     preempt(first)
     assert first.wait(30) == 128 + signal.SIGTERM and "Warning" not in said(first), said(first) + logs(out)
@@ -89,7 +89,7 @@ def test_a_preemption_loses_no_sample_and_no_optimizer_state(program, tmp_path, 
     (tmp_path / "hurry").touch()
     assert run_diloco(*words, cwd=tmp_path, timeout_s=300).returncode == 0, logs(out)
     assert numbers(tmp_path / "starts") in ([0, made], [0, made + 1])  # The last step may end before its note.
-    assert_each_sample_once(out)
+    assert_each_sample_once(out, 640)
 
 
 def test_a_preempted_site_that_cannot_deliver_stores_its_state_in_time(program, tap, tmp_path):

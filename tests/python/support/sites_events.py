@@ -178,6 +178,19 @@ def signal_launcher(world: World, dice: Random) -> None:
     send(world, dice.choice(world.sites), dice.choice(SIGNALS))
 
 
+def preempt(world: World, dice: Random) -> None:
+    """Every process of a site gets SIGTERM at once. That excuses no lost version."""
+    site = dice.choice(world.sites)
+    world.tell(f"{site.name} is preempted")
+    site.expected = {128 + signal.SIGTERM}
+    if site is world.first:
+        world.note_outage()
+    for pid in [site.launcher.pid, *site.processes()]:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+    world.await_end(site)
+
+
 def interrupt_a_start(world: World, dice: Random) -> None:
     """The signal may come before the launcher has a handler for it."""
     site, number = dice.choice(world.sites), dice.choice([signal.SIGTERM, signal.SIGKILL])
@@ -321,6 +334,7 @@ TURNS: dict[Event, int] = {
     finish_learner: 2,
     spend_and_raise_budget: 1,
     reboot_first_site: 2,
+    preempt: 3,
 }
 LAST_TURNS: dict[Event, int] = {spend_budget: 2, stop_run: 1}
 
