@@ -13,8 +13,9 @@ from pathlib import Path
 from diloco.testing.child import Process
 from diloco.testing.hosts import Host
 
-# As root, both would need the users and directories that only their installed packages make.
-_AS_NOBODY = ("unshare", "--map-user=65534", "--map-group=65534")
+# As root, both would need the users and directories that only their installed packages make. A PID namespace
+# ends their helpers and sessions with them.
+_AS_NOBODY = ("unshare", "--map-user=65534", "--map-group=65534", "--pid", "--kill-child")
 
 
 class Squid(Process):

@@ -28,8 +28,7 @@ from diloco._launcher.node.nodes import variables_of_nodes
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites import keys
 from diloco._launcher.sites.admission import record_address
-from diloco._launcher.sites.private import is_private, secrets_of, write_private
-from diloco._launcher.sites.proxy import PASSWORD_FILE
+from diloco._launcher.sites.private import PASSWORD_FILE, is_private, secrets_of, write_private
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF
 
 _RUN = Path("/diloco/run")

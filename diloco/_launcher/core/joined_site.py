@@ -214,7 +214,8 @@ class JoinedSite:
         if not view or obstacle:
             limit_s = options.stop_s if obstacle else self._patience_s(Phase.STARTING)
             text = f"Waiting up to {units.duration(limit_s)} for the syncer at {options.join}."
-            context.say_once("first answer", text)
+            why = reason(context.seen.answer) if isinstance(context.seen.answer, Silence) else obstacle
+            context.say_once("first answer", f"{text} So far, {why}" if why else text)
             if obstacle:
                 self._obstructed.start()
             if obstacle and self._obstructed.elapsed_s > options.stop_s:

@@ -15,8 +15,8 @@ from diloco._launcher.sites import membership
 from diloco._launcher.sites.invitation import Invitation
 from diloco._launcher.sites.keys import new_pair, pair_text, read_pair, read_public
 from diloco._launcher.sites.membership import Membership
-from diloco._launcher.sites.private import store_secrets, write_private
-from diloco._launcher.sites.proxy import PASSWORD_FILE, Proxy
+from diloco._launcher.sites.private import PASSWORD_FILE, store_secrets, write_private
+from diloco._launcher.sites.proxy import Proxy
 
 _OF_SITE = re.compile(r"\s*\S{40}\s+([\w-]+)\.learner-\*(\s+#.*)?\s*")
 

@@ -18,6 +18,8 @@ from diloco._base.display.command import CommandError
 from diloco._base.errors import coded
 from diloco._checkpoint.atomic import replacing
 
+PASSWORD_FILE = "proxy.secret"
+_SECRETS = ("syncer.secret", "learner.secret", "operator.secret", PASSWORD_FILE)
 _POINTER = "private"
 _USED_BY_OTHERS, _CHANGED_BY_OTHERS = 0o077, 0o022
 
@@ -40,7 +42,7 @@ def is_private(file: Path, forbidden: int = _USED_BY_OTHERS) -> bool:
 
 def keeps_secrets(folder: Path) -> bool:
     """Tries whether a new file there is private. If none can be made, the write that follows tells why."""
-    nearest = next(one for one in (folder, *folder.absolute().parents) if one.exists())
+    nearest = next(one for one in (folder, *folder.absolute().parents) if os.path.exists(one))
     with suppress(OSError), tempfile.NamedTemporaryFile(dir=nearest, prefix=".probe-") as probe:
         return is_private(Path(probe.name))
     return True
@@ -72,8 +74,10 @@ def store_secrets(keys: Path, secrets: Mapping[str, str], key_dir: str) -> None:
         write_private(keys / _POINTER, f"{folder}\n")
     else:
         (keys / _POINTER).unlink(missing_ok=True)
-    for file in {*keys.glob("*.secret"), *folder.glob("*.secret")} - {folder / name for name in files}:
-        file.unlink()
+    if PASSWORD_FILE not in secrets:
+        (folder / PASSWORD_FILE).unlink(missing_ok=True)
+    for name in _SECRETS if key_dir else ():
+        (keys / name).unlink(missing_ok=True)
 
 
 def restore_secrets(keys: Path, key_dir: str, say: Callable[[str], None]) -> bool:
@@ -82,7 +86,7 @@ def restore_secrets(keys: Path, key_dir: str, say: Callable[[str], None]) -> boo
     places = [present, *([Path(key_dir, present.name), Path(key_dir)] if key_dir and present != keys else [])]
     if not (found := next((one for one in places if _has_secrets_of(one, keys)), None)):
         return False
-    files = sorted(found.glob("*.secret"))
+    files = [found / name for name in _SECRETS if (found / name).exists()]
     is_in_place = found == present and (not key_dir or (found != keys and found.parent == Path(key_dir)))
     is_exposed = not all(map(is_private, files))
     if is_exposed or not is_in_place:

@@ -17,8 +17,9 @@ from urllib.parse import quote, unquote
 from diloco._base.display.command import CommandError
 from diloco._base.errors import coded
 from diloco._launcher.options import checked_address
+from diloco._launcher.sites.private import PASSWORD_FILE
 
-PASSWORD_VARIABLE, PASSWORD_FILE = "DILOCO_PROXY_PASSWORD", "proxy.secret"
+PASSWORD_VARIABLE = "DILOCO_PROXY_PASSWORD"
 _CONNECT_S = 10.0
 _URL = re.compile(r"(?:(socks5h?|http)://|(?!\w+://))(?:([^:]+)(?::(.*))?@)?([^@/]*)/?", re.IGNORECASE)
 _FORMS = "--proxy: expected HOST:PORT, socks5://[USER@]HOST:PORT or http://[USER@]HOST:PORT"

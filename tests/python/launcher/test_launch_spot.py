@@ -100,8 +100,8 @@ def test_a_preempted_site_that_cannot_deliver_stores_its_state_in_time(program, 
     trains(lyon := program("launch", *words, module="diloco", cwd=tmp_path), tmp_path)
     way.close()
     preempt(lyon)
-    until(lambda: any(tmp_path.glob("lyon/timeline-*/state/learners/*/*/manifest-0.json")), lyon.tail, 30)
     until(lambda: '"how": ""' not in (tmp_path / "lyon/endings/lyon.learner-0.0.json").read_text(), lyon.tail, 30)
+    assert any(tmp_path.glob("lyon/timeline-*/state/learners/*/*/manifest-0.json"))
     assert "stop-cut-short" not in logs(tmp_path / "lyon")
 
 
