@@ -166,13 +166,16 @@ class FirstSite:
             return False
         if context.stopping and not context.seen.stop_asked:
             return False
+        if context.spent and not context.stopping and self._shards.stalls:  # Nobody can deliver meanwhile.
+            self._others_leave.hold()
+            return True
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
             limit_s = options.stop_s + grace.WHEN_OVERDUE_S if context.stopping else BUSY_FACTOR * options.stop_s
             view = context.full_answer
             may_return = not (view and view.has_weights) and self._guests.may_train()
             present = not view or bool(view.connected) or may_return
             return self._others_leave.is_awaited(context.view.connected, limit_s) and present
-        ends_with_scripts = self._learners.processes and not context.view.budget
+        ends_with_scripts = context.view.stopped_early or (self._learners.processes and not context.view.budget)
         if ends_with_scripts and context.full_answer and not self._guests.may_train():
             return False
         if not context.in_pod and context.full_answer and self._started:
