@@ -16,6 +16,7 @@ from diloco._learner import joining
 from diloco._learner.parts import transfers
 from diloco._learner.recovery.donor import Donor
 from diloco.learner import runtime_of
+from diloco.sim import LearnerSpec, VirtualCluster
 
 
 def runs_out_at(signs, pace_s=0):
@@ -127,3 +128,11 @@ def test_a_delivery_without_a_time_limit_ends_when_it_gets_no_further(syncer, ta
     monkeypatch.setattr("diloco._learner.closing._REST_S", 0.1)
     learner.close(finish=True)
     assert "the syncer has made no progress" in caplog.text
+
+
+def test_a_learner_that_evaluates_is_not_called_late():
+    cluster = VirtualCluster(
+        [LearnerSpec("a"), LearnerSpec("b", pauses=((100, 400),))], layout={"w": (8, 8), "v": (8, 8)}
+    )
+    cluster.run_until(600)
+    assert cluster.merged_fraction("b") > 0.8 and "[learner-late]" not in "".join(cluster.log_lines())

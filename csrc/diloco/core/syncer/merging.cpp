@@ -265,7 +265,7 @@ void Merging::count_missed(const Round& round) {
     if (!round.pulled.contains(session.account->learner)) continue;
     unsigned& missed = session.merging.missed_[round.fragment];
     const bool downloads_the_model = session.link.joining() || session.link.first_weights_left() > 0 || session.catches_up();
-    missed = round.waiting.contains(session.id) && !downloads_the_model ? missed + 1 : 0;
+    missed = round.waiting.contains(session.id) && !downloads_the_model && !sessions_.stalled(session) ? missed + 1 : 0;
     if (missed != kSayAt) continue;
     const auto late = std::ranges::count_if(session.merging.missed_, [](const auto& entry) { return entry.second >= kSayAt; });
     if (late > 1) continue;
