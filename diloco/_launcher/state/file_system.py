@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,8 +15,8 @@ from diloco._base.errors import coded
 def check_file_system(out: Path) -> None:
     """Raises CommandError if it lacks an operation for which a run has no substitute."""
     file, draft = (out / f".probe-{secrets.token_hex(4)}" for _ in range(2))
-    needs = {
-        "create a file": lambda: [_write(one, "wb") for one in (file, draft)],
+    needs: dict[str, Callable[[], object]] = {
+        "create a file": lambda: [one.write_bytes(b"probe") for one in (file, draft)],
         "append to a file": lambda: _write(draft, "ab"),
         "write into the middle of a file": lambda: _write(draft, "r+b", 1),
         "replace a file by renaming another": lambda: draft.replace(file),

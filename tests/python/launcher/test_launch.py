@@ -300,7 +300,7 @@ def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_
     os.kill(*syncer_pids(tmp_path / "run"), signal.SIGKILL)
     assert launcher.wait() == 1
     quoted = "\n".join(launcher.stderr_lines).partition("[syncer-lost]")[2]
-    assert "weights are initialised" in quoted and "received SIGTERM" not in quoted
+    assert "weights are initialised" in quoted and "received SIGINT" not in quoted
 
 
 def test_a_run_without_a_budget_shows_its_epochs() -> None:
