@@ -376,7 +376,7 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
         take_over_state(options := addresses.as_first(options, "127.0.0.1:0", on_cluster=False), print)
         return with_run_settings(options)
 
-    for at in range(14):
+    for at in range(22):
         out, calls = stored_site(tmp_path / str(at)), itertools.count()
         with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
             for name in ("rename", "replace"):
