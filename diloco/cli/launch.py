@@ -103,8 +103,9 @@ def launch(
         bool,
         typer.Option(
             "--trainer",
-            help="Join an unchanged script around Hugging Face's Trainer, Lightning or accelerate. Without --max-tokens, "
-            "its epochs or steps are those of the whole run. Without --learners and --ranks, it uses all GPUs.",
+            help="Join an unchanged script around Hugging Face's Trainer, Lightning or accelerate. Without "
+            "--max-tokens, its epochs or steps are those of the whole run. Without --learners and --ranks, it "
+            "uses all GPUs.",
         ),
     ] = False,
     slurm: Annotated[

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
 
@@ -19,4 +20,7 @@ def around_all(kind: object, method: str, function: Callable[..., Any]) -> None:
     It also takes a module and the name of one of its functions.
     """
     former = getattr(kind, method)
-    setattr(kind, method, functools.wraps(former)(lambda *given, **named: function(former, *given, **named)))
+    changed = functools.wraps(former)(lambda *given, **named: function(former, *given, **named))
+    if isinstance(kind, ModuleType):  # That is where pickle must find it.
+        changed.__module__ = kind.__name__
+    setattr(kind, method, changed)

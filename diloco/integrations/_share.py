@@ -44,7 +44,8 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int])
             f"expected a DataLoader whose batches the learners can divide, got {why}. Use a plain DataLoader, or give "
             "each learner a dataset of its own and pass share=False to the integration"
         )
-    batcher, options = loader.batch_sampler, options_of(loader) | {"seed": seed, "ranks": ranks}
+    batcher = loader.batch_sampler
+    options: dict[str, Any] = options_of(loader) | {"seed": seed, "ranks": ranks}
     if _has_plain_order(loader):
         shuffle = _plain_type(batcher.sampler) is RandomSampler or getattr(batcher.sampler, "shuffle", False)
         options |= {"shuffle": shuffle, "drop_last": batcher.drop_last}

@@ -172,7 +172,8 @@ class FirstSite:
             may_return = not (view and view.has_weights) and self._guests.may_train()
             present = not view or bool(view.connected) or may_return
             return self._others_leave.is_awaited(context.view.connected, limit_s) and present
-        ends_with_scripts = context.view.stopped_early or (self._learners.processes and not context.view.budget)
+        have_stopped = context.view.stopped_early and not context.view.connected
+        ends_with_scripts = have_stopped or (self._learners.processes and not context.view.budget)
         if ends_with_scripts and context.full_answer and not self._guests.may_train():
             return False
         if not context.in_pod and context.full_answer and self._started:

@@ -56,7 +56,8 @@ class Outputs:
                 outdated.unlink(missing_ok=True)
                 with suppress(OSError):
                     os.removedirs(outdated.parent)
-        replace_text(self._record, json.dumps({str(file): _stamp(file) for file in copies if file.exists()}))
+        stamps = {str(file): _stamp(file) for file in copies if file.exists()}
+        replace_text(self._record, json.dumps(stamps), durable=False)
         return filled
 
     def _untouched_copies(self) -> set[Path]:

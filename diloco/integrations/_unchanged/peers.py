@@ -23,6 +23,7 @@ class EarlyStop:
     def __init__(self, optimizer: DiLoCoOptimizer) -> None:
         self._optimizer, self._session = optimizer, runtime_of(optimizer.learner).session
         self._is_heard = self.is_due = False
+        self._ask_at = 0.0
         if self._session.ranks.rank == 0:
             self._ask()
         self.look()
@@ -44,7 +45,7 @@ class EarlyStop:
     def _ask(self) -> None:
         with suppress(OSError, ValueError):
             self._is_heard = has_stopped_early(self._session.status())
-        self._ask_at: float = time.monotonic() + _LOOK_EVERY_S
+        self._ask_at = time.monotonic() + _LOOK_EVERY_S
 
 
 def wait_for_the_others(session: Session) -> None:

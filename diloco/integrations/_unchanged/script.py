@@ -100,11 +100,10 @@ class Script:
         try:
             self._result["folders"] = [str(folder) for folder in self.outputs.publish()]
         except OSError as error:
-            raise OSError(
-                f"the script's files are in {self.folder}, and cannot be copied from there: {error}"
-            ) from None
+            self._result["folders"] = []
+            log_warning("files-not-kept", "the script's files are only in %s: %s", self.folder, error)
         with suppress(OSError):
-            replace_text(self._result_file, json.dumps(self._result))
+            replace_text(self._result_file, json.dumps(self._result), durable=False)
 
     def _make_generator(self, make: Callable[..., Any], /, seed: Any = None) -> Any:
         is_common = seed is None and not self.has_trained and os.getpid() == self._pid

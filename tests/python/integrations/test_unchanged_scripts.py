@@ -28,8 +28,8 @@ class Place:
         self.notes = root / ("notes-alone" if name == "alone" else "notes")
         self.folder.mkdir(), self.notes.mkdir(exist_ok=True)
 
-    def alone(self, kind, options):
-        command = ["env", f"NOTES={self.notes}", sys.executable, *script(kind, options)]
+    def alone(self, kind, options, batch=4):
+        command = ["env", f"BATCH={batch}", f"NOTES={self.notes}", sys.executable, *script(kind, options)]
         done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True)
         assert (self.folder / "result").exists(), done.stderr
         return done.returncode
@@ -94,20 +94,22 @@ TABLE = {
 
 @pytest.mark.parametrize(("kind", "options", "words"), TABLE.values(), ids=TABLE)
 def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, words, record_property):
+    """Alone it has the batch of all ranks together, as `accelerate launch` would give it on the same devices."""
     alone, launched = place("alone"), place("launched")
     if kind == "trainer":  # an earlier try
         make_model().save_pretrained(launched.folder / "tuned")
-    status = alone.alone(kind, options)
+    status = alone.alone(kind, options, whole_batch := 16 if words else 8)
     launched.launch(kind, options, words, MEET=2)
-    assert f"The whole batch of this site has {16 if words else 8} samples" in launched.end(status)
+    assert f"The whole batch of this site has {whole_batch} samples" in launched.end(status)
     losses, expected = launched.losses(), alone.losses()["alone"]
     record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
     assert launched.files() == alone.files()
-    assert list(losses) == ["learner-1", "learner-0"] and max(losses.values()) < 1.05 * expected < 0.8
+    assert list(losses) == ["learner-1", "learner-0"] and max(losses.values()) < 1.05 * expected
+    assert expected < held_out_loss(make_model()) / 2
     assert held_out_loss(launched.exported()) == pytest.approx(losses["learner-0"], abs=1e-6)
     assert launched.seen() == alone.seen() == dict.fromkeys(range(SAMPLES), EPOCHS)
     if "sampler" in options:
-        assert sorted(row["samples"] for row in launched.batches()) == sorted(row["samples"] for row in alone.batches())
+        assert all(len({sample // 4 for sample in row["samples"]}) == 1 for row in launched.batches())
 
 
 SCHEDULES = {
@@ -159,6 +161,15 @@ def test_a_budget_outlasts_the_scripts_epochs_and_stretches_its_schedule(place, 
     launched.end()
     rates = [row["lr"] for row in launched.batches()]
     assert len(rates) == 150 and rates[70] > 0.005 and rates[-1] < 0.0005
+
+
+def test_a_loop_takes_zero_from_a_configuration(place):
+    words = "--learners 1 --ranks 2 --accelerate-config zero2"
+    (launched := place("launched")).launch("accelerate", {"cpu": False, "epochs": 2}, words)
+    launched.end()
+    assert launched.seen() == dict.fromkeys(range(SAMPLES), 2) and launched.batches()[-1]["lr"] < 0.001
+    saved = LlamaForCausalLM.from_pretrained(launched.folder / "tuned")
+    assert saved.lm_head.weight.equal(launched.exported().lm_head.weight.bfloat16())
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])

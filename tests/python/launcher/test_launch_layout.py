@@ -60,14 +60,13 @@ def test_the_gpus_of_a_new_run(launch, words, gpus, learners, ranks, text):
 
 @pytest.mark.parametrize("name", ["single_gpu", "multi_gpu", "fsdp2", "zero1", "zero2", "zero3"])
 def test_a_file_of_trl_sets_what_accelerate_launch_would(launch, name):
-    def start(*_, env=os.environ):
+    def start(command, env=os.environ, quiet=False):
         theirs.update(env.items() - before.items())
-        return mock.Mock(returncode=0)
 
     ours = variables_of_learner(launch(f"--accelerate-config {SHIPPED / name}.yaml")[0], 0, "", None, None)
     before, theirs = dict(os.environ), {}
     words = [f"--config_file={SHIPPED / name}.yaml", "--main_process_port=0", "train.py"]
-    with mock.patch.multiple(accelerate_launch, _run_torchrun=start, subprocess=mock.Mock(Popen=start)):
+    with mock.patch.multiple(accelerate_launch, _run_torchrun=start, _run_subprocess=start):
         accelerate_launch.launch_command(accelerate_launch.launch_command_parser().parse_args(words))
     wanted = {key: value for key, value in theirs.items() if key.startswith(("ACCELERATE", "FSDP"))}
     assert wanted["ACCELERATE_MIXED_PRECISION"] == "bf16" and wanted.items() <= ours.items()

@@ -49,7 +49,8 @@ class LightningHooks:
 
         joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callbacks)
         self._script.begin_training("call of fit()", joins=joins)
-        self._keep_apart(trainer)
+        for saver in trainer.checkpoint_callbacks:  # Lightning looks for the last checkpoint before their setup().
+            self._keep_apart(saver, trainer)
         if not joins:
             return fit(trainer, *arguments, **options)
         trainer.callbacks.insert(0, pace := Pace(finishes_last=self._script.is_first))
@@ -66,17 +67,17 @@ class LightningHooks:
     def _set_up_checkpoints(
         self, set_up: Callable[..., None], saver: Any, /, trainer: Any, *more: Any, **named: Any
     ) -> None:
-        set_up(saver, trainer, *more, **named)  # It chooses the folder if the script names none.
-        self._keep_apart(trainer)
+        is_named = saver.dirpath is not None
+        set_up(saver, trainer, *more, **named)
+        if trainer.state.fn == "fit":
+            self._keep_apart(saver, trainer, is_named=is_named)
 
-    def _keep_apart(self, trainer: Any) -> None:
-        """Gives the checkpoints folders of this learner, which stay the same when it is restarted."""
-        script = self._script
-        for number, saver in enumerate(trainer.checkpoint_callbacks):
-            folder, name = str(getattr(saver, "dirpath", None) or ""), f"checkpoints-{number}"
-            if "://" in folder:
-                if not (script.leads_site or folder.endswith(script.folder.name)):
-                    saver.dirpath = f"{folder}/{script.folder.name}"
-            elif folder:
-                script.outputs.redirect(folder, name)
-                saver.dirpath = os.path.realpath(script.folder / name)
+    def _keep_apart(self, saver: Any, trainer: Any, *, is_named: bool = True) -> None:
+        """Gives checkpoints a folder of this learner. Unlike Lightning's default, it outlasts a restart."""
+        script, folder = self._script, str(getattr(saver, "dirpath", None) or "")
+        if "://" in folder:
+            if not (script.leads_site or folder.endswith(script.folder.name)):
+                saver.dirpath = f"{folder}/{script.folder.name}"
+        elif folder and not (is_named and script.outputs.is_own(folder)):
+            script.outputs.redirect(folder, name := f"checkpoints-{trainer.checkpoint_callbacks.index(saver)}")
+            saver.dirpath = os.path.realpath(script.folder / name)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+import torch
+
 from diloco.integrations._around import around_all
 from diloco.integrations._trainer import unwrapped
 from diloco.integrations._unchanged.imports import after_import
@@ -42,6 +44,7 @@ class LoopHooks:
         around_all(module.Accelerator, "prepare_data_loader", self._prepare_loader)
         around_all(module.Accelerator, "prepare_optimizer", self._prepare_optimizer)
         around_all(module.Accelerator, "backward", self._backward)
+        around_all(module.PartialState, "destroy_process_group", self._destroy_group)
 
     def _change_loaders(self, module: Any) -> None:
         for kind in (module.DataLoaderShard, module.DataLoaderDispatcher):
@@ -64,17 +67,21 @@ class LoopHooks:
     def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         found = [one for one in self._prepared if one.loader is loader]
         found += [one for one in self._prepared if one.loader.dataset is loader.dataset]  # skip_first_batches()
-        if self._is_joined_otherwise or not found or not (loops := training_loops()):
+        loops = training_loops() if found and torch.is_grad_enabled() and not self._is_joined_otherwise else []
+        if loops and self._loop is None:
+            accelerator, plain, _ = found[0]
+            self._script.begin_training("training loop")
+            extent = Extent(loops, accelerator.gradient_accumulation_steps)
+            self._loop, self._joined = JoinedLoop(self._script, accelerator, plain, extent), (loops[0].node, plain)
+        if loops and self._loop and self._loop.has_epochs_left and self._joined == (loops[0].node, found[0].plain):
+            yield from self._loop.epoch(loader)
+        else:
             yield from iterate(loader)
-            return
-        accelerator, plain, _ = found[0]
-        if self._loop is None or self._joined != (loops[0].node, plain) or not self._loop.has_epochs_left:
-            self._script.begin_training("training loop over one loader")
-            self._loop = JoinedLoop(
-                self._script, accelerator, plain, Extent(loops, accelerator.gradient_accumulation_steps)
-            )
-            self._joined = loops[0].node, plain
-        yield from self._loop.epoch(loader)
+
+    def _destroy_group(self, destroy: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        """Keeps the process group for a loop that the script has left early, and that close() has yet to finish."""
+        if not (self._loop and self._loop.is_open):
+            destroy(*arguments, **options)
 
     def _backward(self, backward: Callable[..., None], accelerator: Any, /, loss: Any, **options: Any) -> None:
         if self._loop:

@@ -37,7 +37,8 @@ class JoinedLoop:
         _refuse_unsupported(accelerator)
         self._script, self._accelerator, self._extent = script, accelerator, extent
         self._epochs, self._between_epochs = list(extent.epochs), ExitStack()
-        self._is_idle, self._own = False, 0
+        self._is_idle = self._is_in_epoch = False
+        self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
         steps = extent.batches / accumulated
@@ -72,6 +73,10 @@ class JoinedLoop:
     def has_epochs_left(self) -> bool:
         return bool(self._epochs)
 
+    @property
+    def is_open(self) -> bool:
+        return not self._session.closed
+
     def epoch(self, loader: Any) -> Iterator[Any]:
         """Yields the batches of the script's next epoch, in place of accelerate's `loader`."""
         from accelerate.utils import send_to_device
@@ -84,25 +89,36 @@ class JoinedLoop:
             schedule.before_epoch(self._skipped + self._extent.epochs.start)
             schedule.is_idle = self._is_idle
         device = getattr(loader, "device", self._accelerator.device)
+        self._is_in_epoch, self._updates = True, 0
         loader.begin()
         loader.remainder = -1  # No batch is padded, so gather_for_metrics() has nothing to drop.
         for batch in [plan.any_batch()] if self._is_idle else plan.endless():
-            loader.end_of_dataloader = is_last = self._is_idle or plan.has_read_all
+            loader.end_of_dataloader = is_last = self._is_idle or plan.has_read_all or plan.whole_epochs >= until
             if not self._is_idle:
                 self._own += 1
                 self._optimizer.add_tokens(plan.tokens_of(batch))
-            yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
+            try:
+                yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
+            except GeneratorExit:  # The script has left its loop.
+                self._is_in_epoch = False
+                raise
             if self._is_idle:
                 self._model.zero_grad()
+            elif is_last and self._accelerator.sync_gradients:  # A short step counts as a whole one.
+                self._own += -self._own % plan.accumulated
             self._follow()
-            if is_last or self._session.closed or plan.whole_epochs >= until:
+            if is_last or self._session.closed:
                 break
         loader.end()
+        if not (self._updates or self._is_idle):
+            raise _refusal("an epoch without accelerator.backward(). Evaluate these data inside torch.no_grad()")
+        self._is_in_epoch, self._updates = False, 0
         self._finish_if_done()
         self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
 
     def backward(self, backward: Callable[[], None], loss: Any) -> None:
         """Makes the backward pass, in which DeepSpeed also steps."""
+        self._count_update(may_follow_epoch=False)
         if not (self._is_idle and self._engine):
             backward()
         if not (self._is_idle or self._session.closed) and is_loss(loss):
@@ -117,12 +133,18 @@ class JoinedLoop:
             finish(self._optimizer, self._model, None)
 
     def _step(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        self._count_update(may_follow_epoch=True)  # on the rest of its gradients
         if not self._is_idle:
-            self._between_epochs.close()  # A script may step on the rest of its gradients after an epoch.
+            self._between_epochs.close()
             step(*arguments, **options)
             self._after_step()
         elif scaler := self._accelerator.scaler:  # It forgets that it has unscaled the gradients.
             scaler.update(scaler.get_scale())
+
+    def _count_update(self, *, may_follow_epoch: bool) -> None:
+        self._updates += 1
+        if not self._is_in_epoch and self._updates > may_follow_epoch:
+            raise _refusal("a second training loop or loader. Launch each stage as a script of its own")
 
     def _after_step(self) -> None:
         if self._accelerator.sync_gradients:
@@ -134,8 +156,9 @@ class JoinedLoop:
             schedule.follow(self._own, self._plan.step * self._plan.accumulated)
 
     def _finish_if_done(self) -> None:
-        if self._plan.is_done and not self._session.closed:
-            self._plan.end(early=False, waits=self._script.is_first)
+        is_at_limit = bool(self._plan.budget) and self._own >= self._extent.batches  # The script is about to leave.
+        if self.is_open and (self._plan.is_done or is_at_limit):
+            self._plan.end(early=not self._plan.is_done, waits=self._script.is_first)
             finish(self._optimizer, self._model, None)
             self._is_idle = True
             self._script.end_training(self._session.ranks)
@@ -164,4 +187,8 @@ def _refuse_unsupported(accelerator: Any) -> None:
         what = "tensor, context or sequence parallelism. Use FSDP2, ZeRO or DDP"
     else:
         return
-    raise ValueError(f"--trainer cannot join a loop with {what}")
+    raise _refusal(what)
+
+
+def _refusal(what: str) -> ValueError:
+    return ValueError(f"--trainer cannot join a script with {what}")

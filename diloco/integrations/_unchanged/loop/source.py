@@ -56,7 +56,8 @@ class Statement(NamedTuple):
 
 def training_loops() -> list[Statement]:
     """Returns the loops around the caller from the innermost on, if that one makes backward passes."""
-    frame, loops = inspect.currentframe(), []
+    frame = inspect.currentframe()
+    loops: list[Statement] = []
     while frame := frame and frame.f_back:
         if (package := frame.f_globals.get("__name__", "").partition(".")[0]) in _STARTERS:
             break

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
-SAMPLES, BATCH, EPOCHS, RATE = 240, 4, 4, 0.01
+SAMPLES, BATCH, EPOCHS, RATE = 240, int(os.environ.get("BATCH", 4)), 4, 0.01
 NAME = os.environ.get("DILOCO_LEARNER_ID", "alone")
 
 

@@ -21,7 +21,9 @@ class Noting(Trainer):
     def get_train_dataloader(self):
         if not options.get("sampler"):
             return super().get_train_dataloader()
-        return self.accelerator.prepare(DataLoader(rows, batch_sampler=Neighbours(RandomSampler(rows), 4, False)))
+        return self.accelerator.prepare(
+            DataLoader(rows, batch_sampler=Neighbours(RandomSampler(rows), task.BATCH, False))
+        )
 
 
 usual = {"num_train_epochs": task.EPOCHS, "per_device_train_batch_size": task.BATCH, "learning_rate": task.RATE}
