@@ -166,7 +166,8 @@ def test_a_budget_outlasts_the_scripts_epochs_and_stretches_its_schedule(place, 
 
 
 def test_a_loop_takes_zero_from_a_configuration(place):
-    words = "--learners 1 --ranks 2 --accelerate-config zero2"
+    """Without a GPU, accelerate lets DeepSpeed have only one rank."""
+    words = "--learners 1 --accelerate-config zero2"
     (launched := place("launched")).launch("accelerate", {"cpu": False, "epochs": 2}, words)
     launched.end()
     assert launched.seen() == dict.fromkeys(range(SAMPLES), 2) and launched.batches()[-1]["lr"] < 0.001

@@ -36,7 +36,7 @@ class JoinedLoop:
     def __init__(self, script: Script, accelerator: Any, plain: Any, extent: Extent) -> None:
         _refuse_unsupported(accelerator)
         self._script, self._accelerator, self._extent = script, accelerator, extent
-        self._epochs, self._between_epochs = list(extent.epochs), ExitStack()
+        self._epochs, self._between_epochs = extent.epochs, ExitStack()
         self._is_idle = self._is_in_epoch = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
@@ -82,7 +82,7 @@ class JoinedLoop:
         from accelerate.utils import send_to_device
 
         self._between_epochs.close()
-        number, plan = self._epochs.pop(0) + self._skipped, self._plan
+        number, self._epochs, plan = self._epochs[0] + self._skipped, self._epochs[1:], self._plan
         until = number + 1 if self._epochs else math.inf  # A budget may outlast the script's epochs.
         self._is_idle = self._session.closed or plan.whole_epochs >= until
         for schedule in self._schedules:
