@@ -262,7 +262,7 @@ class _Shell:
         options, say, seconds = self._options, self._display.say, time.monotonic() - self._began
         self._waits.close()
         self._display.close()
-        saved = results.saved_by_scripts(options.directory) if options.trainer else []
+        saved = [best := results.best_model(options.directory), results.saved_folders(options.directory)]
         if has_trained := self._first and (self._status["run_tokens"] or self._status["trained"]):
             rows = rows_of(options, self._status, self._machine.learners)
             if self._syncer:
@@ -280,6 +280,8 @@ class _Shell:
         if without := [site for site, has_it in end.sites.items() if not has_it]:
             say(texts.without_model(options, without, end.status))
         how_to_load = self._how_to_load if options.model.exists() else ""
+        if best and how_to_load:
+            how_to_load = f"The run's own model has the last weights, which need not be the best.\n{how_to_load}"
         presence.write_record(
             options.directory.result_file,
             status=end.status,

@@ -23,22 +23,23 @@ from diloco._launcher.state.site_copy import learners_directory
 _OPENING = re.compile(r'(<section id="ending">.*?</section>)?<p id="limit"( hidden)?>', re.DOTALL)
 
 
-def saved_by_scripts(run: RunDirectory) -> list[str]:
-    """Returns lines about the best model and the folders of this launch's unchanged scripts."""
-    results: list[dict[str, Any]] = []
+def best_model(run: RunDirectory) -> str:
+    """Returns a line about the best checkpoint that this launch's unchanged scripts have chosen, or ""."""
+    chosen = [one["best"] for one in _of_scripts(run) if "best" in one and os.path.exists(one["best"]["path"])]
+    best = min(chosen, key=lambda one: one["cost"], default=None)
+    return f"The best model is in {_short(best['path'])}, with {best['metric']} {best['value']:.4g}." if best else ""
+
+
+def saved_folders(run: RunDirectory) -> str:
+    folders = dict.fromkeys(_short(folder) for one in _of_scripts(run) for folder in one.get("folders", ()))
+    return f"What the script has saved is in {' and '.join(folders)}." if folders else ""
+
+
+def _of_scripts(run: RunDirectory) -> list[dict[str, Any]]:
     with suppress(OSError):
         files = sorted(RunDirectory(learners_directory(run)).script_results.glob("*.json"))
-        results = [read_record(file) for file in files if file.stat().st_mtime >= run.lock_file.stat().st_mtime]
-    lines = []
-    if chosen := [one["best"] for one in results if "best" in one and os.path.exists(one["best"]["path"])]:
-        best = min(chosen, key=lambda one: one["cost"])
-        lines.append(
-            f"The best model is in {_short(best['path'])}, with {best['metric']} {best['value']:.4g}. The run's own "
-            "model, which is named below, has the last weights."
-        )
-    if folders := dict.fromkeys(_short(folder) for one in results for folder in one.get("folders", ())):
-        lines.append(f"What the script has saved is in {' and '.join(folders)}.")
-    return lines
+        return [read_record(file) for file in files if file.stat().st_mtime >= run.lock_file.stat().st_mtime]
+    return []
 
 
 def open_report(

@@ -422,13 +422,15 @@ def test_trls_key_chooses_zero_and_its_precision(run, name):
 
 
 @pytest.mark.parametrize(
-    "setting", ["", "--setting error_feedback=true --setting wire_dtype=int4"], ids=["plain", "feedback"]
+    "setting",
+    ["", "--setting error_feedback=true --setting wire_dtype=int4 --setting adopt=overwrite"],
+    ids=["plain", "feedback"],
 )
 def test_a_large_ddp_island_shares_its_anchors_where_the_syncer_allows_it(run, setting):
     large = "from diloco._learner import connector; connector.SPLIT_FROM_BYTES = 1"
-    parts = "import diloco, os; assert diloco.status(os.environ['DILOCO_SYNCER'])['learners'][0]['parts'] =="
     trains = "(t := unchanged_script.make(max_steps=12)).train(); t.save_model()"
-    run_text(run, f"{large}\n{trains}\n{parts} {1 if setting else 2}", 0, f"--ranks 2 {setting}")
+    run_text(run, f"{large}\n{trains}", 0, f"--ranks 2 {setting}")
+    assert any(len(event["parts"]) == 2 for event in events(run.out, "parts")) != bool(setting)
     run.assert_global(load_file("results/tuned/model.safetensors"))
 
 

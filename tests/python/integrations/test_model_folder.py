@@ -69,6 +69,16 @@ def test_a_whole_model_has_its_frozen_and_tied_weights(train, kind, tmp_path):
     assert not any(trouble.values()) and again.num_parameters() == model.num_parameters()
 
 
+@pytest.mark.parametrize("is_frozen", [True, False])
+def test_the_scales_of_a_frozen_quantised_weight_draw_no_warning(train, caplog, is_frozen):
+    model = language_model()
+    model.lm_head.requires_grad_(not is_frozen)
+    scales = dict.fromkeys(["lm_head.weight.absmax", "lm_head.SCB"], torch.ones(1))  # as bitsandbytes names them
+    model.register_state_dict_post_hook(lambda _, state, *__: state.update(scales))
+    train(model)
+    assert ("[export-names]" in caplog.text) != is_frozen
+
+
 def test_the_guide_gives_a_folder_the_names_of_the_hub(train, tmp_path, monkeypatch):
     train(model := language_model("mixtral"))
     monkeypatch.chdir(tmp_path)
