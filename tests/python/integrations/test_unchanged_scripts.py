@@ -78,7 +78,7 @@ def place(program, warm_starts, tmp_path, monkeypatch):
     return lambda name: Place(tmp_path, name, program)
 
 
-MISSES = "After so long a warm-up, the preset ends 5 to 15 % above the script's loss."
+MISSES = "With OneCycleLR, launches have ended 5 to 16 % above the script's loss."
 TABLE = {
     "trainer": ("trainer", {}, ""),
     "lightning": ("lightning", {"linear": True}, ""),

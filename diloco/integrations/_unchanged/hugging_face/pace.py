@@ -83,7 +83,7 @@ class Pace(TrainerCallback):
         self._end_if_done(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if not self._session.closed:
+        if self._trains and not self._session.closed:
             self._end_if_done(args, state, control)
 
     def _follow(self, state: Any) -> None:
@@ -96,6 +96,7 @@ class Pace(TrainerCallback):
         """Evaluates, and ends the whole run if a callback stops because of the result."""
         metrics = evaluate(*arguments, **options)
         if self._trains and not self._session.closed and self._joined.trainer.control.should_training_stop:
+            self._trains = False
             self._plan.end(early=True, waits=self._finishes_last)
         return metrics
 
