@@ -3,12 +3,11 @@
 import os
 import shutil
 import signal
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from launch import SUPPORT, run_diloco, run_python
+from launch import SUPPORT, output_of, run_diloco, run_python
 from launched import logs, until
 from safetensors.torch import load_file
 
@@ -60,7 +59,7 @@ def assert_each_sample_once(out, samples=SAMPLES):
 def bucket(home, *flags):
     """Returns the variables of a machine on which `home/bucket` is a mounted bucket."""
     (home / "bucket").mkdir()
-    subprocess.run(["cc", "-shared", "-fPIC", *flags, SUPPORT / "bucket.c", "-o", home / "bucket.so"], check=True)
+    output_of("cc", "-shared", "-fPIC", *flags, SUPPORT / "bucket.c", "-o", home / "bucket.so")
     return {"LD_PRELOAD": str(home / "bucket.so"), "XDG_STATE_HOME": str(home / "home")}
 
 
