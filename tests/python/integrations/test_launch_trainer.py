@@ -430,7 +430,7 @@ def test_a_large_ddp_island_shares_its_anchors_where_the_syncer_allows_it(run, s
     large = "from diloco._learner import connector; connector.SPLIT_FROM_BYTES = 1"
     trains = "(t := unchanged_script.make(max_steps=12)).train(); t.save_model()"
     run_text(run, f"{large}\n{trains}", 0, f"--ranks 2 {setting}")
-    assert any(len(event["parts"]) == 2 for event in events(run.out, "parts")) != bool(setting)
+    assert ("all 2 parts of its 2 ranks" in (run.out / "logs/syncer.log").read_text()) != bool(setting)
     run.assert_global(load_file("results/tuned/model.safetensors"))
 
 
