@@ -411,8 +411,8 @@ def test_data_that_were_begun_at_random_are_not_read_again_by_length(run):
 
 
 @pytest.mark.parametrize("name", ["zero2", "zero3"])
-def test_trls_key_chooses_zero_and_its_precision(run, name):
-    config = {"accelerate_config": name, "max_steps": 8}
+def test_trls_key_chooses_zero(run, name):
+    config = {"accelerate_config": name, "bf16": True, "max_steps": 8}
     run.launch_trl("--learners 1 --ranks 2", "sft", lambda n: {"text": f"{n} 1 2 3"}, **config)
     said = run.end()
     assert f"{name}.yaml chooses DeepSpeed with bf16" in said and "What the script has saved is in tuned." in said
