@@ -4,7 +4,6 @@ import csv
 import json
 import re
 import signal
-import subprocess
 import sys
 from collections import Counter
 from itertools import groupby
@@ -12,7 +11,7 @@ from operator import itemgetter
 
 import pytest
 import torch
-from launch import SUPPORT, run_diloco
+from launch import SUPPORT, run_diloco, run_program
 from launched import logs, until
 from transformers import LlamaForCausalLM
 from unchanged.counting_task import EPOCHS, SAMPLES, held_out_loss, make_model
@@ -30,7 +29,7 @@ class Place:
 
     def alone(self, kind, options, batch=4):
         command = ["env", f"BATCH={batch}", f"NOTES={self.notes}", sys.executable, *script(kind, options)]
-        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True)
+        done = run_program(*command, cwd=self.folder, timeout_s=300)
         assert (self.folder / "result").exists(), done.stderr
         return done.returncode
 
