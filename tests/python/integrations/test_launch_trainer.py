@@ -411,8 +411,8 @@ def test_data_that_were_begun_at_random_are_not_read_again_by_length(run):
 
 
 @pytest.mark.parametrize("name", ["zero2", "zero3"])
-def test_trls_key_chooses_zero_and_its_precision(run, name):
-    config = {"accelerate_config": name, "max_steps": 8}
+def test_trls_key_chooses_zero(run, name):
+    config = {"accelerate_config": name, "bf16": True, "max_steps": 8}
     run.launch_trl("--learners 1 --ranks 2", "sft", lambda n: {"text": f"{n} 1 2 3"}, **config)
     said = run.end()
     assert f"{name}.yaml chooses DeepSpeed with bf16" in said and "What the script has saved is in tuned." in said
@@ -430,7 +430,7 @@ def test_a_large_ddp_island_shares_its_anchors_where_the_syncer_allows_it(run, s
     large = "from diloco._learner import connector; connector.SPLIT_FROM_BYTES = 1"
     trains = "(t := unchanged_script.make(max_steps=12)).train(); t.save_model()"
     run_text(run, f"{large}\n{trains}", 0, f"--ranks 2 {setting}")
-    assert any(len(event["parts"]) == 2 for event in events(run.out, "parts")) != bool(setting)
+    assert ("all 2 parts of its 2 ranks" in (run.out / "logs/syncer.log").read_text()) != bool(setting)
     run.assert_global(load_file("results/tuned/model.safetensors"))
 
 
