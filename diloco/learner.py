@@ -59,7 +59,7 @@ class Learner:
             and close it together. The default is the default process group. False makes this process a learner by
             itself.
         split_replicas: Whether the DDP ranks of one host split the transfers and the host memory among them
-            (docs/guides/islands.md). By default they do under `diloco launch`, if that saves 8 GB or more.
+            (docs/guides/islands.md). The default is False. With None, launched ones do if that saves 8 GB or more.
         device_kernels: Whether a GPU encodes and decodes its parameters itself, where diloco's kernels are built
             (docs/guides/gpus.md). The default is True. False leaves that to the CPU, and does not pin the anchors.
         masters: The optimizer's master weights (docs/reference/optimizers.md). A mapping from parameters or names to

@@ -60,13 +60,12 @@ class LaunchOptions:
     key_dir: str = ""  # for the secret keys, if they are not kept in `out`
     secrets: list[str] = field(default_factory=list)  # of Kubernetes, whose entries become the learners' variables
     variables: dict[str, str] = field(default_factory=dict)  # of the learners' pods
+    accelerate: dict[str, str] = field(default_factory=dict)  # the variables that its configuration stands for
 
     @property
     def bound(self) -> str:
         """The addresses at which this site's shards take the connections of other sites."""
         return self.bind or self.listen
-
-    accelerate: dict[str, str] = field(default_factory=dict)  # the variables that its configuration stands for
 
     @property
     def syncer_gpus(self) -> int:

@@ -41,7 +41,7 @@ class Connector:
         default_id = default_learner_id(self.syncer) if unnamed else ""
         self.name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
         for switch in ("split_replicas", "device_kernels"):
-            if not isinstance(value := getattr(options, switch), bool) and value is not getattr(LearnerOptions, switch):
+            if not isinstance(value := getattr(options, switch), bool) and (switch, value) != ("split_replicas", None):
                 raise TypeError(f"{switch}: expected True or False, got {value!r}")
 
     def _settings(self) -> tuple[dict[str, str], dict[str, int]]:

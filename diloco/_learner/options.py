@@ -31,7 +31,7 @@ class LearnerOptions:
     give_up_after_s: float = 0.0
     join_timeout_s: float = _JOIN_S
     island: Ranks = None
-    split_replicas: bool | None = None
+    split_replicas: bool | None = False
     device_kernels: bool = True
     masters: Masters = None
     local_buffers: LocalBuffers = False

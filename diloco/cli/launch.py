@@ -104,8 +104,7 @@ def launch(
         typer.Option(
             "--trainer",
             help="Join an unchanged script around Hugging Face's Trainer, Lightning or accelerate. Without "
-            "--max-tokens, its epochs or steps are those of the whole run. Without --learners and --ranks, it "
-            "uses all GPUs.",
+            "--max-tokens, its epochs or steps are those of the whole run. Without --ranks, it uses all GPUs.",
         ),
     ] = False,
     slurm: Annotated[

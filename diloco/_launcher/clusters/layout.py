@@ -32,8 +32,7 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
     on_cluster = "slurm" in given or "kubernetes" in given
     if config and config.gpus is not None and not on_cluster:
         os.environ.setdefault("CUDA_VISIBLE_DEVICES", config.gpus)
-    keeps_one_rank = "learners" in given and not (named or "accelerate_config" in keys)  # as in earlier releases
-    if "ranks" not in given and not keeps_one_rank and options.gpus != 0:
+    if "ranks" not in given and options.gpus != 0:
         options = _on_nodes(options, config) if on_cluster else _on_this_host(options, config, "learners" in given)
     return options, str(config or "")
 

@@ -65,7 +65,8 @@ class HuggingFaceHooks:
                 "alone. Without GPUs, set use_cpu=True in its arguments"
             )
         _keep_the_runs_order(args, trainer.train_dataset)
-        callback = join(trainer, share=share_for(trainer.train_dataset), recover=True, evaluate_global=True)
+        share = share_for(trainer.train_dataset)
+        callback = join(trainer, share=share, recover=True, evaluate_global=True, split_replicas=None)
         assert callback.joined is not None
         trainer.callback_handler.callbacks.insert(0, Pace(callback.joined, finishes_last=script.is_first))
         result = callback.joined.train(train, trainer, *arguments, **options)

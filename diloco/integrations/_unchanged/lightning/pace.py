@@ -25,7 +25,9 @@ class Pace(DiLoCoCallback):
     """Joins the Trainer, whose `current_epoch` becomes the run's. `global_step` counts one learner's steps."""
 
     def __init__(self, *, finishes_last: bool) -> None:
-        super().__init__(share=False, recover=True, tokens=lambda batch: self._plan.tokens_of(batch))
+        super().__init__(
+            share=False, recover=True, split_replicas=None, tokens=lambda batch: self._plan.tokens_of(batch)
+        )
         self._finishes_last = finishes_last
         self._epochs: _Epochs | None = None
         self._has_global_weights = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -64,7 +65,7 @@ class JoinedLoop:
             from diloco.integrations import deepspeed
 
             return deepspeed.join(self._engine)
-        optimizer = wrap_in_place(prepared, self._model, DiLoCoOptimizer)
+        optimizer = wrap_in_place(prepared, self._model, partial(DiLoCoOptimizer, split_replicas=None))
         runtime_of(optimizer.learner).copies = Copies.NONE  # load_state() comes before the learner, and needs none.
         around(prepared, "step", self._step)
         return optimizer
