@@ -12,7 +12,7 @@ from diloco._launcher.core.view import Steps, View
 
 FETCH = "fetch"  # the process that downloads the model at a joined site
 LEFT = "left"  # what a site confirms when it does not wait for the final model
-STORING = "storing"  # what it confirms while its learners store their state, after which it fetches that model
+STORING = "storing"  # what it confirms while its learners store their state, and then while it fetches that model
 
 
 class Outcome(enum.StrEnum):
@@ -206,7 +206,7 @@ class Observation(NamedTuple):
     snapshot_age_s: float = 0.0  # of the newest one, while the launch is starting
     uploaded: int = 0  # bytes so far of an export template that has not arrived completely
     new_model: object = None  # It identifies model.safetensors, if this launch has written that.
-    activity: Mapping[str, float] = {}  # By learner, it changes while its processes compute, transfer or write.
+    activity: Mapping[str, float] = {}  # It changes while a learner or the fetch computes, transfers or writes.
 
     def succeeded(self, action: Action) -> bool:
         return action in self.results and self.results[action].outcome is Outcome.FINISHED

@@ -8,7 +8,6 @@ from diloco._launcher.core.events import LEFT, STORING
 from diloco._launcher.core.view import Steps, site_of
 
 _QUIET_S = 12.0  # a site's launcher asks for the status more often than this
-_SLOWEST_BYTES_PER_S = 1 << 18
 
 
 class Guests:
@@ -73,14 +72,14 @@ class Guests:
         if any(view.confirmed.get(site) == STORING and ago_s < _QUIET_S for site, ago_s in view.asked_s.items()):
             self._serving.stop()
         self._serving.start()
-        waited_s, limit_s = self._serving.elapsed_s, context.late_s + view.size / _SLOWEST_BYTES_PER_S
+        waited_s, limit_s = self._serving.elapsed_s, context.late_s
         awaited = []
         for site, has_it in self.having(model).items():
             asks = view.asked_s.get(site, view.uptime_s) < _QUIET_S
-            cut_off = site in self._expected and not has_it and waited_s < context.late_s
+            cut_off = site in self._expected and not has_it
             if (asks or cut_off) and view.confirmed.get(site) not in (LEFT, view.label):
                 awaited.append(site)
         if awaited:
-            text = f"The syncer stays for at most {units.duration(limit_s)}, so that {', '.join(awaited)} can fetch"
-            context.say_once("serving", f"{text} the model. Ctrl-C ends it now.")
+            text = f"The syncer stays so that {', '.join(awaited)} can fetch the model, and waits"
+            context.say_once("serving", f"{text} {units.duration(limit_s)} for a silent site. Ctrl-C ends it now.")
         return bool(awaited) and waited_s < limit_s

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from diloco._base.display import units
-from diloco._base.patience import PACES
+from diloco._base.patience import PACES, PAUSE_S, Patience
 from diloco._launcher.core.contact import TAKE_OVER, Contact, reason
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.departure import Departure
@@ -45,6 +45,7 @@ class JoinedSite:
         self._pods_leave, self._confirming = Departure(context), context.timer()
         self._others_finish, self._no_end = context.timer(), context.timer()
         self._fetch, self._fetch_errors = Process(FETCH, context), 0
+        self._fetch_patience = Patience(PAUSE_S)
         self._fetched_at = View()  # the answer with which the last fetch began
         self._final_label = self._confirmed = ""
         self._adopted: dict[str, int] = {}  # by timeline, the most outer steps that a learner of this launch has had
@@ -129,6 +130,10 @@ class JoinedSite:
         running = (name for name, one in learners.processes.items() if one.running and name not in learners.finished)
         return view.stopping and any(one and one.delivered for one in map(learners.member, running))
 
+    def _fetch_gets_further(self) -> bool:
+        context = self._context
+        return self._fetch.running and self._fetch_patience.lasts(context.now, context.seen.activity.get(FETCH))
+
     def _compare_with_copy(self, view: View) -> None:
         """Warns if the syncer lacks more versions than a crash can cost, as when it comes from a backup."""
         kept = self._context.seen.kept.get(view.timeline, {})
@@ -154,7 +159,7 @@ class JoinedSite:
         """Returns what the first site should know. It keeps waiting for a site whose learners have failed."""
         if self._has_final:
             return self._fetched_at.label
-        if self._context.view.final and self._stores_state(self._context.view):
+        if self._context.view.final and (self._stores_state(self._context.view) or self._fetch_gets_further()):
             return STORING
         return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ""
 

@@ -37,6 +37,7 @@ from diloco._launcher.state import presence, results, room, site_copy
 from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.model_folder import write_folder
 from diloco._launcher.state.roles import check_role, step_down, survey
+from diloco._launcher.state.writes import last_write
 
 _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
 
@@ -120,10 +121,10 @@ class _Shell:
                 self._status, seen = status, seen._replace(answer=view_of(status))
         finished, asked = self._islands.finished(seen.answer), self._options.directory.stop_asked()
         seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked, kept=self._kept)
-        model = _identity(self._options.model)
-        seen = seen._replace(
-            new_model=None if model == self._earlier_model else model, activity=self._islands.activity()
-        )
+        model, activity = _identity(self._options.model), self._islands.activity()
+        if self._options.join and isinstance(seen.answer, View) and seen.answer.final:
+            activity[events.FETCH] = last_write(self._options.directory)
+        seen = seen._replace(new_model=None if model == self._earlier_model else model, activity=activity)
         return self._syncer.add_to(seen, self._machine.phase) if self._syncer else seen
 
     def _carry_out(self, action: Action) -> None:

@@ -144,6 +144,17 @@ def test_a_preemption_is_a_clean_stop_in_every_phase(phase):
         live_stored(plan, [(site, phase, ticks, "machine_is_preempted", 0)])
 
 
+def test_the_first_site_stays_while_a_slow_download_gets_further(monkeypatch):
+    def is_served():
+        (world := World(Plan(1, 1, 1, "asks", 0, False, None, True, fetch_s=400), [])).live()
+        return all(world.sites[0].exit.sites.values())
+
+    assert is_served()
+    monkeypatch.setattr("diloco._launcher.core.joined_site.JoinedSite._fetch_gets_further", lambda _: False)
+    with pytest.raises(AssertionError):
+        assert is_served()
+
+
 # Each of these showed a fault only once in thousands of lives.
 @pytest.mark.parametrize(
     ("plan", "events"),

@@ -7,7 +7,7 @@ import os
 import pickle
 
 import pytest
-from rehearsal import EVENTS, bad_starts, rehearse
+from rehearsal import EVENTS, bad_starts, dropped_work, rehearse
 from sites_rules import violations
 
 BILLIONS = float(os.environ.get("REHEARSAL_BILLIONS", 1))
@@ -23,6 +23,6 @@ def test_a_rehearsal_keeps_the_rules_and_draws_no_false_warning(step_s, tmp_path
     (tmp_path / "evidence.pickle").write_bytes(pickle.dumps(seen))
     for event, seconds in times.items():
         record_property(f"{event}_s", round(seconds))
-    if found := [*violations(seen), *bad_starts(seen), *false_warnings]:
+    if found := [*violations(seen), *bad_starts(seen), *dropped_work(seen), *false_warnings]:
         pytest.fail("\n".join(found), pytrace=False)
     assert len(times) == len(EVENTS)

@@ -144,6 +144,15 @@ def bad_starts(seen: Evidence) -> Iterator[str]:
             yield f"a process began with {note}"
 
 
+def dropped_work(seen: Evidence) -> Iterator[str]:
+    """No event cuts the link of a learner that goes on, so a process may lose only its last steps."""
+    merged = set.intersection(*seen.parts or [set()])
+    for pid in {row["pid"] for row in seen.batches}:
+        own = {row["number"] for row in seen.batches if row["pid"] == pid}
+        if dropped := sum(number < max(own & merged, default=0) for number in own - merged):
+            yield f"process {pid} lost {dropped} of its {len(own)} steps while it trained"
+
+
 def rehearse(folder: Path, billions: float, step_s: float) -> tuple[Evidence, dict[str, float], list[str]]:
     """Returns the evidence, the seconds of each event, and the warnings that were not true."""
     times, false = {}, []

@@ -38,7 +38,7 @@ class Site:
         self.learners, self.ended, self.signals, self.served = {}, {}, [], ()
         self.reports, self.has_finished = {}, {}  # the files, and the truth
         self.wanted = False  # whether somebody has given its command
-        self.stop_asked, self.pods = False, set()
+        self.stop_asked, self.pods, self.fetched_at = False, set(), 0.0
         self.killed_at, self.owed = None, set()  # the end of a preemption's grace, and the site's samples until then
 
     def take_role(self, name, joins):
@@ -126,7 +126,8 @@ class Site:
             if shard.terminated:
                 shard.store()
                 self.end(self.options.shard_names[shard.index], Outcome.FINISHED)
-        if self.fetch is not None:
+        if self.fetch is not None and self.world.now >= self.fetched_at + self.world.plan.fetch_s:
+            self.fetched_at = self.world.now
             self._fetch_a_fragment(view)
 
     def _keep(self, copy):
@@ -231,7 +232,7 @@ class Site:
             kept=self.kept,
             found=self.found,
             new_model=self.new_model,
-            activity={name: one.busy_at for name, one in self.learners.items()},
+            activity={name: one.busy_at for name, one in self.learners.items()} | {FETCH: self.fetched_at},
         )
         self.ended, self.results = {}, {}
         return seen

@@ -32,6 +32,7 @@ class Plan(NamedTuple):
     step_s: float = 0  # With 0 it takes one tick.
     store_s: float = 0  # for which a learner writes its state when it has left
     patient: bool = False  # whether the user has left --stop-s unset
+    fetch_s: float = 0  # for each fragment of the model
 
 
 class Event(NamedTuple):
