@@ -83,12 +83,12 @@ def _classes_from(base: type[object]) -> list[type]:
 
 
 @cache
-def _is_named(kind: type, names: re.Pattern[str]) -> bool:
-    return any(names.search(base.__name__) for base in kind.__mro__)
+def _is_named(classes: tuple[type, ...], names: re.Pattern[str]) -> bool:
+    return any(names.search(one.__name__) for one in classes)
 
 
 def _orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
-    return _is_named(type(optimizer), _ORTHOGONAL) or any(group.get(key) for key in _GROUP_KEYS)
+    return _is_named(type(optimizer).__mro__, _ORTHOGONAL) or any(group.get(key) for key in _GROUP_KEYS)
 
 
 def _momentum_of(group: Mapping[str, Any]) -> float:
@@ -106,7 +106,7 @@ def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], rate: object) -> 
     if not isinstance(rate, float) or not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor
         return 0.0
     if group.get("adjust_lr_fn") == "match_rms_adamw" or (
-        _is_named(type(optimizer), _NORMALISED) and not group.get("use_muon")
+        _is_named(type(optimizer).__mro__, _NORMALISED) and not group.get("use_muon")
     ):
         return rate
     if _orthogonalises(optimizer, group):  # the elements of an orthogonal matrix shrink with its longer side
