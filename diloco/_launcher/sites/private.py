@@ -10,7 +10,7 @@ import hashlib
 import os
 import tempfile
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from diloco._base import config
@@ -42,9 +42,12 @@ def is_private(file: Path, forbidden: int = _USED_BY_OTHERS) -> bool:
 
 def keeps_secrets(folder: Path) -> bool:
     """Tries whether a new file there is private. If none can be made, the write that follows tells why."""
-    nearest = next(one for one in (folder, *folder.absolute().parents) if os.path.exists(one))
-    with suppress(OSError), tempfile.NamedTemporaryFile(dir=nearest, prefix=".probe-") as probe:
-        return is_private(Path(probe.name))
+    with suppress(OSError), ExitStack() as cleanup:
+        if not folder.exists():  # Its parent may give other modes, as under an automounter.
+            folder.mkdir(parents=True)
+            cleanup.callback(_remove_if_empty, folder)
+        with tempfile.NamedTemporaryFile(dir=folder, prefix=".probe-") as probe:
+            return is_private(Path(probe.name))
     return True
 
 
@@ -55,7 +58,7 @@ def secrets_of(keys: Path) -> Path:
 
 def choose_key_dir(keys: Path) -> str:
     """Returns the key directory of a launch without --key-dir, or "" if the secrets can lie in `keys`."""
-    if (present := secrets_of(keys)) == keys and keeps_secrets(keys):
+    if (present := secrets_of(keys)) == keys and keeps_secrets(keys if os.path.exists(keys) else keys.parent):
         return ""
     if present != keys and os.path.isdir(present):
         return str(present.parent)
@@ -108,6 +111,11 @@ def _has_secrets_of(folder: Path, keys: Path) -> bool:
     if not all(os.path.exists(folder / name) for name in ("learner.secret", "syncer.public")):
         return False
     return (folder / "syncer.public").read_text().split() == (keys / "syncer.public").read_text().split()
+
+
+def _remove_if_empty(folder: Path) -> None:
+    with suppress(OSError):
+        folder.rmdir()
 
 
 def _make_private(folder: Path) -> None:

@@ -193,6 +193,14 @@ def test_invitations_outlive_the_machine_only_with_a_backup_of_the_keys(program,
     end(second)
 
 
+def test_the_place_of_the_keys_follows_from_out_itself_and_not_from_its_parent(tmp_path):
+    machine = {"env": bucket(tmp_path), "cwd": tmp_path}
+    (tmp_path / "bucket").rmdir()
+    code = "from diloco._launcher.sites.private import *; print(choose_key_dir(Path('bucket/run/keys')))"
+    done = run_python("-c", f"import diloco_commands; {code}", cold=True, **machine)
+    assert done.stdout == f"{tmp_path}/home/diloco/keys\n" and not (tmp_path / "bucket/run").exists(), done.stderr
+
+
 @pytest.mark.parametrize(
     ("flags", "words", "message"),
     [(["-DNO_RENAME"], [], "replace a file by renaming"), ([], ["--key-dir", "bucket/keys"], "lets others read")],
