@@ -48,7 +48,6 @@ class Keeper:
         self._weights = _Weights(session, replica, run)
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._writes = self._away = self._kept_away = self._owes_weights = False
-        self._economises = replica.state.economises
         self._seen_at = time.monotonic()
         self._due_at = self._seen_at + _EVERY_S
         self._snapshot = 0
@@ -77,7 +76,7 @@ class Keeper:
         if not away:
             self._alone_with = None
         if (of_weights or of_state) and not self.is_alone:
-            if self._economises:
+            if self._replica.state.economises:
                 trim_heap()
             if of_weights and (job := self._weights.copied(again=True)):
                 self._jobs.put(job)
@@ -104,7 +103,7 @@ class Keeper:
             return [True, False, False]
         due = (now >= self._due_at or (away and not self._kept_away)) and not is_busy
         if due:
-            self._due_at, self._owes_weights = now + _EVERY_S, self._economises and not away
+            self._due_at, self._owes_weights = now + _EVERY_S, self._replica.state.economises and not away
         self._kept_away = away and (due or self._kept_away)
         return [due and not self._owes_weights, due, away]
 
@@ -115,7 +114,8 @@ class Keeper:
         with all_come("step"):
             if earlier := self._decision:
                 earlier[0].wait()
-            is_busy |= self._economises and bool(earlier and earlier[1][1])  # That copy is about to be made.
+            is_about_to_copy = bool(earlier and earlier[1][1])
+            is_busy |= self._replica.state.economises and is_about_to_copy
             decision = torch.tensor(self._decide(is_busy), dtype=torch.uint8, device="cpu")
             self._decision = island.talk.broadcast([decision]), decision
         return earlier[1].bool().tolist() if earlier else [False, False, False]
