@@ -99,6 +99,8 @@ def summary(
     """Returns the run's summary. It needs `logs` if learners may have outlived a syncer and its ledger."""
     tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
     lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
+    if unmerged := ", ".join(row.name for row in rows if row.state == "training"):
+        lines.append(f"That includes the last steps of {unmerged}, which have not reached the weights.")
     if has_stopped_early(last):
         lines.append("A script has stopped the run early, at all sites.")
     if ledger["processed"]:

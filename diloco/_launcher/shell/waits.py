@@ -28,14 +28,22 @@ class Waits:
     def __init__(self, options: LaunchOptions, say: Callable[[str], None]) -> None:
         self._options, self._say = options, say
         self._subject, self._closed = ("", 0), threading.Event()
+        self._joined: set[str] = set()  # The view of any other running learner is that of its earlier process.
         self._thread = threading.Thread(target=self._show, name="diloco-waits", daemon=True)
         self._thread.start()
 
     def follow(self, phase: Phase, view: View, running: list[str], *, is_away: bool = False) -> None:
         """Notes what the launch waits for. `running` names its learners whose processes have not ended."""
-        options, members = self._options, [view.members[name] for name in running if name in view.members]
+        known = view.members.keys() & set(running)
+        self._joined = {name for name in known if name in self._joined or view.members[name].connected}
+        options, members = self._options, [view.members[name] for name in self._joined]
         subjects = {Phase.STARTING: ("the syncer to start", 0), Phase.EXPORTING: ("the model's folder", view.size)}
-        if not options.join:  # There the download shows itself.
+        if options.join:  # A download shows its bytes itself.
+            subjects[Phase.STARTING] = "the syncer (if it has moved, give --syncer before the script's name)", 0
+            subjects[Phase.SAVING] = "the model", 0
+            if is_away:
+                subjects |= dict.fromkeys((Phase.DRAINING, Phase.FINALISING, Phase.SAVING), ("the syncer to answer", 0))
+        else:
             subjects[Phase.SAVING] = "the syncer to store the weights", _OF_SYNCER * view.size
             subjects[Phase.CLOSING] = "the model to be written", view.size
         have_left = all(one.delivered and not one.connected for one in members) or (is_away and phase is Phase.DRAINING)

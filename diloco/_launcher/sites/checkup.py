@@ -43,16 +43,16 @@ def check_invitation(
             write_private(Path(keys, name), text)
         client = SyncerClient(invitation.address, Path(keys, "learner.secret"), proxy=proxy.url if proxy else "")
         if isinstance(status := _status(client), Silence):
-            report.wrong(
-                "version" if status.code == "other-protocol" else "syncer", Wrong(reason(status), code=status.code)
-            )
+            text = reason(status) + " Give --syncer if its address has changed" * (status.code == "no-answer")
+            report.wrong("version" if status.code == "other-protocol" else "syncer", Wrong(text, code=status.code))
             return report
         _compare_versions(report, status)
         if (view := view_of(status)).spent or view.final or view.stopping:
             report.wrong("run", Wrong("the run is over or stopping, so a launch would only fetch its model"))
         elif not (view.has_trained(invitation.site) or invitation.site in map(site_of, view.members)):
             client.send(Command("confirm", LEFT), FAR_S)  # The run's end would wait for a site that has asked.
-        for check in check_learner(replace(asked, syncer=client.address, keys=client.keys, is_invited=True)).checks:
+        for found in check_learner(replace(asked, syncer=client.address, keys=client.keys, is_invited=True)).checks:
+            check = replace(found, text=client.tunnel.with_real_addresses(found.text))
             if check.state == "fail" and check.name != "bandwidth":
                 report.wrong(check.name, Wrong(check.text, **check.values))
             else:  # A site behind a slow link syncs less often, and the last check says how often.

@@ -26,8 +26,8 @@ class SyncerClient:
         self._usual_s = self._answer_s = answer_s
         self.keys = config.key_files(key_file, key_file and Path(key_file).with_name("syncer.public"))
         self.key_files: dict[str, Any] = dict(zip(("key_file", "syncer_key_file"), self.keys, strict=True))
-        self._tunnel = Tunnel(address, stored_proxy(proxy, Path(self.keys[0]).parent) if proxy else None)
-        self.address = self._tunnel.address
+        self.tunnel = Tunnel(address, stored_proxy(proxy, Path(self.keys[0]).parent) if proxy else None)
+        self.address = self.tunnel.address
 
     @property
     def arguments(self) -> list[str]:
@@ -43,9 +43,9 @@ class SyncerClient:
             ConnectionError,
             ValueError,
         ) as error:  # ValueError for a moment in which shards know different learners
-            if isinstance(of_proxy := self._tunnel.error, RefusedError):
+            if isinstance(of_proxy := self.tunnel.error, RefusedError):
                 return Silence("proxy-refused", str(of_proxy))
-            return Silence(getattr(error, "code", "no-answer"), str(of_proxy or error))
+            return Silence(getattr(error, "code", "no-answer"), self.tunnel.with_real_addresses(str(of_proxy or error)))
         if all(answer.status for answer in answers):
             self._answer_s = self._usual_s
         return shard_status.joined(answers) | {"paused": all(answer.status.get("paused", True) for answer in answers)}

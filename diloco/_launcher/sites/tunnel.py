@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import threading
 import time
@@ -20,9 +21,13 @@ class Tunnel:
 
     def __init__(self, syncer: str, proxy: Proxy | None) -> None:
         self.error: OSError | None = None  # of the last attempt to connect
-        self.address = syncer
-        if proxy:
-            self.address = ",".join(self._open(partial(proxy.connect, *one)) for one in endpoints(syncer))
+        shards = {self._open(partial(proxy.connect, *one)): one for one in endpoints(syncer)} if proxy else {}
+        self._names = {near: f"{host}:{port}" for near, (host, port) in shards.items()}
+        self.address = ",".join(shards) or syncer
+
+    def with_real_addresses(self, message: str) -> str:
+        """Returns the message with the syncer's addresses in place of the loopback ports that lead there."""
+        return re.sub(r"127\.0\.0\.1:\d+", lambda near: self._names.get(near[0], near[0]), message)
 
     def _open(self, connect: Callable[[], socket.socket]) -> str:
         server = socket.create_server(("127.0.0.1", 0))

@@ -279,6 +279,12 @@ def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, 
     assert "64 tokens/s, 100.0 s left" in said
 
 
+def test_the_summary_names_learners_whose_last_steps_are_counted_but_not_merged():
+    last = {"run_tokens": 3000, "settings": {"max_tokens": "0"}, "ledger": {"processed": 0}}
+    rows = [SimpleNamespace(name="learner-0", state="stopped"), SimpleNamespace(name="lyon.a", state="training")]
+    assert "the last steps of lyon.a, which have not reached the weights" in summary({}, last, rows, 12, None)
+
+
 def test_the_summary_mentions_earlier_launches_and_syncers_only_if_there_were_some() -> None:
     last = {"run_tokens": 3000, "rounds_merged": 7, "settings": {"max_tokens": "0"}}
     last["ledger"] = {"processed": 8000, "merged": 7999}

@@ -1,6 +1,7 @@
 """Mapped ports, proxies and SSH tunnels, with the commands of docs/guides/rented.md."""
 
 import json
+import re
 import shlex
 import signal
 import socket
@@ -117,7 +118,8 @@ def test_a_site_trains_through_a_squid_that_cuts_every_connection(host, process,
     refused = launch(join, here, env={PASSWORD_VARIABLE: f"not {TELLTALE}"})
     assert refused.wait(30) == 1 and "[proxy-refused]" in refused.tail() and TELLTALE not in refused.tail(999)
     for more, text in (([], "\nready"), (["--syncer", "127.0.0.1:80"], "its rules forbid it")):
-        assert text in run_diloco("doctor", *join[1:5], *more, place=here, cwd=tmp_path, env=env).stdout
+        assert text in (said := run_diloco("doctor", *join[1:5], *more, place=here, cwd=tmp_path, env=env).stdout)
+        assert set(re.findall(r"127\.0\.0\.1:\d+", said)) <= {"127.0.0.1:29410", Squid.ADDRESS, *more}
 
     lyon = launch(join, here, env=env)
     life = training(out, "lyon.learner-0")

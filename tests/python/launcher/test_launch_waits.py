@@ -1,6 +1,7 @@
 """Launches whose steps, links or disks take longer than any fixed wait."""
 
 import re
+from contextlib import closing
 
 import pytest
 import torch
@@ -9,6 +10,8 @@ from launched import events, logs, until
 from safetensors.torch import load_file
 from slurm_cluster import Cluster
 
+from diloco._base.display import waiting
+from diloco._launcher.core.context import Phase
 from diloco._launcher.core.view import Member, View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import waits
@@ -142,3 +145,18 @@ def test_a_deadline_that_is_too_short_is_named_with_one_that_is_long_enough(monk
     view = View({"learner-0": Member("1", 9, True, False, True, step_s=90, upload_s=32)}, size=32 * 10**9)
     stop_s, save_s = map(int, re.findall(r"--s\w+-s (\d+)", warning(60, 120)))
     assert stop_s > 2 * 90 + 32 + 128e9 / 250e6 and not warning(stop_s, save_s)
+
+
+def test_a_starting_learner_is_not_shown_as_ending_because_its_earlier_process_has_left(monkeypatch, tmp_path):
+    def shown_after(*members):
+        before = len(lines)
+        for member in members:
+            shown.follow(Phase.STARTING, View({"learner-0": member}, size=1000), ["learner-0"])
+        return until(lambda: lines[before:])[0]
+
+    monkeypatch.setattr(waiting, "_FIRST_S", 0)
+    options, lines = LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60), []
+    left = Member("1", 9, connected=False, delivered=True, merged=True)
+    with closing(waits.Waits(options, lines.append)) as shown:
+        assert "the syncer to start" in shown_after(left)
+        assert "to store their state" in shown_after(left._replace(connected=True, delivered=False), left)
