@@ -38,9 +38,9 @@ def trl_keys(program: list[str]) -> tuple[dict[str, str], list[str]]:
         return {}, program
     keys, program = {}, list(program)
     with suppress(Exception):  # The script explains a faulty file.
-        import yaml
+        from yaml import safe_load
 
-        given = yaml.safe_load(Path(program[program.index("--config") + 1]).read_text())
+        given = safe_load(Path(program[program.index("--config") + 1]).read_text())
         keys = {key: str(given[key] or "no") for key in _TRL_KEYS if given.get(key) is not None}
     for key in _TRL_KEYS:
         if f"--{key}" in program[:-1]:

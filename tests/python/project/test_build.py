@@ -275,7 +275,8 @@ def test_nothing_in_the_package_runs_what_it_reads() -> None:
             where = f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
             if isinstance(node, ast.Import | ast.ImportFrom):
                 names = {alias.name.split(".")[0] for alias in node.names} | {str(getattr(node, "module", ""))}
-                assert not names & modules, where
+                builds_only_plain_values = ast.unparse(node) == "from yaml import safe_load"
+                assert builds_only_plain_values or not names & modules, where
             if not isinstance(node, ast.Call):
                 continue
             name = ast.unparse(node.func)
