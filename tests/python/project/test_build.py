@@ -280,7 +280,8 @@ def test_nothing_in_the_package_runs_what_it_reads() -> None:
             if not isinstance(node, ast.Call):
                 continue
             name = ast.unparse(node.func)
-            stands_in_for_python = path.name == "fork_parent.py"  # it runs the program of its own command line
+            # One runs the program of its own command line, and the other the loop bounds of the running script.
+            stands_in_for_python = path.name == "fork_parent.py" or path.match("_unchanged/loop/source.py")
             assert (name not in ("eval", "exec") or stands_in_for_python) and name.rsplit(".", 1)[-1] not in methods, (
                 where
             )
