@@ -39,13 +39,12 @@ def is_free(folder: Path) -> bool:
 def _edited(folder: Path) -> list[Path]:
     """Lists the exported files that have been changed since. A copy changes only their times."""
     rows = (line.split("/") for line in (folder / _LIST).read_text().splitlines()) if is_ours(folder) else ()
-    written = {row[0]: row[1:] for row in rows if len(row) == 3}
+    written = {row[0]: row[1] for row in rows if len(row) == 2}
 
     def is_edited(one: Path) -> bool:
         if one.name not in written:  # Version 0.3 listed only names.
             return one.stat().st_mtime > (folder / _LIST).stat().st_mtime
-        time, checksum = written[one.name]
-        return str(one.stat().st_mtime_ns) != time and _checksum(one) != checksum
+        return _checksum(one) != written[one.name]
 
     return list(filter(is_edited, _listed(folder)))
 
@@ -155,7 +154,7 @@ def _move(made: Path, folder: Path) -> None:
         if one.is_dir() or one.name not in new:
             shutil.rmtree(one) if one.is_dir() else one.unlink()
     names = "".join(f"{name}\n" for name in sorted(new))
-    written = "".join(f"{one.name}/{one.stat().st_mtime_ns}/{_checksum(one)}\n" for one in sorted(made.iterdir()))
+    written = "".join(f"{one.name}/{_checksum(one)}\n" for one in sorted(made.iterdir()))
     replace_text(folder / _LIST, names)
     for name in new:
         move(made / name, folder / name)
