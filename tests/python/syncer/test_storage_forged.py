@@ -86,7 +86,7 @@ def test_a_manifest_that_makes_no_sense_is_refused(stored, case):
 
 
 def test_unknown_fields_are_ignored(stored):
-    stored.seal(EPOCH, f'{EPOCH},"later":[1]')
+    stored.seal(EPOCH, f'{EPOCH},"of_a_later_release":[1]')
     stored.start().wait_line("has the weights of 1 fragment,")
 
 

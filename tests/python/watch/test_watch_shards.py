@@ -135,7 +135,8 @@ def test_a_new_key_of_the_status_needs_a_rule(real: Status) -> None:
     def others(status: Status, table: dict[str, Any]) -> set[str]:
         return status.keys() - {path.partition(".")[0] for path in table}
 
-    assert others(real, OF_THE_RUN) == {"mode", "quorum", "settings", "shard", "learners", "rounds", "waiting", "data"}
+    of_all_shards = {"mode", "quorum", "settings", "release"}
+    assert others(real, OF_THE_RUN) == of_all_shards | {"shard", "learners", "rounds", "waiting", "data"}
     identity = {"id", "incarnation", "host", "pid", "ranks", "parts", "script"}
     assert others(real["learners"][0], OF_A_LEARNER) == identity | {"state", "suspect", "loss_finite"}
 
