@@ -218,9 +218,12 @@ class DiLoCoOptimizer(Optimizer):
         try:
             # Called with as few arguments as possible: not every optimizer outside torch takes a closure.
             loss = self._inner.step() if closure is None else self._inner.step(closure)
-        finally:
+        except BaseException:
             self._stepping = False
-        if not initialising:
+            raise
+        if initialising or self._learner is None:
+            self._stepping = False
+        else:
             call(self._boundary)
         if self._optimizer_step_post_hooks:
             for hook in self._optimizer_step_post_hooks.values():
@@ -266,11 +269,13 @@ class DiLoCoOptimizer(Optimizer):
         return closure
 
     def _boundary(self) -> None:
-        if self._learner is None:
-            return
-        if self._forgotten:
-            self._warn_of_dropped_work()
-        result = self._runtime.step(self._take_tokens(), self._lr())
+        self._runtime.is_mid_step, self._stepping = True, False
+        try:
+            if self._forgotten:
+                self._warn_of_dropped_work()
+            result = self._runtime.step(self._take_tokens(), self._lr())
+        finally:
+            self._runtime.is_mid_step = False
         if self._runtime.completed_sync:
             self._check_groups()
         if result.reset:
@@ -527,8 +532,9 @@ def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
 
 
 def in_a_step() -> bool:
-    """Returns whether an inner optimizer is changing weights at this moment."""
-    return any(opt is not None and opt._stepping for opt in [wrapper() for wrapper in list(_wrapped.values())])
+    """Returns whether an inner optimizer has begun a step that its learner has not yet counted."""
+    optimizers = [opt for wrapper in list(_wrapped.values()) if (opt := wrapper()) is not None]
+    return any(opt._stepping or (opt._learner is not None and opt._runtime.is_mid_step) for opt in optimizers)
 
 
 def _checked_inner(optimizer: Any) -> Optimizer:

@@ -74,6 +74,7 @@ class Runtime:
     Attributes:
         completed_sync: Whether the last step has completed the adoption of as many fragments as there are. Checks
             that walk over the whole model run only then.
+        is_mid_step: Whether the optimizer has made a step that is not yet counted. SIGTERM waits for that.
         may_lack_weights: Whether it is a launched learner whose script has limited the wait for the weights.
         tokens_to_repeat: The tokens of earlier incarnations, until the script shows that it knows where it was.
     """
@@ -91,7 +92,7 @@ class Runtime:
         self.closing = Closing(context, self.loads)
         if donor and (run := of_this_learner()) and run.is_of_a_joined_site:
             self.closing.keeper = Keeper(session, replica, donor, run)
-        self.completed_sync = self.may_lack_weights = False
+        self.completed_sync = self.is_mid_step = self.may_lack_weights = False
         self.tokens_to_repeat = 0
         self._script, self._constants = Script(session, replica.state), constants
         self._placement = Placement(session, replica, ring)
@@ -161,9 +162,14 @@ class Runtime:
         self._check_model(adopted)
         if leave_within_s > 0.0:
             self._leave_on_request(leave_within_s)
+        self._allow_leaving()
+        return StepResult(adopted, self._to_reset(reset))
+
+    def _allow_leaving(self) -> None:
+        """Acts on a SIGTERM that has come during the step, and lets a later one act at once."""
+        self.is_mid_step = False
         if exit.after_step is not None:
             exit.after_step()
-        return StepResult(adopted, self._to_reset(reset))
 
     def _before_first_step(self) -> None:
         session, tensors = self.session, [parameter.in_model for parameter in self.replica.parameters]
@@ -180,6 +186,7 @@ class Runtime:
         session = self.session
         if session.ranks.of_leader(session.ever_adopted):
             return
+        self._allow_leaving()
         with self.context.adopting():
             wait_for_weights(self.context, RECOVERY_S)
         self.replica.weights.take_global()
@@ -228,6 +235,7 @@ class Runtime:
 
     def _while_held(self) -> None:
         """Answers requests for state while lockstep holds the step, since the learner that it waits for may ask."""
+        self._allow_leaving()
         self.session.write_log()
         if self.donor is not None and self.session.native.wanted_objects():
             self.donor.answer_while_held(self.session.progress.total_steps())

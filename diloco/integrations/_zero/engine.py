@@ -78,7 +78,6 @@ class EngineOptimizer(DiLoCoOptimizer):
         if not self._stepping:
             return
         self._rows.read()
-        self._stepping = False
         try:
             self._boundary()
         except SystemExit as drained:  # ZeRO ends its step first, so that the script can still save the engine

@@ -309,6 +309,18 @@ def test_sigterm_in_mid_window_is_a_goodbye(
     assert_left_politely(run(LEAVING + ending, s.endpoint), s, tmp_path)
 
 
+@pytest.mark.parametrize(
+    "method",
+    ["opt._take_tokens", "opt._runtime._accept_step", "opt._runtime.context.boundary", "opt._runtime._to_reset"],
+)
+def test_sigterm_after_the_inner_step_delivers_that_step(run, method):
+    """Otherwise the weights and the moments would have one step more than the ledger and the schedule."""
+    ending = f"usual = {method}; {method} = lambda *given: terminate() or usual(*given); train(model, opt, 2)"
+    with diloco.Syncer(**QUICK, shutdown_s=0.5) as syncer:
+        assert_clean(run(LEAVING + ending, syncer.endpoint), -signal.SIGTERM)
+        assert syncer.status()["ledger"]["processed"] == 31 * 16 * 2
+
+
 def test_sigterm_while_lockstep_holds_is_a_goodbye(
     run: Run, syncer: Callable[..., SyncerProcess], tmp_path: Path
 ) -> None:
