@@ -66,11 +66,13 @@ void drop_momentum(MergeJob& job, std::size_t learners) {
   constexpr double kOfOneLearner = 0.7, kMostLearners = 8.0, kPower = 0.75;
   constexpr float kTrace = 1e-6F;  // Fitter::has_mask() finds the weights that have never moved by the zeros of the momentum.
   const auto gain = static_cast<float>(kOfOneLearner * std::pow(std::min(static_cast<double>(learners), kMostLearners), kPower));
+  const double of_averaged = std::min(outer_gain(job.outer).long_run, static_cast<double>(learners));
   job.iso.floor = job.iso.table_floor = static_cast<float>(leading_factor(job));
   job.iso.gain *= gain;
   job.iso.table_gain *= gain;
   job.outer.lr = 1.0F;
   job.outer.momentum = kTrace;
+  set_rate_of_averaged(job, of_averaged);
 }
 
 void extrapolate(MergeJob& job, double factor, double bulk_factor, double width) {
@@ -93,10 +95,10 @@ void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now
   job.retraction = static_cast<float>(before.rate * schedule * lag_steps / before.steps);
 }
 
-double lag_steps(double momentum, double age, std::size_t learners) {
-  constexpr double kLongestTuned = 0.9, kOfMomentum = 1.25;
-  const double beta = std::min(momentum, kLongestTuned);
-  return kOfMomentum * beta / (1.0 - beta) * (1.0 - std::pow(beta, age)) * (1.0 - 1.0 / static_cast<double>(learners));
+double lag_steps(double momentum, double age, std::size_t learners, double trusted) {
+  constexpr double kLongestTuned = 0.9, kOfMomentum = 1.25, kRoomOfAll = 3.0;
+  const double beta = std::min(momentum, kLongestTuned), room = std::min(1.0, trusted / kRoomOfAll);
+  return room * kOfMomentum * beta / (1.0 - beta) * (1.0 - std::pow(beta, age)) * (1.0 - 1.0 / static_cast<double>(learners));
 }
 
 }  // namespace diloco

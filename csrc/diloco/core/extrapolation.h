@@ -59,7 +59,7 @@ void drop_momentum(MergeJob& job, std::size_t learners);
 void extrapolate(MergeJob& job, double factor, double bulk_factor, double width);
 // Adds the change of velocity since the fragment's last round, times the steps by which the inner momentum lags behind the gradients.
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps);
-// The steps to look ahead, after so many steps of optimizers with this momentum.
-double lag_steps(double momentum, double age, std::size_t learners);
+// The steps to look ahead, after so many steps of optimizers with this momentum. A small trust region has room for fewer.
+double lag_steps(double momentum, double age, std::size_t learners, double trusted);
 
 }  // namespace diloco

@@ -60,6 +60,20 @@ TEST(ExtrapolationRule, AveragedTensorsAndLeadingDirectionsGetTheFactorAndTables
   }
 }
 
+TEST(ExtrapolationRule, TheEarlyPhaseKeepsTheFittedGainOfAveragedTensorsUpToTheSum) {
+  for (const std::size_t learners : {1, 2, 4}) {
+    MergeJob job = job_of_the_preset();
+    drop_momentum(job, learners);
+    extrapolate(job, 0.7, 0.7, 128.0);
+    EXPECT_NEAR(outer_gain(job.outer).long_run, learners == 1 ? 1.0 : 1.75, 1e-4);
+    EXPECT_NEAR(leading_factor(job), 0.7, 1e-4);
+  }
+}
+
+TEST(ExtrapolationRule, ASmallTrustRegionShortensTheLookahead) {
+  EXPECT_NEAR(lag_steps(0.9, 1000.0, 2, 1.0), 1.875, 1e-9);
+}
+
 TEST(ExtrapolationRule, TheFactorAtMostDoublesInASync) {
   Extrapolation rule;
   rule.bound({.least = 0.6, .trusted = 54.0, .learners = 64}, true);
@@ -107,8 +121,8 @@ TEST(ExtrapolationRule, TheLookaheadAddsNothingWhileTheGradientsStayTheSame) {
   look_ahead(job, before, now, 6.0);
   EXPECT_GT(job.retraction, 0.0F);
   EXPECT_NEAR(job.outer.lr * now.steps * now.stride - job.retraction * before.steps * before.stride, 3.0 * now.steps * now.stride, 1e-5);
-  EXPECT_EQ(lag_steps(0.9, 100.0, 1), 0.0);
-  EXPECT_NEAR(lag_steps(0.9, 100.0, 2), 5.625, 0.01);
+  EXPECT_EQ(lag_steps(0.9, 100.0, 1, 60.0), 0.0);
+  EXPECT_NEAR(lag_steps(0.9, 100.0, 2, 60.0), 5.625, 0.01);
 }
 
 TEST(FitRule, ParametersOf16BitsKeepTheirUplinkCodec) {

@@ -77,31 +77,29 @@ def place(program, warm_starts, tmp_path, monkeypatch):
     return lambda name: Place(tmp_path, name, program)
 
 
-MISSES = "With OneCycleLR, launches have ended 5 to 16 % above the script's loss."
 TABLE = {
     "trainer": ("trainer", {}, ""),
-    "lightning": ("lightning", {"linear": True}, ""),
+    "lightning": ("lightning", {}, ""),
     "accelerate": ("accelerate", {}, ""),
     "own-sampler": ("trainer", {"sampler": True}, "--ranks 2"),
     "by-length": ("trainer", {"arguments": {"train_sampling_strategy": "group_by_length"}}, ""),
     "rebalanced": ("trainer", {"arguments": {"train_sampling_strategy": "batch_rebalance"}}, "--ranks 2"),
     "failing": ("trainer", {"status": 1}, ""),
-    "lightning-ddp": ("lightning", {"linear": True}, "--ranks 2"),
+    "lightning-ddp": ("lightning", {}, "--ranks 2"),
     "old-package": ("lightning", {"package": "pytorch_lightning", "by_epoch": True}, ""),
     "accelerate-ddp": ("accelerate", {}, "--ranks 2"),
-    "one-cycle": pytest.param("lightning", {}, "", marks=pytest.mark.xfail(reason=MISSES, strict=False)),
 }
 
 
 @pytest.mark.parametrize(("kind", "options", "words"), TABLE.values(), ids=TABLE)
 def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, words, record_property):
-    """Alone it has the batch of all ranks together, as `accelerate launch` would give it on the same devices."""
+    """Alone it has the batch of one learner, and so makes as many steps as both together."""
     alone, launched = place("alone"), place("launched")
     if kind == "trainer":  # an earlier try
         make_model().save_pretrained(launched.folder / "tuned")
-    status = alone.alone(kind, options, whole_batch := 16 if words else 8)
+    status = alone.alone(kind, options, batch := 8 if words else 4)
     launched.launch(kind, options, words, MEET=2)
-    assert f"The whole batch of this site has {whole_batch} samples" in launched.end(status)
+    assert f"The whole batch of this site has {2 * batch} samples" in launched.end(status)
     losses, expected = launched.losses(), alone.losses()["alone"]
     record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
     assert launched.files() == alone.files()
