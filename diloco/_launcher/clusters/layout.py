@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from diloco._base.display.command import CommandError
 from diloco._launcher.clusters.local import visible_gpus
 from diloco._launcher.options import LaunchOptions
 from diloco.integrations._unchanged import accelerate_config
@@ -18,13 +19,21 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
     """Returns the completed options, and a line about the configuration. `given` are the names of the user's options.
 
     A run of an earlier release goes on as it began, unless a configuration is `named`. On Kubernetes it may be one.
+    Only a `named` configuration is refused, because the same command has worked in release 0.3.0.
     """
     keys, program = accelerate_config.trl_keys(options.program)
     name = named or keys.get("accelerate_config") or accelerate_config.default_file()
     if not named and ("kubernetes" in given or _began_without_layout(options)):
         line = f"This run does not use accelerate's configuration {name}, unless you name it with --accelerate-config."
         return options, line if name else ""
-    config = accelerate_config.read(name, keys) if name and name != "none" else None
+    try:
+        config = accelerate_config.read(name, keys) if name and name != "none" else None
+    except CommandError as error:
+        if named:
+            raise
+        config, line = None, f"This run goes on without a configuration: {error}."
+    else:
+        line = str(config or "")
     if config:
         options = replace(options, program=program, accelerate=config.variables)
     elif "mixed_precision" in keys and not name:
@@ -34,7 +43,7 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
         os.environ.setdefault("CUDA_VISIBLE_DEVICES", config.gpus)
     if "ranks" not in given and options.gpus != 0:
         options = _on_nodes(options, config) if on_cluster else _on_this_host(options, config, "learners" in given)
-    return options, str(config or "")
+    return options, line
 
 
 def mark_if_new(options: LaunchOptions) -> None:

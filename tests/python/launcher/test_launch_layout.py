@@ -102,3 +102,10 @@ def test_a_file_that_cannot_be_used_is_refused(launch, tmp_path, name, why):
     (tmp_path / "bad").write_text("[")
     options, said = launch(f"--accelerate-config {name}")
     assert options is None and why in said and not os.path.exists("run")
+
+
+def test_a_default_file_that_cannot_be_used_does_not_stop_a_released_command(launch):
+    os.mkdir("accelerate"), shutil.copy(SHIPPED / "fsdp1.yaml", "accelerate/default_config.yaml")
+    options, said = launch()
+    assert options.ranks == 4 and not options.accelerate
+    assert "goes on without a configuration" in said and "got FSDP1" in said

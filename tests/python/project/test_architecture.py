@@ -108,11 +108,12 @@ def test_no_module_uses_the_private_names_of_another():
     members = {module: set(filter(private, defined_members(tree))) for module, tree in TREES.items()}
     ours = set().union(*members.values()) - {"_parameters", "_buffers"}  # torch.nn.Module has those too
     assert "_runtime" in ours
+    allowed = "self", "accelerator"  # A subclass may, and accelerate's members only share their names with ours.
     found = []
     for module, tree in TREES.items():
         for node in ast.walk(tree):
             if isinstance(node, ast.Attribute) and node.attr in ours - members[module]:
-                if not (isinstance(node.value, ast.Name) and node.value.id == "self"):  # a subclass may
+                if not (isinstance(node.value, ast.Name) and node.value.id in allowed):
                     found.append(f"{module}:{node.lineno} {node.attr}")
             elif isinstance(node, ast.ImportFrom) and node.module in FILES:
                 names = [alias.name for alias in node.names if private(alias.name) and alias.name != "_C"]

@@ -14,6 +14,7 @@ from diloco.data import ShareLoader
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._tokens import tokens_or_samples
+from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a
@@ -194,6 +195,9 @@ def _refuse_unsupported(trainer: Any) -> None:
     }
     if names := [name for name, used in found.items() if used]:
         raise _refusal(f"{' and '.join(names)}. Leave that out")
+    for one in (trainer.lightning_module, *trainer.callbacks):
+        if method := next(methods_that_set_rate(type(one), "global_step"), None):
+            raise _refusal(f"a learning rate that {method} sets from global_step. Use a scheduler such as LambdaLR")
 
 
 def _refusal(what: str) -> ValueError:

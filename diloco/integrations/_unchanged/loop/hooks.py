@@ -86,7 +86,7 @@ class LoopHooks:
     def _backward(self, backward: Callable[..., None], accelerator: Any, /, loss: Any, **options: Any) -> None:
         if self._loop:
             self._loop.backward(lambda: backward(accelerator, loss, **options), loss)
-        elif self._script.has_trained or not vars(accelerator)["_optimizers"]:
+        elif self._script.has_trained or not accelerator._optimizers:
             backward(accelerator, loss, **options)
         else:
             raise ValueError(

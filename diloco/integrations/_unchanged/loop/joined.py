@@ -41,7 +41,7 @@ class JoinedLoop:
         self._is_idle = self._is_in_epoch = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
-        accumulated, (prepared,) = accelerator.gradient_accumulation_steps, vars(accelerator)["_optimizers"]
+        accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
         steps = extent.batches / accumulated
         self._plan = Plan(batches, steps, extent.epochs.stop, accumulated, tokens_or_samples(plain.batch_size))
         schedulers = schedulers_of(prepared, accelerator._schedulers)
@@ -168,14 +168,14 @@ class JoinedLoop:
 def _model_of(accelerator: Any, optimizer: Any) -> nn.Module:
     """Returns the prepared model that the optimizer trains, or a list of them."""
     trained = set(tensors_of(optimizer))
-    models = [one for one in vars(accelerator)["_models"] if not trained.isdisjoint(one.parameters())]
+    models = [one for one in accelerator._models if not trained.isdisjoint(one.parameters())]
     if not models:
         raise ValueError("--trainer expected the script to give its model to accelerate's prepare(), and it has not")
     return models[0] if len(models) == 1 else nn.ModuleList(models)
 
 
 def _refuse_unsupported(accelerator: Any) -> None:
-    parallel, count = accelerator.parallelism_config, len(vars(accelerator)["_optimizers"])
+    parallel, count = accelerator.parallelism_config, len(accelerator._optimizers)
     if accelerator.num_processes != ranks_of_learner():
         what = "ranks that each train alone. Without GPUs, set ACCELERATE_USE_CPU=true"
     elif count != 1:

@@ -18,12 +18,13 @@ from functools import cache
 from types import FrameType
 from typing import Any, NamedTuple
 
+from diloco.integrations._unchanged.manual_rates import sets_rate
+
 FORM = "`for batch in loader`, alone or inside `for epoch in range(...)`"
 _LIMIT = "a limit such as `if steps >= max_steps: break`"
 _PLUMBING = ("diloco", "accelerate", "tqdm", "rich")
 _STARTERS = ("runpy", "fire", "click", "typer", "hydra")  # They call the script, perhaps from loops of their own.
 _WRAPPERS = ("enumerate", "tqdm", "track")
-_SETS_RATE = re.compile(r"(for (\w+) in .*param_groups:[\s\S]*\b\2|\S*param_groups\[\w+\])\['lr'\] \*?= ")
 _PURE = ("len", "int", "min", "max", "ceil", "range", "get")
 
 
@@ -85,7 +86,7 @@ class Extent:
         inner = loops[0]
         if len(loops) > 2 or not isinstance(inner.node, ast.For) or not _takes_all(inner, _bare(inner.node.iter)):
             raise loops[-1].refusal(f"expected {FORM}")
-        if any(_sets_rate(node) for node in inner.nodes()):
+        if any(sets_rate(node) for node in inner.nodes()):
             raise inner.refusal("it sets the learning rate from one learner's steps. Use a scheduler such as LambdaLR")
         self.epochs = _epochs_of(loops[1]) if loops[1:] else range(1)
         counters = dict(_counters(inner.node, []))
@@ -212,7 +213,3 @@ def _is_a_period(condition: ast.expr) -> bool:
 
 def _mentions(test: ast.expr, names: set[str]) -> bool:
     return any(isinstance(one, ast.expr) and ast.unparse(one) in names for one in ast.walk(test))
-
-
-def _sets_rate(node: ast.AST) -> bool:
-    return isinstance(node, ast.For | ast.Assign) and bool(_SETS_RATE.match(ast.unparse(node)))
