@@ -17,7 +17,7 @@ _ASK_EVERY_S = 0.1
 
 
 class Turns:
-    """Gives one learner at a time the turn. Its rank 0 holds file locks, which end with the process."""
+    """Gives one learner at a time the turn. Its ranks hold file locks, which end with their processes."""
 
     def __init__(self, folder: Path, learner: str, *, is_leader: bool, goes_last: bool) -> None:
         self._folder, self._learner, self._is_leader, self._goes_last = folder, learner, is_leader, goes_last
@@ -42,6 +42,9 @@ class Turns:
     def take(self, ranks: Ranks) -> None:
         """Takes the turn for the rest of the script. All of `ranks` call it together."""
         self._wait(lambda: ranks.of_leader(self._try_to_take))
+        if ranks.rank > 0:  # It may still read the script's files when rank 0 has ended.
+            self._wait(lambda: _lock(self._folder / f"{self._learner}.{ranks.rank}.reads", self._until_exit))
+        ranks.gather(None)
         self._has_turn = True
 
     def close(self) -> None:
@@ -50,10 +53,16 @@ class Turns:
     def _try_to_take(self) -> bool:
         if self._has_turn or not self._is_leader:
             return True
+        if self._goes_last and not self._are_free("*.runs"):
+            return False
+        with ExitStack() as held:
+            if is_free := _lock(self._folder / "turn", held) and self._are_free("*.reads"):
+                self._until_exit.push(held.pop_all())
+        return is_free
+
+    def _are_free(self, pattern: str) -> bool:
         with ExitStack() as probes:
-            if self._goes_last and not all(_lock(other, probes) for other in self._folder.glob("*.runs")):
-                return False
-        return _lock(self._folder / "turn", self._until_exit)
+            return all(_lock(file, probes) for file in self._folder.glob(pattern))
 
     def _wait(self, succeeds: Callable[[], bool]) -> None:
         what = "another learner's script, which may write the same files"

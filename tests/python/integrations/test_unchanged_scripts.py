@@ -79,7 +79,7 @@ def place(program, warm_starts, tmp_path, monkeypatch):
 
 TABLE = {
     "trainer": ("trainer", {}, ""),
-    "lightning": ("lightning", {}, ""),
+    "lightning": ("lightning", {"linear": True}, ""),
     "accelerate": ("accelerate", {}, ""),
     "own-sampler": ("trainer", {"sampler": True}, "--ranks 2"),
     "by-length": ("trainer", {"arguments": {"train_sampling_strategy": "group_by_length"}}, ""),
@@ -88,6 +88,7 @@ TABLE = {
     "lightning-ddp": ("lightning", {}, "--ranks 2"),
     "old-package": ("lightning", {"package": "pytorch_lightning", "by_epoch": True}, ""),
     "accelerate-ddp": ("accelerate", {}, "--ranks 2"),
+    "one-cycle": ("lightning", {}, ""),
 }
 
 

@@ -7,6 +7,7 @@ import datasets
 import torch
 from torch.optim.lr_scheduler import OneCycleLR, StepLR
 from torch.utils.data import DataLoader
+from transformers import get_scheduler
 
 options = task.options()
 pl = importlib.import_module(options.get("package", "lightning.pytorch"))
@@ -28,7 +29,11 @@ class Module(pl.LightningModule):
         adamw = torch.optim.AdamW(self.parameters(), task.RATE)
         if options.get("by_epoch"):
             return [adamw], [StepLR(adamw, 1, 0.5)]
-        scheduler = OneCycleLR(adamw, task.RATE, self.trainer.estimated_stepping_batches)
+        steps = self.trainer.estimated_stepping_batches
+        if options.get("linear"):
+            scheduler = get_scheduler("linear", adamw, 5, steps)
+        else:
+            scheduler = OneCycleLR(adamw, task.RATE, steps)
         return [adamw], [{"scheduler": scheduler, "interval": "step"}]
 
 
