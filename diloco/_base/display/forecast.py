@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Literal
@@ -102,8 +102,11 @@ class Forecast:
         )
 
 
-def forecast_of(status: Status) -> Forecast | None:
-    """From what a syncer has timed, which is enough before the first sync has ended."""
+def forecast_of(status: Status, own: Collection[str] = ()) -> Forecast | None:
+    """Forecasts from what a syncer has timed, which is enough before the first sync has ended.
+
+    A joined site names its `own` learners. Their link must have been timed, and counts even if no round waits for it.
+    """
     timings = status["timings"]
     # In a continued run, a learner may begin by replaying the unmerged steps of a snapshot, which take no time.
     settled = _SETTLED_AFTER + (2 * int(status["settings"]["sync_every"]) if status.get("epoch", 1) > 1 else 0)
@@ -111,9 +114,12 @@ def forecast_of(status: Status) -> Forecast | None:
     if not (rows and timings["step_s"] and timings["expected_merge_s_per_sync"]):
         return None
     links = [(row["upload_s_per_sync"], row["download_s_per_sync"]) for row in rows]
+    own_links = [link for row, link in zip(rows, links, strict=True) if own and row["id"] in own and all(link)]
+    if own and not own_links:
+        return None
     fitted, asked = status.get("fitted", {}), int(status["settings"]["sync_every"])
     waited_for = light.links_keep_up(links, timings["step_s"], asked, status["quorum"], "sync_every" in fitted)
-    up_s, down_s = max(compress(links, waited_for), key=max)
+    up_s, down_s = max([*compress(links, waited_for), *own_links], key=max)
     fragments = len(status["fragments"]) // len({fragment["shard"] for fragment in status["fragments"]})
     merge_s, on_device = timings["expected_merge_s_per_sync"], "merge_device" in status
     chosen = {name: values.split(" or ")[0] for name, values in fitted.items()}  # shards may differ

@@ -32,9 +32,9 @@ class Notices:
         self._held: dict[str, list[str]] = {}  # lines of a learner that is ending
         self._storage_fails, self._storage_said_at = False, -math.inf
 
-    def interval(self, status: Status, now: float) -> Iterator[str]:
+    def interval(self, status: Status, now: float, own: Collection[str] = ()) -> Iterator[str]:
         """Reports the sync interval as soon as it is known, and again after a lasting change."""
-        found, stated = forecast_of(status), self._stated
+        found, stated = forecast_of(status, own), self._stated
         if found is None or (stated and 1 / _CHANGE < found.steps / stated.steps < _CHANGE):
             self._held_at = now
         elif stated is None or now - self._held_at > max(_LASTS_S, stated.seconds):

@@ -227,7 +227,8 @@ class _Shell:
         status, notices, now = self._status, self._notices, time.monotonic()
         view, away = view_of(status), isinstance(seen.answer, Silence)
         trains = self._machine.phase is Phase.TRAINING and not view.spent
-        lines = [*(notices.interval(status, now) if trains else ()), *notices.storage(status, now)]
+        own = self._options.names if self._options.join else ()
+        lines = [*(notices.interval(status, now, own) if trains else ()), *notices.storage(status, now)]
         lines += notices.batch(status, self._options.names)
         if trains and not self._has_checked_room and status["fragments"]:
             self._has_checked_room = True

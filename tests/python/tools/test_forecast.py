@@ -108,3 +108,14 @@ def test_the_uplink_of_16_bit_parameters_stays_in_int4():
             status = syncer.status()
         fitted = int4.with_fitted(status["fitted"], has_16_bits=status["has_16_bits"])
         assert (fitted.up_s, fitted.down_s) == (up_s, 34)
+
+
+@pytest.mark.parametrize("link_s", [11, 60], ids=["rounds wait for it", "rounds do not"])
+def test_the_first_forecast_of_a_joining_site_has_its_own_link(link_s):
+    size, layout = 16 * 128 * 66, {f"w{i}": (32, 512) for i in range(16)}
+    learners = [LearnerSpec("a"), LearnerSpec("b"), LearnerSpec("lyon.a", start_s=50, bytes_per_s=size / link_s)]
+    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=size / 0.855, preset="pretrain", fit=False)
+    while not (lines := list(Notices().interval(cluster.status(), 0, ["lyon.a"]))):
+        assert cluster.now < 2000
+        cluster.run_until(cluster.now + 2)
+    assert float(re.search(r"([\d.]+) s on the link", lines[0])[1]) == pytest.approx(link_s, rel=0.2)
