@@ -17,7 +17,7 @@ import torch
 from diloco._base.errors import log_warning
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.recovery.pool import Pool, byte_count
-from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, quantise
+from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, quantise, quantised_bytes
 from diloco._learner.recovery.rounded import rounded_entries
 from diloco._learner.recovery.warm_buffers import WarmBuffers
 from diloco._model.dist.island_model import Box
@@ -140,7 +140,13 @@ class Donor:
                 for parameter, values in moments.items()
                 for keys in _together(values, budget)
             ]
-            return {"outline": self._state.outline(), "items": items, "whole": self._split is not None}
+            sizes = {parameter: sum(map(quantised_bytes, own, own.values())) for parameter, own in moments.items()}
+            return {
+                "outline": self._state.outline(),
+                "items": items,
+                "quantised_bytes": sizes,
+                "whole": self._split is not None,
+            }
         batch = [
             None if parameter in self._state.foreign else {key: moments[parameter][key] for key in keys}
             for parameter, keys in json.loads(name.removeprefix(QUANTISED.encode()))

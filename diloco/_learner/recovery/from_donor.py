@@ -131,7 +131,7 @@ class Donations:
         # A launcher ends a donor that hangs, so one that stays connected is evaluating or writing a checkpoint.
         self._least_pace_s = PAUSE_S / PACES if launched() and isinstance(patience_s, Default) else 0.0
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
-        self._received = self._expected = 0  # bytes
+        self._received = self._expected = 0  # bytes of moments, as they travel
         self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
@@ -217,17 +217,18 @@ class Donations:
         resets: dict[str, int | None] = {}
         far = _accepts_quantised(self._state) and _is_far(self._session, donor)
         budget = chunk_budget(self._session.native.largest_fragment(), quantised=far)
-        self._expected = self._received + sum(size for _, _, size in items)
+        quantised = {name: size for index in indices for name, size in index.get("quantised_bytes", {}).items()}
+        sizes = [quantised.get(name, 0) for name in left] if far else [size for _, _, size in items]
+        self._expected = self._received + sum(sizes)
         for batch in _batches(items, budget):
             request = QUANTISED * far + json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, clients, request, sum(size for _, _, size in batch))
-            for (name, keys, size), values in zip(batch, answers, strict=True):
+            for (name, keys, _), values in zip(batch, answers, strict=True):
                 # An old first moment over a fresh second one would make huge steps.
                 if resets.setdefault(name, values.get(RESETS)) != values.get(RESETS):
                     raise ValueError(f"its optimizer state was reset while it gave that of '{name}'")
                 begun.setdefault(name, {}).update({key: values[key] for key in keys})
                 left[name] -= 1
-                self._received += size
             complete = {name: begun.pop(name) for name in list(begun) if left[name] == 0}
             self._state.check(complete)
             self._missing -= complete.keys()
@@ -249,6 +250,7 @@ class Donations:
             data = bytearray()
             for piece in client.pieces(self._pace_s(donor)):
                 data += piece.data
+                self._received += len(piece.data) if size else 0
                 if len(data) > size + _BESIDE_BYTES:
                     raise ValueError(f"it sends more than the {size} bytes that it announced")
             part = unpack(bytes(data))

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from diloco._learner.recovery.pool import byte_count
 from diloco._model.dist.parallelism import box_of
 from diloco._model.dtensor import is_sharded, local
 from diloco._model.parameters import Parameter, has_plain_storage
@@ -34,11 +35,18 @@ def chunk_budget(largest_fragment: int, *, quantised: bool) -> int:
     return max(usual, min(32 * usual, 256 << 20)) if quantised else usual
 
 
+def quantised_bytes(key: str, value: Any) -> int:
+    """Returns how many bytes are left of a value after quantise()."""
+    if not _may_quantise(key, value):
+        return byte_count(value)
+    blocks: int = math.ceil(value.numel() / _BLOCK)
+    return blocks * (1 + _BLOCK // 2) if key.rpartition("/")[2] in _SECOND else 0
+
+
 def quantise(key: str, value: Any) -> Any:
-    kind = key.rpartition("/")[2]
-    is_large = kind in AVERAGES and isinstance(value, Tensor) and value.numel() >= _FEWEST
-    if not (is_large and value.dtype in (torch.float32, torch.bfloat16) and has_plain_storage(own := local(value))):
+    if not _may_quantise(key, value):
         return value
+    kind, own = key.rpartition("/")[2], local(value)
     quantised: Any = {_MARK: _exponents(own) if kind in _SECOND else None, "shape": list(own.shape), "dtype": own.dtype}
     return Shard(quantised, box_of(Parameter(key, value))[0], value.shape) if is_sharded(value) else quantised
 
@@ -57,6 +65,11 @@ def dequantise(tree: Any, most: int) -> Any:
         raise ValueError(f"one of its moments has {count} elements, expected at most {most}")
     values = torch.zeros(count, device="cpu") if tree[_MARK] is None else _powers(*tree[_MARK])[:count]
     return values.to(tree["dtype"]).view(tree["shape"])
+
+
+def _may_quantise(key: str, value: Any) -> bool:
+    is_large = key.rpartition("/")[2] in AVERAGES and isinstance(value, Tensor) and value.numel() >= _FEWEST
+    return is_large and value.dtype in (torch.float32, torch.bfloat16) and has_plain_storage(local(value))
 
 
 def _exponents(values: Tensor) -> tuple[Tensor, Tensor]:

@@ -16,7 +16,7 @@ from toys import LOCKSTEP, small_model
 import diloco
 from diloco._checkpoint.client import Client
 from diloco._learner.recovery import donor as serving
-from diloco._learner.recovery import quantised
+from diloco._learner.recovery import from_donor, quantised
 from diloco.testing import Keys
 
 
@@ -306,3 +306,22 @@ def test_quantised_moments_hide_no_fault_and_claim_no_memory():
     assert not quantised.dequantise(quantised.quantise("exp_avg_sq", values), 2000).isfinite().all()
     with pytest.raises(ValueError, match="expected at most 1999"):
         quantised.dequantise(quantised.quantise("exp_avg", values), 1999)
+
+
+@pytest.mark.parametrize(("name", "per_parameter"), [("learner-0", 33 / 64), ("lyon.learner-1", 8)])
+def test_the_wait_for_a_donor_shows_the_bytes_that_travel(live, donor, trainer, monkeypatch, name, per_parameter):
+    def wide():
+        return nn.Sequential(*(nn.Linear(*sizes, bias=False) for sizes in ((6, 512), (512, 512), (512, 2))))
+
+    def show_and_read(self, *request):
+        self._while_waiting()
+        return read(self, *request)
+
+    shown, read = [], from_donor.Donations._read
+    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    monkeypatch.setattr(from_donor.Donations, "_read", show_and_read)
+    monkeypatch.setattr(from_donor, "WaitLine", lambda *_: SimpleNamespace(show=lambda *sizes: shown.append(sizes)))
+    giver, taker = donor(live, name, model=wide()), trainer(live, "lyon.learner-0", model=wide())
+    meanwhile(lambda: taker.recover(data=diloco.data.ShareLoader(range(99), batch_size=1, share=(0, 1))), giver.idle)
+    received, expected = shown[-1]
+    assert expected == per_parameter * 512 * 520 and received == pytest.approx(expected, rel=0.05)
