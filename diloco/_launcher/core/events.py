@@ -30,6 +30,7 @@ class Ending(NamedTuple):
     outcome: Outcome
     text: str = ""
     status: int = 1  # with which a launch ends if this ends it
+    lost_state: bool = False  # whether a signal has ended a learner before it had closed
 
 
 def ending_of(returncode: int) -> Ending:
@@ -172,6 +173,7 @@ class Exit:
     has_model: bool
     is_over: bool  # whether that is the run's final model
     sites: Mapping[str, bool]  # whether each invited site has this site's model
+    lost_state: bool  # whether the stop has ended a learner before it had closed
 
 
 _OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget

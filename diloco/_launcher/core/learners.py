@@ -25,6 +25,7 @@ class Learners:
         self.finished: set[str] = set()
         self.drained_at: dict[str, float] = {}  # by incarnation
         self.cut_short = False  # whether a stop has ended a script that had finished training
+        self.lost_state = False  # whether a stop has ended one before it had closed
         self.skipped = False  # whether one had finished in an earlier launch
         self.nothing_to_do = False  # whether a script has found its loop at the end already
         self._earlier: dict[str, str] = {}  # by learner, the incarnation from before its process was started
@@ -80,6 +81,7 @@ class Learners:
                 self._given.add(name)
             if ending := context.seen.ended.get(name):
                 self._given.discard(name)
+                self.lost_state |= ending.lost_state and context.stopping
                 self._ended(process, ending.outcome, trained)
             if context.stopping or context.spent:
                 process.cancel_restart()
@@ -133,6 +135,7 @@ class Learners:
             is_overdue = self._is_overdue(name)
             if process.since_terminated.elapsed_s > grace.WHEN_OVERDUE_S and is_overdue:
                 if process.progress and not finished:
+                    self.lost_state = True
                     context.say_once((name, "killed"), f"Warning: {name} {CUT_SHORT}.", "stop-cut-short")
                 process.kill()
             elif is_overdue or not (finished or (reachable and process.progress and self._can_finish_step(name))):

@@ -116,5 +116,11 @@ class Machine:
         elif is_cut_short:
             status = 128 + signals[0]
         return Exit(
-            status, context.failures, complete and not learners.skipped, site.is_current, site.is_over, site.sites
+            status,
+            context.failures,
+            complete and not learners.skipped,
+            site.is_current,
+            site.is_over,
+            site.sites,
+            learners.lost_state,
         )

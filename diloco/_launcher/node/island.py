@@ -187,11 +187,12 @@ def main() -> int:
 
     def report(ranks: Ranks, outcome: Outcome | None = None) -> None:
         nonlocal failed_at
+        lost_state = outcome is not None and ranks.were_cut_short  # Until the end, some may still close.
         if ranks.first_failure and not failed_at:  # at once, since srun kills this process when another host fails
             failed_at, outcome = time.time(), watchdog.verdict or ranks.outcome(succeeded=False)
         finished = ranks.finished or outcome is Outcome.FINISHED
         done = task if finished and not ranks.saw_the_budget else ""
-        reports.write(hosts.rank, Report(finished, done, outcome or "", failed_at or time.time()))
+        reports.write(hosts.rank, Report(finished, done, outcome or "", failed_at or time.time(), lost_state))
 
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         listener = Listener(scratch, report)

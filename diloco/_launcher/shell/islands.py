@@ -49,7 +49,7 @@ class Islands:
         if name not in self._reports:
             return ending_of(returncode)
         self._returncodes[name] = returncode
-        return Ending(self._reports[name].outcome(returncode))
+        return self._reports[name].ending(returncode)
 
     def finished(self, answer: View | Silence) -> set[str]:
         """Returns the learners that have finished. An earlier launch's report counts only for the same task."""

@@ -29,7 +29,7 @@ from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.shell.syncer import Syncer
 from diloco._launcher.shell.tasks import Task, Tasks, in_thread
-from diloco._launcher.shell.waits import Waits, knows_its_pace, short_deadline
+from diloco._launcher.shell.waits import DeadlineCheck, Waits
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.sites.private import secrets_of
@@ -78,8 +78,7 @@ class _Shell:
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
         self._earlier_model, self._how_to_load = _identity(options.model), ""
         self._tasks = Tasks()
-        self._waits, self._is_cut_short = Waits(options, display.say), False
-        self._checks_deadline = placement.on_cluster or not options.patient
+        self._waits, self._deadline = Waits(options, display.say), DeadlineCheck(options, placement.on_cluster)
         self._began = time.monotonic()
 
     def run(self, found: events.Found) -> int:
@@ -128,10 +127,10 @@ class _Shell:
         return self._syncer.add_to(seen, self._machine.phase) if self._syncer else seen
 
     def _carry_out(self, action: Action) -> None:
-        syncer, tasks = self._syncer, self._tasks
+        syncer, tasks, say = self._syncer, self._tasks, self._display.say
         match action:
             case Say():
-                self._say(self._text(action))
+                say(self._text(action))
             case events.Begin(trains):
                 self._begin(trains)
             case events.Start(name):
@@ -152,11 +151,11 @@ class _Shell:
             case events.Cancel(other):
                 tasks.cancel(other)
             case events.StepDown():
-                tasks.run(action, lambda: self._display.say(step_down(self._options)))
+                tasks.run(action, lambda: say(step_down(self._options)))
             case events.ModelFromCopy():
-                self._about_the_copy = site_copy.write_model(self._options, self._display.say)
+                self._about_the_copy = site_copy.write_model(self._options, say)
             case events.LeaveWithCopy(steps):
-                tasks.start(action, in_thread(lambda: site_copy.leave_with_copy(self._options, steps, self._say)))
+                tasks.start(action, in_thread(lambda: site_copy.leave_with_copy(self._options, steps, say)))
             case events.WriteFolder():
                 tasks.start(action, in_thread(self._write_folder))
             case _ if syncer:
@@ -205,10 +204,6 @@ class _Shell:
         for line in lines:
             self._display.say(line)
 
-    def _say(self, line: str) -> None:
-        self._is_cut_short |= line.endswith("[stop-cut-short]") and self._machine.phase is not Phase.TRAINING
-        self._display.say(line)
-
     def _fitted(self, message: str) -> str:
         return for_unchanged_script(message) if self._options.trainer else message
 
@@ -239,11 +234,10 @@ class _Shell:
             if ending := seen.ended.get(name):
                 has_died = trains and ending.outcome in (Outcome.KILLED, Outcome.FAILED)
                 lines += notices.of_ending(name, now, has_died=has_died)
-        if self._checks_deadline and trains and knows_its_pace(self._options, view):
-            self._checks_deadline = False
-            lines.append(short_deadline(self._options, view, self._placement.on_cluster))
+        if trains:
+            lines.append(self._deadline.warning(view))
         for line in filter(None, lines):
-            self._say(line)
+            self._display.say(line)
         running = [name for name, process in self._machine.learners.processes.items() if process.running]
         self._waits.follow(self._machine.phase, view, running, is_away=away)
         if (self._trains and before in (Phase.TRAINING, Phase.DRAINING)) or self._machine.learners.running:
@@ -291,7 +285,7 @@ class _Shell:
             sites_with_model=[site for site, has_it in end.sites.items() if has_it],
             sites_without_model=without,
             how_to_load=how_to_load,
-            cut_short=self._is_cut_short,
+            cut_short=end.lost_state,
         )
         if end.complete:
             self._islands.forget()

@@ -6,11 +6,13 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 
 from diloco._base.display import units
 from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import coded
 from diloco._base.footprint import MOMENTS, WEIGHTS, Footprint
+from diloco._base.interruptible import started
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
@@ -66,11 +68,31 @@ class Waits:
                     line.show(total and written_since(self._options.directory, began), total)
 
 
+class DeadlineCheck:
+    """Checks the deadline of a stop once. It measures the disk on a thread, so that the launcher's loop goes on."""
+
+    def __init__(self, options: LaunchOptions, on_cluster: bool) -> None:
+        self._options, self._on_cluster = options, on_cluster
+        self._is_done = options.patient and not on_cluster
+        self._result: Future[str] | None = None
+
+    def warning(self, view: View) -> str:
+        """Returns the warning in the first call after the measurement, and otherwise ""."""
+        if self._is_done:
+            return ""
+        if self._result is None and _knows_its_pace(self._options, view):
+            self._result = started(lambda: short_deadline(self._options, view, self._on_cluster))
+        if self._result is None or not self._result.done():
+            return ""
+        self._is_done = True
+        return self._result.result()
+
+
 def _stored_by_learners(options: LaunchOptions, view: View) -> int:
     return view.size * (_OF_LEARNER * options.learners + bool(options.join))
 
 
-def knows_its_pace(options: LaunchOptions, view: View) -> bool:
+def _knows_its_pace(options: LaunchOptions, view: View) -> bool:
     members = [one for name, one in view.members.items() if name in options.names or not options.learners]
     return any(one.connected and one.merged and one.step >= _STEPS_TO_MEASURE for one in members)
 

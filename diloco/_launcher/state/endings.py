@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from diloco._checkpoint.atomic import renew
 from diloco._checkpoint.run_directory import RunDirectory
-from diloco._launcher.core.events import Outcome
+from diloco._launcher.core.events import Ending, Outcome
 from diloco._launcher.core.view import View
 
 # A Job of Kubernetes sees only the exit status, and stored manifests name these numbers.
@@ -37,6 +37,7 @@ class Report(NamedTuple):
     task: str = ""  # that it has finished, unless the budget ended its training
     how: str = ""  # empty while it runs
     time: float = 0.0  # of its end, or of the first rank's
+    lost_state: bool = False
 
     def has_finished(self, task: str) -> bool:
         """Whether it has finished that task. Version 0.3 stored only its first part, without the configuration."""
@@ -88,6 +89,10 @@ class Reports:
 
     def read(self) -> list[Report]:
         return [report for report in map(_read, self._files) if report]
+
+    def ending(self, returncode: int) -> Ending:
+        reports = self.read()
+        return Ending(self.outcome(returncode), lost_state=any(one.lost_state for one in reports))
 
     def outcome(self, returncode: int) -> Outcome:
         """Returns how the learner has ended. The host that failed first decides. srun kills the others, and ends with

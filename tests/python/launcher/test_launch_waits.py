@@ -1,6 +1,7 @@
 """Launches whose steps, links or disks take longer than any fixed wait."""
 
 import re
+import threading
 from contextlib import closing
 
 import pytest
@@ -160,3 +161,13 @@ def test_a_starting_learner_is_not_shown_as_ending_because_its_earlier_process_h
     with closing(waits.Waits(options, lines.append)) as shown:
         assert "the syncer to start" in shown_after(left)
         assert "to store their state" in shown_after(left._replace(connected=True, delivered=False), left)
+
+
+def test_the_launcher_goes_on_while_it_measures_the_disk(monkeypatch):
+    written = threading.Event()
+    monkeypatch.setattr(waits, "time_to_write", lambda *_: written.wait(30) + 1000)
+    check = waits.DeadlineCheck(LaunchOptions([], "", 1, 1, 1, None, None, 60), on_cluster=True)
+    view = View({"learner-0": Member("1", 9, True, False, True)}, size=10**9)
+    assert not check.warning(view)
+    written.set()
+    assert "[short-stop]" in until(lambda: check.warning(view)) and not check.warning(view)

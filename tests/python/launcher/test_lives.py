@@ -425,3 +425,14 @@ def test_a_new_site_whose_script_fails_ends_without_the_syncer_that_the_same_err
     actions = (action for now, one in enumerate(seen) for action in machine.handle(one, now))
     end = next(action for action in actions if isinstance(action, Exit))
     assert [failure.code for failure in end.failures] == ["failed-before-training"]
+
+
+@pytest.mark.parametrize(("lost_state", "in_the_stop"), [(True, True), (True, False), (False, True)])
+def test_the_end_of_a_launch_tells_whether_its_stop_has_lost_a_state(lost_state, in_the_stop):
+    options = LaunchOptions([], "lyon", 1, 1, 1, None, None, 60, join="127.0.0.1:1", site="lyon")
+    machine, view = Machine(options, in_pod=False), View(max_learners=9)
+    ended = {"lyon.learner-0": Ending(Outcome.KILLED, lost_state=lost_state)}
+    seen = [Observation(answer=view), Observation(ended, view, stop_asked=in_the_stop)]
+    seen += [Observation(answer=view, stop_asked=True)] * 100
+    actions = (action for now, one in enumerate(seen) for action in machine.handle(one, now))
+    assert next(one for one in actions if isinstance(one, Exit)).lost_state == (lost_state and in_the_stop)
