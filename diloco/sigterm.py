@@ -98,6 +98,7 @@ class _Leave:
         if in_a_step():  # half-changed weights are nobody's work
             exit.after_step = self._leave
         else:
+            exit.note_halt()
             self._leave()
 
     def _keep_signalling(self) -> None:
@@ -113,6 +114,7 @@ class _Leave:
             return
         with suppress(RuntimeError):  # The job's store may have ended with another host.
             if exit.halt_islands():
+                exit.note_halt()
                 self._leave()
 
     def _wait_for_a_step(self) -> None:

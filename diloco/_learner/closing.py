@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import AllgatherOptions
 from diloco._base.config import launched
 from diloco._base.errors import logger, with_code
 from diloco._base.patience import PAUSE_S, WHILE_PROGRESSING_S
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import HALTED, report
 from diloco._learner import exit
 from diloco._learner.halting import halt_together
 from diloco._learner.late_load import LateLoads
@@ -108,6 +108,14 @@ class Closing:
             return False
         devices = {parameter.real.device for parameter in self._replica.parameters}
         return halt_together(island, session.progress.steps, devices, lambda: not self.has_swapped_weights())
+
+    def note_halt(self) -> None:
+        session = self._session
+        if session.ranks.rank == 0 and session.progress.steps and not session.closed:
+            if launched():
+                report("halts", session)
+            else:
+                logger.info("[%s] it %s", session.learner_id, HALTED)
 
     def has_swapped_weights(self) -> bool:
         return not self._session.closed and bool(self._replica.weights.swapped())

@@ -23,6 +23,7 @@ class OpenLearner(Protocol):
     def after_fork(self) -> None: ...
     def ask_ranks_to_finish(self, within_s: float) -> bool: ...
     def halt_ranks(self) -> bool: ...
+    def note_halt(self) -> None: ...
     def has_swapped_weights(self) -> bool: ...
     def leave(self, within_s: float) -> None: ...
 
@@ -89,6 +90,13 @@ def ask_islands_to_finish(within_s: float) -> int:
 def halt_islands() -> bool:
     """Returns whether the ranks of all islands have halted after the same step, and must now close."""
     return all(learner.halt_ranks() for learner in list(_learners))
+
+
+def note_halt() -> None:
+    """Lets each learner say that it gives up the step under way."""
+    for learner in list(_learners):
+        with _carefully():
+            learner.note_halt()
 
 
 def close_learners(flush_s: Callable[[], float]) -> None:

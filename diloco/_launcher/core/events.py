@@ -31,6 +31,7 @@ class Ending(NamedTuple):
     text: str = ""
     status: int = 1  # with which a launch ends if this ends it
     lost_state: bool = False  # whether a signal has ended a learner before it had closed
+    gave_up_step: bool = False  # whether it has closed without the step under way
 
 
 def ending_of(returncode: int) -> Ending:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from diloco._base.patience import Patience
+from diloco._base.rank_reports import HALTED
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Command, Outcome, Say
@@ -82,6 +83,8 @@ class Learners:
             if ending := context.seen.ended.get(name):
                 self._given.discard(name)
                 self.lost_state |= ending.lost_state and context.stopping
+                if ending.gave_up_step and context.stopping:
+                    context.do(Say(f"{name} {HALTED}."))
                 self._ended(process, ending.outcome, trained)
             if context.stopping or context.spent:
                 process.cancel_restart()

@@ -13,7 +13,7 @@ class Ranks:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = False
-        self.signalled = self._is_stopped = False
+        self.signalled = self._is_stopped = self._halted = False
         self._learners: dict[tuple[int, int], str] = {}  # the last word, by process and object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
         self._closing: set[tuple[int, int]] = set()
@@ -32,6 +32,8 @@ class Ranks:
             self.signalled = True
         elif word == "ended":
             self.first_failure = self.first_failure or ((who, detail) if detail else None)
+        elif word == "halts":
+            self._halted = True
         elif word == "spent":
             self.saw_the_budget = True
         elif not (self.signalled or self.first_failure):  # after those, a script closes its learner because it must
@@ -51,6 +53,11 @@ class Ranks:
     def were_cut_short(self) -> bool:
         """Whether a signal has ended them before they had done that. Ask when they have ended."""
         return self._is_stopped and bool(self._unclosed)
+
+    @property
+    def gave_up_step(self) -> bool:
+        """Whether they have halted within a step, and have closed with the steps before it."""
+        return self._halted and not (self.finished or self._unclosed)
 
     @property
     def are_stranded(self) -> bool:

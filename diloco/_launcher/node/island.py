@@ -23,6 +23,7 @@ from pathlib import Path
 from diloco._base import config
 from diloco._base.errors import log_warning
 from diloco._base.patience import WHILE_PROGRESSING_S
+from diloco._base.rank_reports import HALTED
 from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._launcher.clusters.placement import dialled_as
@@ -192,7 +193,8 @@ def main() -> int:
             failed_at, outcome = time.time(), watchdog.verdict or ranks.outcome(succeeded=False)
         finished = ranks.finished or outcome is Outcome.FINISHED
         done = task if finished and not ranks.saw_the_budget else ""
-        reports.write(hosts.rank, Report(finished, done, outcome or "", failed_at or time.time(), lost_state))
+        at = failed_at or time.time()
+        reports.write(hosts.rank, Report(finished, done, outcome or "", at, lost_state, ranks.gave_up_step))
 
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         listener = Listener(scratch, report)
@@ -210,6 +212,8 @@ def main() -> int:
         outcome = watchdog.verdict or ranks.outcome(succeeded=code == 0)
         if ranks.were_cut_short:
             log_warning("stop-cut-short", "[%s] it %s", name, CUT_SHORT)
+        elif ranks.gave_up_step:
+            _say(f"{name} {HALTED}")
         if ranks.first_failure and code == 1:
             who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")

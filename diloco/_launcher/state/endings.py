@@ -38,6 +38,7 @@ class Report(NamedTuple):
     how: str = ""  # empty while it runs
     time: float = 0.0  # of its end, or of the first rank's
     lost_state: bool = False
+    gave_up_step: bool = False
 
     def has_finished(self, task: str) -> bool:
         """Whether it has finished that task. Version 0.3 stored only its first part, without the configuration."""
@@ -92,7 +93,11 @@ class Reports:
 
     def ending(self, returncode: int) -> Ending:
         reports = self.read()
-        return Ending(self.outcome(returncode), lost_state=any(one.lost_state for one in reports))
+        return Ending(
+            self.outcome(returncode),
+            lost_state=any(one.lost_state for one in reports),
+            gave_up_step=any(one.gave_up_step for one in reports),
+        )
 
     def outcome(self, returncode: int) -> Outcome:
         """Returns how the learner has ended. The host that failed first decides. srun kills the others, and ends with

@@ -46,16 +46,20 @@ ISLAND = ("launch", "--learners=1", "--ranks=2", "--stop-s=1", "--preset=finetun
 
 
 def stop_in_a_long_step(program, home):
+    """Returns the result of `diloco stop`, and how often the launcher has said that a step was given up."""
     (home / "train.py").write_text(ACCUMULATES)
     (home / "pause").touch()
     launcher = program(*ISLAND, module="diloco", cwd=home)
     until(lambda: len(list(home.glob("long-*"))) == 2, launcher.tail, 300)
-    return run_diloco("stop", "run", cwd=home)
+    done = run_diloco("stop", "run", cwd=home)
+    launcher.wait()
+    return done, launcher.tail(999).count("learner-0 has stopped without finishing the step under way.")
 
 
 def test_a_deadline_within_a_long_step_keeps_the_earlier_steps_and_their_state(program, tmp_path):
     out = tmp_path / "run"
-    assert stop_in_a_long_step(program, tmp_path).returncode == 0, logs(out)
+    done, notices = stop_in_a_long_step(program, tmp_path)
+    assert (done.returncode, notices) == (0, 1), logs(out)
     assert load_file(out / "model.safetensors")["weight"].sum() / 16 > 44.5, logs(out)
     (tmp_path / "pause").unlink()
     assert run_diloco(*ISLAND, cwd=tmp_path).returncode == 0, logs(out)
@@ -78,8 +82,8 @@ def test_under_slurm_a_deadline_within_a_long_step_keeps_them_too(host, process,
 
 def test_a_stop_that_loses_the_state_says_so(program, tmp_path):
     (tmp_path / "deaf").touch()
-    done = stop_in_a_long_step(program, tmp_path)
-    assert done.returncode == 1 and "[stop-cut-short]" in done.stderr, logs(tmp_path / "run")
+    done, notices = stop_in_a_long_step(program, tmp_path)
+    assert done.returncode == 1 and "[stop-cut-short]" in done.stderr and not notices, logs(tmp_path / "run")
 
 
 # Rank 0 notes the weights that it starts with, and the bytes that it has received until then.
