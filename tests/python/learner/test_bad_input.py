@@ -66,6 +66,12 @@ def test_unreachable_host_is_said_and_training_goes_on(caplog: pytest.LogCapture
     assert "training continues locally, and the learner keeps retrying" in caplog.text
 
 
+def test_a_launched_learner_without_weights_says_that_it_waits(caplog, monkeypatch):
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    with dead_address() as address, diloco.Learner(small_model(), address, join_timeout_s=30):
+        assert "training waits for the run's weights, and the learner keeps retrying" in caplog.text
+
+
 def test_port_in_use(running: Callable[..., diloco.Syncer]) -> None:
     taken = running().endpoint
     with pytest.raises(ConnectionError, match=f"port {taken.split(':')[1]} is already in use.*choose another port"):

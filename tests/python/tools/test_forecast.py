@@ -119,3 +119,17 @@ def test_the_first_forecast_of_a_joining_site_has_its_own_link(link_s):
         assert cluster.now < 2000
         cluster.run_until(cluster.now + 2)
     assert float(re.search(r"([\d.]+) s on the link", lines[0])[1]) == pytest.approx(link_s, rel=0.2)
+
+
+@pytest.mark.parametrize(
+    ("settings", "advises"), [({"fit": False}, True), ({"fit": False, "wire_dtype": "int2"}, False), ({}, False)]
+)
+def test_slow_sync_advises_a_smaller_codec_only_if_there_is_one(settings, advises):
+    layout, rate = {f"w{i}": (32, 512) for i in range(4)}, 4 * 128 * 66 / 100
+    cluster = VirtualCluster(
+        [LearnerSpec("a")], layout=layout, bytes_per_s=rate, preset="pretrain", num_fragments=4, **settings
+    )
+    while not (lines := [line for line in cluster.log_lines() if "[slow-sync]" in line]):
+        assert cluster.now < 4000
+        cluster.run_until(cluster.now + 50)
+    assert ("wire_dtype" in lines[0]) == advises

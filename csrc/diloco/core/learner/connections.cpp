@@ -192,6 +192,9 @@ void Connections::lose(ShardLink& link, const std::string& why, bool at_once) {
   if (!link.told_away && !context().closing()) {
     link.told_away = true;
     const char* meanwhile = settings().mode == Mode::kLockstep ? "in lockstep training waits for it" : "training continues locally";
+    bool lacks_weights = fragments_.size() == 0;
+    for (const LearnerFragment& fragment : fragments_) lacks_weights = lacks_weights || fragment.adopted.epoch == 0;
+    if (options().source >= Source::kLaunchedBare && lacks_weights && tokens() == 0) meanwhile = "training waits for the run's weights";
     log(LogLevel::kWarning, "syncer-away",
         fmt::format("no {} ({}); {}, and the learner keeps retrying", links_.name_of(link), why, meanwhile));
   }
