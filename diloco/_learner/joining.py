@@ -59,6 +59,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     session = Session(Ranks(island), syncer, keys)
     fixed = digests(untrained.frozen + constants.computed(), untrained.masks, session.ranks.gather)
     replica = Replica(session, model, parameters, untrained)
+    replica.state.economises = should_economise(session.ranks, parameters)
     waits_for_all = config.launched() and isinstance(join_timeout_s, Default)
     names = [one.name for one in parameters] + [one.name for one in untrained.buffers]
     copy = OwnCopy(session, names) if waits_for_all else None
@@ -77,7 +78,6 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
             replica.weights.take_global()
         if island:
             island.joined()
-        replica.state.economises = should_economise(session, parameters)
         runtime.may_lack_weights = config.launched() and not waits_for_all
         runtime.tokens_to_repeat = session.progress.trained_before = tokens_before_restart(session)
         constants.joined(session, replica.buffers, context.uploader, fixed, has_weights=has_weights)

@@ -200,6 +200,7 @@ def main() -> int:
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
         os.environ[config.GRACE_VARIABLE] = str(WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s))
+        os.environ[config.LOCKSTEP_VARIABLE] = "1" if view.lockstep else ""
         watchdog = Watchdog(
             client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)
         )

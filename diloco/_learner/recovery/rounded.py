@@ -7,14 +7,13 @@ stay exact.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from typing import Any
 
 import torch
 
 from diloco._base import footprint
-from diloco._base.config import launched
-from diloco._learner.parts.session import Session
+from diloco._base.config import LOCKSTEP_VARIABLE, launched, variable
+from diloco._learner.parts.ranks import Ranks
 from diloco._learner.recovery.quantised import AVERAGES
 from diloco._model.dtensor import local
 from diloco._model.parameters import Parameter, has_plain_storage
@@ -22,20 +21,13 @@ from diloco._model.state.serialise import Rounded
 from diloco._model.state.state import Moments
 
 
-def should_economise(session: Session, parameters: Sequence[Parameter]) -> bool:
+def should_economise(ranks: Ranks, parameters: Sequence[Parameter]) -> bool:
     """Returns whether this is a large launched learner whose copies need not be exact. All ranks call it together.
 
     Only a lockstep run can be repeated bit for bit, so its copies are exact at any size.
     """
-
-    def decide() -> bool:
-        if sum(one.tensor.numel() for one in parameters) < footprint.LARGE:
-            return False
-        with suppress(ConnectionError, ValueError):
-            return bool(session.status()["mode"] != "lockstep")
-        return True
-
-    return launched() and session.ranks.of_leader(decide)
+    is_large = sum(one.tensor.numel() for one in parameters) >= footprint.LARGE
+    return launched() and ranks.of_leader(lambda: is_large and not variable(LOCKSTEP_VARIABLE))
 
 
 def rounded_entries(moments: Moments) -> dict[str, Any]:

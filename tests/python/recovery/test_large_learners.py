@@ -10,12 +10,14 @@ from recovering import assert_equal, meanwhile
 
 import diloco
 from diloco._base import footprint
+from diloco._base.config import LOCKSTEP_VARIABLE
 from diloco._checkpoint.store import Store, Writer
 from diloco._learner.recovery import donor
 from diloco._learner.recovery.rounded import rounded_entries
 from diloco._learner.recovery.save import Copies
 from diloco._model.state.serialise import Rounded, as_bytes, pack, stream, unpack
 from diloco.integrations._checkpoints import copies_for_checkpoint
+from diloco.learner import runtime_of
 
 
 @pytest.fixture(autouse=True)
@@ -77,7 +79,8 @@ def test_a_snapshot_gives_back_rounded_moments_and_unmerged_work(syncer, trainer
         assert work.any() and torch.equal(second.model.get_parameter(name), anchor - work.bfloat16())
 
 
-def test_a_snapshot_of_a_lockstep_run_is_exact(syncer, trainer, tmp_path):
+def test_a_snapshot_of_a_lockstep_run_is_exact(syncer, trainer, tmp_path, monkeypatch):
+    monkeypatch.setenv(LOCKSTEP_VARIABLE, "1")
     live = syncer(mode="lockstep", sync_every=4)
     (one := trainer(live, "a", join_timeout_s=100)).train_until_merged()
     meanwhile(lambda: diloco.snapshot(live.endpoint, tmp_path / "s"), one.idle)
@@ -114,3 +117,10 @@ def test_a_rounded_sample_opens_and_the_state_at_the_end_is_exact(syncer, traine
     second.opt.close(finish=True)
     (third := trainer(live, "a", join_timeout_s=100)).recover()
     assert_equal(third.moments(), second.moments())
+
+
+@pytest.mark.parametrize("lockstep", ["1", ""])
+def test_a_silent_syncer_does_not_change_whether_copies_are_exact(nobody, monkeypatch, lockstep):
+    monkeypatch.setenv(LOCKSTEP_VARIABLE, lockstep)
+    with diloco.Learner(torch.nn.Linear(2, 2), nobody, join_timeout_s=0) as learner:
+        assert runtime_of(learner).replica.state.economises == (not lockstep)
