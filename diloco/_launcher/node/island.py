@@ -34,7 +34,7 @@ from diloco._launcher.core.ranks import CUT_SHORT, Ranks
 from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.listener import Listener
-from diloco._launcher.node.output import lossy_output
+from diloco._launcher.node.output import relayed_output
 from diloco._launcher.node.tied import tied
 from diloco._launcher.node.watchdog import Watchdog
 from diloco._launcher.sites.client import SyncerClient
@@ -196,7 +196,8 @@ def main() -> int:
         at = failed_at or time.time()
         reports.write(hosts.rank, Report(finished, done, outcome or "", at, lost_state, ranks.gave_up_step))
 
-    with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
+    rewrite = client.tunnel.with_real_addresses if own.get("--proxy") else None
+    with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, relayed_output(rewrite):
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
         os.environ[config.GRACE_VARIABLE] = str(WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s))

@@ -1,4 +1,4 @@
-"""Keeps a full disk from ending a script at its next print()."""
+"""Keeps a full disk from ending a script at its next print(), and a proxy's loopback ports out of its log."""
 
 from __future__ import annotations
 
@@ -6,19 +6,24 @@ import os
 import select
 import stat
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 _PIPE_BYTES = 1 << 20  # one read of this size empties a pipe
 
 
 @contextmanager
-def lossy_output() -> Iterator[None]:
-    """Drops output that cannot be written. It applies if stdout and stderr are one file."""
-    if not (stat.S_ISREG(os.fstat(1).st_mode) and os.path.sameopenfile(1, 2)):
+def relayed_output(rewrite: Callable[[str], str] | None) -> Iterator[None]:
+    """Passes output on through `rewrite`, and drops what cannot be written.
+
+    It applies to stdout and stderr if they are one file. Otherwise, as in a pod, it only rewrites stderr.
+    """
+    is_one_file = stat.S_ISREG(os.fstat(1).st_mode) and os.path.sameopenfile(1, 2)
+    if not (is_one_file or rewrite):
         yield
         return
-    log, (source, sink), ended = os.dup(1), os.pipe(), os.eventfd(0)
+    descriptors = (1, 2) if is_one_file else (2,)
+    log, (source, sink), ended = os.dup(2), os.pipe(), os.eventfd(0)
 
     def copy() -> None:
         ready: list[int] = []
@@ -26,16 +31,17 @@ def lossy_output() -> Iterator[None]:
             ready = select.select([ended, source], [], [])[0]
             if select.select([source], [], [], 0)[0]:
                 with suppress(OSError):
-                    os.write(log, os.read(source, _PIPE_BYTES))
+                    piece = os.read(source, _PIPE_BYTES)
+                    os.write(log, os.fsencode(rewrite(os.fsdecode(piece))) if rewrite else piece)
 
     copier = threading.Thread(target=copy, name="diloco-output", daemon=True)
     copier.start()
-    for descriptor in (1, 2):
+    for descriptor in descriptors:
         os.dup2(sink, descriptor)
     try:
         yield
     finally:
-        for descriptor in (1, 2):
+        for descriptor in descriptors:
             os.dup2(log, descriptor)
         os.eventfd_write(ended, 1)
         copier.join()

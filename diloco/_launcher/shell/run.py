@@ -204,7 +204,12 @@ class _Shell:
         for line in lines:
             self._display.say(line)
 
+    def _with_real_addresses(self, output: str) -> str:
+        """Names the syncer in the output of the fetch, which dials the launcher's tunnel."""
+        return self._client.tunnel.with_real_addresses(output) if self._client else output
+
     def _fitted(self, message: str) -> str:
+        message = self._with_real_addresses(message)
         return for_unchanged_script(message) if self._options.trainer else message
 
     def _text(self, said: Say) -> str:
@@ -213,7 +218,7 @@ class _Shell:
         text = self._fitted(said.text)
         if not (child := self._children.get(said.log_of)):
             return coded(said.code, text) if said.code else text
-        return f"{coded(said.code, text)}. The end of {child.log}:\n{child.last_output()}"
+        return f"{coded(said.code, text)}. The end of {child.log}:\n{self._with_real_addresses(child.last_output())}"
 
     def _show(self, seen: Observation, before: Phase) -> None:
         if not self._first:

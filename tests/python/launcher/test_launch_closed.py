@@ -228,3 +228,22 @@ def test_pods_get_secrets_and_variables_and_no_password_in_their_commands(tmp_pa
     assert {"name": "NOTE", "value": "a=$$(b)"} in container["env"]
     assert [key for key, one in manifests.items() if TELLTALE in json.dumps(one)] == [("Secret", "-learners")]
     pytest.importorskip("kubernetes_validate").validate(manifests["Job", "-learners"], "1.33", strict=True)
+
+
+SIGNALS_ITSELF = """
+import os, signal, sys, torch, diloco
+learner = diloco.Learner(torch.nn.Linear(2, 2))
+print(learner, "in lockstep:", os.environ["LEARNER_IN_LOCKSTEP"], file=sys.stderr)
+learner.step(1)
+signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_a_learner_behind_a_proxy_knows_the_syncers_address_and_mode(program, syncer, tmp_path):
+    address = syncer(mode="lockstep", options=["--state-dir", str(tmp_path / "state")]).endpoint
+    proxy = program("127.0.0.1", "127.0.0.1", script=SUPPORT / "socks_proxy.py").wait_line(":", stream="stdout")
+    env = {"DILOCO_SYNCER": address, "DILOCO_LEARNER_ID": "a", "DILOCO_LAUNCHED": "1", "TMPDIR": str(tmp_path)}
+    words = "--joined", f"--proxy={proxy}", 1, "-c", SIGNALS_ITSELF
+    (node := program(*words, module="diloco._launcher.node.island", env=env, cwd=tmp_path)).wait(200)
+    assert f"<diloco.Learner 'a' of {address}> in lockstep: 1" in node.stderr_lines
+    assert node.tail(99).count("a has stopped without finishing the step under way") == 1
