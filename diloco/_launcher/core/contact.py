@@ -20,6 +20,9 @@ _REFUSALS = {
 
 
 def reason(silence: Silence) -> str:
+    """Returns why the syncer is silent, and what to do about it."""
+    if silence.code == "no-answer" and silence.text:
+        return f"{silence.text.rstrip('. ')}. Give --syncer HOST:PORT beside --join if the syncer's address has changed"
     return _REFUSALS.get(silence.code) or silence.text
 
 
@@ -42,7 +45,6 @@ class Contact:
             return reason(silence) if now - self._refused_at >= _REFUSED_S else ""
         return (
             f"the syncer has not answered for {units.duration(patience_s)}, so the run is over, stopped or out of "
-            f"reach ({silence.text}). If the run goes on, the same command joins it, with --syncer HOST:PORT if its "
-            "address has changed. If the first site is lost, launch here with --take-over and --listen in place of "
-            "--join"
+            f"reach: {reason(silence)}. If the run goes on, the same command joins it. If the first site is lost, "
+            "launch here with --take-over and --listen in place of --join"
         )

@@ -41,7 +41,7 @@ class Waits:
         options, members = self._options, [view.members[name] for name in self._joined]
         subjects = {Phase.STARTING: ("the syncer to start", 0), Phase.EXPORTING: ("the model's folder", view.size)}
         if options.join:  # A download shows its bytes itself.
-            subjects[Phase.STARTING] = "the syncer (if it has moved, give --syncer before the script's name)", 0
+            subjects[Phase.STARTING] = "the syncer to answer", 0
             subjects[Phase.SAVING] = "the model", 0
             if is_away:
                 subjects |= dict.fromkeys((Phase.DRAINING, Phase.FINALISING, Phase.SAVING), ("the syncer to answer", 0))

@@ -15,7 +15,14 @@ from diloco._launcher.sites import membership
 from diloco._launcher.sites.invitation import Invitation
 from diloco._launcher.sites.keys import new_pair, pair_text, read_pair, read_public
 from diloco._launcher.sites.membership import Membership
-from diloco._launcher.sites.private import PASSWORD_FILE, store_secrets, write_private
+from diloco._launcher.sites.private import (
+    PASSWORD_FILE,
+    exposure_warning,
+    has_exposed_secrets,
+    secrets_of,
+    store_secrets,
+    write_private,
+)
 from diloco._launcher.sites.proxy import Proxy
 
 _OF_SITE = re.compile(r"\s*\S{40}\s+([\w-]+)\.learner-\*(\s+#.*)?\s*")
@@ -102,7 +109,10 @@ def accept(options: LaunchOptions, invitation: Invitation, secrets: dict[str, st
     if is_foreign:
         raise CommandError(f"--out {options.out} belongs to another run or site than this invitation; choose another")
     options.make_directory()
+    was_exposed = has_exposed_secrets(found := secrets_of(keys))
     write_to(keys)
+    if was_exposed:
+        print(exposure_warning(found, keys), flush=True)
 
 
 def has_joined(options: LaunchOptions) -> bool:

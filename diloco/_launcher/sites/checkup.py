@@ -20,7 +20,7 @@ from diloco._launcher.sites.admission import secrets_for
 from diloco._launcher.sites.client import FAR_S, SyncerClient
 from diloco._launcher.sites.invitation import Invitation
 from diloco._launcher.sites.private import write_private
-from diloco._launcher.sites.proxy import Proxy
+from diloco._launcher.sites.proxy import Proxy, RefusedError
 from diloco._tools.doctor import LearnerSide, check_learner
 from diloco._tools.doctor.report import Report, Wrong
 
@@ -43,7 +43,7 @@ def check_invitation(
             write_private(Path(keys, name), text)
         client = SyncerClient(invitation.address, Path(keys, "learner.secret"), proxy=proxy.url if proxy else "")
         if isinstance(status := _status(client), Silence):
-            text = reason(status) + " Give --syncer if its address has changed" * (status.code == "no-answer")
+            text = reason(status)
             report.wrong("version" if status.code == "other-protocol" else "syncer", Wrong(text, code=status.code))
             return report
         _compare_versions(report, status)
@@ -64,13 +64,14 @@ def _connect(report: Report, proxy: Proxy | None, host: str, port: int) -> None:
     began = time.monotonic()
     try:
         (proxy.connect(host, port) if proxy else socket.create_connection((host.strip("[]"), port), _CONNECT_S)).close()
+    except RefusedError as error:
+        raise Wrong(str(error)) from None
     except OSError as error:
-        if proxy:
-            raise Wrong(str(error)) from None
-        raise Wrong(
+        direct = (
             f"expected the first site at {host}:{port}, got '{error.strerror or error}'. Ask whether its launch is "
-            "running. Give --syncer if its address has changed, or --proxy if this site has no direct way out"
-        ) from None
+            "running, and add --proxy if this site has no direct way out"
+        )
+        raise Wrong(reason(Silence("no-answer", str(error) if proxy else direct))) from None
     took, way = time.monotonic() - began, f" through {proxy}" if proxy else ""
     report.add("connect", "ok", f"{host}:{port} answers in {duration(took)}{way}", connect_s=took)
 

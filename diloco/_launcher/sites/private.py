@@ -91,19 +91,27 @@ def restore_secrets(keys: Path, key_dir: str, say: Callable[[str], None]) -> boo
         return False
     files = [found / name for name in _SECRETS if (found / name).exists()]
     is_in_place = found == present and (not key_dir or (found != keys and found.parent == Path(key_dir)))
-    is_exposed = not all(map(is_private, files))
+    is_exposed = has_exposed_secrets(found)
     if is_exposed or not is_in_place:
         store_secrets(keys, {file.name: file.read_text() for file in files}, key_dir)
     if is_exposed:
         for file in filter(Path.exists, files):  # A restored backup stays where it is.
             with suppress(OSError):
                 file.chmod(0o600)
-        text = f"Warning: others could read the secret keys in {found}. Those in {secrets_of(keys)} are private now."
-        say(coded("secret-exposed", text))
+        say(exposure_warning(found, keys))
     for file in (secrets_of(keys) / name for name in ("syncer.public", "allowed")):
         if file.exists() and not is_private(file, _CHANGED_BY_OTHERS):
             write_private(file, file.read_text())
     return True
+
+
+def has_exposed_secrets(folder: Path) -> bool:
+    return any(os.path.exists(folder / name) and not is_private(folder / name) for name in _SECRETS)
+
+
+def exposure_warning(found: Path, keys: Path) -> str:
+    text = f"Warning: others could read the secret keys in {found}. Those in {secrets_of(keys)} are private now."
+    return coded("secret-exposed", text)
 
 
 def _has_secrets_of(folder: Path, keys: Path) -> bool:

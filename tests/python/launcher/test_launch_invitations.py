@@ -12,7 +12,7 @@ from launch import run_diloco
 from launched import until
 
 from diloco._base.display.command import CommandError
-from diloco._launcher.core.contact import Contact
+from diloco._launcher.core.contact import Contact, reason
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Observation, Silence
 from diloco._launcher.core.guests import Guests
@@ -140,3 +140,22 @@ def test_a_log_stays_bounded_and_keeps_its_end(monkeypatch: pytest.MonkeyPatch, 
         assert child.new_lines()[-5000:] == [str(number) for number in range(5000)]
         assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= 2000
         assert child.last_output().endswith("4998\n4999")
+
+
+@pytest.mark.parametrize("text", ["the proxy cannot reach it (status 503)", "nothing listens there."])
+def test_the_hint_at_a_new_address_is_one_sentence_of_its_own(text):
+    silence = Silence("no-answer", text)
+    for said in (reason(silence), Contact().verdict(silence, 0, 0)):
+        assert f"{text.rstrip('.')}. Give --syncer" in said and said.count("--syncer") == 1
+    assert reason(Silence("proxy-refused", text)) == text
+
+
+def test_a_joined_site_says_once_that_it_has_made_its_keys_private(tmp_path, capsys):
+    def warnings():
+        admission.accept(options, invitation, admission.secrets_for(invitation, None, None))
+        return capsys.readouterr().out.count("[secret-exposed]")
+
+    options, invitation = LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60), read_invitation(SAMPLE)
+    assert warnings() == 0
+    (secret := options.keys / "learner.secret").chmod(0o644)
+    assert (warnings(), warnings(), secret.stat().st_mode & 0o777) == (1, 0, 0o600)

@@ -11,11 +11,12 @@ from launched import events, logs, until
 from safetensors.torch import load_file
 from slurm_cluster import Cluster
 
-from diloco._base.display import waiting
+from diloco._base.display import units, waiting
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.view import Member, View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import waits
+from diloco._launcher.shell.display import Display
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 
@@ -175,3 +176,23 @@ def test_the_launcher_goes_on_while_it_measures_the_disk(monkeypatch):
     assert not check.warning(view)
     written.set()
     assert "[short-stop]" in until(lambda: check.warning(view)) and not check.warning(view)
+
+
+@pytest.mark.parametrize(
+    ("phase", "running", "is_away", "wanted"),
+    [
+        (Phase.STARTING, 0, False, "the syncer to answer: "),
+        (Phase.DRAINING, 1, False, "the learners to finish their steps: "),
+        (Phase.DRAINING, 1, True, f"the learners to store their state and end: 0 B of about {units.size(3000)} in"),
+        (Phase.SAVING, 0, False, "the model: "),
+        (Phase.SAVING, 0, True, "the syncer to answer: "),
+    ],
+)
+def test_a_joined_site_shows_what_it_waits_for(monkeypatch, tmp_path, capsys, phase, running, is_away, wanted):
+    monkeypatch.setattr(waiting, "_FIRST_S", 0)
+    options = LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60, join="127.0.0.1:1", site="lyon")
+    view, said = View({"lyon.learner-0": Member("1", 9, True, False, True)}, size=1000), threading.Event()
+    with closing(waits.Waits(options, lambda line: (Display().say(line), said.set()))) as shown:
+        shown.follow(phase, view, options.names[:running], is_away=is_away)
+        until(said.is_set)
+    assert capsys.readouterr().out.startswith(f"The launcher is waiting for {wanted}")
