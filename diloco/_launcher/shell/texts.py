@@ -99,8 +99,7 @@ def summary(
     """Returns the run's summary. It needs `logs` if learners may have outlived a syncer and its ledger."""
     tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
     lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
-    if unmerged := ", ".join(row.name for row in rows if row.state == "training"):
-        lines.append(f"That includes the last steps of {unmerged}, which have not reached the weights.")
+    lines += _undelivered(last)
     if has_stopped_early(last):
         lines.append("A script has stopped the run early, at all sites.")
     if ledger["processed"]:
@@ -131,6 +130,17 @@ def summary(
     if failed := [row.name for row in rows if row.state == State.FAILED]:
         lines.append(f"Learners that did not finish: {', '.join(failed)}.")
     return "\n".join(lines)
+
+
+def _undelivered(status: Status) -> Iterator[str]:
+    """Names the learners whose last steps the weights lack. The ledger has written off those of one that is gone."""
+    merged = status.get("merged_tokens", {})
+    if awaited := [name for name, tokens in merged.items() if tokens < status["counted_tokens"][name]]:
+        yield f"That includes the last steps of {', '.join(awaited)}, which have not reached the weights."
+    behind = {name for name, tokens in merged.items() if tokens < status["trained"][name]} - set(awaited)
+    gone = (row for row in status.get("learners", ()) if row["state"] == "gone" and not row["finished"])
+    if lost := [row["id"] for row in gone if row["id"] in behind and row["tokens"] and row["merged_fraction"] < 1]:
+        yield f"The last steps of {', '.join(lost)} were not delivered, so the weights lack them."
 
 
 def site_summary(options: LaunchOptions, status: Status, rows: list[Row], seconds: float, end: Exit) -> tuple[str, str]:

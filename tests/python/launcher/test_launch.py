@@ -25,6 +25,7 @@ from diloco._launcher.options import LaunchOptions, checked_settings
 from diloco._launcher.shell.display import Display, Row, details_of
 from diloco._launcher.shell.texts import summary
 from diloco._launcher.state import presence
+from diloco.sim import LearnerSpec, VirtualCluster
 
 
 @pytest.mark.timeout(300)
@@ -279,10 +280,20 @@ def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, 
     assert "64 tokens/s, 100.0 s left" in said
 
 
-def test_the_summary_names_learners_whose_last_steps_are_counted_but_not_merged():
-    last = {"run_tokens": 3000, "settings": {"max_tokens": "0"}, "ledger": {"processed": 0}}
-    rows = [SimpleNamespace(name="learner-0", state="stopped"), SimpleNamespace(name="lyon.a", state="training")]
-    assert "the last steps of lyon.a, which have not reached the weights" in summary({}, last, rows, 12, None)
+def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
+    learners = [LearnerSpec("gone"), LearnerSpec("live"), LearnerSpec("stalled", pauses=((50, 999),))]
+    cluster = VirtualCluster(learners, layout={"w": (4, 4)})
+    cluster.run_until(50.5)
+    cluster.kill_learner(0)
+    cluster.run_until(200)
+    last = cluster.status()
+    assert all(row["id"] == row["state"] for row in last["learners"])
+    assert summary({"run_tokens": 0}, last, [], 12, None).splitlines()[1:3] == [
+        "That includes the last steps of live, stalled, which have not reached the weights.",
+        "The last steps of gone were not delivered, so the weights lack them.",
+    ]
+    all_merged = dict.fromkeys(("counted_tokens", "merged_tokens"), last["trained"])
+    assert "last steps" not in summary({"run_tokens": 0}, last | all_merged, [], 12, None)
 
 
 def test_the_summary_mentions_earlier_launches_and_syncers_only_if_there_were_some() -> None:
