@@ -15,11 +15,12 @@ from typing import Annotated
 import typer
 
 from diloco._base.display.command import CommandError, exits, handling, say
+from diloco._base.display.waiting import WaitLine
 from diloco._base.interruptible import result_of, started
 from diloco._checkpoint.atomic import replacing
 from diloco._checkpoint.export.download import Download, Sink
 from diloco._checkpoint.export.extra_files import download_constants, download_template, extra_files_of, template_of
-from diloco._checkpoint.export.folder import draft_in, fill, is_free
+from diloco._checkpoint.export.folder import draft_in, edited, fill, is_free
 from diloco._checkpoint.export.from_state import StoredWeights, UnreadableError
 from diloco._checkpoint.export.held import Held
 from diloco._checkpoint.export.model_file import ModelFile
@@ -81,7 +82,7 @@ def _to_folder(source: str, reach: Callable[[], Target], folder: Path, export: C
     if folder.is_file():
         raise CommandError(f"expected a folder, and {folder} is a file; remove it, or choose another name")
     if not is_free(folder):
-        raise CommandError(f"expected a new or empty folder, or an unchanged export, and {folder} has other contents")
+        raise _occupied(folder)
     with _writing(folder), draft_in(folder) as draft:
         if not (template := _template_in(source) or _template_of_syncer(source, reach, draft)):
             raise CommandError(
@@ -89,7 +90,22 @@ def _to_folder(source: str, reach: Callable[[], Target], folder: Path, export: C
                 f"(docs/guides/model.md), and {source} has none. Name a FILE.safetensors instead"
             )
         what = export(exported := draft / "exported.safetensors")
-        print(f"The global weights for {folder}: {what}\n{fill(template, exported, folder, draft)}")
+        print(f"The global weights for {folder}: {what}\n{fill(template, exported, folder, draft, _refuse_edits)}")
+
+
+def _occupied(folder: Path) -> CommandError:
+    return CommandError(f"expected a new or empty folder, or an unchanged export, and {folder} has other contents")
+
+
+def _refuse_edits(folder: Path) -> list[Path]:
+    """Reads the whole earlier export, and raises CommandError unless it finds no edits."""
+    line = WaitLine(f"the check that the old model in {folder} is unchanged", partial(say, "export"))
+    edits = started(partial(edited, folder))
+    while not wait([edits], timeout=0.1).done:
+        line.show()
+    if edits.result():
+        raise _occupied(folder)
+    return []
 
 
 def _template_in(source: str) -> Path | None:

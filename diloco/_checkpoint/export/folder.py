@@ -8,7 +8,7 @@ import shlex
 import shutil
 import tempfile
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
@@ -21,6 +21,7 @@ from diloco._checkpoint.export.template import Entry, read_template, untrained_f
 
 _LIST = ".diloco-files"  # It names the files that the next export may replace or remove.
 _DRAFT = ".diloco-draft-"
+_WEIGHTS = (".safetensors", ".ckpt", ".distcp")
 
 
 def is_ours(folder: Path) -> bool:
@@ -28,15 +29,18 @@ def is_ours(folder: Path) -> bool:
 
 
 def is_free(folder: Path) -> bool:
-    """Returns whether writing there replaces nothing that the user has put there or changed."""
+    """Returns whether writing there replaces nothing that the user has put there or changed.
+
+    It does not read the weights, which fill() checks before it replaces them.
+    """
     if not folder.is_dir():
         return not folder.exists()
     if not is_ours(folder):
         return all(one.name.startswith(_DRAFT) for one in folder.iterdir())
-    return not _edited(folder)
+    return not edited(folder, skipped_suffixes=_WEIGHTS)
 
 
-def _edited(folder: Path) -> list[Path]:
+def edited(folder: Path, skipped_suffixes: Collection[str] = ()) -> list[Path]:
     """Lists the exported files that have been changed since. A copy changes only their times."""
     rows = (line.split("/") for line in (folder / _LIST).read_text().splitlines()) if is_ours(folder) else ()
     written = {row[0]: row[1] for row in rows if len(row) == 2}
@@ -44,7 +48,7 @@ def _edited(folder: Path) -> list[Path]:
     def is_edited(one: Path) -> bool:
         if one.name not in written:  # Version 0.3 listed only names.
             return one.stat().st_mtime > (folder / _LIST).stat().st_mtime
-        return _checksum(one) != written[one.name]
+        return one.suffix not in skipped_suffixes and _checksum(one) != written[one.name]
 
     return list(filter(is_edited, _listed(folder)))
 
@@ -74,7 +78,9 @@ def draft_in(folder: Path) -> Iterator[Path]:
                 folder.rmdir()
 
 
-def fill(template_file: Path, exported: Path, folder: Path, draft: Path) -> str:
+def fill(
+    template_file: Path, exported: Path, folder: Path, draft: Path, find_edits: Callable[[Path], list[Path]] = edited
+) -> str:
     """Writes the folder, and returns how to load it. Raises OSError or ValueError."""
     (made := draft / "made").mkdir()
     template = read_template(template_file, made)
@@ -85,7 +91,7 @@ def fill(template_file: Path, exported: Path, folder: Path, draft: Path) -> str:
     splice(weights, {key: _part_of(held.get(entry.source), entry) for key, entry in template.entries.items()}, {})
     if template.kind in ("lightning", "dcp"):
         _to_checkpoint(template.kind, weights.rename(draft / "mapped.safetensors"), made)
-    remark = _keep_edits(made, folder)
+    remark = _keep_edits(made, folder, find_edits(folder))
     _move(made, folder)
     path = json.dumps(str(folder / "model.ckpt" if template.kind == "lightning" else folder), ensure_ascii=False)
     path = shlex.quote(str(folder.absolute())) if template.kind == "dcp" else path
@@ -133,10 +139,10 @@ def _hyperparameters(file: Path) -> dict[str, object]:
         raise ValueError(f"expected a dictionary of plain values in {file.name} ({type(error).__name__})") from None
 
 
-def _keep_edits(made: Path, folder: Path) -> str:
+def _keep_edits(made: Path, folder: Path, changed: list[Path]) -> str:
     """Sets aside the user's files that the export would replace. Returns a line about them, or ""."""
     added = {folder / one.name for one in made.iterdir()} - set(_listed(folder))
-    if not (edits := sorted({*_edited(folder), *filter(Path.exists, added)})):
+    if not (edits := sorted({*changed, *filter(Path.exists, added)})):
         return ""
     aside = next(one for number in count(1) if not (one := folder / f"edited-{number}").exists())
     aside.mkdir()

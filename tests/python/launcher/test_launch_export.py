@@ -10,10 +10,14 @@ from pathlib import Path
 import pytest
 import torch
 from launch import SUPPORT, run_diloco
+from launched import until
 from safetensors.torch import load_file, save_file
+from typer.testing import CliRunner
 
+from diloco._checkpoint.export import folder
 from diloco._checkpoint.export.folder import fill
 from diloco._checkpoint.export.from_state import StoredWeights
+from diloco.cli import app
 
 RELEASED = Path(__file__).parents[2] / "released"
 
@@ -95,3 +99,25 @@ def test_a_form_that_cannot_be_used_is_refused(tmp_path, index, checkpoint):
     with pytest.raises(ValueError, match="expected"):
         fill(tmp_path / "form.zip", tmp_path / "weights", tmp_path / "model", tmp_path)
     assert not any((tmp_path / "model").iterdir())
+
+
+def test_an_export_reads_the_old_weights_once_shows_that_and_keeps_changed_ones(tmp_path, monkeypatch):
+    def slow_checksum(file):
+        if file == weights:
+            reads.append(file)
+            until(lambda: lines)
+        return checksum(file)
+
+    def export_from(source):
+        return CliRunner().invoke(app, ["export", str(source), f"{weights.parent}/"]).exit_code
+
+    run, weights = shutil.copytree(RELEASED / "c6fbc99/t", tmp_path / "run"), tmp_path / "model/model.safetensors"
+    assert export_from(run) == 0
+    reads, lines, checksum = [], [], folder._checksum
+    monkeypatch.setattr(folder, "_checksum", slow_checksum)
+    monkeypatch.setattr("diloco._base.display.waiting._FIRST_S", 0)
+    monkeypatch.setattr("diloco.cli.export.say", lambda _, line: lines.append(line) if "old model" in line else None)
+    assert export_from(tmp_path) == 2 and not reads  # That is no run.
+    assert export_from(run) == 0 and len(reads) == len(lines) == 1
+    weights.write_text("mine")
+    assert export_from(run) == 2 and weights.read_text() == "mine"
