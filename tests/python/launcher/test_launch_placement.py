@@ -72,3 +72,20 @@ def test_on_slurm_the_syncer_can_have_a_node_of_its_own(changes, monkeypatch):
     assert placement.cores.of_shard == 32
     shared = slurm.placement(options(gpus=2))
     assert (shared.cores.of_shard, [seat.variables for seat in shared.seats]) == (16, [{"OMP_NUM_THREADS": "16"}, {}])
+
+
+def test_on_slurm_bind_names_the_node_and_the_ports_behind_a_public_address(monkeypatch):
+    def ask(*words):
+        return "n1\nn2" if "sinfo" in words or "hostnames" in words else "NodeAddr=127.0.0.1"
+
+    monkeypatch.setattr(slurm, "_ask", ask)
+    monkeypatch.setattr("socket.gethostbyaddr", lambda name: (name, [], []))
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "n[1-2]")
+    monkeypatch.setenv("SLURMD_NODENAME", "n1")
+    public = "gate.invalid:40123,gate.invalid:40567"
+    given = options(listen=public, bind="n2:29410,n2:29411")
+    placement = slurm.placement(given)
+    assert placement.ports == [29410, 29411]
+    assert {"--nodelist=n2", "0.0.0.0:29411"} <= set(syncer_command(given, placement, 1, Ports(placement.ports[1])))
+    with pytest.raises(CommandError, match="--bind: expected a node of this cluster"):
+        slurm.placement(options(listen=public, bind="0.0.0.0:29410,0.0.0.0:29411"))

@@ -19,16 +19,20 @@ import torch
 from launch import SUPPORT, run_program
 from torch import nn
 from toys import QUICK, dead_address, small_model
+from typer.testing import CliRunner
 from zmtp import RawPeer, pack
 
 import diloco
 from diloco._base.display.units import bit_rate
+from diloco._launcher.sites.invitation import Invitation
+from diloco._launcher.sites.keys import new_pair
 from diloco._model.native import _C
 from diloco._model.parameters import specs
 from diloco._tools.doctor import Check, LearnerSide, Report, SyncerSide, check_learner, check_syncer
 from diloco._tools.doctor.machine import Memory, interface_of, interfaces, memory
 from diloco._tools.doctor.model import fingerprint, load_specs
 from diloco._tools.doctor.report import Wrong
+from diloco.cli import app
 
 MODEL = "toys:small_model"
 
@@ -182,6 +186,24 @@ def test_a_syncer_of_another_protocol(impostor: Any) -> None:
     with pytest.raises(ConnectionError, match="got one of protocol 1") as caught:
         diloco.status(impostor(answer))
     assert caught.value.code == "other-protocol"
+
+
+def test_an_invitation_to_a_syncer_of_another_protocol(impostor, tmp_path, monkeypatch):
+    def answer(accepted):
+        with RawPeer(accepted) as peer:
+            if peer.receive().name == "hello":
+                peer.send("reject", pack({"code": "protocol", "text": "install the same version"}), protocol=1)
+                peer.rest()
+
+    monkeypatch.setattr("diloco._base.config.key_files", lambda *_: ("", ""))  # The impostor cannot encrypt.
+    monkeypatch.setattr("diloco._launcher.sites.checkup._ADMITTED_S", 0)
+    (file := tmp_path / "lyon.invite").write_text(
+        Invitation("lyon", impostor(answer), new_pair()[0], *new_pair()).text()
+    )
+    done = CliRunner().invoke(app, ["doctor", "--join", str(file), "--json", "-"])
+    last = json.loads(done.stdout)["checks"][-1]
+    assert (done.exit_code, last["name"], last["state"], last["code"]) == (1, "version", "fail", "other-protocol")
+    assert "got one of protocol 1" in last["text"] and "--syncer" not in last["text"]
 
 
 def test_a_full_run() -> None:
@@ -400,9 +422,6 @@ def test_settings_that_do_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     ],
 )
 def test_bad_arguments(arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]) -> None:
-    from typer.testing import CliRunner
-
-    from diloco.cli import app
 
     done = CliRunner().invoke(app, ["doctor", *arguments])
     assert done.exit_code == 2
@@ -410,9 +429,6 @@ def test_bad_arguments(arguments: list[str], words: str, capsys: pytest.CaptureF
 
 
 def test_the_exit_status_and_the_report_on_stdout() -> None:
-    from typer.testing import CliRunner
-
-    from diloco.cli import app
 
     with dead_address() as address:
         done = CliRunner().invoke(app, ["doctor", "--syncer", address, "--json", "-"])
