@@ -19,7 +19,6 @@ _semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the
 
 # "waits" says that a transfer which the rank waits for is making progress, and "halts" that it gives up a step.
 Word = Literal["trains", "finished", "spent", "stopped", "halts", "closes", "closed", "pulse", "waits"]
-HALTED = "has stopped without finishing the step under way. diloco's loaders will read that step's samples again"
 
 
 def report(word: Word, learner: object = None) -> None:

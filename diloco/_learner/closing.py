@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import AllgatherOptions
 from diloco._base.config import launched
 from diloco._base.errors import logger, with_code
 from diloco._base.patience import PAUSE_S, WHILE_PROGRESSING_S
-from diloco._base.rank_reports import HALTED, report
+from diloco._base.rank_reports import report
 from diloco._learner import exit
 from diloco._learner.halting import halt_together
 from diloco._learner.late_load import LateLoads
@@ -115,7 +115,7 @@ class Closing:
             if launched():
                 report("halts", session)
             else:
-                logger.info("[%s] it %s", session.learner_id, HALTED)
+                logger.info("[%s] it stops without finishing the step under way", session.learner_id)
 
     def has_swapped_weights(self) -> bool:
         return not self._session.closed and bool(self._replica.weights.swapped())

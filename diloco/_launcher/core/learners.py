@@ -6,12 +6,11 @@ from collections import Counter
 from collections.abc import Iterable
 
 from diloco._base.patience import Patience
-from diloco._base.rank_reports import HALTED
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Command, Outcome, Say
 from diloco._launcher.core.process import IN_A_ROW, Process, State
-from diloco._launcher.core.ranks import CUT_SHORT
+from diloco._launcher.core.ranks import CUT_SHORT, HALTED
 from diloco._launcher.core.view import Member
 
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two

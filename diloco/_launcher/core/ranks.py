@@ -7,6 +7,7 @@ import signal
 from diloco._launcher.core.events import Outcome
 
 CUT_SHORT = "was ended before it had closed, so its last steps and its optimizer state may be lost"
+HALTED = "has stopped without finishing the step under way. diloco's loaders will read that step's samples again"
 
 
 class Ranks:

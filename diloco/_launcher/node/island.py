@@ -23,14 +23,13 @@ from pathlib import Path
 from diloco._base import config
 from diloco._base.errors import log_warning
 from diloco._base.patience import WHILE_PROGRESSING_S
-from diloco._base.rank_reports import HALTED
 from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
-from diloco._launcher.core.ranks import CUT_SHORT, Ranks
+from diloco._launcher.core.ranks import CUT_SHORT, HALTED, Ranks
 from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.listener import Listener

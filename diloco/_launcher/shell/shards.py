@@ -166,7 +166,7 @@ def start_shard(
 def _ports(child: Child, file: Path) -> Generator[None, None, Ports]:
     while not file.exists():
         if (code := child.returncode) is not None:
-            outcome, said, _ = ending_of(code)
+            outcome, said, *_ = ending_of(code)
             said = re.sub(r"(?m)^diloco.syncer: error: ", "", child.last_output()) or f"it {said}"
             outcome, status = (Outcome.REFUSED, 2) if code == 2 else (outcome if code else Outcome.KILLED, 1)
             raise StartError(Ending(outcome, f"the syncer did not start: {said}", status))
