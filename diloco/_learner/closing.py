@@ -109,6 +109,14 @@ class Closing:
         devices = {parameter.real.device for parameter in self._replica.parameters}
         return halt_together(island, session.progress.steps, devices, lambda: not self.has_swapped_weights())
 
+    def note_halt(self) -> None:
+        session = self._session
+        if session.ranks.rank == 0 and session.progress.steps and not session.closed:
+            if launched():
+                report("halts", session)
+            else:
+                logger.info("[%s] it stops without finishing the step under way", session.learner_id)
+
     def has_swapped_weights(self) -> bool:
         return not self._session.closed and bool(self._replica.weights.swapped())
 

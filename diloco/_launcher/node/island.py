@@ -29,11 +29,11 @@ from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
-from diloco._launcher.core.ranks import CUT_SHORT, Ranks
+from diloco._launcher.core.ranks import CUT_SHORT, HALTED, Ranks
 from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.listener import Listener
-from diloco._launcher.node.output import lossy_output
+from diloco._launcher.node.output import relayed_output
 from diloco._launcher.node.tied import tied
 from diloco._launcher.node.watchdog import Watchdog
 from diloco._launcher.sites.client import SyncerClient
@@ -187,16 +187,20 @@ def main() -> int:
 
     def report(ranks: Ranks, outcome: Outcome | None = None) -> None:
         nonlocal failed_at
+        lost_state = outcome is not None and ranks.were_cut_short  # Until the end, some may still close.
         if ranks.first_failure and not failed_at:  # at once, since srun kills this process when another host fails
             failed_at, outcome = time.time(), watchdog.verdict or ranks.outcome(succeeded=False)
         finished = ranks.finished or outcome is Outcome.FINISHED
         done = task if finished and not ranks.saw_the_budget else ""
-        reports.write(hosts.rank, Report(finished, done, outcome or "", failed_at or time.time()))
+        at = failed_at or time.time()
+        reports.write(hosts.rank, Report(finished, done, outcome or "", at, lost_state, ranks.gave_up_step))
 
-    with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
+    rewrite = client.tunnel.with_real_addresses if own.get("--proxy") else None
+    with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, relayed_output(rewrite):
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
         os.environ[config.GRACE_VARIABLE] = str(WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s))
+        os.environ[config.LOCKSTEP_VARIABLE] = "1" if view.lockstep else ""
         watchdog = Watchdog(
             client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)
         )
@@ -209,6 +213,8 @@ def main() -> int:
         outcome = watchdog.verdict or ranks.outcome(succeeded=code == 0)
         if ranks.were_cut_short:
             log_warning("stop-cut-short", "[%s] it %s", name, CUT_SHORT)
+        elif ranks.gave_up_step:
+            _say(f"{name} {HALTED}")
         if ranks.first_failure and code == 1:
             who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")

@@ -1,6 +1,7 @@
 """Launches whose steps, links or disks take longer than any fixed wait."""
 
 import re
+import threading
 from contextlib import closing
 
 import pytest
@@ -10,11 +11,12 @@ from launched import events, logs, until
 from safetensors.torch import load_file
 from slurm_cluster import Cluster
 
-from diloco._base.display import waiting
+from diloco._base.display import units, waiting
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.view import Member, View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import waits
+from diloco._launcher.shell.display import Display
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 
@@ -45,16 +47,20 @@ ISLAND = ("launch", "--learners=1", "--ranks=2", "--stop-s=1", "--preset=finetun
 
 
 def stop_in_a_long_step(program, home):
+    """Returns the result of `diloco stop`, and how often the launcher has said that a step was given up."""
     (home / "train.py").write_text(ACCUMULATES)
     (home / "pause").touch()
     launcher = program(*ISLAND, module="diloco", cwd=home)
     until(lambda: len(list(home.glob("long-*"))) == 2, launcher.tail, 300)
-    return run_diloco("stop", "run", cwd=home)
+    done = run_diloco("stop", "run", cwd=home)
+    launcher.wait()
+    return done, launcher.tail(999).count("learner-0 has stopped without finishing the step under way.")
 
 
 def test_a_deadline_within_a_long_step_keeps_the_earlier_steps_and_their_state(program, tmp_path):
     out = tmp_path / "run"
-    assert stop_in_a_long_step(program, tmp_path).returncode == 0, logs(out)
+    done, notices = stop_in_a_long_step(program, tmp_path)
+    assert (done.returncode, notices) == (0, 1), logs(out)
     assert load_file(out / "model.safetensors")["weight"].sum() / 16 > 44.5, logs(out)
     (tmp_path / "pause").unlink()
     assert run_diloco(*ISLAND, cwd=tmp_path).returncode == 0, logs(out)
@@ -77,8 +83,8 @@ def test_under_slurm_a_deadline_within_a_long_step_keeps_them_too(host, process,
 
 def test_a_stop_that_loses_the_state_says_so(program, tmp_path):
     (tmp_path / "deaf").touch()
-    done = stop_in_a_long_step(program, tmp_path)
-    assert done.returncode == 1 and "[stop-cut-short]" in done.stderr, logs(tmp_path / "run")
+    done, notices = stop_in_a_long_step(program, tmp_path)
+    assert done.returncode == 1 and "[stop-cut-short]" in done.stderr and not notices, logs(tmp_path / "run")
 
 
 # Rank 0 notes the weights that it starts with, and the bytes that it has received until then.
@@ -160,3 +166,33 @@ def test_a_starting_learner_is_not_shown_as_ending_because_its_earlier_process_h
     with closing(waits.Waits(options, lines.append)) as shown:
         assert "the syncer to start" in shown_after(left)
         assert "to store their state" in shown_after(left._replace(connected=True, delivered=False), left)
+
+
+def test_the_launcher_goes_on_while_it_measures_the_disk(monkeypatch):
+    written = threading.Event()
+    monkeypatch.setattr(waits, "time_to_write", lambda *_: written.wait(30) + 1000)
+    check = waits.DeadlineCheck(LaunchOptions([], "", 1, 1, 1, None, None, 60), on_cluster=True)
+    view = View({"learner-0": Member("1", 9, True, False, True)}, size=10**9)
+    assert not check.warning(view)
+    written.set()
+    assert "[short-stop]" in until(lambda: check.warning(view)) and not check.warning(view)
+
+
+@pytest.mark.parametrize(
+    ("phase", "running", "is_away", "wanted"),
+    [
+        (Phase.STARTING, 0, False, "the syncer to answer: "),
+        (Phase.DRAINING, 1, False, "the learners to finish their steps: "),
+        (Phase.DRAINING, 1, True, f"the learners to store their state and end: 0 B of about {units.size(3000)} in"),
+        (Phase.SAVING, 0, False, "the model: "),
+        (Phase.SAVING, 0, True, "the syncer to answer: "),
+    ],
+)
+def test_a_joined_site_shows_what_it_waits_for(monkeypatch, tmp_path, capsys, phase, running, is_away, wanted):
+    monkeypatch.setattr(waiting, "_FIRST_S", 0)
+    options = LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60, join="127.0.0.1:1", site="lyon")
+    view, said = View({"lyon.learner-0": Member("1", 9, True, False, True)}, size=1000), threading.Event()
+    with closing(waits.Waits(options, lambda line: (Display().say(line), said.set()))) as shown:
+        shown.follow(phase, view, options.names[:running], is_away=is_away)
+        until(said.is_set)
+    assert capsys.readouterr().out.startswith(f"The launcher is waiting for {wanted}")
