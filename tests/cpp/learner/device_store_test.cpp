@@ -43,6 +43,22 @@ TEST_P(LateCopies, EndAtTheNextBoundaryAndAreMerged) {
   two->close(5);
 }
 
+TEST_P(LateCopies, ThatFailDoNotKeepTheLearnerFromClosing) {
+  SyncerOptions options;
+  options.settings = small_settings();
+  options.settings.min_quorum = 1;
+  const auto syncer = net.syncer(options);
+  LateBowl late(1.0f, /*with_kernels=*/false);
+  const auto one = net.learner(syncer->endpoint(), named("late"), late.store);
+  ASSERT_TRUE(one->join(20));
+  late.late->lost = true;
+  EXPECT_THROW(train_until(*one, late, 0.05f, [] { return false; }), std::runtime_error);
+  ::testing::internal::CaptureStderr();
+  one->close(0);
+  const std::string said = ::testing::internal::GetCapturedStderr();
+  EXPECT_TRUE(said.find("[device-failed]") != std::string::npos) << said;
+}
+
 TEST_P(LateCopies, EndAtOnceWhereABoundaryAnswers) {
   std::vector<std::vector<std::vector<float>>> results;
   for (const bool is_late : {false, true}) {

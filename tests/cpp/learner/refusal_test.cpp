@@ -4,6 +4,7 @@
 #include <atomic>
 #include <limits>
 #include <optional>
+#include <stdexcept>
 #include <thread>
 
 #include "diloco/base/errors.h"
@@ -219,6 +220,25 @@ class Stoppable : public ClientTransport {
  private:
   std::unique_ptr<ClientTransport> inner_;
 };
+
+struct ThrowsOnce : Stoppable {
+  using Stoppable::Stoppable;
+  void poll(Seconds timeout, std::vector<TransportEvent>* events) override {
+    if (polls++ == 0) throw std::logic_error("a bug");
+    Stoppable::poll(timeout, events);
+  }
+  std::uint64_t polls = 0;
+};
+
+TEST_P(Refusal, ABugInOneEventIsReportedAndTheLearnerStillJoins) {
+  start(small_settings());
+  Bowl own{2.0f};
+  ::testing::internal::CaptureStderr();
+  Learner learner(named("a"), own.store, std::make_unique<ThrowsOnce>(net.client(syncer->endpoint())));
+  EXPECT_TRUE(learner.join(20));
+  const std::string said = ::testing::internal::GetCapturedStderr();
+  EXPECT_TRUE(said.find("[internal-error]") != std::string::npos) << said;
+}
 
 TEST_P(Refusal, ALearnerThatWasReplacedIsToldSo) {
   Settings settings = small_settings();

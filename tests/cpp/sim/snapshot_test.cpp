@@ -51,6 +51,16 @@ void snapshot_at(Cluster& cluster, TimePoint when, std::uint32_t first, const st
   }
 }
 
+TEST(Snapshot, OneThatNobodyCollectsIsDiscardedAfterAMinute) {
+  Cluster cluster(cluster_of({1.0, 1.0}, 6));
+  cluster.run_until(30.0);
+  ASSERT_EQ(marker(cluster, 0, 0).header.colour, 1u);
+  cluster.run_until(85.0);
+  EXPECT_EQ(lines_with(cluster, "[snapshot-discarded]"), 0u);
+  cluster.run_until(100.0);
+  EXPECT_TRUE(lines_with(cluster, "[snapshot-discarded]") == 1);
+}
+
 TEST(Snapshot, NothingIsReceivedBeforeTheCutThatWasSentAfterIt) {
   std::size_t going_up = 0, going_down = 0;
   for (std::uint32_t seed = 1, seeds = testing::sized("seeds", 12, 600); seed <= seeds; ++seed) {

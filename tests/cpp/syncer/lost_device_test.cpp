@@ -50,7 +50,11 @@ struct LostDevice : ::testing::Test {
 };
 
 TEST_F(LostDevice, ALaunchedShardStoresItsLastRoundAndExits) {
+  ::testing::internal::CaptureStderr();
   EXPECT_EQ(exit_status(true, true), 1);
+  const std::string said = ::testing::internal::GetCapturedStderr();
+  EXPECT_TRUE(said.find("[merge-on-host]") != std::string::npos) << said;
+  EXPECT_TRUE(said.find("[merge-device-lost]") != std::string::npos) << said;
   EXPECT_EQ(stored_state(dir.path()).steps.at(0), static_cast<std::uint64_t>(rounds));
 }
 

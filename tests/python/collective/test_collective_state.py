@@ -196,7 +196,7 @@ def test_a_rank_that_is_a_step_behind_stays_so(tmp_path: Path, caplog: pytest.Lo
     anchors = [optimizer.learner.anchor_state_dict() for optimizer in optimizers]
     assert all(torch.equal(values, anchors[1][name]) for name, values in anchors[0].items())
     on_all(2, lambda rank: optimizers[rank].load_state_dict(states[rank]))
-    assert "rank 1 continues from its step 14, rank 0 from step 15" in caplog.text
+    assert "rank 1 continues from its step 14, rank 0 from step 15" in caplog.text and "[steps-differ]" in caplog.text
     assert [optimizer.stats()["clock"] for optimizer in optimizers] == [15, 14]
     for optimizer in optimizers:
         optimizer.close()

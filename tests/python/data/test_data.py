@@ -167,7 +167,7 @@ def test_resume_warns_when_it_estimates_or_cannot_ask(nobody: str, caplog: pytes
 
 def test_an_iterable_dataset_is_read_by_one_worker(caplog: pytest.LogCaptureFixture) -> None:
     assert epoch(ShareLoader(Stream(6), (0, 2), 2, num_workers=3, collate_fn=torch.tensor)) == [[0, 2], [4]]
-    assert "read by one worker, not by 3" in caplog.text
+    assert "read by one worker, not by 3" in caplog.text and "[slow-reading]" in caplog.text
 
 
 @pytest.mark.parametrize(

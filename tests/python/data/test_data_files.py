@@ -61,7 +61,7 @@ def test_an_exchange_of_files_at_an_equal_count_is_noticed(train, stream, caplog
         train(stream(range(24)), 20)
     assert "[data-position]" not in caplog.text
     train(stream([file for file in range(25) if file != 5]), 1)
-    assert "is not the one that the run has read there" in caplog.text
+    assert "is not the one that the run has read there" in caplog.text and "[data-position]" in caplog.text
 
 
 def test_a_shuffled_stream_repeats_only_its_begun_file(train):
@@ -87,3 +87,10 @@ def test_repeat_applies_to_the_stream_and_not_to_each_file(train, times, passes,
 def test_a_mixture_of_endless_streams_reads_all_files(train):
     parts = [of_hugging_face(range(first, first + 16)).repeat(None) for first in (0, 16)]
     assert sorted(train(pytest.importorskip("datasets").interleave_datasets(parts), 96)[0]) == ids(range(32))
+
+
+def test_fewer_than_four_files_for_each_reader_are_too_few(syncer, cleanup, caplog):
+    run = syncer()
+    for readers in range(1, 6):
+        Life(cleanup, run, f"l{readers}", ShareLoader(own(range(16)), "lease", 4)).train(1)
+        assert ("[few-files]" in caplog.text) == (readers == 5)

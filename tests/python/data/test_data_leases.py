@@ -142,6 +142,7 @@ def test_a_learner_that_is_cut_off_reads_other_samples_than_the_rest(syncer, rea
     far.becomes("away")
     assert len(set(far.train(50) + near.train(100))) == 600
     assert caplog.text.count("it has no lease on data") == 1
+    assert "[no-lease]" in caplog.text
 
 
 def test_no_batch_waits_for_a_frozen_syncer(syncer, reader) -> None:

@@ -59,7 +59,9 @@ def test_ranks_with_unequal_files_end_each_epoch_together(ranks, drop_last, capl
                 assert 120 - 2 * 4 * ranks < len(set(seen)) == len(seen) and len(seen) % (4 * ranks) == 0
             else:
                 assert set(seen) == set(range(120)) and len(seen) < 120 + 4 * ranks
-                assert ("repeat another's batch" in caplog.text) == (len(seen) > 120)
+                assert (
+                    ("repeat another's batch" in caplog.text) == ("[uneven-ranks]" in caplog.text) == (len(seen) > 120)
+                )
     assert sum(len(loader.dataset.read) for loader in loaders) == 2 * 120 + 4 * ranks  # The ranks compare four.
     assert "per_rank=True" not in caplog.text
 

@@ -118,7 +118,7 @@ def test_learners_that_save_into_one_directory_are_warned_before_the_first_save(
     for name, warns in (("a", False), ("a", False), ("b", True)):
         with pytest.raises(KeyError, match="mine"):
             train(Model(fails_at=1), nobody, 3, learner_id=name)
-        assert ("is also where 'a' saves" in caplog.text) == warns
+        assert ("is also where 'a' saves" in caplog.text) == ("[checkpoints-shared]" in caplog.text) == warns
 
 
 @pytest.mark.parametrize(("share", "warns"), [(None, True), (False, False), ((0, 2), False)])
@@ -126,7 +126,7 @@ def test_a_learner_without_a_share_is_warned(
     train: Train, share: Any, warns: bool, nobody: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(Model(), nobody, 1, share=share)
-    assert ("train on the same batches" in caplog.text) == warns
+    assert ("train on the same batches" in caplog.text) == ("[no-share]" in caplog.text) == warns
 
 
 @DATA
@@ -392,4 +392,4 @@ def test_a_launched_trainer_recovers_unasked_and_keeps_its_steps_and_rates(
     assert sorted(models[0].seen + models[1].seen) == list(range(SAMPLES))
     assert {int(state["step"]) for state in again.state.values()} == {adam_steps}
     assert again.param_groups[0]["lr"] == pytest.approx(0.01 * 0.5**5)
-    assert "starts again at step 0" in caplog.text
+    assert "starts again at step 0" in caplog.text and "[schedule-restarts]" in caplog.text

@@ -243,7 +243,7 @@ for given, expected in [
 def test_refusals_and_folders(run):
     checks = run.fork(code=CONFIGURATIONS)
     assert checks.wait() == 0, checks.tail()
-    assert "./outputs/saved are not loaded" in checks.tail()
+    assert "./outputs/saved are not loaded" in checks.tail() and "[checkpoints-ignored]" in checks.tail()
 
 
 POSITIONS = """

@@ -109,3 +109,4 @@ def test_ranks_that_cannot_split_the_work_say_why(syncer, start):
         job.every(
             "warning", lambda event, why=why: "split_replicas has no effect" in event["text"] and why in event["text"]
         )
+    assert any("[replicas-not-split]" in event["text"] for event in job.events("warning"))

@@ -162,6 +162,7 @@ def test_replicas_that_keep_together_train_to_the_end(ranks, case):
     said = [warning["text"] for warning in job.events("warning", 1)]
     assert len(said) == (case == "other_seeds")
     assert all("have different values of 'w00'" in text and "the run's weights will replace" in text for text in said)
+    assert all("[replicas-differ]" in text for text in said)
 
 
 @pytest.mark.parametrize(("how", "state_by"), [("fsdp", "checkpoint"), ("fsdp", "hand"), ("pipeline", "checkpoint")])

@@ -92,6 +92,7 @@ def test_the_newest_weights_are_rescued_and_the_same_command_takes_them_back(sma
     if killed:
         os.kill(syncer_pids(small.out)[0], signal.SIGKILL)
         small.fill_until_said("stores its weights in", launcher)
+        launcher.wait_line("[state-moved]", stream="stdout")
     before = small.merges()
     small.fill_until(lambda: small.merges() > before + 8, launcher)
     (small.home / "hurry").touch()

@@ -79,7 +79,7 @@ with diloco.Learner(torch.nn.Linear(2, 2), sys.argv[1], learner_id="a") as learn
 
 def test_last_words_are_passed_on_unless_the_learner_is_reported_as_dead(program, syncer):
     script = program(syncer().endpoint, code=FAILS_WHILE_LEAVING)
-    lines = [script.wait_line("error-at-exit")]
+    lines = [script.wait_line("[error-at-exit]")]
     for has_died, passed in ((True, []), (False, ["error-at-exit"])):
         notices = Notices()
         assert not list(notices.of_learner("a", lines, 0.0))

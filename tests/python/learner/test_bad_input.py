@@ -68,7 +68,8 @@ def test_unreachable_host_is_said_and_training_goes_on(caplog: pytest.LogCapture
 
 def test_port_in_use(running: Callable[..., diloco.Syncer]) -> None:
     taken = running().endpoint
-    with pytest.raises(ConnectionError, match=f"port {taken.split(':')[1]} is already in use.*choose another port"):
+    words = f"port {taken.split(':')[1]} is already in use.*choose another port"
+    with pytest.raises(ConnectionError, match=words + r".*\[port-in-use\]"):
         diloco.Syncer(bind=taken)
 
 

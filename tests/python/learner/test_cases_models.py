@@ -348,7 +348,7 @@ def test_equal_contributions_are_noticed_once(capfd: pytest.CaptureFixture[str])
         train_together(syncer.endpoint, models, 20, lambda m, step: loss_of(m, step % 100))
     said = [line for line in capfd.readouterr().err.splitlines() if SAME in line]
     assert len(said) == 1
-    assert "'learner-0' and 'learner-1'" in said[0]
+    assert "'learner-0' and 'learner-1'" in said[0] and "[same-data]" in said[0]
 
 
 def test_equal_norms_are_not_equal_contributions(capfd):

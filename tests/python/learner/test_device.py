@@ -149,6 +149,7 @@ def test_a_ring_just_above_a_power_of_two_pins_no_more_than_was_allowed(job):
 
 def test_the_kernels_also_run_if_the_anchors_cannot_be_pinned(job):
     (report,) = job("single", run_settings=EXACT | SCHEDULE, steps=24, fault="fail_pinning")
+    assert "[slow-device-path]" in report["log"]
     assert report["wrong"] == 0 and report["host"] == 0 and report["log"].count("cannot be pinned") == 1
 
 
@@ -195,6 +196,7 @@ def test_a_model_larger_than_the_ring_passes_through_it(mode, device, job):
     assert report["wrong"] == 0
     assert report["ring"] == 1 << 20 and report["extra"] <= report["ring"] + SAMPLES
     assert ("Raise device_buffer_bytes" in report["log"]) == (mode == "decoupled")
+    assert ("[small-device-buffer]" in report["log"]) == (mode == "decoupled")
 
 
 def test_a_slow_link_and_a_host_that_runs_ahead_take_no_more_memory(job):

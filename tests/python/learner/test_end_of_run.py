@@ -73,6 +73,7 @@ def test_work_that_cannot_be_merged_is_named_and_stays_in_the_model(caplog):
         opt.close(finish=True)
     (said,) = warnings(caplog)
     assert "last 30 tokens are delivered, but have not returned merged: fewer than min_quorum = 2" in said
+    assert "[weights-not-final]" in said
     assert values(model.state_dict()) == {30.0}
 
 
@@ -195,6 +196,7 @@ def test_the_schedule_is_refused_without_a_budget_and_waits_for_a_syncer(nobody,
     with counter(nobody, "b")[1] as opt:
         diloco.ProgressLR(opt)
         assert any("the budget is not known before the syncer has been reached" in text for text in warnings(caplog))
+        assert "[no-budget]" in caplog.text
     with counter(nobody, "c", max_tokens=4)[1] as opt:
         opt.step()
         assert opt.progress == 0.25
@@ -235,3 +237,24 @@ def test_a_wrong_model_whose_weights_never_all_came_locks_nobody_out(tmp_path, a
         with pytest.raises(ValueError, match="every learner of a run trains the same model"):
             diloco.Learner(nn.Linear(4, 4), syncer.endpoint)
     torch.testing.assert_close(exported(tmp_path, tmp_path), dict(model.state_dict()), rtol=0, atol=0)
+
+
+def test_a_learner_that_ignores_the_budget_is_told_that_it_has_missed_the_end(syncer, caplog):
+    running = syncer(max_tokens=10, sync_every=1000, num_fragments=1)
+    (_, punctual), (_, late) = counter(running.endpoint, "punctual"), counter(running.endpoint, "late")
+    punctual.step()
+    for _ in range(30):
+        late.step()
+    until(lambda: running.status()["run_tokens"] == 31)
+    punctual.close(flush_s=2, finish=True)
+    assert "'late'" in running.wait_line("[finished-late]")
+    late.close(finish=True)
+    assert "[over-budget]" in caplog.text and "[run-ended-first]" in caplog.text
+
+
+def test_a_drained_learner_says_why_it_leaves(syncer, caplog):
+    _, opt = counter(address := syncer().endpoint, "a")
+    diloco.ctl(address, "drain", "a", timeout_s=30)
+    with pytest.raises(diloco.Drained):
+        until(opt.step)
+    assert "[left-on-request]" in caplog.text

@@ -90,7 +90,7 @@ def test_steps_and_loads_inside_the_block_are_refused_and_a_saved_state_has_the_
 
 def test_the_block_warns_before_any_global_weights_have_come(nobody, caplog):
     with diloco.Learner(small_model(), nobody) as learner, learner.global_weights():
-        assert "none have been received yet" in caplog.text
+        assert "none have been received yet" in caplog.text and "[no-global-weights]" in caplog.text
 
 
 def test_the_block_works_without_a_syncer():
@@ -169,6 +169,7 @@ def test_swapped_values_are_neither_saved_nor_delivered(start, swap, caplog):
     assert_equal((live.weights(), values(model)), (values(small_model()), swapped))
     subject = "4 parameters do" if swap is SWAPS["copy"] else "1 parameter does"
     assert caplog.text.count(f"{subject} not have the values of the last step") == 3
+    assert "[weights-swapped]" in caplog.text
 
 
 def test_weights_that_the_loop_edits_after_every_step_are_trained_weights(start):

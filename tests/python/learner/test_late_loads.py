@@ -62,6 +62,7 @@ def test_a_restarted_learner_continues_from_the_global_weights(how, caplog):
         getattr(life := Life(syncer), how)()
         assert life.train(8).finish() == [48]
     assert caplog.text.count(REPLACED) == 1
+    assert "[weights-loaded-late]" in caplog.text
 
 
 @pytest.mark.parametrize(

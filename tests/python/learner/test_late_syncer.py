@@ -93,5 +93,5 @@ def test_so_does_an_island(late, ranks, split):
 def test_one_that_keeps_buffers_local_on_purpose_is_still_refused(late):
     with diloco.Learner(Whole(), late.address, local_buffers="count") as learner:
         late.come_up()
-        with pytest.raises(ValueError, match="refused-buffers"):
+        with pytest.raises(ValueError, match=r"\[refused-buffers\]"):
             until(lambda: learner.step().adopted)

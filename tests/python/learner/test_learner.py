@@ -124,6 +124,7 @@ def test_lockstep_says_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> No
             assert time.monotonic() < deadline
             time.sleep(0.01)
         assert "fewer than min_quorum = 2 are here (`diloco status` says which)" in caplog.text
+        assert "[learner-waits]" in caplog.text
         waiting = "1 of 2 learners are connected (min_quorum); no outer step until then, in lockstep they wait"
         assert syncer.status()["waiting"] == waiting
         assert not ended

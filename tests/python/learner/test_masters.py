@@ -85,6 +85,7 @@ def test_a_copy_that_follows_only_the_join_is_reported(halving, caplog):
         train(model, opt, 4)
     assert_equal(inner.slow, list(values(model_of(0)).values()))
     assert caplog.text.count("copies of the initial weights ('slow') were set to the global weights") == 1
+    assert "[optimizer-copies]" in caplog.text
 
 
 def test_masters_of_dtensors_follow_adoptions_and_are_restored(halving, ranks, cleanup):
@@ -197,6 +198,7 @@ def test_later_adoptions_that_are_undone_are_reported_once(halving, caplog, dtyp
     with wrap(Hidden(model.parameters()), model, halving.endpoint) as opt:
         train(model, opt, 60)
     (line,) = [line for line in caplog.messages if "put the earlier values back" in line]
+    assert "[adoption-undone]" in line
     assert "'0.weight'" in line
     assert "masters=" in line
 

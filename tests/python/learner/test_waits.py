@@ -75,6 +75,7 @@ def test_a_launched_learner_never_trains_on_a_part_of_the_weights(syncer, tap, m
         until(lambda: caplog.text.count("waiting for the run's weights") > 5 or joined.done())
         line.release()
         assert_equal(joined.result().state_dict(), filled(3.0).state_dict())
+        assert "[long-wait]" in caplog.text
 
 
 def test_a_seed_stays_although_its_upload_outlasts_the_default_wait(syncer, tap, monkeypatch):
@@ -105,6 +106,7 @@ def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch
     cleanup.callback((new := Trainer(run, "b")).opt.close)
     assert meanwhile(lambda: new.recover(patience_s=Default(3)), evaluate_and_go_on).source == "donor"
     assert_equal(new.moments(), donor.moments())
+    assert "[state-arriving]" in caplog.text
 
 
 def test_a_learner_adopts_while_it_waits_for_a_donor(syncer, monkeypatch, cleanup):
@@ -127,7 +129,7 @@ def test_a_delivery_without_a_time_limit_ends_when_it_gets_no_further(syncer, ta
         learner.step()
     monkeypatch.setattr("diloco._learner.closing._REST_S", 0.1)
     learner.close(finish=True)
-    assert "the syncer has made no progress" in caplog.text
+    assert "the syncer has made no progress" in caplog.text and "[work-not-delivered]" in caplog.text
 
 
 def test_a_learner_that_evaluates_is_not_called_late():

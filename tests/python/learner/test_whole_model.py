@@ -118,7 +118,7 @@ def test_a_collective_checkpoint_without_buffers_continues(caplog):
     on_all(2, lambda index: new[index].load_state_dict(copy.deepcopy(old[index].state_dict())))
     on_all(2, lambda i: [train(m[i], o[i], batches[i]) for m, o in ((models, old), (again, new)) for _ in range(5)])
     assert_equal(again[1].state_dict(), models[1].state_dict())
-    assert "buffers stay local, because the run began without them" in caplog.text
+    assert "buffers stay local, because the run began without them" in caplog.text and "[buffers-local]" in caplog.text
 
 
 def test_a_variance_stays_between_the_learners_values_however_late_they_are():
@@ -304,6 +304,7 @@ def test_frozen_tensors_that_differ_are_named_also_after_a_restart_of_the_syncer
         until(lambda: late.stats() and "differ from those that the run began with: '0.weight'." in caplog.text)
     wrap_all([with_frozen(1), with_frozen(2)])
     assert "[rank-1] frozen tensors differ from those of rank 0: '0.weight'," in caplog.text
+    assert "[frozen-tensors-differ]" in caplog.text
 
 
 def test_a_digest_depends_on_the_places_of_the_values_and_not_on_their_memory():
@@ -318,3 +319,12 @@ def test_a_stored_run_with_buffers_opens_whole(tmp_path):
     assert json.loads((sample / "state/manifest.json").read_text())["format"] == 3
     run_export.__wrapped__(str(sample / "state"), tmp_path / "now.safetensors")
     assert_equal(load_file(tmp_path / "now.safetensors"), load_file(sample / "final.safetensors"))
+
+
+def test_a_large_buffer_is_named_if_the_name_that_should_keep_it_local_is_misspelt(nobody, caplog):
+    model = small_model()
+    model.register_buffer("cache", torch.randn(1 << 19))
+    diloco.Learner(model, nobody, local_buffers="cache").close()
+    assert "buffer" not in "".join(caplog.messages)
+    diloco.Learner(model, nobody, local_buffers="cash").close()
+    assert "[unmatched-local-buffer]" in caplog.text and "[large-buffers]" in caplog.text

@@ -150,7 +150,7 @@ def test_a_checkpoint_without_names_loads_by_position_and_warns_of_another_order
     with wrap(torch.optim.AdamW(model.parameters()), model, nobody) as opt:
         opt.load_state_dict(saved)
         assert_equal([opt.state[p] for p in model.parameters()], list(moments.values()))
-    assert ("paired by position" in caplog.text) == (order == "ba")
+    assert ("paired by position" in caplog.text) == ("[state-by-position]" in caplog.text) == (order == "ba")
 
 
 def test_numpy_hyperparameters_give_a_checkpoint_that_weights_only_loads(nobody):

@@ -175,3 +175,21 @@ def test_a_learner_of_a_plain_loop_adds_parameters() -> None:
             learner.add_parameters({"head.weight": nn.Parameter(torch.ones(2))})
         learner.step()  # and nothing has changed
         assert len(learner.anchor_state_dict()) == 6
+
+
+def test_a_learner_that_lacks_what_was_added_is_named(syncer) -> None:
+    running = syncer(**QUICK)
+    with (first := One(running.endpoint, "a")).opt:
+        first.add()
+        train([first], lambda: first.merged(1, 3))
+        with One(running.endpoint, "b").opt:
+            assert "'b' does not have" in running.wait_line("[parameters-missing]")
+
+
+def test_what_the_syncer_has_no_memory_for_is_refused(syncer) -> None:
+    running = syncer(**QUICK, payload_memory_bytes=10_000)
+    with (one := One(running.endpoint, "a")).opt:
+        one.model.wide = nn.Parameter(torch.zeros(100, 100))
+        one.opt.add_param_group({"params": [one.model.wide]})
+        train([one], lambda: one.merged(2, 2))
+        assert "'wide'" in running.wait_line("[growth-refused]")

@@ -238,6 +238,7 @@ def test_notices(nobody: str, caplog: pytest.LogCaptureFixture) -> None:
         pass
     assert "3 trainable parameters stay local, because this optimizer does not have '1.weight'" in caplog.text
     assert "'2.weight' is float64; it is synchronised with float32 precision" in caplog.text
+    assert "[parameters-local]" in caplog.text and "[less-precision]" in caplog.text
 
 
 def test_changed_parameter_is_refused_by_name() -> None:

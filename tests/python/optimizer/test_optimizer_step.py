@@ -216,6 +216,7 @@ def test_without_tokens_it_says_so_once(nobody: str, caplog: pytest.LogCaptureFi
             train_step(model, opt, step)
         assert opt.stats()["tokens"] == 3
     assert caplog.text.count("every step counts as one token") == 1
+    assert "[tokens-not-counted]" in caplog.text
 
 
 def test_the_syncers_absence_is_said_once_and_is_no_error(nobody: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -399,6 +400,7 @@ def test_a_step_of_the_inner_optimizer_alone_is_noticed(nobody: str, caplog: pyt
         for step in range(1, 4):
             train_step(pair.model, pair.inner, step)
         assert caplog.text.count("the inner optimizer was stepped directly") == 1
+        assert "[inner-step]" in caplog.text
         stats = pair.opt.stats()
         assert (stats["steps"], stats["stepped_directly"]) == (1, 3)
     caplog.clear()

@@ -111,6 +111,7 @@ def test_a_silent_donor_is_replaced_after_the_deadline(live, trainer, caplog, mo
     c = trainer(live, "c")
     assert meanwhile(lambda: c.recover(patience_s=2.0), a.idle, b.idle).learners == ("b",)
     assert "donor 'a' failed with 4 parameters left: it has sent nothing for 2 s" in caplog.text
+    assert "[donor-failed]" in caplog.text
     assert_equal(c.moments(), b.moments())
 
 
@@ -262,7 +263,7 @@ def test_bad_calls(nobody, caplog):
         with pytest.raises(ValueError, match="patience_s: expected more than 0"):
             learner.recover(patience_s=0)
         assert learner.recover(patience_s=0.1).source == "fresh"
-        assert f"no donor (no syncer at {nobody})" in caplog.text
+        assert f"no donor (no syncer at {nobody})" in caplog.text and "[no-donor]" in caplog.text
         learner.step()
         with pytest.raises(RuntimeError, match="before its first step"):
             learner.recover()

@@ -160,9 +160,10 @@ def test_the_same_command_lines_later_do_not_go_back_to_it(of_four, run, trainer
     assert "did not start from snapshot" not in caplog.text
     old.kill()
     new = run.restart(old)
-    new.wait_line("is not used: the run in")
+    assert "[snapshot-unused]" in new.wait_line("is not used: the run in")
     later_life(new)
     assert f"the syncer did not start from snapshot '{folder}'" in caplog.text
+    assert "[state-not-restored]" in caplog.text
     assert caplog.text.count(f"state is that of 'a' at step {first.step} in snapshot") == 2
 
 
@@ -305,5 +306,5 @@ def test_learners_of_the_snapshot_that_do_not_come_back_are_named(of_four, synce
     learners = [trainer(live, name) for name in names]
     learners[0].recover(snapshot=of_four[0])
     learners[0].opt.close()
-    assert ("this run lacks" in caplog.text) == (names == "bd")
+    assert ("this run lacks" in caplog.text) == ("[learners-missing]" in caplog.text) == (names == "bd")
     assert (f"this run lacks 2 learners of snapshot '{of_four[0]}': 'a', 'c'." in caplog.text) == (names == "bd")

@@ -29,7 +29,7 @@ def test_an_evaluators_weights_give_way_to_a_learner_with_an_optimizer(syncer, s
     ):
         assert values(loaded) == {1000}
         until(lambda: (evaluator.step(0), values(bare))[1] == {1000})
-    servers[0].wait_line("first-weights-replaced")
+    servers[0].wait_line("[first-weights-replaced]")
 
 
 @pytest.mark.parametrize("shards", [1, 2])
@@ -70,6 +70,7 @@ def test_among_bare_learners_a_giver_that_never_trains_is_named(syncer):
         for _ in range(4):
             trainer.step()
         server.wait_line("the run began with the weights of learner 'evaluator', which has not trained")
+        server.wait_line("[first-weights-idle]")
 
 
 @pytest.mark.parametrize("awaits", [False, True])

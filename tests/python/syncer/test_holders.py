@@ -59,6 +59,7 @@ def test_an_anchor_that_has_changed_gives_way_to_an_older_one(syncer, holder, di
     assert (begin["base"], begin["digest"], image) == ([2, 8], eight, weights(8.0))
     assert sick.control.expect("verdict").body()["readopt"]
     server.wait_line("what learner 'sick' holds as version 1.9 is not what it was sent; the newest other copy is taken")
+    server.wait_line("[anchor-damaged]")
 
 
 def test_the_only_copy_is_taken_although_it_has_changed(syncer, holder, digest):
@@ -91,6 +92,7 @@ def test_of_holders_that_disagree_the_most_numerous_count(syncer, holder, digest
     common, odd, server = digest(many), digest(few), syncer(**SETTINGS)
     alone, two = holder(server, "alone", 9, odd), {name: holder(server, name, 9, common) for name in "ab"}
     line = server.wait_line("and 1 such as 'alone' hold different weights as version 1.9")
+    assert "[weights-differ]" in line
     give(two[line.split("'")[1]], many, digest=common)
     assert alone.image()[1] == weights(many)
 
@@ -112,6 +114,7 @@ def test_a_stale_syncer_rolls_nobody_back_and_catches_up_when_restarted(syncer, 
         step_until(learner, lambda: "the syncer is stale" in caplog.text)
         (held,) = learner.stats()["versions"]
         assert stale.wait_for("reject")["code"] == "stale_syncer"
+        stale.wait_line("[refused-stale-syncer]")
         assert (held[0], stale.status()["epoch"]) == (epoch, 1)
         assert f"learner 'a' came with version {epoch}." in stale.status()["stale"]
         stale.kill()

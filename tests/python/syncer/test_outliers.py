@@ -39,6 +39,7 @@ def test_a_faulty_learner_is_left_out_and_named(fault, options):
     assert run.final_loss() < 1.01 * healthy(**options)
     assert run.named() == {"l1"} and run.status()["refused"]["outlier"] > 0
     assert 1 <= len(run.said("learner 'l1' is an outlier")) <= 2
+    assert run.said("[outlier]")
     if fault != "lr":
         assert len(run.said("the global weights are taken again")) == 1
         assert "l1" in {member.learner for member in run.merges()[-1].members}

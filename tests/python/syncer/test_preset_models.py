@@ -50,6 +50,7 @@ def test_an_outer_rate_that_is_too_high_is_named(rate, diverges):
     cluster = VirtualCluster([LearnerSpec("a")], layout={"w": (8, 8)}, learning_rate=0.5, outer_lr=rate)
     cluster.run_until(400)
     assert any("diverges on 'w'" in line and "Lower outer_lr" in line for line in cluster.log_lines()) == diverges
+    assert any("[outer-step-diverges]" in line for line in cluster.log_lines()) == diverges
 
 
 def test_a_conv1d_weight_is_merged_like_that_of_a_conv2d():

@@ -60,6 +60,7 @@ def test_gains_are_said_at_start_and_warned_of(capfd: pytest.CaptureFixture[str]
     assert "scales the merged pseudo-gradient by 1.33 at first, and by 7 once momentum has built up" in said
     assert "WARNING" in said
     assert "multiplies those by up to 7: known to overshoot" in said
+    assert "[outer-settings]" in said
 
 
 def test_a_merge_rule_that_matches_nothing_is_said(capfd: pytest.CaptureFixture[str]) -> None:
@@ -194,6 +195,7 @@ def test_a_learning_rate_far_from_the_others_is_said(capfd: pytest.CaptureFixtur
                     return "learner 'new' trains with learning rate 0.1, and the nearest other with 0.001" in heard
 
                 until(told, timeout_s=20)
+                assert "[learning-rates-differ]" in heard
 
 
 def test_nan_of_one_learner_in_lockstep_stops_nobody(tmp_path: Path) -> None:

@@ -163,6 +163,7 @@ def test_a_shard_that_starts_without_its_weights_is_named(tmp_path, caplog):
     with Shards(2, tmp_path) as shards:
         Trainer(shards.endpoint, "a").opt.close()
     assert re.search(r"shard 1 of the syncer at \S+ has no trained weights", caplog.text)
+    assert "[shard-untrained]" in caplog.text
 
 
 def test_a_snapshot_of_shards_starts_another_number_of_them(tmp_path):

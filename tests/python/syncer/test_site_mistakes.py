@@ -41,6 +41,7 @@ def test_its_token_count_ends_only_its_own_learner(server, join):
         oslo.step(10**9)
         until(lambda: (oslo.step(0), server.status()["run_tokens"])[1] > 100)
     assert server.status()["run_tokens"] <= 100
+    server.wait_line("[refused-tokens]")
 
 
 def test_its_token_count_is_an_error_even_if_it_ends_its_loop(server, join):
@@ -87,11 +88,13 @@ def test_it_is_no_operator(server):
     with pytest.raises(ValueError, match="got that of an invited site"):
         diloco.ctl(server.endpoint, "pause", timeout_s=30, **server.keys.files("oslo"))
     assert not server.status()["paused"]
+    server.wait_line("[order-refused]")
 
 
-def test_its_learner_of_another_timeline_is_told_what_to_do(join, caplog, monkeypatch):
+def test_its_learner_of_another_timeline_is_told_what_to_do(server, join, caplog, monkeypatch):
     old = join("oslo", run_id="before", join_timeout_s=0)
     until(lambda: (old.step(), "needs DILOCO_RUN_ID=now" in caplog.text)[1])
+    server.wait_line("[other-timeline]")
     assert old.stats()["state"] == "connecting"
     monkeypatch.setenv("DILOCO_TIMELINE", "now")
     assert join("oslo", run_id="").stats()["state"] == "training"

@@ -186,6 +186,13 @@ def fill(file: Path) -> None:
 
 
 @pytest.mark.netns  # root, too
+def test_a_disk_that_the_kept_versions_would_fill_is_named_at_the_start(syncer, small_disk):
+    running = syncer(state_dir=small_disk / "state", keep_versions=1000)
+    with diloco.Learner(torch.nn.Linear(128, 128), running.endpoint):
+        assert "lower keep_versions" in running.wait_line("[storage-space]")
+
+
+@pytest.mark.netns  # root, too
 def test_a_full_disk_stops_no_training_and_is_said(run, small_disk):
     """F119."""
     filler = small_disk / "filler"
@@ -197,10 +204,11 @@ def test_a_full_disk_stops_no_training_and_is_said(run, small_disk):
         fill(filler)
         learner.steps(3)
     syncer.wait_line("No space left on device")
+    syncer.wait_line("[storage-failed]")
     syncer.wait_merges("a", 4)
     stored(small_disk / "state")  # what was there is whole
     filler.unlink()
-    syncer.wait_line("versions are stored again")
+    assert "[storage-recovered]" in syncer.wait_line("versions are stored again")
     run.end(syncer, learner)
 
 

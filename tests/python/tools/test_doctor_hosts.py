@@ -66,7 +66,7 @@ def test_a_name_that_is_loopback(run: Any, host: Any, link: Any, tmp_path: Path)
     cable = link(server, other)
     syncer = run.syncer(bind="trainer:0", insecure=True, place=server)
     assert syncer.endpoint.startswith("127.0.1.1:")
-    syncer.wait_line("bind 'trainer:0' leads to a loopback address")
+    assert "[loopback-name]" in syncer.wait_line("bind 'trainer:0' leads to a loopback address")
     report = learner(other, f"{cable.address(server)}:{syncer.port}")
     assert "connection refused" in report.verdict
     assert report.next.startswith("diloco doctor --bind 0.0.0.0:")

@@ -236,7 +236,7 @@ def test_full_capture_ends_loudly_and_the_run_goes_on(
     server = syncer(event_log=tape.logs[0], options=options, **QUICK)
     one = learner(server, "a", step_time_s=0.002)
     assert "at most 29.3 KiB" in server.wait_line("what is merged is kept for `diloco replay`")
-    server.wait_line("nothing more is kept in")
+    assert "[capture-ended]" in server.wait_line("nothing more is kept in")
     server.wait_merges("a", 3)
     told = server.status()["capture"]
     assert 0 < told["bytes"] <= told["limit_bytes"] == 30000 and "--capture-bytes" in told["ended"]

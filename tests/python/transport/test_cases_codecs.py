@@ -92,6 +92,7 @@ def test_a_codec_the_learner_does_not_know_is_refused_with_both_lists(syncer: Sy
         in refused["text"]
     )
     assert "install the same diloco version" in refused["text"]
+    syncer.wait_line("[refused-codec]")
 
 
 def test_who_does_not_say_which_codecs_it_knows_knows_two(syncer: SyncerProcess) -> None:

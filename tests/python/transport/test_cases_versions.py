@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
+from launched import until
 from light import FIRST, events_of, layout_at, start_light
 from raw_learner import ANCHOR, RawLearner, hello_body, layout_of
 from zmtp import Message, RawPeer, pack
@@ -96,7 +97,8 @@ def test_a_syncer_that_hears_of_a_later_epoch_gives_up_its_own(joined):
     ahead = {"highest_epoch": 7, "adopted": [[7, 0]], "merged_to": [0]}
     with RawLearner(server.endpoint, raw.welcome["layout"], "ahead", **ahead) as other:
         assert other.epoch == 8
-    server.wait_line("holds the later version 7.0")
+    assert "[progress-lost]" in server.wait_line("holds the later version 7.0")
+    server.wait_line("[new-epoch]")
     raw.contribute(pull)
     assert "is of another epoch than 8" in raw.control.expect("verdict").body()["text"]
     server.wait_for("merge", lambda event: event["version"][0] == 8)
@@ -159,6 +161,15 @@ def test_the_same_version_with_other_weights_ends_the_learner(syncer, cleanup):
         raw.publish(5, digest=raw.begin["digest"] ^ 1 << 40)
     with pytest.raises(ValueError, match=r"sent version 1\.5 of fragment 0 twice, with different weights"):
         raw.joining.result().step()
+
+
+def test_a_message_that_a_learner_cannot_read_ends_the_connection(syncer, cleanup, caplog):
+    raw = RawSyncer(syncer(**SETTINGS), cleanup)
+    raw.publish(5)
+    raw.control.send("pull", pack([]), session=7, epoch=1)
+    raw.control.rest()
+    until(lambda: raw.joining.result().stats() and "sent a bad PULL" in caplog.text)
+    assert "[protocol-violation]" in caplog.text
 
 
 def test_only_the_answer_to_its_own_finish_lets_a_learner_go(syncer, cleanup):

@@ -315,12 +315,14 @@ def test_another_protocol_is_refused_naming_both(cluster: Cluster, protocol: int
     assert refused["code"] == "protocol"
     assert f"this syncer speaks protocol 10, the learner speaks {protocol}" in refused["text"]
     assert "install the same diloco version on both sides" in refused["text"]
+    cluster.syncer.wait_line("[refused-protocol]")
 
 
 def test_incarnation_zero_is_nobodys(cluster: Cluster) -> None:
     with cluster.peer() as peer:
         peer.send("hello", pack(hello_body(LAYOUT, "raw", run_id="wire")), incarnation=0)
         assert "the incarnation is 0" in refusal(peer.rest())["text"]
+        cluster.syncer.wait_line("[refused-malformed]")
 
 
 def test_the_name_of_a_live_learner_is_taken(cluster: Cluster) -> None:
@@ -329,6 +331,7 @@ def test_the_name_of_a_live_learner_is_taken(cluster: Cluster) -> None:
         refused = refusal(peer.rest())
     assert refused["code"] == "duplicate_id"
     assert "'steady' is taken by a live learner" in refused["text"] and f"pid {cluster.steady.pid}" in refused["text"]
+    cluster.syncer.wait_line("[refused-duplicate-id]")
 
 
 def test_the_incarnation_of_another_learner_is_taken(cluster: Cluster) -> None:
@@ -338,6 +341,7 @@ def test_the_incarnation_of_another_learner_is_taken(cluster: Cluster) -> None:
         refused = refusal(peer.rest())
     assert refused["code"] == "learner_id"
     assert "belongs to learner 'steady', not 'thief'" in refused["text"]
+    cluster.syncer.wait_line("[refused-learner-id]")
 
 
 def test_too_many_learners(cluster: Cluster) -> None:
@@ -349,6 +353,7 @@ def test_too_many_learners(cluster: Cluster) -> None:
         refused = refusal(peer.rest())
     assert refused["code"] == "full"
     assert "max_learners = 4 learners are here already" in refused["text"]
+    cluster.syncer.wait_line("[refused-full]")
 
 
 def test_a_second_hello_begins_a_new_session_and_the_old_one_is_void(cluster: Cluster) -> None:

@@ -120,7 +120,7 @@ def test_a_syncer_with_few_descriptors_turns_connections_away_and_stores_on(run,
                 served += 1
         assert 0 < served < 200
         syncer.wait_merges(FIRST, 8)
-    syncer.wait_line("the limit of 64 open files is too low for max_learners = 256")
+    assert "[few-open-files]" in syncer.wait_line("the limit of 64 open files is too low for max_learners = 256")
     syncer.wait_merges(FIRST, 8)
     assert syncer.status()["storage"]["error"] == ""
     assert not events_of(syncer, "leave")

@@ -206,12 +206,14 @@ def test_a_stranger_is_told_and_the_syncer_says_how_to_let_it_in(run: Any, keys:
     assert told["type"] == "ValueError"
     assert "is not on the allow-list of the syncer" in told["text"]
     line = syncer.wait_line("to admit it, add the line `").split("`")[1]
+    syncer.wait_line("[key-trouble]")
     with keys.allow_list.open("a") as file:
         file.write(line.replace("LEARNER_ID", "late") + "\n")
     admitted = run.learner(syncer, "late", env=env)
     syncer.wait_merges("late", 1)
     impostor = run.learner(syncer, "c", env=keys.environment("b"))
     assert "'c', but its key is for 'b'" in impostor.wait_for("error")["text"]
+    syncer.wait_line("[refused-key]")
     assert syncer.status()["cut"]["turned_away"] >= 3
     run.end(syncer, admitted)
 

@@ -65,6 +65,7 @@ def test_a_rank_comes_again_if_the_syncer_never_heard_of_it(run: Any, tap: Any, 
     job = island(run, ranks, syncer.endpoint, relay.endpoint)
     hold.wait()
     syncer.wait_merges("island", 4)
+    assert "[part-disconnected]" in job.wait("warning", 1)["text"]
     end(run, syncer, job)
 
 

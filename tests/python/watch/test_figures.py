@@ -96,6 +96,7 @@ def test_what_cannot_be_shown_is_said_once_and_stops_nothing(syncer, caplog) -> 
     assert running.stop() == 0
     one.report("2", 1.0)
     until(lambda: "the last values of '2' did not arrive" in caplog.text)
+    assert "[figure-dropped]" in caplog.text and "[figure-not-finite]" in caplog.text
     for words in ("1 to 64 bytes", "'32' is not shown", "at most 32 names,", "'0' is nan [figure-not-finite]"):
         assert caplog.text.count(words) == 1
 

@@ -53,7 +53,7 @@ def test_a_stored_history_continues(syncer, tmp_path):
 def test_a_damaged_history_is_kept_and_stops_nothing(syncer, tmp_path):
     (tmp_path / "history.json").write_text('{"history": [1')
     running = recording(syncer, tmp_path)
-    running.wait_line("the page starts anew", stream="stderr")
+    assert "[history-failed]" in running.wait_line("the page starts anew", stream="stderr")
     assert running.stop() == 0 and (tmp_path / "history.json.damaged").read_text() == '{"history": [1'
 
 
