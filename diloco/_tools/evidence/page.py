@@ -20,7 +20,7 @@ production code runs in the virtual cluster, where only the clock and the networ
 MLP of 0.11 M parameters, and the text comes from second-order Markov chains with eight topics. Each learner makes 640
 steps of 128 symbols, with AdamW and a cosine schedule. The tables give the held-out loss of the global weights in nats
 per symbol, as the mean and standard deviation over seeds. Lower is better.
-Most decoupled training runs use the paper's `grace = adaptive` instead of the default. None uses `preset = pretrain`,
+Most decoupled training runs use the paper's `grace = adaptive` instead of the default. None uses `preset = auto`,
 which [model quality](quality.md) measures.
 
 **These runs are small and short.** A verdict says whether an effect exists at this size, not how large it is at
@@ -56,7 +56,7 @@ def page(report: dict[str, Any], tables: tuple[Table, ...]) -> str:
             unresolved=NOT_RESOLVED,
         ),
         f"Each row has {counted(report['seeds'], 'seed')} unless its table says otherwise. "
-        f"The run takes {report['wall_s'] / 60:.0f} minutes on "
+        f"The tables were measured with diloco {software['diloco']}, in {report['wall_s'] / 60:.0f} minutes on "
         f"{machine['cpu']}, {machine['cores']} cores, "
         f"torch {software['torch']}. There are {sum(verdicts.values())} claims: "
         + ", ".join(f"{verdicts[one]} {one}" for one in (REPRODUCED, CONTRADICTED, NOT_RESOLVED, FITTED))

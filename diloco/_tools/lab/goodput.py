@@ -235,18 +235,18 @@ def without_returns(cell: Cell, seed: int) -> Cell:
 
 
 def table_1b(seed: int, workers: int, switches: Switches = Switches()) -> Table:
-    rows = {key: tuple((chips, None) for chips in published.CHIPS) for key in published.TABLE_1A}
+    rows = {key: tuple(zip(published.CHIPS, row, strict=True)) for key, row in published.TABLE_1B.items()}
     made = cells(rows, seed, workers, switches)
+    promised = []
     for row in made:
         for cell in row:
-            promised = cell["system"] == "decoupled" and cell["learners"] >= published.UPTIME_LEARNERS
-            cell["paper"] = 100.0 if promised else None
-            cell["difference"] = cell["uptime"] - 100.0 if promised else None
-            cell["pass"] = cell["uptime"] >= 100.0 * UPTIME if promised else None
-    source = f"table 1b of {published.DECOUPLED}, which says about 100 % from {published.UPTIME_LEARNERS} learners on"
+            cell |= compared(cell["uptime"], cell["paper"], POINTS)
+            if cell["learners"] >= published.UPTIME_LEARNERS:
+                cell["pass"] = cell["uptime"] >= 100.0 * UPTIME
+                promised.append(cell)
+    source = f"table 1b of {published.DECOUPLED}"
     unit = "Percent of the time in which at least one learner trains"
     table = by_chips(rows, made, "1b", "Uptime under failures", source, unit)
-    promised = [cell for cell in table.cells if cell["paper"] is not None]
     least = min(cell["uptime"] for cell in promised)
     table.checks = [
         Check(

@@ -21,8 +21,16 @@ TABLE_1A: dict[tuple[str, int], tuple[int, ...]] = {
     ("decoupled", 8): (98, 96, 94, 88, 80),
     ("decoupled", 16): (99, 98, 96, 93, 86),
 }
-# Table 1b: share of the time in which at least one learner trains: about 100 % from 4 learners on, at any size.
-UPTIME_LEARNERS = 4
+# Table 1b: percent of the time in which at least one learner trains.
+TABLE_1B: dict[tuple[str, int], tuple[int, ...]] = {
+    ("non_elastic", 1): (72, 57, 38, 27, 18),
+    ("elastic", 1): (88, 81, 69, 59, 42),
+    ("decoupled", 2): (100, 97, 96, 90, 80),
+    ("decoupled", 4): (100, 100, 99, 99, 99),
+    ("decoupled", 8): (100, 100, 100, 100, 99),
+    ("decoupled", 16): (100, 100, 100, 100, 99),
+}
+UPTIME_LEARNERS = 4  # From so many on, it is at least 99 % at any size.
 # Table 11: goodput in percent at 1.2 million chips by number of learners.
 TABLE_11 = {2: 70, 4: 82, 8: 88, 16: 93}
 

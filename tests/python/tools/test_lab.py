@@ -115,11 +115,13 @@ def test_table_11_and_the_length_of_its_cells(monkeypatch: pytest.MonkeyPatch) -
 
 def test_the_worst_cell_of_table_1b_and_its_picture(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(published, "CHIPS", (2_400_000,))
-    monkeypatch.setattr(published, "TABLE_1A", {("elastic", 1): (), ("decoupled", 4): ()})
+    worst = {key: published.TABLE_1B[key][-1:] for key in (("elastic", 1), ("decoupled", 4))}
+    monkeypatch.setattr(published, "TABLE_1B", worst)
     report, picture = tmp_path / "report.json", tmp_path / "picture.png"
     assert run_table("1b", json_file=str(report), picture=str(picture)) == 0
     parallel, decoupled = json.loads(report.read_text())["cells"]
     assert parallel["uptime"] < 50.0 and decoupled["uptime"] >= 99.0
+    assert (parallel["paper"], decoupled["paper"], decoupled["difference"]) == (42, 99, decoupled["uptime"] - 99)
     assert {"system", "learners", "chips", "goodput", "paper", "core_events", "merged_goodput"} <= set(decoupled)
     assert picture.read_bytes().startswith(b"\x89PNG")
 

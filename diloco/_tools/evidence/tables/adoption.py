@@ -20,18 +20,13 @@ ADOPT = Table(
         ),
         lower("rebase", "overwrite", "Rebase gives a lower loss than overwrite", "this project"),
         lower("rebase", "blend", "Rebase gives a lower loss than blend", "this project"),
-        same(
-            "overwrite",
-            "blend",
-            0.02,
-            "Blend and overwrite differ little",
-            "Streaming DiLoCo blends, Decoupled DiLoCo overwrites",
-        ),
+        lower("overwrite", "blend", "Overwrite gives a lower loss than blend", "Decoupled DiLoCo, appendix D.1"),
     ),
     check="rebase",
 )
 
 SCHEMES = ("layer", "strided", "tensor", "balanced")
+TABLE_7 = "Decoupled DiLoCo, table 7"
 FRAGMENTS = Table(
     name="fragments",
     title="Fragment schemes",
@@ -41,27 +36,28 @@ FRAGMENTS = Table(
     columns=(LOSS, Column("largest_fragment", "elements of the largest fragment", 0)),
     claims=(
         *(
-            same(scheme, "balanced", 0.02, f"`{scheme}` is as good as `balanced`", "Decoupled DiLoCo, table 7")
-            for scheme in SCHEMES[:3]
+            same(scheme, "balanced", 0.02, f"`{scheme}` is as good as `balanced`", source)
+            for scheme, source in (("layer", "this project"), ("strided", TABLE_7), ("tensor", TABLE_7))
         ),
         Claim(
-            "Peak bytes: layer above tensor",
-            "Decoupled DiLoCo, table 7",
-            difference("layer", "tensor", "largest_fragment"),
-            "elements of the largest fragment, layer - tensor, at least 1",
+            "Peak bytes: strided above tensor",
+            TABLE_7,
+            difference("strided", "tensor", "largest_fragment"),
+            "elements of the largest fragment, strided - tensor, at least 1",
             1.0,
         ),
         Claim(
             "Peak bytes: tensor above balanced",
-            "Decoupled DiLoCo, table 7",
+            TABLE_7,
             difference("tensor", "balanced", "largest_fragment"),
             "elements of the largest fragment, tensor - balanced, at least 1",
             1.0,
         ),
     ),
     check="layer",
-    notes="`layer` can split between any two tensors, so it is more even here than the paper's fragments of whole "
-    "layers. `tensor` and `strided` deal out in turn, which puts two large matrices into one fragment.",
+    notes="The paper deals whole layers out in turn (appendix C), so its layer fragments are our `strided`. Our "
+    "`layer` takes consecutive tensors, and can split between any two. `tensor` and `strided` both put two large "
+    "matrices into one fragment here, so their peaks differ by only 1 %.",
 )
 
 STALE = UNEQUAL.but(delay_s=1.0)

@@ -69,7 +69,7 @@ TABLE = Table(
         worse("topk", "Streaming DiLoCo: zeroing values is clearly worse"),
         *(
             within(feedback(codec), "f32", f"{codec} with feedback costs at most 0.5 % of the loss", source)
-            for codec, source in (("int2", "MuLoCo"), ("sign1", "this project"), ("topk", "SparseLoCo"))
+            for codec, source in (("int2", "MuLoCo"), ("sign1", "this project"), ("topk", "this project"))
         ),
         *(
             Claim(
@@ -94,5 +94,6 @@ TABLE = Table(
     seeds=SEEDS,
     notes="`int2` is better here than the paper's 2 bits because its levels follow the mean size of a group, not its "
     "largest element. `topk` sends 3 % of the elements of a contribution, and a fragment is synced 27 times in these "
-    "runs: with feedback much of the work still waits in residuals when they end.",
+    "runs: with feedback much of the work still waits in residuals when they end. These rows do not test SparseLoCo, "
+    "which also divides each value by the number of learners that sent it, and decays the residual by 0.95.",
 )

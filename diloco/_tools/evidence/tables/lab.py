@@ -43,7 +43,7 @@ CLAIMS = (
     near("M = 4, 2.4M chips", 0.73, f"{SOURCE}, table 1a"),
     Claim(
         "With 4 learners or more some learner always trains, at 2.4 million chips",
-        f"{SOURCE}, table 1b",
+        f"{SOURCE}, table 1b: 99 %",
         of("M = 4, 2.4M chips", "uptime"),
         "uptime, at least 99 %",
         0.99,
@@ -103,6 +103,7 @@ TABLE = Table(
     ),
     claims=CLAIMS,
     check="M = 4, 2.4M chips",
+    rows_shown=False,
     notes="The other claims rest on the same [fitted parameters](lab.md#parameters). The bandwidth model has one "
     "fitted number, and the claim for Streaming DiLoCo also holds without it. "
     "The table of eager updates [cannot be reproduced](lab.md#bandwidth) by a model in which H alone "
