@@ -14,7 +14,7 @@
 
 One process, one thread, no waiting: a step takes the virtual time its LearnerSpec says. The same arguments and seed
 give the same history. The module's parameters live in the cluster's own arrays, where the production code stages from
-and adopts into; only float32 is supported.
+and adopts into. Those arrays are float32, so 16-bit parameters are copied to and from them.
 """
 
 from diloco.sim.cluster import VirtualCluster
