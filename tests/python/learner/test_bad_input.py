@@ -74,7 +74,8 @@ def test_a_launched_learner_without_weights_says_that_it_waits(caplog, monkeypat
 
 def test_port_in_use(running: Callable[..., diloco.Syncer]) -> None:
     taken = running().endpoint
-    with pytest.raises(ConnectionError, match=f"port {taken.split(':')[1]} is already in use.*choose another port"):
+    words = f"port {taken.split(':')[1]} is already in use.*choose another port"
+    with pytest.raises(ConnectionError, match=words + r".*\[port-in-use\]"):
         diloco.Syncer(bind=taken)
 
 
