@@ -20,6 +20,7 @@ import diloco
 from diloco._base.advice import for_unchanged_script
 from diloco._launcher.shell.display import Display, Row, share_of_plan
 from diloco._learner.data.identity import digests_of
+from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._share import share_of
 from diloco.integrations._unchanged.devices import device_map_of_rank
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
@@ -153,6 +154,19 @@ def test_only_one_learner_saves_at_a_time(tmp_path):
     for method in (threading.Thread.start, threading.Thread.join):
         list(map(method, threads))
     assert len(order) == 6 and order[::2] == order[1::2]
+
+
+def test_a_turn_lasts_until_all_ranks_have_ended(tmp_path):
+    first, second, other = (
+        Turns(tmp_path, name, is_leader=leads, goes_last=False) for name, leads in zip("aab", (1, 0, 1), strict=True)
+    )
+    of_second = Ranks()
+    of_second.rank = 1
+    first.take(Ranks()), second.take(of_second), first.close()
+    assert not other._try_to_take()
+    second.close()
+    assert other._try_to_take()
+    other.close()
 
 
 def test_each_rank_loads_onto_its_own_gpu(monkeypatch):
