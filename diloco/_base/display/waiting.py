@@ -15,7 +15,7 @@ class WaitLine:
 
     def __init__(self, what: str, say: Callable[[str], None]) -> None:
         self._what, self._say = what, say
-        self._began = time.monotonic()
+        self._began = self._idle_until = time.monotonic()
         self._due_at = self._began + _FIRST_S
 
     @property
@@ -28,9 +28,11 @@ class WaitLine:
             return
         now = time.monotonic()
         self._due_at, waited_s = now + _EVERY_S, now - self._began
+        if not done:
+            self._idle_until = now
         amount = f"{units.size(done)} of about {units.size(total)}" if done < total else units.size(done)
         if 0 < done < total:
-            state = f"{amount}, {units.duration(waited_s * (total - done) / done)} left"
+            state = f"{amount}, {units.duration((now - self._idle_until) * (total - done) / done)} left"
         else:
             state = f"{amount} in " * bool(done or total) + f"{units.duration(waited_s)} so far"
         self._say(f"waiting for {self._what}: {state}")

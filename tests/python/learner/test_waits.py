@@ -40,6 +40,15 @@ def test_a_long_wait_shows_its_bytes_and_the_time_left(monkeypatch):
     assert said == [f"waiting for weights: {at}.0 GiB of about 100.0 GiB, {100 - at}.0 s left" for at in (10, 40)]
 
 
+def test_the_time_before_the_first_byte_does_not_slow_the_estimate(monkeypatch):
+    said, now = [], 0
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=lambda: now))
+    line = waiting.WaitLine("weights", said.append)
+    for now in range(281):
+        line.show(max(0, now - 250), 100)
+    assert said[-1].endswith(", 70.0 s left")
+
+
 def filled(value):
     return torch.nn.ParameterList(torch.full((64, 1024), value) for _ in range(8))
 
