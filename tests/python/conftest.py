@@ -40,6 +40,8 @@ from diloco.testing import Host, LearnerProcess, Link, Process, SyncerProcess, T
 # Started in the background of a shell, pytest inherits an ignored SIGINT, and would hand it on to every child.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # Under nohup, the launchers would inherit that too.
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 SOAK = os.environ.get("DILOCO_SOAK") == "1"
 SOAK_LIMIT_S = 1800

@@ -22,7 +22,8 @@ _REFUSALS = {
 def reason(silence: Silence) -> str:
     """Returns why the syncer is silent, and what to do about it."""
     if silence.code == "no-answer" and silence.text:
-        return f"{silence.text.rstrip('. ')}. Give --syncer HOST:PORT beside --join if the syncer's address has changed"
+        text = silence.text if silence.text.endswith((".", "?")) else f"{silence.text}."
+        return f"{text} Give --syncer HOST:PORT beside --join if the syncer's address has changed"
     return _REFUSALS.get(silence.code) or silence.text
 
 

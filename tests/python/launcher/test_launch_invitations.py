@@ -150,6 +150,10 @@ def test_the_hint_at_a_new_address_is_one_sentence_of_its_own(text):
     assert reason(Silence("proxy-refused", text)) == text
 
 
+def test_a_question_before_the_hint_gets_no_full_stop():
+    assert "running? Give" in reason(Silence("no-answer", "is it running?"))
+
+
 def test_a_joined_site_says_once_that_it_has_made_its_keys_private(tmp_path, capsys):
     def warnings():
         admission.accept(options, invitation, admission.secrets_for(invitation, None, None))
