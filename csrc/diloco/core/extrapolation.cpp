@@ -51,6 +51,11 @@ double Extrapolation::factor() const { return std::clamp(wanted_, bounds_.least,
 
 double Extrapolation::bulk_factor() const { return std::clamp(2.0 * affordable(bounds_.steps), factor(), most()); }
 
+double Extrapolation::share_of_lookahead() const {
+  constexpr double kRoomOfAll = 6.0;
+  return std::min(1.0, bounds_.trusted * factor() / kRoomOfAll);
+}
+
 double Extrapolation::affordable(double steps) const {
   constexpr double kRoomOfMean = 3.0;  // The mean needs this much of the trust region for each step.
   return std::sqrt(bounds_.trusted / (kRoomOfMean * std::max(kShortestRound, steps)));
@@ -95,10 +100,10 @@ void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now
   job.retraction = static_cast<float>(before.rate * schedule * lag_steps / before.steps);
 }
 
-double lag_steps(double momentum, double age, std::size_t learners, double trusted) {
-  constexpr double kLongestTuned = 0.9, kOfMomentum = 1.25, kRoomOfAll = 3.0;
-  const double beta = std::min(momentum, kLongestTuned), room = std::min(1.0, trusted / kRoomOfAll);
-  return room * kOfMomentum * beta / (1.0 - beta) * (1.0 - std::pow(beta, age)) * (1.0 - 1.0 / static_cast<double>(learners));
+double lag_steps(double momentum, double age, std::size_t learners) {
+  constexpr double kLongestTuned = 0.9, kOfMomentum = 1.25;
+  const double beta = std::min(momentum, kLongestTuned);
+  return kOfMomentum * beta / (1.0 - beta) * (1.0 - std::pow(beta, age)) * (1.0 - 1.0 / static_cast<double>(learners));
 }
 
 }  // namespace diloco

@@ -34,6 +34,8 @@ class Extrapolation {
   double factor() const;
   // The factor for the other directions of a matrix, which stays high when only the leading ones swing.
   double bulk_factor() const;
+  // A lookahead amplifies a swing, which a small trust region has no room for.
+  double share_of_lookahead() const;
 
  private:
   double affordable(double steps) const;  // for a round of so many steps, without a measurement
@@ -59,7 +61,7 @@ void drop_momentum(MergeJob& job, std::size_t learners);
 void extrapolate(MergeJob& job, double factor, double bulk_factor, double width);
 // Adds the change of velocity since the fragment's last round, times the steps by which the inner momentum lags behind the gradients.
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps);
-// The steps to look ahead, after so many steps of optimizers with this momentum. A small trust region has room for fewer.
-double lag_steps(double momentum, double age, std::size_t learners, double trusted);
+// The steps to look ahead, after so many steps of optimizers with this momentum.
+double lag_steps(double momentum, double age, std::size_t learners);
 
 }  // namespace diloco

@@ -70,8 +70,15 @@ TEST(ExtrapolationRule, TheEarlyPhaseKeepsTheFittedGainOfAveragedTensorsUpToTheS
   }
 }
 
-TEST(ExtrapolationRule, ASmallTrustRegionShortensTheLookahead) {
-  EXPECT_NEAR(lag_steps(0.9, 1000.0, 2, 1.0), 1.875, 1e-9);
+TEST(ExtrapolationRule, ASwingInASmallTrustRegionShortensTheLookahead) {
+  for (const double trusted : {3.0, 54.0}) {
+    Extrapolation rule;
+    rule.bound({.least = 0.6, .trusted = trusted, .learners = 2}, true);
+    factor_after(rule, 1.0, 10);
+    EXPECT_EQ(rule.share_of_lookahead(), 1.0);
+    factor_after(rule, -1.0, 10);
+    EXPECT_NEAR(rule.share_of_lookahead(), trusted == 3.0 ? 0.3 : 1.0, 1e-9);
+  }
 }
 
 TEST(ExtrapolationRule, TheFactorAtMostDoublesInASync) {
@@ -121,8 +128,8 @@ TEST(ExtrapolationRule, TheLookaheadAddsNothingWhileTheGradientsStayTheSame) {
   look_ahead(job, before, now, 6.0);
   EXPECT_GT(job.retraction, 0.0F);
   EXPECT_NEAR(job.outer.lr * now.steps * now.stride - job.retraction * before.steps * before.stride, 3.0 * now.steps * now.stride, 1e-5);
-  EXPECT_EQ(lag_steps(0.9, 100.0, 1, 60.0), 0.0);
-  EXPECT_NEAR(lag_steps(0.9, 100.0, 2, 60.0), 5.625, 0.01);
+  EXPECT_EQ(lag_steps(0.9, 100.0, 1), 0.0);
+  EXPECT_NEAR(lag_steps(0.9, 100.0, 2), 5.625, 0.01);
 }
 
 TEST(FitRule, ParametersOf16BitsKeepTheirUplinkCodec) {

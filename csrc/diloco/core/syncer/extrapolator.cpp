@@ -64,7 +64,7 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   // The outer state holds the last round's merged pseudo-gradient, unless that round has failed or the weights were replaced.
   if (early && track.motion && track.version == job.previous->version) {
     const double age = std::max(0.0, static_cast<double>(round.clock) - members->steps);
-    look_ahead(job, *track.motion, motion, lag_steps(members->momentum, age, learners, *trusted));
+    look_ahead(job, *track.motion, motion, extrapolation_.share_of_lookahead() * lag_steps(members->momentum, age, learners));
   }
   track.motion = early ? std::optional(motion) : std::nullopt;
   track.version = job.next_version;
