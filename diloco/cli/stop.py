@@ -64,6 +64,8 @@ def stop(out: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The --ou
     model = out / "model.safetensors"
     print(f"It has stopped, with the weights in {model}." if model.exists() else "It has stopped before it trained.")
     if how_to_load := result.get("how_to_load"):
+        if result.get("working_directory") not in (None, str(Path.cwd())):
+            print(f"The launcher's paths start from {result['working_directory']}.")
         print(how_to_load)
     if sites := result["sites_without_model"]:
         print(f"These sites have not confirmed that they got it: {', '.join(sites)}.")

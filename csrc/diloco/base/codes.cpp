@@ -316,7 +316,7 @@ std::span<const CodeInfo> codes_table() {
       {"keeps-failing", kOther, "A process of a trained run keeps failing, and is started again after longer pauses.",
        "Correct the error that the launcher shows. The next restart runs the corrected script."},
       {"given-up", kOther, "A process has ended unexpectedly, and is not started again.",
-       "Correct the error at the end of its log, and launch the run again."},
+       "Correct the error at the end of its log. Launch the run again, unless it has finished training."},
       {"failed-before-training", kOther, "The script failed before any of its rounds was merged.",
        "Correct the error that the launcher shows, and repeat the command."},
       {"failed-after-training", kOther, "The script failed or was killed after its training, so its later work may be missing.",

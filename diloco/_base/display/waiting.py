@@ -31,7 +31,7 @@ class WaitLine:
         if not done:
             self._idle_until = now
         amount = f"{units.size(done)} of about {units.size(total)}" if done < total else units.size(done)
-        if 0 < done < total:
+        if total / 200 < done < total:  # The first few bytes say nothing about the rate.
             state = f"{amount}, {units.duration((now - self._idle_until) * (total - done) / done)} left"
         else:
             state = f"{amount} in " * bool(done or total) + f"{units.duration(waited_s)} so far"

@@ -79,7 +79,7 @@ class _Shell:
         self._earlier_model, self._how_to_load = _identity(options.model), ""
         self._tasks = Tasks()
         self._waits, self._deadline = Waits(options, display.say), DeadlineCheck(options, placement.on_cluster)
-        self._began = time.monotonic()
+        self._began, self._working_directory = time.monotonic(), str(Path.cwd())
 
     def run(self, found: events.Found) -> int:
         options = self._options
@@ -290,6 +290,7 @@ class _Shell:
             sites_with_model=[site for site, has_it in end.sites.items() if has_it],
             sites_without_model=without,
             how_to_load=how_to_load,
+            working_directory=self._working_directory,
             cut_short=end.lost_state,
         )
         if end.complete:

@@ -26,8 +26,10 @@ _OPENING = re.compile(r'(<section id="ending">.*?</section>)?<p id="limit"( hidd
 def best_model(run: RunDirectory) -> str:
     """Returns a line about the best checkpoint that this launch's unchanged scripts have chosen, or ""."""
     chosen = [one["best"] for one in _of_scripts(run) if "best" in one and os.path.exists(one["best"]["path"])]
-    best = min(chosen, key=lambda one: one["cost"], default=None)
-    return f"The best model is in {_short(best['path'])}, with {best['metric']} {best['value']:.4g}." if best else ""
+    if not (best := min(chosen, key=lambda one: one["cost"], default=None)):
+        return ""
+    path = best["copy"] if os.path.exists(best.get("copy", "")) else best["path"]
+    return f"The best model is in {_short(path)}, with {best['metric']} {best['value']:.4g}."
 
 
 def saved_folders(run: RunDirectory) -> str:

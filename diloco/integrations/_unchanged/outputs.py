@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -31,6 +33,10 @@ class Outputs:
         if not _is_the_launchers(wanted):
             self._wanted[own] = wanted
         return str(own)
+
+    def place_of_copy(self, path: Path) -> Path:
+        places = (wanted / path.relative_to(own) for own, wanted in self._wanted.items() if path.is_relative_to(own))
+        return next(places, path)
 
     def publish(self) -> list[Path]:
         """Replaces the earlier copies by this learner's files, and returns the folders that have some.
@@ -65,6 +71,18 @@ class Outputs:
             stamps = json.loads(self._record.read_text())
             return {Path(name) for name in stamps if _stamp(Path(name)) == stamps[name]}
         return set()
+
+
+class RepeatedEpoch:
+    """Protects the checkpoints of an epoch that the run has finished, which would otherwise get later weights."""
+
+    def __init__(self, number: int) -> None:
+        self._name = re.compile(rf"(?i)(ep|epoch|checkpoint|ckpt|model)[-_=]?0*({number}|{number + 1})(?![0-9a-z])")
+        self._began_ns = time.time_ns() - 10**9  # What another rank is making just now must not count.
+
+    def has_saved(self, path: Path) -> bool:
+        is_of_epoch = any(map(self._name.search, path.parts[-2:]))
+        return is_of_epoch and path.exists() and path.stat().st_mtime_ns < self._began_ns
 
 
 def _is_the_launchers(folder: Path) -> bool:

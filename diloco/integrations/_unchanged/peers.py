@@ -6,6 +6,7 @@ import threading
 import time
 from contextlib import suppress
 
+from diloco._base.config import variable
 from diloco._base.display.waiting import WaitLine
 from diloco._base.patience import PAUSE_S, Patience
 from diloco._base.rank_reports import report
@@ -17,8 +18,17 @@ from diloco.optimizer import DiLoCoOptimizer
 _ASK_EVERY_S, _LOOK_EVERY_S = 0.2, 2.0
 
 
+def leads_site() -> bool:
+    """Returns whether this is the first learner of its site."""
+    return variable("DILOCO_SHARE").startswith("0/")
+
+
 class EarlyStop:
-    """Passes one script's decision to stop on to all learners. It travels as a metric, which any site may report."""
+    """Passes one script's decision to stop on to all learners. It travels as a metric, which any site may report.
+
+    Only a site's first learner decides. Each evaluates at a slightly different moment, so the first of many to lose its
+    patience would do so sooner than the script alone.
+    """
 
     def __init__(self, optimizer: DiLoCoOptimizer) -> None:
         self._optimizer, self._session = optimizer, runtime_of(optimizer.learner).session
@@ -30,7 +40,8 @@ class EarlyStop:
 
     def announce(self) -> None:
         self.is_due = True
-        self._optimizer.report(EARLY_STOP, 1.0)
+        if leads_site():
+            self._optimizer.report(EARLY_STOP, 1.0)
 
     def look(self) -> None:
         """Updates `is_due` without waiting for the syncer. All ranks call it together."""

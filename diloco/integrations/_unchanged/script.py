@@ -22,7 +22,8 @@ from diloco._learner.data.identity import seed_generators
 from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._around import around_all
 from diloco.integrations._unchanged.imports import after_import
-from diloco.integrations._unchanged.outputs import Outputs
+from diloco.integrations._unchanged.outputs import Outputs, RepeatedEpoch
+from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.turns import Turns
 
 _SEED = 42  # A stored run's data depend on it, so it must stay the same in every release.
@@ -47,12 +48,14 @@ class Script:
     Attributes:
         is_first: Whether this is the first learner of the whole run, which finishes last and pushes to a hub.
         leads_site: Whether this is the first learner of its site.
+        repeated_epoch: The epoch that a loop passes again although the run has finished it, if it is in one.
     """
 
     def __init__(self, *, is_first: bool) -> None:
-        self.is_first, self.leads_site = is_first, variable("DILOCO_SHARE").startswith("0/")
+        self.is_first, self.leads_site = is_first, leads_site()
         self.folder = Path(variable("DILOCO_LEARNER_DIR"))
         self.has_trained = self._has_joined = self._has_warned = self._is_over = self._saves = False
+        self.repeated_epoch: RepeatedEpoch | None = None
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
         records = RunDirectory(self.folder.parents[1]).script_results
         self.outputs = Outputs(self.folder, records / "copies")
@@ -80,6 +83,8 @@ class Script:
         """Tells the launcher which checkpoint the script has chosen."""
         cost = -value if greater_is_better else value
         self._result["best"] = {"path": checkpoint, "metric": metric, "value": value, "cost": cost}
+        if self.leads_site:  # Its files are the ones that stay in the script's folders.
+            self._result["best"]["copy"] = str(self.outputs.place_of_copy(Path(checkpoint)))
 
     def end_training(self, ranks: Ranks) -> None:
         """Waits until this learner may run the rest of the script. All of `ranks` call it together."""
@@ -118,6 +123,8 @@ class Script:
         if self._saves or os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
             return save(*arguments, **options)
         paths = [one for one in (*arguments[1:], *options.values()) if isinstance(one, str | os.PathLike)]
+        if paths and self.repeated_epoch and self.repeated_epoch.has_saved(Path(paths[0])):
+            return paths[0]
         is_common = bool(paths) and not self.outputs.is_own(paths[0])
         self._saves = True
         try:

@@ -24,7 +24,7 @@ from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._share import share_of
 from diloco.integrations._unchanged.devices import device_map_of_rank
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
-from diloco.integrations._unchanged.outputs import Outputs
+from diloco.integrations._unchanged.outputs import Outputs, RepeatedEpoch
 from diloco.integrations._unchanged.turns import Turns
 
 
@@ -143,6 +143,16 @@ def test_a_folder_has_the_last_learners_files_beside_the_users(tmp_path):
     found = {str(file.relative_to(wanted)): file.is_dir() or file.read_text() for file in wanted.rglob("*")}
     assert found == {"notes": "user", "model": "a", "config": "script", "checkpoint-a": True, "checkpoint-a/state": "a"}
     assert (tmp_path / "b/tuned/config").read_text() == "b"
+    assert learners["a"].place_of_copy(tmp_path / "a/tuned/checkpoint-a") == wanted / "checkpoint-a"
+
+
+def test_a_repeated_epoch_keeps_only_its_own_earlier_checkpoints(tmp_path):
+    names = ["epoch_2", "ckpt-003/model.pt", "epoch_20", "model-3b", "best"]
+    for name in names:
+        (tmp_path / name).mkdir(parents=True), os.utime(tmp_path / name, (1, 1))
+    epoch = RepeatedEpoch(2)
+    (tmp_path / "epoch_3").mkdir()
+    assert [name for name in [*names, "epoch_3", "epoch=2"] if epoch.has_saved(tmp_path / name)] == names[:2]
 
 
 def test_only_one_learner_saves_at_a_time(tmp_path):

@@ -173,6 +173,39 @@ def test_a_loop_takes_zero_from_a_configuration(place):
     assert saved.lm_head.weight.equal(launched.exported().lm_head.weight.bfloat16())
 
 
+BY_HAND = """
+import sys, time, torch, accelerate
+accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.Linear(2, 2)
+loader = torch.utils.data.DataLoader(torch.randn(160, 2), 4)
+model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), loader)
+for epoch in range(int(sys.argv[1])):
+    for number, batch in enumerate(loader):
+        accelerator.backward(model(batch).sum())
+        time.sleep(0.05)
+        if number % 2:
+            optimizer.step(), optimizer.zero_grad()
+    accelerator.save_state(f"epoch_{epoch}")
+"""
+
+
+def test_a_continued_loop_keeps_its_epochs_checkpoints_and_may_accumulate_by_hand(warm_starts, tmp_path):
+    def saved_after(epochs):
+        done = run_diloco("launch", "--trainer", "--learners", 1, "loop.py", epochs, cwd=tmp_path, timeout_s=300)
+        assert done.returncode == 0 and "has 8 samples" in done.stdout, done.stdout + done.stderr
+        return [file.read_bytes() for file in sorted(tmp_path.glob("epoch_*/model.safetensors"))]
+
+    (tmp_path / "loop.py").write_text(BY_HAND)
+    before, after = saved_after(2), saved_after(3)
+    assert after[:2] == before and len(set(after)) == 3
+
+
+@pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])
+def test_a_second_learners_patience_does_not_end_the_run(place, kind):
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch"} if kind == "trainer" else {}
+    (launched := place("launched")).launch(kind, {"stops": "learner-1", "arguments": best}, "", MEET=2)
+    assert "stopped the run early" not in launched.end() and min(launched.seen().values()) == EPOCHS
+
+
 @pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])
 def test_early_stopping_at_a_joined_site_ends_the_run(place, kind):
     best = {"load_best_model_at_end": True, "save_strategy": "epoch"} if kind == "trainer" else {}

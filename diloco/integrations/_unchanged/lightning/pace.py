@@ -15,6 +15,7 @@ from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
+from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a
@@ -39,6 +40,8 @@ class Pace(DiLoCoCallback):
         if stage == "fit":
             _refuse_unsupported(trainer)
             self._trainer = trainer
+            for stopper in () if leads_site() else trainer.early_stopping_callbacks:
+                around(stopper, "_run_early_stopping_check", lambda *_: None)
             around(trainer._data_connector, "_prepare_dataloader", self._make_plan)
 
     def _make_plan(self, prepare: Callable[..., Any], plain: Any, shuffle: bool, mode: str) -> Any:

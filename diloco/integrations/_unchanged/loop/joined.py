@@ -22,6 +22,7 @@ from diloco.integrations._trainer import wrap_in_place
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
 from diloco.integrations._unchanged.loop.source import Extent
+from diloco.integrations._unchanged.outputs import RepeatedEpoch
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import Script
 from diloco.learner import runtime_of
@@ -40,6 +41,7 @@ class JoinedLoop:
         self._epochs, self._between_epochs = extent.epochs, ExitStack()
         self._is_idle = self._is_in_epoch = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
+        self._stepped_at = 0  # in batches
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
         steps = extent.batches / accumulated
@@ -86,6 +88,7 @@ class JoinedLoop:
         number, self._epochs, plan = self._epochs[0] + self._skipped, self._epochs[1:], self._plan
         until = number + 1 if self._epochs else math.inf  # A budget may outlast the script's epochs.
         self._is_idle = self._session.closed or plan.whole_epochs >= until
+        self._script.repeated_epoch = RepeatedEpoch(number) if self._is_idle and self.is_open else None
         for schedule in self._schedules:
             schedule.before_epoch(self._skipped + self._extent.epochs.start)
             schedule.is_idle = self._is_idle
@@ -149,6 +152,9 @@ class JoinedLoop:
 
     def _after_step(self) -> None:
         if self._accelerator.sync_gradients:
+            batches, self._stepped_at = self._own - self._stepped_at, self._own  # A script may accumulate by hand.
+            if self._plan.accumulated == 1 < batches:
+                self._session.described["batches of a step"] = str(batches)
             self._plan.after_step()
             self._finish_if_done()
 
