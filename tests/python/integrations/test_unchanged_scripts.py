@@ -189,14 +189,15 @@ for epoch in range(int(sys.argv[1])):
 
 
 def test_a_continued_loop_keeps_its_epochs_checkpoints_and_may_accumulate_by_hand(warm_starts, tmp_path):
-    def saved_after(epochs):
+    def saved_after(epochs, text="has 8 samples"):
         done = run_diloco("launch", "--trainer", "--learners", 1, "loop.py", epochs, cwd=tmp_path, timeout_s=300)
-        assert done.returncode == 0 and "has 8 samples" in done.stdout, done.stdout + done.stderr
+        assert done.returncode == 0 and text in done.stdout, done.stdout + done.stderr
         return [file.read_bytes() for file in sorted(tmp_path.glob("epoch_*/model.safetensors"))]
 
     (tmp_path / "loop.py").write_text(BY_HAND)
     before, after = saved_after(2), saved_after(3)
     assert after[:2] == before and len(set(after)) == 3
+    assert saved_after(3, "The trained parameters are in") == after
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])

@@ -88,7 +88,8 @@ class JoinedLoop:
         number, self._epochs, plan = self._epochs[0] + self._skipped, self._epochs[1:], self._plan
         until = number + 1 if self._epochs else math.inf  # A budget may outlast the script's epochs.
         self._is_idle = self._session.closed or plan.whole_epochs >= until
-        self._script.repeated_epoch = RepeatedEpoch(number) if self._is_idle and self.is_open else None
+        is_repeated = self._is_idle and self.has_epochs_left and (self.is_open or not self._own)
+        self._script.repeated_epoch = RepeatedEpoch(number) if is_repeated else None
         for schedule in self._schedules:
             schedule.before_epoch(self._skipped + self._extent.epochs.start)
             schedule.is_idle = self._is_idle
