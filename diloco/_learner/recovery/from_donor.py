@@ -20,6 +20,7 @@ from diloco._base.rank_reports import report
 from diloco._base.shard_status import addresses
 from diloco._checkpoint.client import Client, Request
 from diloco._learner.parts.session import Session
+from diloco._learner.recovery.plan import Need
 from diloco._learner.recovery.positions import KeptPosition
 from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, dequantise
 from diloco._model.island import Island
@@ -41,7 +42,7 @@ class Donated(NamedTuple):
 
 
 def load_from_donors(
-    session: Session, state: State, patience_s: float, adopt: Callable[[], object], *, with_moments: bool
+    session: Session, state: State, patience_s: float, adopt: Callable[[], object], need: Need
 ) -> Donated:
     """Loads as much as donors give. All ranks call it together.
 
@@ -49,7 +50,7 @@ def load_from_donors(
     """
     moments: Moments = {}
     donors: list[str] = []
-    donations = Donations(session, state, patience_s, adopt, with_moments=with_moments)
+    donations = Donations(session, state, patience_s, adopt, need)
     for news in _on_all_ranks(session.ranks.island, donations, adopt):
         state.copies.expect(news.get("masters", ()))
         moments |= state.fitted(news.get("moments", {}))
@@ -58,7 +59,7 @@ def load_from_donors(
     state.load_moments(moments)
     if "schedule" not in news:
         return Donated(tuple(donors), len(moments), trouble=news["trouble"])
-    if news["schedule"]["step"] > 0 and with_moments and (shortfall := state.shortfall(moments)):
+    if news["schedule"]["step"] > 0 and need is not Need.SCHEDULE and (shortfall := state.shortfall(moments)):
         session.warn("state-not-restored", shortfall)
     state.load_schedule(news["schedule"])
     return Donated(tuple(donors), len(moments), news["schedule"]["step"])
@@ -107,9 +108,9 @@ def _connect(session: Session, patience_s: float, while_waiting: Callable[[], No
     return closing(interruptible(partial(connect, while_waiting)))
 
 
-def _offers(session: Session, patience_s: float) -> list[dict[str, Any]]:
+def _offers(session: Session, patience_s: float, *, with_starting: bool = False) -> list[dict[str, Any]]:
     with _connect(session, patience_s) as client:
-        return list(json.loads(client.read("donors")))
+        return list(json.loads(client.read("donors/expected" if with_starting else "donors")))
 
 
 class Donations:
@@ -120,16 +121,18 @@ class Donations:
     """
 
     def __init__(
-        self, session: Session, state: State, patience_s: float, adopt: Callable[[], object], *, with_moments: bool
+        self, session: Session, state: State, patience_s: float, adopt: Callable[[], object], need: Need
     ) -> None:
         self._session, self._state, self._patience_s, self._adopt = session, state, patience_s, adopt
         names = {parameter.name for parameter in self._state.parameters} | self._state.foreign
-        self._missing = names if self._state.optimizer and with_moments else set()
+        self._missing = names if self._state.optimizer and need is not Need.SCHEDULE else set()
         self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
         self._trouble: dict[str, str] = {}  # by learner
         self._first_session = self._session_id()
         # A launcher ends a donor that hangs, so one that stays connected is evaluating or writing a checkpoint.
-        self._least_pace_s = PAUSE_S / PACES if launched() and isinstance(patience_s, Default) else 0.0
+        is_patient = launched() and isinstance(patience_s, Default)
+        self._least_pace_s = PAUSE_S / PACES if is_patient else 0.0
+        self._awaits_starting = is_patient and need is Need.ANY_STATE
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
         self._received = self._expected = 0  # bytes of moments, as they travel
         self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
@@ -167,7 +170,8 @@ class Donations:
             self._adopt()
 
     def _pace_s(self, donor: dict[str, Any]) -> float:
-        return max(float(donor["step_s"]), self._least_pace_s)
+        """A starting learner may have to download the weights, read its state, skip data and compile."""
+        return max(float(donor["step_s"]), self._least_pace_s) if donor["steps"] else PAUSE_S
 
     def _session_id(self) -> tuple[int, int]:
         """Identifies the session.
@@ -186,16 +190,16 @@ class Donations:
         while patience.lasts(time.monotonic(), pace_s=pace_s):
             self._while_waiting()
             try:
-                offers = _offers(self._session, self._patience_s)
+                offers = _offers(self._session, self._patience_s, with_starting=self._awaits_starting)
             except ConnectionError as error:
                 self._trouble["the syncer"] = str(error)
             else:
                 offers = [one for one in offers if self._failed.get(one["incarnation"]) != self._session_id()]
-                self._trouble |= {one["learner"]: one["unfit"] for one in offers}
+                self._trouble |= {one["learner"]: one["unfit"] for one in offers if one["steps"]}
                 fit = [one for one in offers if not one["unfit"]]
                 if fit or (not offers and self._session_id() == self._first_session):
                     return max(fit, key=lambda one: (not _is_far(self._session, one), one["steps"]), default=None)
-                pace_s = max(map(self._pace_s, offers), default=0.0)
+                pace_s = max([pace_s, *map(self._pace_s, offers)]) if offers else 0.0
             time.sleep(pause_s := min(1.05 * pause_s, _LONGEST_LOOK_S))
         return None
 

@@ -33,6 +33,14 @@ class Live(enum.Enum):
 Source = Stored | Live
 
 
+class Need(enum.Enum):
+    """Says what a learner needs of donors."""
+
+    SCHEDULE = enum.auto()
+    NEWER_STATE = enum.auto()  # It has an older one to fall back on.
+    ANY_STATE = enum.auto()
+
+
 class Situation(NamedTuple):
     learner: str
     stored: Sequence[Stored] = ()  # Of two that are equally far, the earlier in this list counts.
@@ -71,6 +79,13 @@ def plan_restore(situation: Situation) -> RestorePlan:
     if situation.donors_are_far and older and (older.is_snapshot or older.learner == situation.learner):
         return plan(older, Live.DONORS)  # That spares the link between the sites.
     return plan(Live.DONORS, Live.DONORS)
+
+
+def need_of(plan: RestorePlan, situation: Situation) -> Need:
+    if plan.optimizer is not Live.DONORS:
+        return Need.SCHEDULE
+    has_state = situation.resumed_at or any(one.has_optimizer for one in situation.stored)
+    return Need.NEWER_STATE if has_state else Need.ANY_STATE
 
 
 def last_known_step(situation: Situation) -> Stored | None:

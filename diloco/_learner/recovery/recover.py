@@ -18,7 +18,7 @@ from diloco._learner.recovery import candidates
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.from_donor import Donated, all_are_far, load_from_donors
 from diloco._learner.recovery.load import Replay, wait_for_weights
-from diloco._learner.recovery.plan import Live, RestorePlan, Situation, Stored, last_known_step, plan_restore
+from diloco._learner.recovery.plan import Live, RestorePlan, Situation, Stored, last_known_step, need_of, plan_restore
 from diloco._learner.recovery.roll_call import RollCall
 from diloco._learner.recovery.stored import StateLoader, UnusableError, place_of
 from diloco._learner.recovery.unmerged import restore_unmerged
@@ -98,7 +98,8 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
 def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> tuple[RestorePlan, Donated, int | None]:
     """Carries out the best plan, and plans again without each source that fails. It adds the stored step offset."""
     session, state = learner.session, learner.replica.state
-    loader = StateLoader(state, session.ranks, session.warn)
+    adopt = partial(learner.join, 0.0)
+    loader = StateLoader(state, session.ranks, session.warn, adopt)
     donated, schedule = Donated(), {}
     while True:
         plan = plan_restore(situation)
@@ -114,8 +115,7 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
         if isinstance(plan.schedule, Stored):
             loader.load_schedule(plan.schedule, schedule)
         elif plan.schedule is Live.DONORS:
-            adopt = partial(learner.join, 0.0)
-            donated = load_from_donors(session, state, patience_s, adopt, with_moments=plan.optimizer is Live.DONORS)
+            donated = load_from_donors(session, state, patience_s, adopt, need_of(plan, situation))
             adopt()
             if donated.step is None:
                 situation = situation._replace(may_have_donors=False)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import wait
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from diloco._base.errors import Warn, counted
+from diloco._base.interruptible import started
 from diloco._checkpoint import released
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Checkpoint, Object
 from diloco._checkpoint.snapshot import learner_checkpoint
@@ -21,6 +23,8 @@ from diloco._model.state.placing import placed_like
 from diloco._model.state.schedules import step_counter
 from diloco._model.state.serialise import joined, unpack
 from diloco._model.state.state import FrameworkState, Moments, State, has_nan
+
+_ADOPT_EVERY_S = 1.0
 
 
 class UnusableError(ValueError):
@@ -45,8 +49,8 @@ def place_of(source: Stored) -> str:
 class StateLoader:
     """Verifies the objects of stored sources, and loads them into a state."""
 
-    def __init__(self, state: State, ranks: Ranks, warn: Warn) -> None:
-        self._state, self._warn = state, warn
+    def __init__(self, state: State, ranks: Ranks, warn: Warn, adopt: Callable[[], object]) -> None:
+        self._state, self._warn, self._adopt = state, warn, adopt
         self._ranks, self._rank = ranks, ranks.rank
         self._verified: set[Object] = set()
 
@@ -129,6 +133,13 @@ class StateLoader:
             return {name: unpack(file.read_bytes()) for name, file in files.items()}, len(checkpoint.manifests)
 
     def _open(self, source: Stored, names: Collection[str]) -> Checkpoint:
+        """Reads a source, which can take minutes. It adopts meanwhile, or the learner would miss deltas."""
+        reading = started(lambda: self._verify(source, names))
+        while any(self._ranks.gather(not wait([reading], _ADOPT_EVERY_S).done)):
+            self._adopt()
+        return reading.result()
+
+    def _verify(self, source: Stored, names: Collection[str]) -> Checkpoint:
         """Reads the manifests, and verifies this rank's share of the objects that have these names."""
         path = Path(source.path)
         checkpoint = learner_checkpoint(path, source.learner) if source.is_snapshot else read_checkpoint(path)

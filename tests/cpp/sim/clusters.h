@@ -14,6 +14,10 @@
 
 namespace diloco::sim {
 
+inline bool logged(const Cluster& cluster, const std::string& text) {
+  return std::ranges::any_of(cluster.log_lines(), [&](const std::string& line) { return line.find(text) != std::string::npos; });
+}
+
 inline ClusterOptions cluster_of(const std::vector<Seconds>& step_times, std::uint32_t sync_every = 12,
                                  std::uint32_t fragments = 6) {
   ClusterOptions options;

@@ -9,10 +9,10 @@ struct FarRun {
   Seconds longest_gap_s = 0.0;           // between two rounds, from the start
 };
 
-FarRun far_run(double parameters, Seconds step_s, TimePoint settled, Seconds measured_s, Seconds merge_s = 0.01) {
+ClusterOptions two_sites(double parameters, Seconds step_s) {
   ClusterOptions options = cluster_of({step_s, step_s});
   options.settings.set("preset", "pretrain");
-  options.merge_s = merge_s;
+  options.merge_s = 0.01;
   options.layout = {};
   for (int i = 0; i < 16; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {1024, 8}, Dtype::kF32, {}});
   const double scale = static_cast<double>(options.layout.numel()) / parameters, rate = 12e6 * scale;
@@ -27,6 +27,13 @@ FarRun far_run(double parameters, Seconds step_s, TimePoint settled, Seconds mea
     for (auto& tensor : tensors) tensor[0] += 1e-3F;
     return 100;
   };
+  return options;
+}
+
+FarRun far_run(double parameters, Seconds step_s, TimePoint settled, Seconds measured_s, Seconds merge_s = 0.01) {
+  ClusterOptions options = two_sites(parameters, step_s);
+  options.merge_s = merge_s;
+  const double rate = options.link_of(options.learners[0]).up_bytes_per_s;
   Incarnation far = 0;
   std::uint64_t uploaded = 0;
   options.hooks.change_learner = [&](std::size_t i, LearnerCoreOptions& learner) { far = i == 0 ? learner.incarnation : far; };
@@ -65,6 +72,20 @@ TEST(FarSite, CatchesUpAlthoughItsLinkCannotCarryTheSchedule) {
   const FarRun run = far_run(48e6, 0.05, 50.0, 10.0);
   EXPECT_LT(run.longest_gap_s, 5.0);  // The model takes 16 s in f32.
   EXPECT_GT(run.complete, 0.99);
+}
+
+// The learner misses the deltas of several syncs, and its last fragments arrive after more steps than the carry limit has.
+TEST(FarSite, KeepsItsWorkWhileItCatchesUpAfterAnEvaluation) {
+  for (const bool has_own_limit : {false, true}) {
+    ClusterOptions options = two_sites(200e6, 0.4);
+    if (has_own_limit) options.settings.set("max_carry_steps", "64");
+    options.learners[0].pauses = {{150.0, 200.0}};
+    Cluster cluster(options);
+    cluster.run_until(320.0);
+    expect_sound(cluster);
+    EXPECT_EQ(cluster.merges().back().members.size(), 2U);
+    EXPECT_EQ(logged(cluster, "are not in the model"), has_own_limit);
+  }
 }
 
 }  // namespace

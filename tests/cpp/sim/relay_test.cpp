@@ -16,8 +16,8 @@ struct ObjectRelay : BareSyncer {
   void step(Clock clock, std::vector<Adopted> adopted = {{0, {1, 0}}, {1, {1, 0}}}) {
     frame(kDonor, header_of(MessageType::kStep, 11, donor), encode(Step{clock, clock, 10 * clock, std::move(adopted)}));
   }
-  nlohmann::json offers() {
-    request(kReader - 1, {.caller = 12, .name = "donors"});
+  nlohmann::json offers(const std::string& name = "donors", Incarnation caller = 12) {
+    request(kReader - 1, {.caller = caller, .name = name});
     const auto text = last(kReader - 1, MessageType::kObjectReply)->payload();
     return nlohmann::json::parse(std::string(reinterpret_cast<const char*>(text.data()), text.size()));
   }
@@ -44,6 +44,15 @@ TEST_F(ObjectRelay, ADonorHasTrainedAndIsAtLeastWhereTheRecipientWasWelcomed) {
   EXPECT_EQ(offers()[0]["unfit"], "");
   now += 3.0;
   EXPECT_EQ(offers()[0]["unfit"], "it makes no steps");
+}
+
+TEST_F(ObjectRelay, AStartingLearnerIsExpectedUntilItWaitsForOthersItself) {
+  EXPECT_TRUE(offers("donors", 11).empty());
+  EXPECT_EQ(offers("donors/expected")[0]["unfit"], "it is still starting");
+  EXPECT_TRUE(offers("donors/expected", 11).empty());
+  EXPECT_TRUE(offers("donors/expected").empty());
+  step(1);
+  EXPECT_EQ(offers("donors/expected")[0]["unfit"], "");
 }
 
 TEST_F(ObjectRelay, CreditIsTheReadersAndAtMostAWindow) {

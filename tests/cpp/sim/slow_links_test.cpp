@@ -57,10 +57,6 @@ std::vector<nlohmann::json> merge_lines(const Cluster& cluster) {
   return lines;
 }
 
-bool logged(const Cluster& cluster, const std::string& text) {
-  return std::ranges::any_of(cluster.log_lines(), [&](const std::string& line) { return line.find(text) != std::string::npos; });
-}
-
 void expect_nothing_wasted(Cluster& cluster, std::size_t learners) {
   EXPECT_TRUE(status(cluster)["refused"].empty());
   for (std::size_t i = 0; i < learners; ++i) {

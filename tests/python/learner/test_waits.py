@@ -11,7 +11,8 @@ from recovering import Trainer, assert_equal, meanwhile
 
 import diloco
 from diloco._base.display import waiting
-from diloco._base.patience import Default, Patience
+from diloco._base.patience import WHILE_PROGRESSING_S, Default, Patience
+from diloco._checkpoint.manifest import Object
 from diloco._learner import joining
 from diloco._learner.parts import transfers
 from diloco._learner.recovery.donor import Donor
@@ -127,6 +128,65 @@ def test_a_learner_adopts_while_it_waits_for_a_donor(syncer, monkeypatch, cleanu
     enough = native.stats()["adoptions"] + 2 * len(native.stats()["versions"])
     monkeypatch.setattr(Donor, "answer", lambda *call: native.stats()["adoptions"] > enough and answer(*call))
     assert meanwhile(new.recover, donor.step).source == "donor"
+
+
+@pytest.fixture
+def stopped_run(syncer, monkeypatch, tmp_path):
+    """Learner "a" has left it, and has stored its state."""
+    run = syncer(sync_every=4)
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    old = Trainer(run, "a")
+    old.recover(), old.train_until_merged(), old.opt.close(finish=True)
+    monkeypatch.delenv("DILOCO_RUN_DIR")
+    return run
+
+
+@pytest.mark.usefixtures("shown_at_once")
+def test_a_learner_without_state_waits_for_one_that_is_starting(stopped_run, monkeypatch, tmp_path, caplog, cleanup):
+    def start_late():
+        heir.idle() if caplog.text.count("waiting for a donor's") > 5 else time.sleep(0.01)
+
+    with monkeypatch.context() as at_its_site:
+        at_its_site.setenv("DILOCO_RUN_DIR", str(tmp_path))
+        cleanup.callback((heir := Trainer(stopped_run, "a")).opt.close)
+        assert heir.recover().step > 0
+    cleanup.callback((new := Trainer(stopped_run, "b")).opt.close)
+    assert meanwhile(new.recover, start_late).source == "donor"
+    assert_equal(new.moments(), heir.moments())
+
+
+def test_learners_without_state_do_not_wait_for_each_other(stopped_run, cleanup):
+    learners = [Trainer(stopped_run, name) for name in "bc"]
+    for one in learners:
+        cleanup.callback(one.opt.close)
+    with ThreadPoolExecutor(2) as pool:
+        assert [result.source for result in pool.map(Trainer.recover, learners)] == ["fresh", "fresh"]
+
+
+def test_a_learner_adopts_while_it_reads_its_stored_state(stopped_run, monkeypatch, tmp_path, cleanup):
+    def read_slowly(stored):
+        until(lambda: native.stats()["adoptions"] > enough)
+        return fault(stored)
+
+    cleanup.callback((other := Trainer(stopped_run, "b")).opt.close)
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    cleanup.callback((again := Trainer(stopped_run, "a")).opt.close)
+    native, fault = runtime_of(again.opt.learner).session.native, Object.fault
+    enough = native.stats()["adoptions"] + len(native.stats()["versions"])
+    monkeypatch.setattr(Object, "fault", read_slowly)
+    assert meanwhile(again.recover, other.step).source == "snapshot"
+    assert native.stats()["adoptions"] > enough
+
+
+def test_a_repeated_drain_is_logged_once(syncer, cleanup):
+    run = syncer()
+    cleanup.callback(Trainer(run, "a", join_timeout_s=100).opt.close)
+    for _ in range(3):
+        diloco.ctl(run.endpoint, "drain", "a", within_s=WHILE_PROGRESSING_S)
+    diloco.ctl(run.endpoint, "pause")
+    until(lambda: any("merging is paused" in line for line in run.stderr_lines))
+    assert sum("it may take as long as it needs" in line for line in run.stderr_lines) == 1
 
 
 def test_a_delivery_without_a_time_limit_ends_when_it_gets_no_further(syncer, tap, monkeypatch, caplog):

@@ -16,6 +16,12 @@ std::uint64_t merged_of(const MergedTable& table, Incarnation incarnation) {
   return 0;
 }
 
+// Whether the run has not moved on without this learner, however long its round took on a slow link or over a restart of the syncer.
+bool is_in_step(const Settings& settings, const LearnerFragment& fragment, const ReadyImage& image, const AdoptPlan& how) {
+  const bool new_life = image.version.epoch > fragment.adopted.epoch;
+  return settings.max_carry_steps == 0 && (how.merged || new_life) && image.version.n == fragment.adopted.n + 1;
+}
+
 }  // namespace
 
 // Who has met a newer colour records first, then acts; and a learner acts on what it is sent only when it adopts. Before its first
@@ -100,8 +106,7 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   // done on them meanwhile stays, whatever the formula, and is not too old however much it is.
   const bool new_life = image.version.epoch > fragment.adopted.epoch;
   const bool renamed = new_life && image.version.n == fragment.adopted.n && settings().mode == Mode::kDecoupled;
-  // The run has not moved on without this learner, however long its round took on a slow link or over a restart of the syncer.
-  const bool in_step = settings().max_carry_steps == 0 && (how.merged || new_life) && image.version.n == fragment.adopted.n + 1;
+  const bool in_step = is_in_step(settings(), fragment, image, how);
   if (fragment.readopt) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = fragment.readopt;
@@ -176,6 +181,8 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
   links_.of(p).merged_to = fragments_.merged_to(links_.of(p));
   // A restarted syncer asks for nothing until it has chosen its weights, so the outage lasts until now.
   if (image.version.epoch > fragment.adopted.epoch) links_.of(p).back_at_step = steps();
+  // A learner that takes part in the rounds of some fragments is catching up on the others, however long that takes.
+  if (is_in_step(settings(), fragment, image, how)) links_.of(p).back_at_step = steps();
   fragment.staged.reset();
   fragment.merged_table = image.merged;
   fragment.adopted = image.version;

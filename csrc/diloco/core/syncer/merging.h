@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <set>
 #include <string>
 
 #include "diloco/core/syncer/collector.h"
@@ -49,6 +50,7 @@ class Merging : Component {
   void close_round(Round& round, const std::string& reason);
   void count_missed(const Round& round);
   void count_members(const Round& round);
+  void say_dropped_work(const Contribution& member);
   void say_same_data(const Round& round);
   void collect_again(Round& round);
 
@@ -65,6 +67,7 @@ class Merging : Component {
   Completeness completeness_;
   Ema xi_quorum_{0.3}, round_s_{0.3};  // from the opening of a round to its quorum, and to its version
   bool same_data_warned_ = false;
+  std::set<std::string> dropped_work_warned_;  // learner ids
 };
 
 }  // namespace diloco::syncer_core

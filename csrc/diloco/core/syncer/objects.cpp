@@ -30,7 +30,8 @@ ObjectPlace Objects::find(PeerId peer, const ObjectRequest& request) {
   if (area == "weights") return of_weights(pop_number(name), request);
   if (area == "snapshot") return of_snapshot(peer, name);
   if (options().shard != 0) throw NoObject(fmt::format("expected shard 0 at the first address, got shard {}", options().shard));
-  if (area == "donors") return name.empty() ? ObjectPlace{.bytes = text_object(donors_for(request.caller))} : of_learner(area, name);
+  if (area == "donors" && (name.empty() || name == "expected")) return {.bytes = text_object(donors_for(request.caller, !name.empty()))};
+  if (area == "donors") return of_learner(area, name);
   if (area == "files") return {.kind = ObjectPlace::Kind::kDisk, .name = std::string(name)};
   throw NoObject("the syncer has no object of that name; install the same diloco version on both sides");
 }
@@ -65,11 +66,17 @@ ObjectPlace Objects::of_learner(std::string_view area, std::string_view name) co
   return {.kind = ObjectPlace::Kind::kLearner, .holder = holder->id, .part = part, .name = fmt::format("{}/{}", area, name)};
 }
 
-std::string Objects::donors_for(Incarnation caller) const {
+std::string Objects::donors_for(Incarnation caller, bool with_starting) {
+  std::erase_if(stateless_, [this](Incarnation one) { return !sessions_.of_incarnation(one); });
+  if (with_starting) stateless_.insert(caller);
+  const auto is_expected = [&](const Session& one) {
+    return with_starting && one.control != 0 && one.pace.steps() == 0 && !one.finish.announced() &&
+           !stateless_.contains(one.account->incarnation);
+  };
   const Session* recipient = sessions_.of_incarnation(caller);
   nlohmann::json donors = nlohmann::json::array();
   for (const auto& [id, donor] : sessions_.all()) {
-    if (!recipient || &donor == recipient || !donor.has_state_to_give()) continue;
+    if (!recipient || &donor == recipient || !(donor.has_state_to_give() || is_expected(donor))) continue;
     donors.emplace_back(holder_json(donor))["unfit"] = unfit_donor(donor, *recipient);
   }
   return donors.dump();
@@ -78,6 +85,7 @@ std::string Objects::donors_for(Incarnation caller) const {
 // Returns why it cannot give its state now, or "". In lockstep the others stand still, and adopt nothing, until the recipient trains.
 std::string Objects::unfit_donor(const Session& donor, const Session& recipient) const {
   const Account& account = *donor.account;
+  if (donor.pace.steps() == 0) return "it is still starting";
   if (!donor.whole) return "it is not connected on all its lanes";
   if (account.bad_payloads > 0 && donor.pace.clock() < account.bad_until + settings().sync_every) return "its last work was refused";
   if (settings().mode == Mode::kLockstep) return {};

@@ -1,8 +1,8 @@
-// Resolves the name of an object (wire/objects.h) to the place of its bytes, and decides who may have it. It has no state, and calls
-// the Snapshots.
+// Resolves the name of an object (wire/objects.h) to the place of its bytes, and decides who may have it. It calls the Snapshots.
 #pragma once
 
 #include <cstdint>
+#include <set>
 #include <string>
 #include <string_view>
 
@@ -36,10 +36,11 @@ class Objects : Component {
   ObjectPlace of_weights(std::uint64_t fragment, const ObjectRequest& request) const;
   ObjectPlace of_snapshot(PeerId peer, std::string_view name);
   ObjectPlace of_learner(std::string_view area, std::string_view name) const;
-  std::string donors_for(Incarnation caller) const;
+  std::string donors_for(Incarnation caller, bool with_starting);
   std::string unfit_donor(const Session& donor, const Session& recipient) const;
 
   Snapshots& snapshots_;
+  std::set<Incarnation> stateless_;  // They wait for starting learners, so nobody may wait for them.
 };
 
 }  // namespace diloco::syncer_core

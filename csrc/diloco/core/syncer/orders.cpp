@@ -116,6 +116,9 @@ CtlReply Orders::announce(const Ctl& order) {
 }
 
 CtlReply Orders::obey(const Ctl& order, std::string_view sender) {
+  // A launcher repeats a drain until the learner has left.
+  const auto drained = drained_.find(order.learner);
+  const bool is_repeated = order.order == Order::kDrain && drained != drained_.end() && sessions_.find_live(drained->second);
   CtlReply reply;
   try {
     reply.text = carry_out(order);
@@ -125,6 +128,7 @@ CtlReply Orders::obey(const Ctl& order, std::string_view sender) {
   }
   if (orders_.size() == kOrdersKept) orders_.pop_front();
   orders_.push_back({std::string(sender), order, reply});
+  if (is_repeated) return reply;
   log(LogLevel::kInfo, fmt::format("order '{}': {}", order.id, reply.text));
   record_order(order, reply.text);
   return reply;
@@ -206,6 +210,7 @@ std::string Orders::change_settings(const std::map<std::string, std::string>& wa
 }
 
 std::string Orders::drain(const std::string& learner, Seconds within_s) {
+  constexpr Seconds kWhileProgressingS = 999'999;  // as in diloco/_base/patience.py
   for (Session& session : sessions_.live()) {
     if (session.account->learner != learner) continue;
     if (!session.can_finish) {
@@ -215,8 +220,10 @@ std::string Orders::drain(const std::string& learner, Seconds within_s) {
                       learner, session.account->host, session.account->pid));
     }
     send(session.control, MessageType::kFinish, &session, {}, 0, static_cast<std::uint64_t>(1000.0 * within_s));
-    return fmt::format("learner '{}' leaves {}; it may take {:g} s to upload its remaining updates", learner,
-                       session.island() ? "with all its ranks within two steps" : "after its present step", within_s);
+    drained_[learner] = session.id;
+    return fmt::format("learner '{}' leaves {}; it may take {} to upload its remaining updates", learner,
+                       session.island() ? "with all its ranks within two steps" : "after its present step",
+                       within_s == kWhileProgressingS ? "as long as it needs" : fmt::format("{:g} s", within_s));
   }
   throw ConfigError(fmt::format("no learner named '{}' is here; `diloco status` has the list", learner));
 }

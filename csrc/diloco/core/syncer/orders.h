@@ -46,6 +46,7 @@ class Orders : Component {
   std::deque<Obeyed> orders_;                      // the last ones
   std::map<std::string, std::string> began_with_;  // settings that an order has changed, as they were at first
   std::set<std::string> ended_fit_;                // settings that were fitted until an order
+  std::map<std::string, SessionId> drained_;       // by learner
 };
 
 }  // namespace diloco::syncer_core
