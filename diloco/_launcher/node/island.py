@@ -90,8 +90,7 @@ def _with_own_directory(program: list[str]) -> list[str]:
 
 def _joining_its_trainer(program: list[str], joined: bool) -> list[str]:
     os.environ.setdefault("PYTHONHASHSEED", "0")  # Scripts number their labels and words in the order of a set.
-    is_first = not joined and os.environ["DILOCO_SHARE"].startswith("0/")
-    return ["-P", "-m", "diloco.integrations._unchanged", "first" if is_first else "other", *program]
+    return ["-P", "-m", "diloco.integrations._unchanged", "joined" if joined else "first", *program]
 
 
 def _wait_for_syncer(client: SyncerClient, by_service: bool) -> Status | None:

@@ -1,6 +1,6 @@
-"""Runs the script: python -P -m diloco.integrations._unchanged first|other [-m] SCRIPT ARGUMENT ...
+"""Runs the script: python -P -m diloco.integrations._unchanged first|joined [-m] SCRIPT ARGUMENT ...
 
-One learner of the run is the first. It finishes last, and only it pushes to a hub.
+The first argument says whether the learner is at the run's first site or at one that has joined.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from diloco.integrations._unchanged.devices import fit_devices
 from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
 from diloco.integrations._unchanged.lightning.hooks import LightningHooks
 from diloco.integrations._unchanged.loop.hooks import LoopHooks
+from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.script import Script
 from diloco.integrations._unchanged.services import group_wandb_runs
 
@@ -45,10 +46,10 @@ def _fit_error(error: Exception) -> None:
 
 
 def main() -> None:
-    role, *program = sys.argv[1:]
+    site, *program = sys.argv[1:]
     logger.addFilter(_fit_warning)
     group_wandb_runs()
-    script = Script(is_first=role == "first")
+    script = Script(is_first=site == "first" and leads_site())
     fit_devices(script)
     HuggingFaceHooks(script)
     LightningHooks(script)

@@ -114,7 +114,9 @@ class Plan:
         progress = self._session.progress
         if progress.steps > self._steps_seen:
             self._steps_seen, self._tokens = progress.steps, self._tokens + progress.recent[-1]
-        self._stepped = self._own
+        batches, self._stepped = self._own - self._stepped, self._own
+        if self.accumulated == 1 < batches:  # The script accumulates by hand.
+            self._session.described["batches of a step"] = str(batches)
         self._measure(self._session.budget()[0])
         self._early_stop.look()
 

@@ -47,19 +47,18 @@ class Script:
 
     Attributes:
         is_first: Whether this is the first learner of the whole run, which finishes last and pushes to a hub.
-        leads_site: Whether this is the first learner of its site.
         repeated_epoch: The epoch that a loop passes again although the run has finished it, if it is in one.
     """
 
     def __init__(self, *, is_first: bool) -> None:
-        self.is_first, self.leads_site = is_first, leads_site()
+        self.is_first = is_first
         self.folder = Path(variable("DILOCO_LEARNER_DIR"))
         self.has_trained = self._has_joined = self._has_warned = self._is_over = self._saves = False
         self.repeated_epoch: RepeatedEpoch | None = None
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
         records = RunDirectory(self.folder.parents[1]).script_results
         self.outputs = Outputs(self.folder, records / "copies")
-        self._turns = Turns(records, self.folder.name, is_leader=self._is_leader, goes_last=self.leads_site)
+        self._turns = Turns(records, self.folder.name, is_leader=self._is_leader, goes_last=leads_site())
         self._result_file = records / f"{self.folder.name}.json"
         self._result: dict[str, Any] = {}
         self._watch = register_optimizer_step_pre_hook(self._warn_of_another_loop)
@@ -83,7 +82,7 @@ class Script:
         """Tells the launcher which checkpoint the script has chosen."""
         cost = -value if greater_is_better else value
         self._result["best"] = {"path": checkpoint, "metric": metric, "value": value, "cost": cost}
-        if self.leads_site:  # Its files are the ones that stay in the script's folders.
+        if leads_site():  # Its files are the ones that stay in the script's folders.
             self._result["best"]["copy"] = str(self.outputs.place_of_copy(Path(checkpoint)))
 
     def end_training(self, ranks: Ranks) -> None:

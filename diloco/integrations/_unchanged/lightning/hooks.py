@@ -14,6 +14,7 @@ from diloco._base.errors import log_warning
 from diloco.integrations._around import around_all
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
+from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.script import Script
 from diloco.learner import runtime_of
 
@@ -36,7 +37,7 @@ class LightningHooks:
                 log_warning("argument-replaced", "the Trainer gets devices=%d from --ranks, and not %r", ranks, given)
             options |= {"devices": ranks, "num_nodes": ranks_of_learner() // ranks}
         make(trainer, **options)
-        if not self._script.leads_site:  # or the learners would count the same versions, and write the same logs
+        if not leads_site():  # or the learners would count the same versions, and write the same logs
             trainer._default_root_dir = str(self._script.folder)
             for logger in trainer.loggers:
                 vars(logger).update(
@@ -60,7 +61,7 @@ class LightningHooks:
             best = saver.best_model_path, saver.monitor, float(saver.best_model_score)
             self._script.note_best(*best, greater_is_better=saver.mode == "max")
         session = runtime_of(pace.optimizer.learner).session
-        if not (session.progress.steps or self._script.leads_site):
+        if not (session.progress.steps or leads_site()):
             raise SystemExit  # It came too late, and has none of the checkpoints that the rest of the script expects.
         self._script.end_training(session.ranks)
 
@@ -76,7 +77,7 @@ class LightningHooks:
         """Gives checkpoints a folder of this learner. Unlike Lightning's default, it outlasts a restart."""
         script, folder = self._script, str(getattr(saver, "dirpath", None) or "")
         if "://" in folder:
-            if not (script.leads_site or folder.endswith(script.folder.name)):
+            if not (leads_site() or folder.endswith(script.folder.name)):
                 saver.dirpath = f"{folder}/{script.folder.name}"
         elif folder and not (is_named and script.outputs.is_own(folder)):
             script.outputs.redirect(folder, name := f"checkpoints-{trainer.checkpoint_callbacks.index(saver)}")

@@ -41,7 +41,6 @@ class JoinedLoop:
         self._epochs, self._between_epochs = extent.epochs, ExitStack()
         self._is_idle = self._is_in_epoch = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
-        self._stepped_at = 0  # in batches
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
         steps = extent.batches / accumulated
@@ -153,9 +152,6 @@ class JoinedLoop:
 
     def _after_step(self) -> None:
         if self._accelerator.sync_gradients:
-            batches, self._stepped_at = self._own - self._stepped_at, self._own  # A script may accumulate by hand.
-            if self._plan.accumulated == 1 < batches:
-                self._session.described["batches of a step"] = str(batches)
             self._plan.after_step()
             self._finish_if_done()
 
