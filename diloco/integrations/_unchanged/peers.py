@@ -26,26 +26,38 @@ def leads_site() -> bool:
 class EarlyStop:
     """Passes one script's decision to stop on to all learners. It travels as a metric, which any site may report.
 
-    Only a site's first learner decides. Each evaluates at a slightly different moment, so the first of many to lose its
-    patience would do so sooner than the script alone.
+    Of a site's connected learners, only the first decides. Each evaluates at a slightly different moment, so the first
+    of many to lose its patience would do so sooner than the script alone.
     """
 
     def __init__(self, optimizer: DiLoCoOptimizer) -> None:
         self._optimizer, self._session = optimizer, runtime_of(optimizer.learner).session
         self._is_heard = self.is_due = False
-        self._ask_at = 0.0
+        self._ask_at, self._decides = 0.0, leads_site()
         if self._session.ranks.rank == 0:
             self._ask()
         self.look()
 
+    def is_ours_to_decide(self) -> bool:
+        """Returns whether this learner's script may end the run. All ranks call it together."""
+        self._decides = self._decides or self._session.ranks.of_leader(self._is_first_connected)
+        return self._decides
+
     def announce(self) -> None:
         self.is_due = True
-        if leads_site():
+        if self.is_ours_to_decide():
             self._optimizer.report(EARLY_STOP, 1.0)
 
     def look(self) -> None:
         """Updates `is_due` without waiting for the syncer. All ranks call it together."""
         self.is_due = self.is_due or self._session.ranks.of_leader(self._latest)
+
+    def _is_first_connected(self) -> bool:
+        stem, _, index = self._session.learner_id.rpartition("-")
+        earlier = {f"{stem}-{one}" for one in range(int(index))}
+        with suppress(OSError, ValueError):
+            return all(row["state"] == "gone" for row in self._session.status()["learners"] if row["id"] in earlier)
+        return False
 
     def _latest(self) -> bool:
         if time.monotonic() > self._ask_at:

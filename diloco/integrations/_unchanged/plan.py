@@ -69,7 +69,7 @@ class Plan:
         runtime = runtime_of(optimizer.learner)
         runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
         self._session = session = runtime.session
-        self._early_stop, self.has_begun = EarlyStop(optimizer), True
+        self.early_stop, self.has_begun = EarlyStop(optimizer), True
         session.described["batches of a step"] = str(self.accumulated)
         self._first_tokens, self.budget = session.ranks.of_leader(session.budget)
         self._first_read, self._steps_seen = self._read(), session.progress.steps
@@ -118,13 +118,13 @@ class Plan:
         if self.accumulated == 1 < batches:  # The script accumulates by hand.
             self._session.described["batches of a step"] = str(batches)
         self._measure(self._session.budget()[0])
-        self._early_stop.look()
+        self.early_stop.look()
 
     def end(self, *, early: bool, waits: bool) -> None:
         """Prepares this learner's finish. It tells the others of an `early` one, and `waits` for their work."""
         if early:
-            self._early_stop.announce()
-        if waits and (self._early_stop.is_due or not self.budget):
+            self.early_stop.announce()
+        if waits and (self.early_stop.is_due or not self.budget):
             wait_for_the_others(self._session)
 
     @property
@@ -156,7 +156,7 @@ class Plan:
     @property
     def is_done(self) -> bool:
         is_estimated = bool(self.budget) or not self._is_exact
-        return self._early_stop.is_due or self.has_read_all or (is_estimated and self.progress >= 1)
+        return self.early_stop.is_due or self.has_read_all or (is_estimated and self.progress >= 1)
 
     def _measure(self, tokens: int) -> None:
         """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""

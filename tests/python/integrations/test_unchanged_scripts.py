@@ -208,6 +208,16 @@ def test_a_second_learners_patience_does_not_end_the_run(place, kind):
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])
+def test_a_second_learner_ends_the_run_once_the_first_is_given_up(place, kind):
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch"} if kind == "trainer" else {}
+    options, launched = {"stops": "learner-1", "arguments": best}, place("launched")
+    launched.launch(kind, options, "--max-restarts 0", MEET=2, KILLED="learner-0", KILL_AT=12)
+    said = launched.end(1)
+    assert "[given-up]" in said and "stopped the run early" in said, said
+    assert launched.seen().total() < (EPOCHS - 1) * SAMPLES
+
+
+@pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])
 def test_early_stopping_at_a_joined_site_ends_the_run(place, kind):
     best = {"load_best_model_at_end": True, "save_strategy": "epoch"} if kind == "trainer" else {}
     options, first, lyon = {"stops": "lyon.learner-0", "arguments": best}, place("first"), place("lyon")

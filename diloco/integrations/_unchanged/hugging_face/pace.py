@@ -13,7 +13,6 @@ from transformers import TrainerCallback, optimization
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
 from diloco.integrations._trainer import JoinedTrainer
-from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import Plan
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.learner import runtime_of
@@ -94,14 +93,16 @@ class Pace(TrainerCallback):
             scheduler.go_to(plan.step)
 
     def _evaluate(self, evaluate: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        """Evaluates, and ends the whole run if a callback of a site's first learner stops because of the result."""
-        was_stopping = self._joined.trainer.control.should_training_stop
+        """Evaluates, and ends the whole run if a callback of the learner that decides stops because of the result."""
+        trainer = self._joined.trainer
+        was_stopping = trainer.control.should_training_stop
         metrics = evaluate(*arguments, **options)
-        if not leads_site():
-            self._joined.trainer.control.should_training_stop = was_stopping
-        elif self._trains and not self._session.closed and self._joined.trainer.control.should_training_stop:
-            self._trains = False
-            self._plan.end(early=True, waits=self._finishes_last)
+        if self._trains and not self._session.closed and trainer.control.should_training_stop:
+            if self._plan.early_stop.is_ours_to_decide():
+                self._trains = False
+                self._plan.end(early=True, waits=self._finishes_last)
+            else:
+                trainer.control.should_training_stop = was_stopping
         return metrics
 
     def _end_if_done(self, args: Any, state: Any, control: Any) -> None:

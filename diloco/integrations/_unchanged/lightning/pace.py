@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler
@@ -15,7 +16,6 @@ from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
-from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a
@@ -40,8 +40,8 @@ class Pace(DiLoCoCallback):
         if stage == "fit":
             _refuse_unsupported(trainer)
             self._trainer = trainer
-            for stopper in () if leads_site() else trainer.early_stopping_callbacks:
-                around(stopper, "_run_early_stopping_check", lambda *_: None)
+            for stopper in trainer.early_stopping_callbacks:
+                around(stopper, "_run_early_stopping_check", partial(self._check_early_stop, stopper))
             around(trainer._data_connector, "_prepare_dataloader", self._make_plan)
 
     def _make_plan(self, prepare: Callable[..., Any], plain: Any, shuffle: bool, mode: str) -> Any:
@@ -124,6 +124,13 @@ class Pace(DiLoCoCallback):
         if plan.is_done:
             trainer.should_stop, trainer.fit_loop.min_epochs, trainer.fit_loop.epoch_loop.min_steps = True, None, None
             self._finish(trainer, trainer.lightning_module)
+
+    def _check_early_stop(self, stopper: Any, check: Callable[[Any], None], trainer: Any) -> None:
+        """Lets the callback count its patience, and takes its decision back if another learner decides."""
+        was_stopping, before = trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch)
+        check(trainer)
+        if trainer.should_stop and not (was_stopping or self._plan.early_stop.is_ours_to_decide()):
+            trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch) = False, before
 
     def _finish(self, trainer: Any, pl_module: Any) -> None:
         if not (self.optimizer.learner.closed or trainer.received_sigterm):
