@@ -157,6 +157,15 @@ def test_a_launch_that_ends_while_merging_is_paused_says_what_the_model_lacks(pr
     assert launcher.wait() == 143 and "[work-dropped]" in launcher.tail(200)
 
 
+def test_a_stop_from_another_directory_says_where_the_paths_start(program, nobody, tmp_path):
+    words = ["--learners", 1, *SMALL, "--out", "run", SCRIPT, nobody, "."]
+    launcher = program("launch", *words, module="diloco", cwd=tmp_path)
+    training(tmp_path / "run", "learner-0")
+    said = run_diloco("stop", ".", cwd=tmp_path / "run").stdout.splitlines()
+    assert launcher.wait() == 0
+    assert said[-2] == f"The launcher's paths start from {tmp_path}." and "run/model" in said[-1]
+
+
 def test_stored_records_of_a_launch_are_still_read():
     run = RunDirectory(Path(__file__).parents[2] / "released/records-1")
     reports = Reports(run, "learner-0", 1)

@@ -49,6 +49,14 @@ def test_the_time_before_the_first_byte_does_not_slow_the_estimate(monkeypatch):
     assert said[-1].endswith(", 70.0 s left")
 
 
+@pytest.mark.parametrize(("done", "ending"), [(5, " in 10.0 s so far"), (6, " left")])
+def test_the_first_half_percent_gives_no_estimate(monkeypatch, done, ending):
+    said, times = [], iter([0])
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=lambda: next(times, 10)))
+    waiting.WaitLine("weights", said.append).show(done, 1000)
+    assert said[0].endswith(ending)
+
+
 def filled(value):
     return torch.nn.ParameterList(torch.full((64, 1024), value) for _ in range(8))
 
