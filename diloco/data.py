@@ -250,6 +250,11 @@ def ends_epoch(loader: ShareLoader) -> bool:
     return isinstance(loader._source, IndexedLease) and loader._source.ends_epoch()
 
 
+def description_of(loader: ShareLoader) -> str:
+    """For the integrations: a text for the dataset as the run knows it, once the loader is attached."""
+    return repr(loader._source.described)
+
+
 def follow_run(loader: ShareLoader, *, tolerant: bool = True) -> ShareLoader:
     """For the integrations: lets the run's position outrank that of a framework's checkpoint."""
     loader._source.follows_run, loader._source.tolerant = True, tolerant

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -71,18 +69,6 @@ class Outputs:
             stamps = json.loads(self._record.read_text())
             return {Path(name) for name in stamps if _stamp(Path(name)) == stamps[name]}
         return set()
-
-
-class RepeatedEpoch:
-    """Protects the checkpoints of an epoch that the run has finished, which would otherwise get later weights."""
-
-    def __init__(self, number: int) -> None:
-        self._name = re.compile(rf"(?i)(ep|epoch|checkpoint|ckpt|model)[-_=]?0*({number}|{number + 1})(?![0-9a-z])")
-        self._began_ns = time.time_ns() - 10**9  # What another rank is making just now must not count.
-
-    def has_saved(self, path: Path) -> bool:
-        is_of_epoch = any(map(self._name.search, path.parts[-2:]))
-        return is_of_epoch and path.exists() and path.stat().st_mtime_ns < self._began_ns
 
 
 def _is_the_launchers(folder: Path) -> bool:

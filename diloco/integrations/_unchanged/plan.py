@@ -127,6 +127,11 @@ class Plan:
         if waits and (self.early_stop.is_due or not self.budget):
             wait_for_the_others(self._session)
 
+    def steps_of(self, batches: int) -> int:
+        """Returns how many steps of so many batches the run has made. An epoch's short last step counts as one."""
+        filling = -self.per_epoch % (batches if batches == self.accumulated else 1)
+        return int(round(self.read + self.whole_epochs * filling, 3) // batches)
+
     @property
     def epoch(self) -> float:
         return self._read() / self.per_epoch if self._stream is None else float(self.loader.epoch)

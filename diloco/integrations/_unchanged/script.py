@@ -6,10 +6,10 @@ import json
 import os
 import threading
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -22,7 +22,7 @@ from diloco._learner.data.identity import seed_generators
 from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._around import around_all
 from diloco.integrations._unchanged.imports import after_import
-from diloco.integrations._unchanged.outputs import Outputs, RepeatedEpoch
+from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.turns import Turns
 
@@ -39,6 +39,13 @@ _SAVERS = {
 }
 
 
+class Diversion(Protocol):
+    """Says where a save goes in place of the path that the script gives."""
+
+    def applies(self) -> bool: ...
+    def diverted(self, wanted: str | os.PathLike[str]) -> AbstractContextManager[str | os.PathLike[str]]: ...
+
+
 class Script:
     """Makes the learners of a site look like one run of their script.
 
@@ -47,16 +54,18 @@ class Script:
 
     Attributes:
         is_first: Whether this is the first learner of the whole run, which finishes last and pushes to a hub.
-        repeated_epoch: The epoch that a loop passes again although the run has finished it, if it is in one.
+        records: The folder in which the site's learners take turns, and note what they have saved.
+        saves: How often the script has saved.
     """
 
     def __init__(self, *, is_first: bool) -> None:
         self.is_first = is_first
         self.folder = Path(variable("DILOCO_LEARNER_DIR"))
-        self.has_trained = self._has_joined = self._has_warned = self._is_over = self._saves = False
-        self.repeated_epoch: RepeatedEpoch | None = None
+        self.has_trained = self._has_joined = self._has_warned = self._is_over = self._is_saving = False
+        self.diversion: Diversion | None = None
+        self.saves = 0
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
-        records = RunDirectory(self.folder.parents[1]).script_results
+        self.records = records = RunDirectory(self.folder.parents[1]).script_results
         self.outputs = Outputs(self.folder, records / "copies")
         self._turns = Turns(records, self.folder.name, is_leader=self._is_leader, goes_last=leads_site())
         self._result_file = records / f"{self.folder.name}.json"
@@ -119,18 +128,21 @@ class Script:
             around_all(getattr(module, kind) if kind else module, function, self._save)
 
     def _save(self, save: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        if self._saves or os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
+        if self._is_saving or os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
             return save(*arguments, **options)
         paths = [one for one in (*arguments[1:], *options.values()) if isinstance(one, str | os.PathLike)]
-        if paths and self.repeated_epoch and self.repeated_epoch.has_saved(Path(paths[0])):
-            return paths[0]
-        is_common = bool(paths) and not self.outputs.is_own(paths[0])
-        self._saves = True
+        self._is_saving, self.saves = True, self.saves + 1
         try:
-            with self._turns.briefly() if is_common else nullcontext():
+            with ExitStack() as stack:
+                if paths and not self.outputs.is_own(paths[0]):
+                    stack.enter_context(self._turns.briefly())
+                if paths and self.diversion and self.diversion.applies():
+                    place = stack.enter_context(self.diversion.diverted(paths[0]))
+                    arguments = tuple(place if one is paths[0] else one for one in arguments)
+                    options = {key: place if one is paths[0] else one for key, one in options.items()}
                 result = save(*arguments, **options)
         finally:
-            self._saves = False
+            self._is_saving = False
         self.publish()
         return result
 

@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+import json
 import math
 import os
 import random
@@ -18,13 +19,15 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRand
 
 import diloco
 from diloco._base.advice import for_unchanged_script
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.shell.display import Display, Row, share_of_plan
+from diloco._launcher.state.results import best_model
 from diloco._learner.data.identity import digests_of
 from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._share import share_of
 from diloco.integrations._unchanged.devices import device_map_of_rank
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
-from diloco.integrations._unchanged.outputs import Outputs, RepeatedEpoch
+from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.turns import Turns
 
 
@@ -64,7 +67,8 @@ EPOCHS = "for e in range(3):| for i, b in enumerate(tqdm.tqdm(loader)):|  a.back
     ],
 )
 def test_the_length_of_a_loop_is_read_from_its_source(tmp_path, text, epochs, batches, may_stop):
-    assert vars(extent_of(tmp_path, text)) == {"epochs": epochs, "batches": batches, "may_stop_early": may_stop}
+    extent = extent_of(tmp_path, text)
+    assert (extent.epochs, extent.batches, bool(extent.early_exits)) == (epochs, batches, may_stop)
 
 
 @pytest.mark.parametrize(
@@ -146,13 +150,18 @@ def test_a_folder_has_the_last_learners_files_beside_the_users(tmp_path):
     assert learners["a"].place_of_copy(tmp_path / "a/tuned/checkpoint-a") == wanted / "checkpoint-a"
 
 
-def test_a_repeated_epoch_keeps_only_its_own_earlier_checkpoints(tmp_path):
-    names = ["epoch_2", "ckpt-003/model.pt", "epoch_20", "model-3b", "best"]
-    for name in names:
-        (tmp_path / name).mkdir(parents=True), os.utime(tmp_path / name, (1, 1))
-    epoch = RepeatedEpoch(2)
-    (tmp_path / "epoch_3").mkdir()
-    assert [name for name in [*names, "epoch_3", "epoch=2"] if epoch.has_saved(tmp_path / name)] == names[:2]
+def test_the_closing_line_names_the_best_models_copy_if_there_is_one(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (run := RunDirectory(tmp_path / "run")).script_results.mkdir(parents=True)
+    run.lock_file.touch()
+    for name, loss in (("a", 0.5), ("b", 0.75)):
+        (tmp_path / name).mkdir()
+        best = {"path": name, "copy": str(tmp_path / f"tuned-{name}"), "metric": "loss", "value": loss, "cost": loss}
+        (run.script_results / f"{name}.json").write_text(json.dumps({"best": best}))
+    (tmp_path / "tuned-b").mkdir()
+    assert best_model(run) == "The best model is in a, with loss 0.5."
+    (tmp_path / "tuned-a").mkdir()
+    assert best_model(run) == "The best model is in tuned-a, with loss 0.5."
 
 
 def test_only_one_learner_saves_at_a_time(tmp_path):

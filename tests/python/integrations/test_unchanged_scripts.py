@@ -148,9 +148,8 @@ def test_a_learner_continues_its_epoch_and_schedule_after_a_stop_and_after_a_kil
     assert "with 1 learner restart" in launched.end()
     rows = launched.batches()
     first, second, third = ([*life] for _, life in groupby(rows, itemgetter("pid")))
-    idle = kind == "accelerate"  # The script may stop early, so its two idle epochs come last.
     assert second[0]["adam_step"] == len(first) and second[0]["lr"] == pytest.approx(first[-1]["lr"], rel=0.02)
-    assert 0.9 * second[-1]["lr"] < third[0]["lr"] < second[-3 * 8]["lr"] and len(rows) - 2 * idle <= 240 + 3 * 8
+    assert 0.9 * second[-1]["lr"] < third[0]["lr"] < second[-3 * 8]["lr"] and len(rows) <= 240 + 3 * 8
     assert min(launched.seen().values()) == EPOCHS and launched.losses()["learner-0"] < 0.75
 
 
@@ -174,30 +173,23 @@ def test_a_loop_takes_zero_from_a_configuration(place):
 
 
 BY_HAND = """
-import sys, time, torch, accelerate
+import time, torch, accelerate
 accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.Linear(2, 2)
 loader = torch.utils.data.DataLoader(torch.randn(160, 2), 4)
 model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), loader)
-for epoch in range(int(sys.argv[1])):
+for epoch in range(2):
     for number, batch in enumerate(loader):
         accelerator.backward(model(batch).sum())
         time.sleep(0.05)
         if number % 2:
             optimizer.step(), optimizer.zero_grad()
-    accelerator.save_state(f"epoch_{epoch}")
 """
 
 
-def test_a_continued_loop_keeps_its_epochs_checkpoints_and_may_accumulate_by_hand(warm_starts, tmp_path):
-    def saved_after(epochs, text="has 8 samples"):
-        done = run_diloco("launch", "--trainer", "--learners", 1, "loop.py", epochs, cwd=tmp_path, timeout_s=300)
-        assert done.returncode == 0 and text in done.stdout, done.stdout + done.stderr
-        return [file.read_bytes() for file in sorted(tmp_path.glob("epoch_*/model.safetensors"))]
-
+def test_a_loop_may_accumulate_by_hand(warm_starts, tmp_path):
     (tmp_path / "loop.py").write_text(BY_HAND)
-    before, after = saved_after(2), saved_after(3)
-    assert after[:2] == before and len(set(after)) == 3
-    assert saved_after(3, "The trained parameters are in") == after
+    done = run_diloco("launch", "--trainer", "--learners", 1, "loop.py", cwd=tmp_path, timeout_s=300)
+    assert done.returncode == 0 and "has 8 samples" in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])
@@ -231,4 +223,4 @@ def test_early_stopping_at_a_joined_site_ends_the_run(place, kind):
     opening = re.search(r'<section id="ending">(.*?)</section>', (first.out / "report.html").read_text(), re.S)[1]
     assert re.search(r"stopped the run early.*took.*lyon \d+%.*Load the model with", opening, re.S)
     if kind != "accelerate":
-        assert re.search(r"The best model is in \S+, with e?val_loss.*The run has trained", said, re.S)
+        assert re.search(r"The best model is in tuned/\S+, with e?val_loss.*The run has trained", said, re.S)

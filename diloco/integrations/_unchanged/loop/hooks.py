@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -11,7 +12,8 @@ from diloco.integrations._around import around_all
 from diloco.integrations._trainer import unwrapped
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.loop.joined import JoinedLoop
-from diloco.integrations._unchanged.loop.source import FORM, Extent, training_loops
+from diloco.integrations._unchanged.loop.source import FORM, training_loops
+from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.script import Script
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -44,6 +46,7 @@ class LoopHooks:
         around_all(module.Accelerator, "prepare_data_loader", self._prepare_loader)
         around_all(module.Accelerator, "prepare_optimizer", self._prepare_optimizer)
         around_all(module.Accelerator, "backward", self._backward)
+        around_all(module.Accelerator, "save_state", self._save_state)
         around_all(module.PartialState, "destroy_process_group", self._destroy_group)
 
     def _change_loaders(self, module: Any) -> None:
@@ -71,12 +74,22 @@ class LoopHooks:
         if loops and self._loop is None:
             accelerator, plain, _ = found[0]
             self._script.begin_training("training loop")
-            extent = Extent(loops, accelerator.gradient_accumulation_steps)
-            self._loop, self._joined = JoinedLoop(self._script, accelerator, plain, extent), (loops[0].node, plain)
+            self._loop, self._joined = JoinedLoop(self._script, accelerator, plain, loops), (loops[0].node, plain)
         if loops and self._loop and self._loop.has_epochs_left and self._joined == (loops[0].node, found[0].plain):
-            yield from self._loop.epoch(loader)
+            yield from self._loop.epoch(loader, loops)
         else:
             yield from iterate(loader)
+
+    def _save_state(self, save: Callable[..., Any], accelerator: Any, /, *arguments: Any, **options: Any) -> Any:
+        """Saves a checkpoint. If accelerate numbers them, only the site's first learner does, after those there are."""
+        if self._loop and accelerator.project_configuration.automatic_checkpoint_naming:
+            folder, diversion = Path(accelerator.project_dir, "checkpoints"), self._script.diversion
+            numbers = [one.name.removeprefix("checkpoint_") for one in folder.glob("checkpoint_*")]
+            last = max((int(one) for one in numbers if one.isdecimal()), default=-1)
+            if not leads_site() or (diversion and diversion.applies()):
+                return folder / f"checkpoint_{last}"
+            accelerator.project_configuration.iteration = max(accelerator.save_iteration, last + 1)
+        return save(accelerator, *arguments, **options)
 
     def _destroy_group(self, destroy: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         """Keeps the process group for a loop that the script has left early, and that close() has yet to finish."""

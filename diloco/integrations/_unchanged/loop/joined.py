@@ -20,9 +20,9 @@ from diloco.integrations._finish import finish
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._trainer import wrap_in_place
 from diloco.integrations._unchanged.devices import ranks_of_learner
+from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
-from diloco.integrations._unchanged.loop.source import Extent
-from diloco.integrations._unchanged.outputs import RepeatedEpoch
+from diloco.integrations._unchanged.loop.source import Extent, Statement
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import Script
 from diloco.learner import runtime_of
@@ -35,7 +35,8 @@ class JoinedLoop:
     An epoch of which the run has nothing left is idle. It has one batch, because scripts expect a loss, and no step.
     """
 
-    def __init__(self, script: Script, accelerator: Any, plain: Any, extent: Extent) -> None:
+    def __init__(self, script: Script, accelerator: Any, plain: Any, loops: list[Statement]) -> None:
+        extent = Extent(loops, accelerator.gradient_accumulation_steps)
         _refuse_unsupported(accelerator)
         self._script, self._accelerator, self._extent = script, accelerator, extent
         self._epochs, self._between_epochs = extent.epochs, ExitStack()
@@ -57,8 +58,8 @@ class JoinedLoop:
         self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
         self._plan.begin(self._optimizer)
         self._follow()
-        # Idle epochs at the start would use up the patience of a script that stops early, so it gets them at the end.
-        self._skipped = max(0, batches.loader.epoch - extent.epochs.start) if extent.may_stop_early else 0
+        self._catch_up = CatchUp(script, self._session, self._plan, loops, extent, accelerator.device)
+        self._inherited = 0  # the batches that the script's counters include, and this process has not made
         self._finish_if_done()
 
     def _join(self, prepared: Any) -> DiLoCoOptimizer:
@@ -79,18 +80,19 @@ class JoinedLoop:
     def is_open(self) -> bool:
         return not self._session.closed
 
-    def epoch(self, loader: Any) -> Iterator[Any]:
+    def epoch(self, loader: Any, loops: list[Statement]) -> Iterator[Any]:
         """Yields the batches of the script's next epoch, in place of accelerate's `loader`."""
         from accelerate.utils import send_to_device
 
         self._between_epochs.close()
-        number, self._epochs, plan = self._epochs[0] + self._skipped, self._epochs[1:], self._plan
+        number, self._epochs, plan = self._epochs[0], self._epochs[1:], self._plan
         until = number + 1 if self._epochs else math.inf  # A budget may outlast the script's epochs.
         self._is_idle = self._session.closed or plan.whole_epochs >= until
-        is_repeated = self._is_idle and self.has_epochs_left and (self.is_open or not self._own)
-        self._script.repeated_epoch = RepeatedEpoch(number) if is_repeated else None
+        is_finished = self._is_idle and self.has_epochs_left and (self.is_open or not self._own)
+        self._catch_up.begin_epoch(loops, number, is_finished=is_finished, is_last=not self.has_epochs_left)
+        self._inherited = max(0, self._catch_up.counted - self._own)
         for schedule in self._schedules:
-            schedule.before_epoch(self._skipped + self._extent.epochs.start)
+            schedule.before_epoch(self._extent.epochs.start)
             schedule.is_idle = self._is_idle
         device = getattr(loader, "device", self._accelerator.device)
         self._is_in_epoch, self._updates = True, 0
@@ -111,6 +113,7 @@ class JoinedLoop:
             elif is_last and self._accelerator.sync_gradients:  # A short step counts as a whole one.
                 self._own += -self._own % plan.accumulated
             self._follow()
+            self._catch_up.after_batch()
             if is_last or self._session.closed:
                 break
         loader.end()
@@ -132,6 +135,7 @@ class JoinedLoop:
 
     def close(self) -> None:
         self._between_epochs.close()
+        self._catch_up.close(has_trained=self._own > 0)
         if not self._session.closed:
             self._plan.end(early=True, waits=False)
             finish(self._optimizer, self._model, None)
@@ -160,7 +164,7 @@ class JoinedLoop:
             schedule.follow(self._own, self._plan.step * self._plan.accumulated)
 
     def _finish_if_done(self) -> None:
-        is_at_limit = bool(self._plan.budget) and self._own >= self._extent.batches  # The script is about to leave.
+        is_at_limit = bool(self._plan.budget) and self._inherited + self._own >= self._extent.batches  # It will leave.
         if self.is_open and (self._plan.is_done or is_at_limit):
             self._plan.end(early=not self._plan.is_done, waits=self._script.is_first)
             finish(self._optimizer, self._model, None)

@@ -11,6 +11,7 @@ import inspect
 import linecache
 import math
 import re
+import sysconfig
 import textwrap
 from collections.abc import Iterator
 from contextlib import suppress
@@ -50,9 +51,21 @@ class Statement(NamedTuple):
                     if inspect.isroutine(function := self.value(node.func)):
                         yield from ast.walk(_parsed(textwrap.dedent(inspect.getsource(function))))
 
+    def scope(self, after: int = 0) -> ast.Module:
+        """Returns the statements of the loop's function or module that begin after a line."""
+        code = self.frame.f_code
+        lines = {line for *_, line in code.co_lines() if line and line > after}
+        nodes = ast.walk(_parsed("".join(linecache.getlines(code.co_filename))))
+        return ast.Module([one for one in nodes if isinstance(one, ast.stmt) and one.lineno in lines], [])
+
     def refusal(self, why: str) -> ValueError:
         where = f"line {self.node.lineno} of {self.frame.f_code.co_filename}"
         return ValueError(f"--trainer cannot divide the loop in {where} among learners: {why}")
+
+
+def is_installed(file: str) -> bool:
+    """Returns whether a source file belongs to Python or to an installed package."""
+    return file.startswith(("<", sysconfig.get_path("stdlib"))) or bool(re.search("/(site|dist)-packages/", file))
 
 
 def training_loops() -> list[Statement]:
@@ -79,7 +92,8 @@ class Extent:
     Attributes:
         epochs: The numbers of its passes over the loader. Those of a script that has resumed do not begin at 0.
         batches: After how many it leaves, as by `if done >= max_steps: break`.
-        may_stop_early: Whether it may also leave for another reason.
+        early_exits: The conditions under which it leaves for another reason, or tells its ranks to.
+        periods: The variables that count its steps through all epochs, each with the batches of one step.
     """
 
     def __init__(self, loops: list[Statement], accumulated: int) -> None:
@@ -100,7 +114,16 @@ class Extent:
         steps = {name for name, conditions in counters.items() if all(map(_is_a_period, conditions))}
         if not limits and any(_mentions(test, steps) for test in _exits(loops[-1].node)):
             raise loops[-1].refusal(f"expected {_LIMIT} in the loop over the batches too")
-        self.may_stop_early = any(not _mentions(test, steps) for test in _exits(loops[-1].node))
+        self.early_exits = [test for loop in loops for test in _exits(loop.node) if not _mentions(test, steps)]
+        self.periods: dict[str, int] = {}
+        for node in ast.walk(loops[-1].node):
+            if isinstance(node, ast.If) and any(_called(one) == "set_trigger" for one in ast.walk(node)):
+                self.early_exits.append(node.test)
+            elif isinstance(node, ast.Assign) and isinstance(node.value, ast.Constant | ast.Tuple):
+                steps = {name for name in steps if not any(_mentions(one, {name}) for one in node.targets)}
+        for name in steps - {index}:
+            with suppress(ValueError, TypeError):
+                self.periods[name] = math.prod(_period_of(inner, one, accumulated) for one in counters[name]) or 1
 
 
 def _takes_all(loop: Statement, over: ast.expr) -> bool:

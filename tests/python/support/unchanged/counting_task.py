@@ -55,7 +55,8 @@ def note(batch, optimizer):
         time.sleep(0.05)
     if (count := file.read_text().count("\n")) > float(os.environ.get("SLOW_FROM", "inf")):
         time.sleep(0.5)
-    if count == int(os.environ.get("KILL_AT", 0)) and os.environ.get("KILLED", NAME) == NAME:
+    is_noted = file.read_text().endswith(f"{json.dumps(row)}\n")  # A repeated epoch changes no file.
+    if is_noted and count == int(os.environ.get("KILL_AT", 0)) and os.environ.get("KILLED", NAME) == NAME:
         os.kill(os.getpid(), 9)
     time.sleep(0.01 * (NAME != "alone"))  # It leaves a core to the syncer.
 

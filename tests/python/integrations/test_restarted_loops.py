@@ -1,0 +1,264 @@
+"""A loop around accelerate that is restarted or continued keeps its earlier checkpoints and its variables."""
+
+import json
+import math
+import runpy
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from launch import run_diloco
+from launched import logs
+
+from diloco.integrations._unchanged.loop.catch_up import _Record
+from diloco.integrations._unchanged.loop.shield import Shield
+from diloco.integrations._unchanged.loop.source import Extent, training_loops
+from diloco.integrations._unchanged.loop.variables import Variables
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.frameworks]
+
+# An epoch has 21 batches, and so 11 steps.
+SET_UP = """
+import copy, json, math, os, shutil, sys, time, accelerate, torch
+epochs, kill_at = map(int, sys.argv[1:])
+accelerator, net = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), torch.nn.Linear(2, 2)
+loader = torch.utils.data.DataLoader(torch.randn(84 * accelerator.num_processes, 2), 4)
+model, optimizer, loader = accelerator.prepare(net, torch.optim.Adam(net.parameters()), loader)
+
+def train_on(batch, steps):
+    if steps == kill_at and not os.path.exists("before"):
+        shutil.copytree("out", "before")
+        os.kill(os.getpid(), 9)
+    with accelerator.accumulate(model):
+        accelerator.backward(model(batch).sum())
+        optimizer.step(), optimizer.zero_grad()
+    time.sleep(0.03)
+"""
+# This is the form of transformers' run_clm_no_trainer.py.
+BY_STEPS = """
+def main():
+    completed_steps, starting_epoch, max_train_steps = 0, 0, epochs * math.ceil(len(loader) / 2)
+    for epoch in range(starting_epoch, epochs):
+        active_dataloader = loader
+        for step, batch in enumerate(active_dataloader):
+            train_on(batch, completed_steps)
+            if accelerator.sync_gradients:
+                completed_steps += 1
+            if completed_steps % 4 == 0 and accelerator.sync_gradients:
+                output_dir = f"out/step_{completed_steps}"
+                accelerator.save_state(output_dir)
+            if completed_steps >= max_train_steps:
+                break
+        if epoch < epochs - 1:
+            unwrapped_model = accelerator.unwrap_model(model)
+        accelerator.save_state(output_dir=f"out/epoch_{epoch}")
+    unwrapped_model = accelerator.unwrap_model(model)
+    torch.save({"steps": completed_steps, **unwrapped_model.state_dict()}, "final.pt")
+main()
+"""
+# The weights' loss is lowest after the second epoch. Until a step is made, it stays the same.
+KEEPS_BEST = """
+class Stopper:
+    def __init__(self):
+        self.best, self.bad = None, 0
+    def improves(self, loss):
+        self.best, self.bad = (loss, 0) if self.best is None or loss < self.best else (self.best, self.bad + 1)
+        return not self.bad
+
+os.makedirs("out", exist_ok=True)
+stopper, steps, history, first = Stopper(), 0, [], net.bias[0].item()
+for epoch in range(epochs):
+    for batch in loader:
+        train_on(batch, steps)
+        steps += 1
+    history.append(abs(first - net.bias[0].item() - 0.02))
+    torch.save(net.state_dict(), f"out/{epoch}.pt")
+    if epoch >= 2:
+        os.remove(f"out/{epoch - 2}.pt")
+    with open("out/log", "a") as log:
+        print(epoch, file=log)
+    if stopper.improves(history[epoch]):
+        best_state = copy.deepcopy(net.state_dict())
+        shutil.copyfile(f"out/{epoch}.pt", "out/best.pt")
+    if stopper.bad >= 3:
+        break
+torch.save(best_state, "final.pt")
+json.dump(history, open("history", "w"))
+"""
+
+
+@pytest.fixture
+def launch(warm_starts, tmp_path, monkeypatch):
+    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False):
+        Path("loop.py").write_text(SET_UP + loop)
+        words = f"launch --trainer --out run --preset finetune --setting sync_every=3 {words} loop.py".split()
+        done = run_diloco(*words, epochs, kill_at, cwd=tmp_path, timeout_s=300)
+        said = done.stdout + done.stderr
+        assert done.returncode == 0 and ("state-not-restored" in said) == warns, said + logs(tmp_path / "run")
+        return said
+
+    monkeypatch.chdir(tmp_path)
+    return run
+
+
+def checkpoints(folder="out"):
+    return {file.parent.name: file.read_bytes() for file in Path(folder).glob("*/model.safetensors")}
+
+
+def test_checkpoints_by_steps_and_epochs_outlast_a_kill_and_later_launches(launch):
+    assert "with 1 learner restart" in launch(BY_STEPS, 3, kill_at=31)
+    before, first = checkpoints("before"), checkpoints()
+    del before["step_28"]  # The kill may have lost that step.
+    assert len(before) == 8 and before.items() < first.items()
+    launch(BY_STEPS, 4)
+    second = checkpoints()
+    assert first.items() < second.items() and torch.load("final.pt")["steps"] == 44
+    assert second.keys() == {*(f"step_{n}" for n in range(4, 45, 4)), *(f"epoch_{n}" for n in range(4))}
+    launch(BY_STEPS + "# The script is edited, and so runs again.", 4)
+    assert checkpoints() == second
+
+
+def test_several_learners_and_ranks_keep_what_an_earlier_launch_saved(launch):
+    launch(BY_STEPS, 2, words="--learners 1 --ranks 2")
+    first = checkpoints()
+    launch(BY_STEPS, 5, words="--learners 2 --ranks 2")
+    assert first.items() < checkpoints().items() and {"step_24", "epoch_2", "epoch_4"} < checkpoints().keys()
+
+
+@pytest.mark.parametrize("batches", [15, 0], ids=["within-an-epoch", "losing-an-epochs-end"])
+def test_a_killed_loop_keeps_its_best_model_and_stops_when_it_would_have(launch, batches):
+    assert "with 1 learner restart" in launch(KEEPS_BEST, 9, kill_at=4 * 21 + batches)
+    history = json.loads(Path("history").read_text())
+    assert len(set(history)) == 5 and min(history) == history[1]
+    assert sorted(file.name for file in Path("out").iterdir()) == ["3.pt", "4.pt", "best.pt", "log"]
+    assert Path("out/log").read_text().split() == list("01234")
+    for name in ("3.pt", "best.pt"):
+        assert Path("out", name).read_bytes() == Path("before", name).read_bytes()
+    torch.testing.assert_close(torch.load("final.pt"), torch.load("before/best.pt"), rtol=0, atol=0)
+
+
+def test_a_finished_loop_that_runs_again_repeats_no_line_and_no_removal(launch):
+    launch(KEEPS_BEST, 3)
+    files = {file: file.read_bytes() for file in Path("out").iterdir()}
+    Path("final.pt").unlink()
+    launch(KEEPS_BEST + "# The script is edited, and so runs again.", 3)
+    assert {file: file.read_bytes() for file in Path("out").iterdir()} == files
+    torch.testing.assert_close(torch.load("final.pt"), torch.load("out/best.pt"), rtol=0, atol=0)
+
+
+def test_a_stage_on_other_data_saves_all_of_its_epochs(launch):
+    launch(BY_STEPS, 3, words="--learners 1 --max-tokens 220")
+    other = "loader = accelerator.prepare(torch.utils.data.DataLoader(torch.ones(80, 2), 4))"
+    launch(other + BY_STEPS.replace("out/", "other/"), 3, words="--learners 1 --max-tokens 440")
+    assert {"step_4", "epoch_0", "epoch_1", "epoch_2"} <= checkpoints("other").keys() & checkpoints().keys()
+
+
+def test_a_variable_that_cannot_be_stored_is_named(launch):
+    said = launch(KEEPS_BEST.replace("deepcopy(net.state_dict())", "deepcopy(net)"), 3, kill_at=36, warns=True)
+    assert "'best_state' cannot be stored" in said
+
+
+def test_checkpoints_go_on_where_accelerate_numbers_them(launch):
+    loop = """
+accelerator.project_configuration = accelerate.utils.ProjectConfiguration(".", None, True, total_limit=3)
+for epoch in range(epochs):
+    for batch in loader:
+        train_on(batch, 0)
+    accelerator.save_state()
+"""
+    launch(loop, 2)
+    first = checkpoints("checkpoints")
+    launch(loop, 4, words="--learners 2")
+    second = checkpoints("checkpoints")
+    assert sorted(second) == [f"checkpoint_{n}" for n in (1, 2, 3)] and second["checkpoint_1"] == first["checkpoint_1"]
+
+
+def test_a_stored_record_of_a_loop_is_still_read():
+    record = _Record(**torch.load(Path(__file__).parents[2] / "released/loop-1/learner-0.loop"))
+    assert (record.epoch, record.counters, record.values["stopper.bad"]) == (5, {"steps": 105}, 3)
+
+
+def run_loop(folder, text, begin_epoch):
+    """Runs a script whose loader has two batches, and first calls `begin_epoch`. A bar stands for a new line."""
+    (file := folder / "loop.py").write_text(text.replace("|", "\n"))
+    plumbing = {"__name__": "accelerate", "begin": begin_epoch, "find": training_loops}
+    exec("class Loader:\n def __iter__(self): begin(find()); yield from (1, 2)", plumbing)
+    return runpy.run_path(str(file), {"loader": plumbing["Loader"](), "a": mock.Mock()}, "__main__")
+
+
+EPOCHS = "for e in range(2):| for b in loader: a.backward(b)| "
+CARRIED = {
+    "global": "x = 0|def test():| global x| x += a.loss|" + EPOCHS + "test()",
+    "local": "def f():| x = 0| for e in range(2):|  for b in loader: a.backward(b)|  x += a.loss| return x|x = f()",
+    "argument": "def f(x):| for b in loader:|  a.backward(b)|  x += a.loss / 2| return x|x = 0|"
+    "for e in range(2):| x = f(x)",
+    "lent": "def f(x):| for b in loader: a.backward(b)|def g(x):| for e in range(2):|  f(x)|  x += a.loss| return x|"
+    "x = g(0)",
+    "attribute": "class T:| def f(self, e):|  self.e = e|  for b in loader: a.backward(b)|  self.x += a.loss|"
+    "t = T()|t.x = 0|for e in range(2):| t.f(e)|x = t.x",
+    "container": "import collections, numpy|h = collections.defaultdict(list)|"
+    + EPOCHS
+    + "h['l'].append(numpy.float32(a.loss))|x = sum(h['l'] + h['other'])",
+}
+
+
+@pytest.mark.parametrize("text", CARRIED.values(), ids=CARRIED)
+def test_a_second_life_gets_the_variables_of_the_first(tmp_path, text):
+    def begin_epoch(loops):
+        if not lives:
+            return lives.append(Variables(loops, Extent(loops, 1)))
+        (variables := lives.pop()).loops = loops
+        records.append(variables.changed())
+        return variables.restore(records[0][0])
+
+    lives, records = [], []
+    assert [run_loop(tmp_path, f"a.loss = {loss}|{text}", begin_epoch)["x"] for loss in (10, 1)] == [20, 11]
+    assert all(values.keys() <= {"x", "h", "t.x", "self.x"} and not lost for values, lost in records)
+
+
+def test_patience_is_what_decides_the_stop_and_counters_are_never_set_back(tmp_path):
+    text = (
+        "best, bad, rate, n, k = 1e999, 0, 1, 0, 0|for e in range(1):| for b in loader:|  a.backward(b)|  k += 1|"
+        "  if a.sync_gradients: n += 1| rate, k = rate / k, 0|"
+        " if b < best: best, bad = b, 0| else: bad += 1| if bad > 2: break"
+    )
+
+    def begin_epoch(loops):
+        variables = Variables(loops, Extent(loops, 4))
+        found.extend([variables.patience(), variables.counters])
+
+    found = []
+    run_loop(tmp_path, text, begin_epoch)
+    assert found == [{"best": math.inf, "bad": 0}, {"n": 4}]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "Path('d/old.npy').write_text('new')",
+        "numpy.save('d/old', 1)",
+        "Path('new').write_text('new'); assert Path('new').read_text() == 'new'; os.replace('new', 'd/old.npy')",
+        "shutil.copy2('../loop.py', 'd/old.npy')",
+        "shutil.rmtree('d'); os.makedirs('d/new')",
+        "shutil.move('d', 'e'); os.remove('rotated')",
+        "os.unlink('d/old.npy'); os.symlink('new', 'd/old.npy')",
+        "with a.shield.diverted('d') as to: [Path(to, n).touch() for n in ('old.npy', 'new')]| os.stat('d/new')",
+    ],
+)
+def test_a_repeated_epoch_changes_no_file_and_the_rest_of_the_script_does(tmp_path, monkeypatch, line):
+    def begin_epoch(loops):
+        if not shields:
+            shields.append(Shield(loops[-1], tmp_path / "work/scratch"))
+            loops[-1].frame.f_globals["a"].shield = shields[0]
+
+    (tmp_path / "work/d").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "work")
+    Path("d/old.npy").write_text("old"), Path("final").write_text("old")
+    shields, imports = [], "import os, shutil, numpy|from pathlib import Path|"
+    try:
+        run_loop(tmp_path, f"{imports}{EPOCHS}{line}| break|Path('final').write_text('new')", begin_epoch)
+    finally:
+        shields[0].close(keeps_new_files=False)
+    found = {str(file): file.is_dir() or file.read_text() for file in Path().rglob("*")}
+    assert found == {"d": True, "d/old.npy": "old", "final": "new"}
