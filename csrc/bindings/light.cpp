@@ -186,6 +186,7 @@ void bind_light(py::module_& m) {
   m.attr("EARLY_STEPS") = kEarlySteps;
   m.def("links_keep_up", &links_keep_up, py::arg("links"), py::arg("step_s"), py::arg("sync_every"), py::arg("min_quorum"),
         py::arg("fitted"));
+  m.def("share_of_plan", &watch::share_of_plan, py::arg("status"));
   m.def("joined_status", &watch::joined_status_text, py::arg("answers"));
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
   m.def("data_notes", &watch::data_notes, py::arg("records"));

@@ -2,6 +2,8 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <charconv>
 #include <limits>
 #include <nlohmann/json.hpp>
 #include <utility>
@@ -43,6 +45,29 @@ LearnerRow learner_of(const json& row) {
   if (!row.value("loss_finite", true)) learner.loss = std::numeric_limits<double>::quiet_NaN();
   learner.script = row.value("script", std::map<std::string, std::string>());
   return learner;
+}
+
+double planned(const json& status, const std::string& what) {
+  double most = 0.0;
+  for (const json& row : status.value("learners", json::array())) {
+    std::string text = row.value("script", json::object()).value("planned " + what, "");
+    std::erase(text, ',');
+    double amount = 0.0;
+    std::from_chars(text.data(), text.data() + text.size(), amount);
+    if (row.at("state") != "gone") most = std::max(most, amount);
+  }
+  return most;
+}
+
+double merged_share_of_plan(const json& status) {
+  if (const double tokens = planned(status, "tokens of the whole run"); tokens > 0.0) return status.value("run_tokens", 0.0) / tokens;
+  const double samples = planned(status, "samples");
+  const json data = status.value("data", json::array());
+  if (samples == 0.0 || data.empty()) return 0.0;
+  const auto edges = data.back().value("read", std::vector<double>());
+  double read = 0.0;
+  for (std::size_t i = 1; i < edges.size(); i += 2) read += edges[i] - edges[i - 1];
+  return read / samples;
 }
 
 ShardCounters counters_of(const json& status) {
@@ -103,6 +128,7 @@ RunState run_of(const json& status) {
   }
   for (const json& row : status.at("learners")) run.learners[row.at("id")] = learner_of(row);
   run.data_notes = data_notes(status.value("data", json::array()).dump());
+  run.share_of_plan = merged_share_of_plan(status);
   run.began_from = status.value(json::json_pointer("/snapshot/began_from"), "");
   run.figures = recent_figures(status.value("figures", json::object()));
   run.last_refused = status.value("last_refused", run.last_refused);
@@ -192,5 +218,7 @@ RunState join_shards(const std::vector<ShardAnswer>& answers) {
 }
 
 std::string joined_status_text(const std::string& answers) { return joined_status(json::parse(answers)).dump(); }
+
+double share_of_plan(const std::string& status) { return merged_share_of_plan(json::parse(status)); }
 
 }  // namespace diloco::watch

@@ -57,7 +57,7 @@ struct RunState {
   std::vector<std::string> errors;                // why answers are missing or left out
   bool lockstep = false, ended = false;
   std::uint64_t tokens = 0, rounds_merged = 0, budget = 0, sync_every = 0;
-  double effective_sync_every = 0.0;
+  double effective_sync_every = 0.0, share_of_plan = 0.0;
   std::map<std::string, std::set<std::string>> fitted;  // by setting, the values that the shards have chosen
   Seconds step_s = 0.0, round_s = 0.0, merge_s_per_sync = 0.0;
   WaitingRound oldest_round;                   // of those that wait for a learner
@@ -75,5 +75,7 @@ struct RunState {
 RunState join_shards(const std::vector<ShardAnswer>& answers);
 // joined_status() from and to JSON text, for other layers.
 std::string joined_status_text(const std::string& answers);
+// Returns how much of what the scripts plan to train on is merged, or 0 if they have not told a plan.
+double share_of_plan(const std::string& status);
 
 }  // namespace diloco::watch

@@ -50,6 +50,7 @@ std::string RunView::update(const std::vector<ShardAnswer>& answers, TimePoint n
   const RunState run = join_shards(answers);
   remember(measure(run, now - *began_));
   follow_learners(run, now - *began_);
+  follow_plan(run.share_of_plan, now - *began_);
   differences_.update(run);
   curves_.update(run, snapshots);
   return json_text(run);
@@ -143,6 +144,20 @@ void RunView::follow_learners(const RunState& run, Seconds at) {
   });
 }
 
+void RunView::follow_plan(double share, Seconds at) {
+  if (!plan_shares_.empty() && share < plan_shares_.back().second) plan_shares_.clear();
+  if (plan_shares_.empty() || share > plan_shares_.back().second) plan_shares_.emplace_back(at, share);
+  if (plan_shares_.size() > kMostChanges) plan_shares_.pop_front();
+}
+
+std::optional<Seconds> RunView::left_s(const RunState& run) const {
+  const double rate = history_.back().recent.tokens_per_s.value_or(0.0);
+  if (run.budget > run.tokens && rate > 0.0) return static_cast<double>(run.budget - run.tokens) / rate;
+  if (run.budget > 0 || plan_shares_.size() < 3 || run.share_of_plan >= 1.0) return std::nullopt;
+  const auto [since, share_then] = plan_shares_[1];  // The first one has lasted while the learners started.
+  return (1.0 - run.share_of_plan) * (plan_shares_.back().first - since) / (run.share_of_plan - share_then);
+}
+
 std::vector<const RunView::Track*> RunView::shown_learners() const {
   std::vector<const Track*> shown;
   shown.reserve(tracks_.size());
@@ -180,7 +195,6 @@ std::string RunView::json_text(const RunState& run) const {
     for (const auto& [at, state] : track->changes) row["timeline"].push_back({at, state_name(state)});
     learners.push_back(std::move(row));
   }
-  const double rate = history_.back().recent.tokens_per_s.value_or(0.0);
   const Limit limit = what_limits(run);
   const json view{{"run_id", run.run_id},
                   {"shards", run.shard_count},
@@ -188,7 +202,8 @@ std::string RunView::json_text(const RunState& run) const {
                   {"limit", {{"cause", limit.cause}, {"sentence", limit.sentence}}},
                   {"tokens", run.tokens},
                   {"budget", run.budget},
-                  {"left_s", run.budget > run.tokens && rate > 0.0 ? json(static_cast<double>(run.budget - run.tokens) / rate) : json()},
+                  {"left_s", or_null(left_s(run))},
+                  {"share_of_plan", run.share_of_plan},
                   {"rounds_merged", run.rounds_merged},
                   {"sync_every", run.sync_every},
                   {"fitted", run.fitted},

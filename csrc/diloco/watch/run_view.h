@@ -49,6 +49,8 @@ class RunView {
   Point measure(const RunState& run, Seconds at);
   void remember(Point point);
   void follow_learners(const RunState& run, Seconds at);
+  void follow_plan(double share, Seconds at);
+  std::optional<Seconds> left_s(const RunState& run) const;
   std::vector<const Track*> shown_learners() const;
   std::string json_text(const RunState& run) const;
 
@@ -60,6 +62,7 @@ class RunView {
   std::vector<Point> history_;  // the last point is the present one
   Seconds spacing_ = 0.0;       // between the other points, at least
   std::map<std::string, Track> tracks_;
+  std::deque<std::pair<Seconds, double>> plan_shares_;  // the last values of share_of_plan, each with the time when it came
 };
 
 }  // namespace diloco::watch

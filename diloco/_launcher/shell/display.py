@@ -80,12 +80,7 @@ def details_of(status: Status, budget: int) -> str:
 
 def share_of_plan(status: Status) -> float:
     """Returns how much of what the scripts plan to train on is merged, or 0 if they have not told a plan."""
-    with suppress(ValueError, LookupError, ZeroDivisionError):
-        if tokens := _planned(status, "tokens of the whole run"):
-            return float(status["run_tokens"] / float(tokens))
-        edges = status["data"][-1]["read"]
-        return float((sum(edges[1::2]) - sum(edges[::2])) / float(_planned(status, "samples").replace(",", "")))
-    return 0.0
+    return light.share_of_plan(json.dumps(status)) if status.get("data") else 0.0
 
 
 def _planned(status: Status, what: str) -> str:

@@ -19,6 +19,7 @@ from diloco._launcher.shell.display import Row
 from diloco._launcher.shell.shards import Shards
 from diloco._launcher.state.event_logs import EventLog
 
+_SHORT_RUN_STEPS = 256
 _NO_PRESET = (
     "This run has no preset, and the default settings give a worse model (docs/results/quality.md). Begin a run with "
     "--preset auto and another --out."
@@ -151,6 +152,17 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
     run += f"This launch took {units.duration(seconds)}, with {restarts}."
     which = "The final weights are" if end.is_over else "The run is not over. Its present weights are"
     return run, f"{which} in {options.model} ({units.size(options.model.stat().st_size)})." if end.has_model else ""
+
+
+def short_run(status: Status) -> str:
+    """Says that a run was too short to be sure of the loss that its script reaches alone."""
+    steps = [count for count in status.get("counted_steps", {}).values() if count]
+    if len(steps) < 2 or max(steps) >= _SHORT_RUN_STEPS:
+        return ""
+    return (
+        f"No learner has made more than about {counted(max(steps), 'step')}. So short a run can end at a higher loss "
+        "than the script alone, as docs/results/quality.md shows. Fewer learners would each make more steps."
+    )
 
 
 def last_metrics(status: Status) -> str:

@@ -23,7 +23,7 @@ from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
 from diloco._launcher.shell.display import Display, Row, details_of
-from diloco._launcher.shell.texts import summary
+from diloco._launcher.shell.texts import short_run, summary
 from diloco._launcher.state import presence
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -278,6 +278,11 @@ def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, 
         if "left" in (said := capsys.readouterr().out):
             break
     assert "64 tokens/s, 100.0 s left" in said
+
+
+@pytest.mark.parametrize(("steps", "is_short"), [((90, 100), True), ((100, 0), False), ((100, 300), False)])
+def test_a_short_run_of_several_learners_is_called_short(steps, is_short):
+    assert ("about 100 steps" in short_run({"counted_steps": dict(zip("ab", steps, strict=True))})) == is_short
 
 
 def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():

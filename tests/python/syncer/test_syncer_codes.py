@@ -45,11 +45,12 @@ def test_a_damaged_manifest(syncer, process, tmp_path):
 
 
 def test_first_weights_that_are_not_finite(syncer):
-    running = syncer()
+    running = syncer(readmit_after_s=600)
     with RawLearner(running.endpoint, LAYOUT) as raw:
         raw.sizes[0], raw.versions[0] = 8, (0, 0)
         raw.contribute(raw.control.expect("pull"), math.nan, kind=ANCHOR)
         assert "learner 'raw'" in running.wait_line("[first-weights-unusable]")
+    assert "raw" in running.status()["sent_away"]
 
 
 def test_an_update_that_is_not_finite(syncer, caplog):

@@ -23,7 +23,6 @@ void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, co
   const Session* session = tell(contribution, reason, text, cause.empty() ? reason_name(reason) : cause);
   const std::uint32_t accidents = account.rereads ? (account.bad_payloads + 1) / 2 : account.bad_payloads;  // A bad batch strikes twice.
   if (!session || accidents < settings().max_bad_payloads) return;
-  if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
   const std::string why =
       fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); look at its loss, then start it again", learner,
                   account.bad_payloads, reason == DiscardReason::kNonfinite ? "were not finite" : "made no sense");
@@ -79,6 +78,7 @@ void Verdicts::refuse_held(Account& account, FragmentId p, const std::string& te
 // A life that may not come back. What is held of it will never be merged.
 void Verdicts::expel(const Session& session, const Reject& reject, const std::string& why_it_left) {
   Account& account = *session.account;
+  if (reject.code == "ejected" && settings().readmit_after_s > 0.0) sent_away_[account.learner] = now() + settings().readmit_after_s;
   account.tombstoned = true;
   account.tombstone = reject.text;
   for (auto& held : account.mailbox) held.reset();

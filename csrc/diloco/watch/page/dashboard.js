@@ -216,9 +216,9 @@ function roundRows(view, now) {
 // ---- the page ----
 
 function progressText(view) {
-  if (!view.budget) return `${count(view.tokens)} tokens; the run has no budget (max_tokens)`;
-  const share = Math.floor(1000 * Math.min(1, view.tokens / view.budget)) / 10;
-  return `${count(view.tokens)} of ${count(view.budget)} tokens (${share}%)${view.left_s === null ? "" : `, ${duration(view.left_s)} left`}`;
+  if (!view.budget && !view.share_of_plan) return `${count(view.tokens)} tokens; the run has no budget (max_tokens)`;
+  const share = Math.floor(1000 * Math.min(1, view.budget ? view.tokens / view.budget : view.share_of_plan)) / 10;
+  return `${count(view.tokens)}${view.budget ? ` of ${count(view.budget)}` : ""} tokens (${share}%)${view.left_s === null ? "" : `, ${duration(view.left_s)} left`}`;
 }
 
 function show(id, children) {

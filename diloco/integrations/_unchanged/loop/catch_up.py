@@ -53,6 +53,7 @@ class CatchUp:
         self._stage = f"{timeline} {description_of(plan.loader)}"
         self._shield: Shield | None = None
         self._record: _Record | None = None
+        self._first_read = 0.0  # If the record gets further, another learner may have saved under a new file's name.
         self._is_behind = self._lacks_variables = plan.progress > 0
         self._number = self._saves = self.counted = 0
         if not self._is_behind:  # Any records are of an earlier stage, or of work that was lost.
@@ -90,13 +91,15 @@ class CatchUp:
     def _catch_up(self, *, is_finished: bool, is_last: bool) -> None:
         if self._lacks_variables:
             self._record = self._sites_record()
+        if self._record and not self._shield:
+            self._first_read = self._record.read
         passed = self._record.epoch if self._record else self._plan.whole_epochs
         is_repeated = self._number < passed and not is_last  # The last epoch is the last chance to set the variables.
         if is_repeated or is_finished:  # The weights are the same in all of these, which would look like a plateau.
             for name, value in self._patience.items():
                 self._variables.set(name, value)
         if self._lacks_variables and not is_repeated:
-            self._lower_shield(keeps_new_files=self._record is None)
+            self._lower_shield(keeps_new_files=self._record is None or self._record.read > self._first_read)
             self._restore_variables()
         if is_repeated or (self._record and self._number < passed and self._session.closed):
             scratch = self._script.folder / f".scratch-{self._session.ranks.rank}"
