@@ -44,6 +44,7 @@ class Run:
     last_link_slower: float = 1.0  # the last learner's link is so many times slower
     fault: str = ""  # of the last learner, from faults.FAULTS
     table_rate: float = 1.0  # the factor on the rate of embeddings and heads
+    beta2: float = 0.95
 
     def settings(self) -> dict[str, Any]:
         return settings_in(self.method)
@@ -52,7 +53,7 @@ class Run:
         return self.step_times[learner] if self.step_times else 1.0
 
     def trainer(self, learner: int, model: nn.Module) -> Trainer:
-        chosen = Optimizers(WORKLOADS[self.task].recipe, self.lr, self.table_rate, self.muon)
+        chosen = Optimizers(WORKLOADS[self.task].recipe, self.lr, self.table_rate, self.muon, self.beta2)
         if self.fault and learner == self.learners - 1:
             return FaultyTrainer(model, chosen, self.fault)
         return Trainer(model, chosen)

@@ -9,7 +9,8 @@ from dataclasses import replace
 from benchmarks.quality.faults import FAULTS
 from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
-from benchmarks.quality.script_tables import held_out_scripts, larger_scripts, own_scripts, script_conditions
+from benchmarks.quality.script_tables import AUTO, held_out_scripts, larger_scripts, own_scripts, script_conditions
+from benchmarks.quality.task import CONTEXT
 from benchmarks.quality.workloads import WORKLOADS
 
 PRETRAIN, NO_FLOOR, NO_PRESET = "preset=pretrain", "preset=pretrain iso_floor=0", "preset=none"
@@ -22,6 +23,7 @@ LANGUAGE_MODELS = (  # The search for the best rate starts at these rates.
 SMALL = Run(PRETRAIN, "small")
 LONG = replace(SMALL, steps=4800)
 SLOW_LINK = 10.8  # steps for the model
+LONG_BETA2 = 0.999  # torch's default
 SEEDS = (0, 1, 2)
 FRUGAL = f"{PRETRAIN} sync_every=72 wire_dtype=int2 downlink_dtype=int2"
 BEST_TORCHFT = "fragments=4 delay=5 alpha=0.25 outer_lr=0.4 momentum=0.86"  # in the race, at H = 24 and lr = 0.0045
@@ -121,6 +123,17 @@ def by_learners(results: Results) -> Table:
         yield [str(run.learners), f"{baseline:.3f}", beside(ours, baseline), plain]
 
 
+def many_learners(results: Results) -> Table:
+    yield ["learners", "tokens", "data-parallel", "its rate and β₂", "`preset = auto`", "times less traffic"]
+    for run in (replace(SMALL, method=AUTO, learners=learners, beta2=LONG_BETA2) for learners in (8, 16)):
+        (ours,) = results.of(run)
+        tuned = results.at_best(replace(synchronous(run), beta2=SMALL.beta2))
+        best = min(tuned, replace(tuned, beta2=LONG_BETA2), key=results.losses)
+        (baseline,), tokens = results.losses(best), run.learners * run.steps * WORKLOADS[run.task].batch * CONTEXT
+        case = [str(run.learners), f"{tokens / 1e6:.1f} M", f"{baseline:.3f}", f"{best.lr:g} and {best.beta2:g}"]
+        yield [*case, beside(ours.loss, baseline), f"{ours.less_traffic:.0f}"]
+
+
 def by_link(results: Results) -> Table:
     yield ["steps for the model", "`preset = pretrain`", "steps between syncs", "complete rounds"]
     links = {f"{steps:g}": replace(SMALL, model_steps=steps) for steps in (0.0, 24.0, 48.0, 96.0)}
@@ -206,6 +219,7 @@ TABLES: dict[str, Callable[[Results], Table]] = {
         untied_tables,
         other_tasks,
         by_learners,
+        many_learners,
         by_link,
         one_slow_link,
         by_traffic,

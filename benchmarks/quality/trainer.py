@@ -42,6 +42,7 @@ class Optimizers:
     lr: float
     table_rate: float  # the factor on the rate of embeddings and heads
     muon: bool  # for the hidden matrices
+    beta2: float
 
 
 class Trainer:
@@ -56,7 +57,9 @@ class Trainer:
             else:
                 (hidden if parameter.dim() == 2 and chosen.muon else rest).append(parameter)
         groups = [{"params": rest}, {"params": tables, "factor": chosen.table_rate}]
-        adamw = torch.optim.AdamW(groups, betas=(0.9, 0.95), weight_decay=chosen.recipe.weight_decay, fused=True)
+        adamw = torch.optim.AdamW(
+            groups, betas=(0.9, chosen.beta2), weight_decay=chosen.recipe.weight_decay, fused=True
+        )
         self._optimizers: list[torch.optim.Optimizer] = [adamw]
         if hidden:
             self._optimizers.append(Muon(hidden))

@@ -100,6 +100,15 @@ void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now
   job.retraction = static_cast<float>(before.rate * schedule * lag_steps / before.steps);
 }
 
+void publish_ahead(MergeJob& job, double steps, double lag_steps) {
+  constexpr double kOfLag = 0.5, kShortestTuned = 8.0;
+  job.lookahead = static_cast<float>(kOfLag * lag_steps / std::max(steps, kShortestTuned));
+  // The lookahead lengthens the first response to an update, and damps the swing of a longer momentum.
+  const float slower = std::sqrt(1.0F + job.lookahead);
+  job.outer.lr /= slower;
+  job.outer.momentum = 1.0F - (1.0F - job.outer.momentum) / slower;
+}
+
 double lag_steps(double momentum, double age, std::size_t learners) {
   constexpr double kLongestTuned = 0.9, kOfMomentum = 1.25;
   const double beta = std::min(momentum, kLongestTuned);

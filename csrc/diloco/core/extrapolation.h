@@ -61,6 +61,9 @@ void drop_momentum(MergeJob& job, std::size_t learners);
 void extrapolate(MergeJob& job, double factor, double bulk_factor, double width);
 // Adds the change of velocity since the fragment's last round, times the steps by which the inner momentum lags behind the gradients.
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps);
+// The same beside an outer momentum, where the outer state does not hold the last velocity: learners are sent the weights plus a share
+// of their last step. The job needs a shadow, and keeps its gain in the long run.
+void publish_ahead(MergeJob& job, double steps, double lag_steps);
 // The steps to look ahead, after so many steps of optimizers with this momentum.
 double lag_steps(double momentum, double age, std::size_t learners);
 

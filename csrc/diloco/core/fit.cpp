@@ -78,7 +78,8 @@ Fit Fit::next(const Settings& settings, const RunTraits& run) const {
   fit.narrow_up = is_fitted(settings, "wire_dtype") && !run.has_16_bits && run.up_steps * (narrow_up ? kFitMargin : 1.0) > too_slow;
   fit.narrow_down = is_fitted(settings, "downlink_dtype") && run.down_steps * (narrow_down ? kFitMargin : 1.0) > too_slow;
 
-  fit.many = static_cast<double>(run.learners) * (many ? kFitMargin : 1.0) > kFewLearners;
+  fit.many =
+      static_cast<double>(run.learners) * (many ? kFitMargin : 1.0) > kFewLearners || (run.pretrains && run.learners == kFewLearners);
   const std::uint32_t half = settings.sync_every / 2;
   const bool room = std::max({run.up_steps, run.down_steps, run.merge_steps}) * (sync_every == half ? 1.0 : kFitMargin) <= half;
   if (is_fitted(settings, "sync_every") && (fit.many || run.orthogonal) && room) fit.sync_every = half;

@@ -20,6 +20,7 @@ struct RunTraits {
   double merge_steps = 0.0;
   double interval = 0.0;     // between two rounds of a fragment
   bool has_16_bits = false;  // Such parameters cannot keep what the narrow codec leaves out.
+  bool pretrains = false;    // The learning rate is beyond the trust region.
 };
 
 // Learners that have gone count for ten more minutes, with their optimizers, because they may only be restarting. Their links do not.

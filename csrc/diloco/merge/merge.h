@@ -96,6 +96,7 @@ struct MergeJob {
   PayloadLayout narrow_in;            // of the members that are narrow
   bool stored = false;                // the next version goes to a state directory
   float retraction = 0.0f;            // with Nesterov: so many times the previous outer state are added to theta; core/extrapolation.h
+  float lookahead = 0.0f;             // with a shadow: it follows the next theta plus so many times this outer step
 
   const PayloadLayout& layout_of(const MergeMember& member) const { return member.narrow ? narrow_in : in; }
 };

@@ -168,7 +168,15 @@ void NextState::follow(std::size_t index, std::uint64_t begin, std::uint64_t cou
   const auto* shadow = reinterpret_cast<const float*>(job_.shadow->data() + at);
   auto* const next = reinterpret_cast<float*>(image_->data() + at);
   std::byte* const encoded = change_->data() + change.byte_offset + codec_bytes(change.codec, begin);
-  encode(change.codec, {.anchor = theta_of(index) + begin, .local = shadow}, begin, count, 0, encoded);
+  const float* target = theta_of(index) + begin;
+  if (job_.lookahead != 0.0f && !out.buffer) {
+    std::copy_n(target, count, next);
+    kernels::add_scaled(job_.previous->theta->f32() + out.element_offset + begin, -1.0f, next, count);
+    kernels::scale(next, job_.lookahead, next, count);
+    kernels::add_scaled(target, 1.0f, next, count);
+    target = next;
+  }
+  encode(change.codec, {.anchor = target, .local = shadow}, begin, count, 0, encoded);
   decode_onto(shadow, change.codec, encoded, count, next);
   if (job_.half) {
     const Segment& half = job_.half->segments[index];

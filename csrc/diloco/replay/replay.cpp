@@ -234,6 +234,7 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   job.iso.floor = line.json.value("iso_floor", job.iso.floor);
   job.iso.table_gain = line.json.value("table_gain", job.iso.table_gain);
   job.iso.table_floor = line.json.value("table_floor", job.iso.table_floor);
+  job.lookahead = line.json.value("lookahead", 0.0f);
   job.retraction = line.json.value("retraction", 0.0f);
   if (job.shadow) job.change = fragment.format.change_as(line.json.value("narrow", false));
   job.share = line.json.value("share", 1.0);

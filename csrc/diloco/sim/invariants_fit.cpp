@@ -44,6 +44,15 @@ void ShardInvariants::Impl::check_fit(const MergeJob& job) {
   if (fitted_sync_every() != settings.sync_every && fitted_sync_every() != settings.sync_every / 2) {
     fail("fit", fmt::format("sync_every = {} is fitted to {}", settings.sync_every, fitted_sync_every()));
   }
+  if (job.lookahead != 0.0F) {
+    if (!extrapolates(settings) || !job.shadow) return fail("fit", "a merge is published ahead, although the settings rule that out");
+    const double gain = outer_gain(job.outer).long_run;
+    const double logged = std::stod(fitted.at("outer_lr")) / (1.0 - std::stod(fitted.at("outer_momentum")));
+    if (job.lookahead > 0.75F || std::abs(gain - logged) > 1e-3) {
+      fail("fit", fmt::format("a merge is published {} steps ahead with a gain of {}, and the log says {}", job.lookahead, gain, logged));
+    }
+    return;
+  }
   const bool has_more_gain = extrapolates(settings) && fitted.contains("iso_gain") && job.iso.gain > std::stof(fitted.at("iso_gain"));
   if (has_more_gain && job.outer.momentum >= 0.01F) {
     const double gain = job.share * job.iso.gain * outer_gain(job.outer).long_run;

@@ -246,7 +246,8 @@ void ShardInvariants::Impl::check_shadow(const MergeJob& job, const MergeResult&
         return fail("merge_value", fmt::format("fragment {}: the shadow {} becomes {}, the change is {}", p, value(job.shadow),
                                                value(result.image.bytes), change[i]));
       }
-      const double theta = result.next->theta->f32()[in.element_offset + i];
+      double theta = result.next->theta->f32()[in.element_offset + i];
+      if (!in.buffer) theta += job.lookahead * (theta - job.previous->theta->f32()[in.element_offset + i]);
       before += (theta - value(job.shadow)) * (theta - value(job.shadow));
       after += (theta - sum) * (theta - sum);
       size += theta * theta + value(job.shadow) * value(job.shadow);

@@ -167,6 +167,36 @@ def test_at_the_rates_of_pretraining_the_fitted_values_follow_the_early_phase():
     assert not last.keys() & {"outer_momentum", "iso_gain", "iso_floor", "retraction"}
 
 
+def pretraining(learners=8, options=(), **settings):
+    specs = [LearnerSpec(f"l{i}") for i in range(learners)]
+    return run(170, learners=specs, options={"lr": 1 / 16} | dict(options), shape=(16, 16), **settings)
+
+
+def test_eight_learners_that_pretrain_sync_more_often_and_look_ahead():
+    """The cluster's invariants check that the learners are sent the weights plus that share of the last step."""
+    cluster, lookahead = pretraining(), 0.5 * 1.25 * 9 * (7 / 8) / 8
+    assert cluster.status()["fitted"]["sync_every"] == "8"
+    assert logged(cluster, "lookahead")[-1] == pytest.approx(lookahead, rel=1e-3)
+    assert logged(cluster, "outer_lr")[-1] == pytest.approx(0.64 / (1 + lookahead) ** 0.5, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"learners": 7},
+        {"learners": 9, "options": {"lr": RATE}},
+        {"learners": 9, "trust_radius": 0},
+        {"learners": 9, "outer_lr": 0.5},
+        {"options": {"betas": (0.0, 0.99)}},
+        {"downlink_dtype": "f32"},
+    ],
+    ids=str,
+)
+def test_other_runs_are_sent_the_global_weights_themselves(other):
+    cluster = pretraining(**other)
+    assert logged(cluster, "clock")[-1] > 150 and not logged(cluster, "lookahead")
+
+
 @pytest.mark.parametrize("name", ["outer_lr", "outer_momentum", "iso_gain", "iso_floor"])
 def test_an_outer_step_that_the_user_sets_stays_fixed(name):
     ours, fixed = (run(40, **{name: 0.5}, **more) for more in ({}, {"trust_radius": 0}))

@@ -35,7 +35,7 @@ double width_of(const Layout& layout, const Settings& settings) {
 
 }  // namespace
 
-void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long) {
+void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long, bool of_many) {
   round.extrapolation = round.agreement = factor_ = std::nullopt;
   if (settings().trust_radius == 0.0 || is_long) return;
   if (!extrapolates(settings())) return say_why_not("your own settings fix the outer step");
@@ -45,9 +45,15 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   peak_.observe(members->strides, round.clock, members->steps);
   Track& track = tracks_.at(round.fragment);
   const std::optional<double> trusted = trusted_factor(round.clock);
-  if (!trusted || gives_up(round, track, peak_.value())) return;
+  const bool may_publish_ahead = of_many && pretrains() && job.shadow && settings().anchor == Anchor::kLearner;
+  if (!(trusted || may_publish_ahead) || gives_up(round, track, peak_.value())) return;
   const bool early = is_early(round.clock);
   learners = std::max<std::size_t>(learners, std::lround(members->count));
+  const double lag = lag_steps(members->momentum, std::max(0.0, static_cast<double>(round.clock) - members->steps), learners);
+  if (!trusted) {
+    if (lag > 0.0) publish_ahead(job, members->steps, lag);
+    return;
+  }
 
   const double least = leading_factor(job);
   extrapolation_.bound({least, *trusted, learners, members->steps}, early);
@@ -63,8 +69,7 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   if (early) make_up_for_first_rounds(job, round, track, motion.steps * members->strides.present(), sum);
   // The outer state holds the last round's merged pseudo-gradient, unless that round has failed or the weights were replaced.
   if (early && track.motion && track.version == job.previous->version) {
-    const double age = std::max(0.0, static_cast<double>(round.clock) - members->steps);
-    look_ahead(job, *track.motion, motion, extrapolation_.share_of_lookahead() * lag_steps(members->momentum, age, learners));
+    look_ahead(job, *track.motion, motion, extrapolation_.share_of_lookahead() * lag);
   }
   track.motion = early ? std::optional(motion) : std::nullopt;
   track.version = job.next_version;
@@ -73,7 +78,7 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
 // Returns the edge of the trust region, or nothing if the fitted values apply. Those are made for long runs at the rates of pretraining.
 std::optional<double> Extrapolator::trusted_factor(Clock clock) {
   const double speed = width_ * peak_.value();
-  const bool is_beyond = speed > settings().trust_radius;
+  const bool is_beyond = pretrains();
   if (!is_beyond && peak_.is_known()) return speed > 0.0 && sampled_fragments_ > 0 ? settings().trust_radius / speed : 1.0;
   left_early_phase_ = left_early_phase_ || peak_.has_long_warm_up();
   if (is_early(clock)) return 1.0;

@@ -21,8 +21,11 @@ class Extrapolator : Component {
  public:
   explicit Extrapolator(const Component& base) : Component(base) {}
 
-  // Changes a job that has the fitted values, and notes the reasons in the round. `is_long` says that it follows an outage.
-  void apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long);
+  // Changes a job that has the fitted values, and notes the reasons in the round. `is_long` says that it follows an outage, and
+  // `of_many` that the values are those for many learners without Muon.
+  void apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long, bool of_many);
+  // Whether the learning rate is beyond the trust region.
+  bool pretrains() const { return width_ * peak_.value() > settings().trust_radius; }
   bool is_early(Clock clock) const { return clock < kEarlySteps && !left_early_phase_; }
   // That of the last round, if the rule applied to it.
   std::optional<double> factor() const { return factor_; }

@@ -72,7 +72,7 @@ void Fitter::apply_to(MergeJob& job, Round& round) {
   const double shortened = long_round_factor(settings(), run_, steps_as_if_complete(settings(), run_, job, round));
   job.share *= shortened;
   const auto learners = std::ranges::count_if(sessions_.live(), [](const Session& session) { return session.pace.steps() > 0; });
-  extrapolator_.apply_to(job, round, static_cast<std::size_t>(learners), shortened < 1.0);
+  extrapolator_.apply_to(job, round, static_cast<std::size_t>(learners), shortened < 1.0, fit_.many && !run_.orthogonal);
   const FragmentSlot& slot = fragments_[round.fragment];
   if (job.shadow) job.change = slot.change_as(slot.narrow_down);
 }
@@ -87,6 +87,7 @@ void Fitter::describe(const Round& round, nlohmann::json& line) const {
   add("iso_floor", round.iso.floor, iso.floor);
   add("table_gain", round.iso.table_gain, iso.table_gain);
   add("table_floor", round.iso.table_floor, iso.table_floor);
+  add("lookahead", round.lookahead, 0.0F);
   add("retraction", round.retraction, 0.0F);
   if (round.extrapolation) line["extrapolation"] = *round.extrapolation;
   if (round.agreement) line["agreement"] = *round.agreement;
@@ -108,6 +109,7 @@ RunTraits Fitter::measure() {
     model.down += fragments_[p].change_layout.bytes;
   }
   RunTraits run{.merge_steps = in_steps(rate_.merge_s_per_sync()), .interval = rate_.effective_sync_every()};
+  run.pretrains = extrapolates(settings()) && extrapolator_.pretrains();
   run.has_16_bits = has_16_bits();
   std::size_t orthogonal = 0;
   for (const Session& session : sessions_.live()) {

@@ -253,6 +253,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   say_same_data(round);
   round.outer = job.outer;
   round.iso = job.iso;
+  round.lookahead = job.lookahead;
   round.retraction = job.retraction;
   round.narrow = slot.narrow_down;
   emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job), round.fragment});
