@@ -111,7 +111,7 @@ def test_isotropic_merges_replay_and_a_later_version_is_refused(version):
         _C.Replay("", 1).take(json.dumps(start | {"iso_version": 5}), False)
 
 
-@pytest.mark.parametrize("sample", ["fitted", "iso-floor", "extrapolated"])
+@pytest.mark.parametrize("sample", ["fitted", "iso-floor", "extrapolated", "lookahead"])
 def test_fitted_narrow_and_floored_merges_replay(sample):
     done = run_diloco("replay", RELEASED / sample / "events.jsonl", "--capture", RELEASED / sample / "capture")
     assert done.returncode == 0, done.stdout + done.stderr

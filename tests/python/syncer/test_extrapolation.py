@@ -259,6 +259,28 @@ def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
 
 
+def test_merges_with_a_lookahead_replay(tmp_path):
+    log, capture = tmp_path / "events.jsonl", tmp_path / "capture"
+    models, steps = [nn.ParameterDict({"up": torch.zeros(16, 16)}) for _ in range(8)], count(1)
+    with diloco.Syncer(event_log=log, capture=capture, preset="auto", num_fragments=1, shutdown_s=0.1) as syncer:
+        optimizers = [
+            diloco.DiLoCoOptimizer(torch.optim.Adam(model.parameters()), model, syncer.endpoint, learner_id=f"l{i}")
+            for i, model in enumerate(models)
+        ]
+
+        def step():
+            rate = 0.01 * min(next(steps), 20)  # A long warm-up ends the early phase.
+            for model, optimizer in zip(models, optimizers, strict=True):
+                model.up.grad, optimizer.param_groups[0]["lr"] = 1 + torch.randn_like(model.up), rate
+                optimizer.step()
+            return log.read_text().count('"lookahead"') > 1
+
+        until(step)
+        for optimizer in optimizers:
+            optimizer.close()
+    assert run_diloco("replay", log, "--capture", capture).returncode == 0
+
+
 def test_a_released_run_keeps_its_rule_until_the_radius_is_given(tmp_path):
     state = shutil.copytree(RELEASED / "c6fbc99" / "a" / "state", tmp_path / "state")
     stored = light.stored_settings(str(state))
