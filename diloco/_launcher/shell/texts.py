@@ -157,7 +157,7 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
 def short_run(status: Status) -> str:
     """Says that a run was too short to be sure of the loss that its script reaches alone."""
     steps = [count for count in status.get("counted_steps", {}).values() if count]
-    if len(steps) < 2 or max(steps) >= _SHORT_RUN_STEPS:
+    if len(steps) < 2 or max(steps) >= _SHORT_RUN_STEPS or has_stopped_early(status):
         return ""
     return (
         f"No learner has made more than about {counted(max(steps), 'step')}. So short a run can end at a higher loss "
