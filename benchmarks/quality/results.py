@@ -9,6 +9,7 @@ from concurrent.futures import Executor, Future
 from dataclasses import asdict, fields, replace
 from pathlib import Path
 
+from benchmarks.quality.growth import GrowingRun, train_growing
 from benchmarks.quality.run import Outcome, Run, train
 from benchmarks.quality.script_run import ScriptRun, train_script
 
@@ -23,6 +24,8 @@ def name_of(run: AnyRun) -> str:
 
 
 def outcome_of(run: AnyRun) -> Outcome:
+    if isinstance(run, GrowingRun):
+        return train_growing(run)
     return train(run) if isinstance(run, Run) else train_script(run)
 
 

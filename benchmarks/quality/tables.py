@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from benchmarks.quality.faults import FAULTS
+from benchmarks.quality.growth import GrowingRun
 from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
 from benchmarks.quality.script_tables import AUTO, held_out_scripts, larger_scripts, own_scripts, script_conditions
@@ -134,6 +135,14 @@ def many_learners(results: Results) -> Table:
         yield [*case, beside(ours.loss, baseline), f"{ours.less_traffic:.0f}"]
 
 
+def by_growth(results: Results) -> Table:
+    yield ["most learners", "loss", "steps between syncs"]
+    runs = [GrowingRun(AUTO, SMALL.task, beta2=LONG_BETA2, most_learners=most) for most in (4, 16)]
+    outcomes = results.of(*runs)
+    for run, one in zip(runs, outcomes, strict=True):
+        yield [str(run.most_learners), beside(one.loss, outcomes[0].loss), f"{one.steps_between_syncs:.0f}"]
+
+
 def by_link(results: Results) -> Table:
     yield ["steps for the model", "`preset = pretrain`", "steps between syncs", "complete rounds"]
     links = {f"{steps:g}": replace(SMALL, model_steps=steps) for steps in (0.0, 24.0, 48.0, 96.0)}
@@ -220,6 +229,7 @@ TABLES: dict[str, Callable[[Results], Table]] = {
         other_tasks,
         by_learners,
         many_learners,
+        by_growth,
         by_link,
         one_slow_link,
         by_traffic,

@@ -44,7 +44,8 @@ std::span<const CodeInfo> codes_table() {
        "`diloco audit run1` gives the causes. Look for samples that make the loss infinite, and for a learner with a poor link or frequent "
        "restarts."},
       {"work-dropped", kQuality, "Local work that was not merged is dropped.",
-       "The global weights are intact, and no action is needed if that work has been merged since. Otherwise load checkpoints with the "
+       "The global weights are intact, and no action is needed if that work has been merged since, or if the run has "
+       "[trained its samples again](../design/ledger.md). Otherwise load checkpoints with the "
        "same learner id and ranks while the syncer is running, and give `diloco ctl run1 resume` before you stop a paused run."},
       // Weights
       {"progress-lost", kQuality, "The syncer continues from older weights than the run once had.",
