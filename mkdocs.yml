@@ -47,6 +47,7 @@ nav:
   - Prepare a script:
       - docs/guides/install.md
       - docs/guides/trainer.md
+      - docs/guides/accelerate.md
       - docs/guides/training.md
       - docs/guides/data.md
       - docs/guides/frameworks.md

@@ -53,7 +53,7 @@ def main() -> None:
     fit_devices(script)
     HuggingFaceHooks(script)
     LightningHooks(script)
-    loops = LoopHooks(script)
+    loops = LoopHooks(script, os.path.basename(program[program[0] == "-m"]))
     try:
         _run(program)
     except SystemExit as ending:

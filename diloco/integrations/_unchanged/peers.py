@@ -23,6 +23,15 @@ def leads_site() -> bool:
     return variable("DILOCO_SHARE").startswith("0/")
 
 
+def is_leader_away(session: Session) -> bool:
+    """Returns whether the first learner of the site has left the run without finishing."""
+    leader = session.learner_id.rpartition("-")[0] + "-0"
+    with suppress(OSError, ValueError):
+        rows = session.status()["learners"]
+        return any(row["id"] == leader and row["state"] == "gone" and not row["finished"] for row in rows)
+    return False
+
+
 class EarlyStop:
     """Passes one script's decision to stop on to all learners. It travels as a metric, which any site may report.
 

@@ -6,10 +6,10 @@ import json
 import os
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -39,13 +39,6 @@ _SAVERS = {
 }
 
 
-class Diversion(Protocol):
-    """Says where a save goes in place of the path that the script gives."""
-
-    def applies(self) -> bool: ...
-    def diverted(self, wanted: str | os.PathLike[str]) -> AbstractContextManager[str | os.PathLike[str]]: ...
-
-
 class Script:
     """Makes the learners of a site look like one run of their script.
 
@@ -56,13 +49,16 @@ class Script:
         is_first: Whether this is the first learner of the whole run, which finishes last and pushes to a hub.
         records: The folder in which the site's learners take turns, and note what they have saved.
         saves: How often the script has saved.
+        destination: Returns where a save goes in place of the path that the script gives.
+        until_training: Is closed when training begins.
     """
 
     def __init__(self, *, is_first: bool) -> None:
         self.is_first = is_first
         self.folder = Path(variable("DILOCO_LEARNER_DIR"))
         self.has_trained = self._has_joined = self._has_warned = self._is_over = self._is_saving = False
-        self.diversion: Diversion | None = None
+        self.destination: Callable[[Any], Any] | None = None
+        self.until_training = ExitStack()
         self.saves = 0
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
         self.records = records = RunDirectory(self.folder.parents[1]).script_results
@@ -70,7 +66,7 @@ class Script:
         self._turns = Turns(records, self.folder.name, is_leader=self._is_leader, goes_last=leads_site())
         self._result_file = records / f"{self.folder.name}.json"
         self._result: dict[str, Any] = {}
-        self._watch = register_optimizer_step_pre_hook(self._warn_of_another_loop)
+        self.until_training.enter_context(register_optimizer_step_pre_hook(self._warn_of_another_loop))
         for module, names in _SAVERS.items():
             after_import(module, partial(self._watch_savers, names))
         seed_generators(_SEED)
@@ -85,7 +81,7 @@ class Script:
                 "Launch each stage as a script of its own"
             )
         self.has_trained, self._has_joined = True, joins
-        self._watch.remove()
+        self.until_training.close()
 
     def note_best(self, checkpoint: str, metric: str, value: float, *, greater_is_better: bool) -> None:
         """Tells the launcher which checkpoint the script has chosen."""
@@ -128,18 +124,16 @@ class Script:
             around_all(getattr(module, kind) if kind else module, function, self._save)
 
     def _save(self, save: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        path = next((one for one in (*arguments[1:], *options.values()) if isinstance(one, str | os.PathLike)), None)
+        if path and self.destination:
+            wanted, path = path, self.destination(path)
+            arguments = tuple(path if one is wanted else one for one in arguments)
+            options = {key: path if one is wanted else one for key, one in options.items()}
         if self._is_saving or os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
             return save(*arguments, **options)
-        paths = [one for one in (*arguments[1:], *options.values()) if isinstance(one, str | os.PathLike)]
         self._is_saving, self.saves = True, self.saves + 1
         try:
-            with ExitStack() as stack:
-                if paths and not self.outputs.is_own(paths[0]):
-                    stack.enter_context(self._turns.briefly())
-                if paths and self.diversion and self.diversion.applies():
-                    place = stack.enter_context(self.diversion.diverted(paths[0]))
-                    arguments = tuple(place if one is paths[0] else one for one in arguments)
-                    options = {key: place if one is paths[0] else one for key, one in options.items()}
+            with nullcontext() if path is None or self.outputs.is_own(path) else self._turns.briefly():
                 result = save(*arguments, **options)
         finally:
             self._is_saving = False

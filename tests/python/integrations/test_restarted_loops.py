@@ -2,7 +2,10 @@
 
 import json
 import math
+import os
+import pickle
 import runpy
+from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest import mock
 
@@ -11,8 +14,10 @@ import torch
 from launch import run_diloco
 from launched import logs
 
+from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._unchanged.loop.catch_up import _Record
-from diloco.integrations._unchanged.loop.shield import Shield
+from diloco.integrations._unchanged.loop.file_calls import FileCalls
+from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
 from diloco.integrations._unchanged.loop.variables import Variables
 
@@ -25,10 +30,11 @@ epochs, kill_at = map(int, sys.argv[1:])
 accelerator, net = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), torch.nn.Linear(2, 2)
 loader = torch.utils.data.DataLoader(torch.randn(84 * accelerator.num_processes, 2), 4)
 model, optimizer, loader = accelerator.prepare(net, torch.optim.Adam(net.parameters()), loader)
+is_mortal = True
 
 def train_on(batch, steps):
-    if steps == kill_at and not os.path.exists("before"):
-        shutil.copytree("out", "before")
+    if steps == kill_at and is_mortal and not os.path.exists("before"):
+        os.system("cp -r out before")
         os.kill(os.getpid(), 9)
     with accelerator.accumulate(model):
         accelerator.backward(model(batch).sum())
@@ -86,16 +92,44 @@ for epoch in range(epochs):
 torch.save(best_state, "final.pt")
 json.dump(history, open("history", "w"))
 """
+# Its best epoch is the third, and its files name the process that wrote them. It stops early.
+ROTATES = """
+import numpy, pathlib
+me = os.environ["DILOCO_LEARNER_ID"]
+is_mortal, out = me == "MORTAL", pathlib.Path("out")
+out.mkdir(exist_ok=True)
+log, best, best_path = open(out / "log", "w"), math.inf, None
+print("header", file=log)
+for epoch in range(epochs):
+    for batch in loader:
+        os.system(f"touch {me}; until [ -e learner-0 -a -e learner-1 ]; do sleep 0.1; done")
+        train_on(batch, epoch)
+    loss = abs(epoch - 2)
+    print(epoch, me, os.getpid(), file=log)
+    torch.save(net.state_dict(), out / f"epoch_{epoch}")
+    for old in sorted(out.glob("epoch_*"), key=os.path.getmtime)[:-2]:
+        old.unlink()
+    if loss < best:
+        if best_path:
+            best_path.unlink()
+        best, best_path, best_pids = loss, out / f"best_{epoch}_{os.getpid()}", numpy.full(2, os.getpid())
+        torch.save(net.state_dict(), best_path)
+    if epoch == 7:
+        break
+net.load_state_dict(torch.load(best_path))
+print(best_pids[0], file=log)
+log.close()
+"""
 
 
 @pytest.fixture
 def launch(warm_starts, tmp_path, monkeypatch):
-    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False):
+    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False, status=0):
         Path("loop.py").write_text(SET_UP + loop)
         words = f"launch --trainer --out run --preset finetune --setting sync_every=3 {words} loop.py".split()
         done = run_diloco(*words, epochs, kill_at, cwd=tmp_path, timeout_s=300)
         said = done.stdout + done.stderr
-        assert done.returncode == 0 and ("state-not-restored" in said) == warns, said + logs(tmp_path / "run")
+        assert done.returncode == status and ("state-not-restored" in said) == warns, said + logs(tmp_path / "run")
         return said
 
     monkeypatch.chdir(tmp_path)
@@ -138,6 +172,28 @@ def test_a_killed_loop_keeps_its_best_model_and_stops_when_it_would_have(launch,
     torch.testing.assert_close(torch.load("final.pt"), torch.load("before/best.pt"), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("mortal", ["nobody", "learner-0", "learner-1"])
+def test_two_learners_that_are_continued_leave_the_files_of_one_run(launch, mortal):
+    launch(loop := ROTATES.replace("MORTAL", mortal), 4, words="--learners 2")
+    first = Path("out/log").read_text().splitlines()
+    assert first == ["header", *(f"{epoch} learner-0 {first[-1]}" for epoch in range(4)), first[-1]]
+    Path("learner-0").unlink(), Path("learner-1").unlink()
+    said = launch(loop, 12, kill_at=5, words="--learners 2")
+    assert "weights-loaded-late" not in said and ("[restarted]" in said) == (mortal != "nobody")
+    lines = Path("out/log").read_text().splitlines()
+    assert lines[:6] == first and lines[-1] == first[-1]
+    assert [line.split()[:2] for line in lines[6:-1]] == [[epoch, "learner-0"] for epoch in "4567"]
+    assert sorted(os.listdir("out")) == [f"best_2_{first[-1]}", "epoch_6", "epoch_7", "log"]
+
+
+def test_a_second_learner_runs_the_rest_of_the_script_only_if_the_first_is_away(launch, tmp_path):
+    loop, own = ROTATES.replace("MORTAL", "learner-0") + "torch.save(1, 'final')", tmp_path / "run/learners/learner-1"
+    assert "files-not-kept" not in launch(loop, 2, words="--max-tokens 168") and not any(own.rglob("final"))
+    Path("learner-0").unlink(), Path("learner-1").unlink()
+    said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0", status=1)
+    assert f"only below {own / 'files'}" in said and any(own.rglob("final"))
+
+
 def test_a_finished_loop_that_runs_again_repeats_no_line_and_no_removal(launch):
     launch(KEEPS_BEST, 3)
     files = {file: file.read_bytes() for file in Path("out").iterdir()}
@@ -156,7 +212,7 @@ def test_a_stage_on_other_data_saves_all_of_its_epochs(launch):
 
 def test_a_variable_that_cannot_be_stored_is_named(launch):
     said = launch(KEEPS_BEST.replace("deepcopy(net.state_dict())", "deepcopy(net)"), 3, kill_at=36, warns=True)
-    assert "'best_state' cannot be stored" in said
+    assert "would not outlast a restart, because 'best_state' cannot be stored" in said
 
 
 def test_checkpoints_go_on_where_accelerate_numbers_them(launch):
@@ -233,32 +289,88 @@ def test_patience_is_what_decides_the_stop_and_counters_are_never_set_back(tmp_p
     assert found == [{"best": math.inf, "bad": 0}, {"n": 4}]
 
 
+@pytest.fixture
+def life(tmp_path, monkeypatch):
+    """Gives the block the files of one life of a learner, in a working directory that has d/old.npy."""
+
+    @contextmanager
+    def live(*, leads):
+        files = Files(tmp_path / f"learner-{leads}", tmp_path / "journal", "0", leads=leads)
+        with closing(FileCalls(files)) as calls:
+            calls.replace_all()
+            yield files
+
+    for name in ("work", "alone"):
+        (tmp_path / name / "d").mkdir(parents=True)
+        (tmp_path / name / "d/old.npy").write_text("old")
+    monkeypatch.chdir(tmp_path / "work")
+    return live
+
+
+def tree():
+    return {str(file): file.is_dir() or file.read_bytes() for file in Path().rglob("*")}
+
+
+@pytest.mark.parametrize("leads", [True, False], ids=["repeating", "second-learner"])
 @pytest.mark.parametrize(
     "line",
     [
-        "Path('d/old.npy').write_text('new')",
-        "numpy.save('d/old', 1)",
-        "Path('new').write_text('new'); assert Path('new').read_text() == 'new'; os.replace('new', 'd/old.npy')",
-        "shutil.copy2('../loop.py', 'd/old.npy')",
+        "numpy.save('d/old', 1); Path('d/new').touch()",
+        "with open(file='d/old.npy', mode='a') as f: f.write('er')",
+        "with open('d/old.npy', 'r+') as f: f.write('a')",
+        "Path('new').write_text('new'); os.replace('new', 'd/old.npy')",
+        "with tempfile.NamedTemporaryFile(dir='d', delete=False) as f: f.write(b'new')|os.replace(f.name, 'd/old.npy')",
+        "os.mkdir('e'); t = tempfile.mkdtemp(dir='e'); Path(t, 'new').touch(); os.rename(t, 'e/f')",
+        "with tempfile.TemporaryDirectory() as t: Path(t, 'a').touch(); assert not os.system(f'test -e {t}/a')",
+        "shutil.copytree('d', 'e'); shutil.copy2('e/old.npy', 'f'); os.remove('e/old.npy'); os.rmdir('e')",
         "shutil.rmtree('d'); os.makedirs('d/new')",
-        "shutil.move('d', 'e'); os.remove('rotated')",
-        "os.unlink('d/old.npy'); os.symlink('new', 'd/old.npy')",
-        "with a.shield.diverted('d') as to: [Path(to, n).touch() for n in ('old.npy', 'new')]| os.stat('d/new')",
+        "Path('d/new').touch(); shutil.move('d', 'e'); assert len(list(os.walk('.'))) == 2 and os.listdir() == ['e']",
+        "os.rename('d/old.npy', 'd/new'); os.symlink('new', 'd/old.npy'); os.link('d/new', 'hard')",
+        "Path('d/new').touch(); os.symlink('new', 'd/link'); shutil.copytree('d', 'e', symlinks=True)",
+        "Path('s').write_bytes(st.save({'a': torch.ones(1)})); assert st.load_file('s')['a'] == 1",
     ],
 )
-def test_a_repeated_epoch_changes_no_file_and_the_rest_of_the_script_does(tmp_path, monkeypatch, line):
-    def begin_epoch(loops):
-        if not shields:
-            shields.append(Shield(loops[-1], tmp_path / "work/scratch"))
-            loops[-1].frame.f_globals["a"].shield = shields[0]
+def test_an_overlay_shows_what_the_script_alone_would_see_and_changes_no_file(life, tmp_path, line, leads):
+    text = f"import os, shutil, tempfile, numpy, torch, safetensors.torch as st|from pathlib import Path|{line}"
+    (script := tmp_path / "script.py").write_text(text.replace("|", "\n"))
+    with life(leads=leads) as files:
+        files.switch(lambda: leads)
+        runpy.run_path(str(script))
+        seen = tree()
+    assert tree() == {"d": True, "d/old.npy": b"old"}
+    os.chdir("../alone")
+    runpy.run_path(str(script))
+    assert seen == tree()
 
-    (tmp_path / "work/d").mkdir(parents=True)
-    monkeypatch.chdir(tmp_path / "work")
-    Path("d/old.npy").write_text("old"), Path("final").write_text("old")
-    shields, imports = [], "import os, shutil, numpy|from pathlib import Path|"
-    try:
-        run_loop(tmp_path, f"{imports}{EPOCHS}{line}| break|Path('final').write_text('new')", begin_epoch)
-    finally:
-        shields[0].close(keeps_new_files=False)
-    found = {str(file): file.is_dir() or file.read_text() for file in Path().rglob("*")}
-    assert found == {"d": True, "d/old.npy": "old", "final": "new"}
+
+def test_a_second_learner_loads_the_model_and_the_tokenizer_that_it_has_saved(life):
+    from tokenizers import Tokenizer, models
+    from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
+    from unchanged.counting_task import make_model
+
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.WordLevel({"a": 0, "b": 1}, "a")))
+    with life(leads=False) as files:
+        files.switch(None)
+        for one in (tokenizer, model := make_model()):
+            one.save_pretrained(FileCalls(files).destination("best"))
+        assert AutoModelForCausalLM.from_pretrained("best").lm_head.weight.equal(model.lm_head.weight)
+        assert AutoTokenizer.from_pretrained("best").encode("b") == [1]
+    assert os.listdir() == ["d"]
+
+
+def test_what_precedes_the_loop_changes_only_the_files_that_are_not_the_loops(life):
+    for number in "12":
+        with life(leads=True) as files:
+            Path("settings").write_text(number), Path("rows").write_text("header ")
+            files.discard(Ranks()), files.switch(None)
+            with Path("rows").open("a") as rows:
+                rows.write(number)
+            assert pickle.loads(pickle.dumps(open)) is open
+    assert (Path("settings").read_text(), Path("rows").read_text()) == ("2", "header 12")
+
+
+def test_the_rest_of_a_script_is_real_when_it_leaves_a_repeated_epoch(life, tmp_path):
+    text = f"import shutil|{EPOCHS}shutil.move('d/old.npy', 'best')| break|shutil.copy('best', 'final')"
+    with life(leads=True) as files:
+        run_loop(tmp_path, text, lambda loops: files.switch(loops[-1].is_running))
+    assert tree() == {"d": True, "d/old.npy": b"old", "final": b"old"}

@@ -105,7 +105,8 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
     losses, expected = launched.losses(), alone.losses()["alone"]
     record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
     assert launched.files() == alone.files()
-    assert list(losses) == ["learner-1", "learner-0"] and max(losses.values()) < 1.05 * expected
+    assert list(losses) == (["learner-0"] if kind == "accelerate" else ["learner-1", "learner-0"])
+    assert max(losses.values()) < 1.05 * expected
     assert expected < held_out_loss(make_model()) / 2
     assert held_out_loss(launched.exported()) == pytest.approx(losses["learner-0"], abs=1e-6)
     assert launched.seen() == alone.seen() == dict.fromkeys(range(SAMPLES), EPOCHS)
@@ -149,6 +150,9 @@ def test_a_learner_continues_its_epoch_and_schedule_after_a_stop_and_after_a_kil
     assert "with 1 learner restart" in launched.end()
     rows = launched.batches()
     first, second, third = ([*life] for _, life in groupby(rows, itemgetter("pid")))
+    if kind == "accelerate":  # Each repeated epoch has one batch, on which no step is made.
+        second, third = second[1:], third[2:]
+        rows = first + second + third
     assert second[0]["adam_step"] == len(first) and second[0]["lr"] == pytest.approx(first[-1]["lr"], rel=0.02)
     assert 0.9 * second[-1]["lr"] < third[0]["lr"] < second[-3 * 8]["lr"] and len(rows) <= 240 + 3 * 8
     assert min(launched.seen().values()) == EPOCHS and launched.losses()["learner-0"] < 0.75

@@ -1,9 +1,9 @@
-"""Brings a script's loop, which begins at its first epoch after every restart, to where its site has been."""
+"""Brings a script's loop, which begins at its first epoch after every restart, to where this learner has been."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from pathlib import Path, PosixPath
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -13,9 +13,9 @@ from diloco._base.errors import name_list
 from diloco._checkpoint.atomic import replacing
 from diloco._learner.parts.session import Session
 from diloco.data import description_of, share
-from diloco.integrations._unchanged.loop.shield import Shield
+from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.source import Extent, Statement
-from diloco.integrations._unchanged.loop.variables import Variables
+from diloco.integrations._unchanged.loop.variables import PLAIN_TYPES, Variables
 from diloco.integrations._unchanged.plan import Plan
 from diloco.integrations._unchanged.script import Script
 
@@ -32,30 +32,41 @@ class _Record(NamedTuple):
 
 
 class CatchUp:
-    """Shields the script's files in the epochs that its site has passed, and then gives the loop its variables back.
+    """Keeps the epochs that the loop repeats away from its files, and then gives it its variables back.
 
-    The variables describe the files, which a site's learners share. So they are recorded whenever the script saves, and
-    a learner takes those of whichever has come furthest. All ranks make it and call begin_epoch() together.
+    The variables describe the files, so they are recorded whenever the script saves. All ranks make it and call
+    begin_epoch() together.
 
     Attributes:
         counted: The batches that the script's counters stood for when this epoch began.
     """
 
     def __init__(
-        self, script: Script, session: Session, plan: Plan, loops: list[Statement], extent: Extent, device: torch.device
+        self,
+        script: Script,
+        files: Files,
+        session: Session,
+        plan: Plan,
+        loops: list[Statement],
+        extent: Extent,
+        device: torch.device,
     ) -> None:
         self._script, self._session, self._plan, self._device = script, session, plan, device
-        self._variables = Variables(loops, extent)
+        self._files, self._variables = files, Variables(loops, extent)
         self._patience = self._variables.patience()
         self._first_counts = self._counts()
         self._file = script.records / f"{script.folder.name}.loop"
         timeline = variable("DILOCO_RUN_ID").partition(".")[0]  # It stays when the run is taken over.
         self._stage = f"{timeline} {description_of(plan.loader)}"
-        self._shield: Shield | None = None
-        self._record: _Record | None = None
-        self._first_read = 0.0  # If the record gets further, another learner may have saved under a new file's name.
         self._is_behind = self._lacks_variables = plan.progress > 0
         self._number = self._saves = self.counted = 0
+        self._has_warned = False
+        has_run = self._is_behind and session.ranks.of_leader(self._file.exists)
+        record = self._read() if has_run else None
+        self._record = record if all(session.ranks.gather(record is not None)) else None
+        self._passed = self._record.epoch if self._record else plan.whole_epochs if has_run else 0
+        files.discard(session.ranks, own_too=self._record is None)
+        files.switch(None)
         if not self._is_behind:  # Any records are of an earlier stage, or of work that was lost.
             with suppress(OSError):
                 for file in script.records.glob("*.loop") if session.ranks.rank == 0 else ():
@@ -66,7 +77,8 @@ class CatchUp:
         self._variables.loops, self._number = loops, number
         if not self._is_behind:
             self._store()
-            self._is_behind = self._lacks_variables = is_finished
+            if is_finished:  # The others have overtaken this learner.
+                self._is_behind, self._patience = True, self._variables.patience()
         if self._is_behind:
             self._catch_up(is_finished=is_finished, is_last=is_last)
         periods = self._variables.counters
@@ -83,50 +95,46 @@ class CatchUp:
             self._session.warn(
                 "state-not-restored", "the script has left its loop in an epoch that the run had finished before"
             )
-        self._lower_shield(keeps_new_files=True)  # The rest of the script may have saved under the same names.
         if has_trained and not self._is_behind:
             self._number += 1
             self._store()
 
     def _catch_up(self, *, is_finished: bool, is_last: bool) -> None:
-        if self._lacks_variables:
-            self._record = self._sites_record()
-        if self._record and not self._shield:
-            self._first_read = self._record.read
-        passed = self._record.epoch if self._record else self._plan.whole_epochs
-        is_repeated = self._number < passed and not is_last  # The last epoch is the last chance to set the variables.
+        is_passed = self._number < self._passed
+        is_repeated = is_passed and not is_last  # The last epoch is the last chance to set the variables.
         if is_repeated or is_finished:  # The weights are the same in all of these, which would look like a plateau.
             for name, value in self._patience.items():
                 self._variables.set(name, value)
         if self._lacks_variables and not is_repeated:
-            self._lower_shield(keeps_new_files=self._record is None or self._record.read > self._first_read)
+            self._files.switch(None)
             self._restore_variables()
-        if is_repeated or (self._record and self._number < passed and self._session.closed):
-            scratch = self._script.folder / f".scratch-{self._session.ranks.rank}"
-            self._script.diversion = self._shield = self._shield or Shield(self._variables.loops[-1], scratch)
-            self._shield.covers_next_epoch = self._number + 1 < passed
-        if not (is_repeated and is_finished):  # There it could make a checkpoint that another learner is about to save.
+        if is_repeated or (is_passed and self._record and self._session.closed):
+            loop = self._variables.loops[-1]  # Its lines ahead of the batches belong to the next epoch.
+            first_line = loop.node.lineno if self._number + 1 < self._passed else loop.frame.f_lineno
+            self._files.switch(partial(loop.is_running, first_line))
+        if not (is_repeated and is_finished):  # There the script could take them for its limit, and leave.
             self._set_counters()
         self._is_behind = is_repeated or is_finished
-        if not (self._is_behind or self._session.closed):
+        if not (is_repeated or self._session.closed):
             self._store()
-
-    def _lower_shield(self, *, keeps_new_files: bool) -> None:
-        if self._shield:
-            self._shield.close(keeps_new_files=keeps_new_files)
-            self._script.diversion = self._shield = None
 
     def _restore_variables(self) -> None:
         """Restores all of them or none, because a best loss is wrong without the model that had it."""
         if self._record and self._record.not_stored:
-            self._session.warn(
-                "state-not-restored",
-                f"the loop's variables begin again, because {name_list(self._record.not_stored)} cannot be stored. So "
-                "the script may replace its best model by a worse one. Keep a model as a copy of its state_dict()",
-            )
+            self._warn_of(self._record.not_stored, "state-not-restored", "the loop's variables begin again")
         elif self._record:
             self._variables.restore(self._record.values)
+            self._files.discard(self._session.ranks)
         self._lacks_variables, self._patience = False, self._variables.patience()
+
+    def _warn_of(self, names: list[str], code: str, outcome: str) -> None:
+        self._has_warned = True
+        self._session.warn(
+            code,
+            f"{outcome}, because {name_list(names)} cannot be stored. The script may then replace its best model by a "
+            "worse one. Keep only numbers, text, paths, arrays and tensors, also in lists and dictionaries such as a "
+            "copy of a state_dict()",
+        )
 
     def _counts(self) -> dict[str, int]:
         counts = {name: self._variables.get(name) for name in self._variables.counters}
@@ -146,37 +154,25 @@ class CatchUp:
 
     def _store(self) -> None:
         self._saves = self._script.saves
+        self._files.flush()
+        epoch = min(self._number, max(self._plan.whole_epochs, int(self._plan.epoch)))
+        self._record = _Record(self._stage, epoch, self._plan.read, self._counts(), {}, [])
         if self._session.ranks.rank == 0:
-            epoch = min(self._number, max(self._plan.whole_epochs, int(self._plan.epoch)))
-            self._write(_Record(self._stage, epoch, self._plan.read, self._counts(), *self._variables.changed()))
+            values, lost = self._variables.changed()
+            self._write(self._record._replace(values=values, not_stored=lost))
+            if lost and not (self._has_warned or self._session.closed):
+                self._warn_of(lost, "state-not-kept", "the loop's variables would not outlast a restart")
 
-    def _sites_record(self) -> _Record | None:
-        """Returns the furthest record. The ranks read it from this learner's file, which no other one replaces."""
-        ranks = self._session.ranks
-        record = self._read(self._file) if ranks.of_leader(self._adopt_furthest) else None
-        return record if all(ranks.gather(record is not None)) else None
-
-    def _adopt_furthest(self) -> bool:
-        records = {file: one for file in self._file.parent.glob("*.loop") if (one := self._read(file))}
-        if not records:
-            return False
-        furthest = max(records.values(), key=lambda one: (one.epoch, one.read))
-        counters = {name: max(one.counters.get(name, 0) for one in records.values()) for name in furthest.counters}
-        own = records.get(self._file)
-        if not own or (own.epoch, own.read, own.counters) != (furthest.epoch, furthest.read, counters):
-            self._write(furthest._replace(counters=counters))
-        return True
-
-    def _read(self, file: Path) -> _Record | None:
+    def _read(self) -> _Record | None:
         def place(storage: Any, device: str) -> Any:
             return storage if device == "cpu" else storage.to(device=self._device)
 
         try:
-            with torch.serialization.safe_globals([PosixPath]):
-                record = _Record(**torch.load(file, place, weights_only=True))
+            with torch.serialization.safe_globals(PLAIN_TYPES):
+                record = _Record(**torch.load(self._file, place, weights_only=True))
         except Exception as error:  # torch has many kinds for a damaged file.
             self._session.warn(
-                "state-not-restored", f"the loop's variables in {file} cannot be read ({type(error).__name__})"
+                "state-not-restored", f"the loop's variables in {self._file} cannot be read ({type(error).__name__})"
             )
             return None
         return record if record.stage == self._stage else None

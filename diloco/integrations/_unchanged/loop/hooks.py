@@ -8,9 +8,12 @@ from typing import Any, NamedTuple
 
 import torch
 
+from diloco._base.config import variable
 from diloco.integrations._around import around_all
 from diloco.integrations._trainer import unwrapped
 from diloco.integrations._unchanged.imports import after_import
+from diloco.integrations._unchanged.loop.file_calls import FileCalls
+from diloco.integrations._unchanged.loop.files import Files, bypass
 from diloco.integrations._unchanged.loop.joined import JoinedLoop
 from diloco.integrations._unchanged.loop.source import FORM, training_loops
 from diloco.integrations._unchanged.peers import leads_site
@@ -25,8 +28,12 @@ class _Prepared(NamedTuple):
 
 
 class LoopHooks:
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: Script, name: str) -> None:
         self._script = script
+        self._files = Files(script.folder, script.records / f"{name}.files", variable("RANK", "0"), leads=leads_site())
+        self._calls = FileCalls(self._files)
+        script.destination = self._calls.destination
+        script.until_training.callback(self._leave_files_alone)
         self._prepared: list[_Prepared] = []
         self._loop: JoinedLoop | None = None
         self._joined: object = None  # the loop's statement and its plain loader
@@ -41,6 +48,12 @@ class LoopHooks:
     @property
     def _is_joined_otherwise(self) -> bool:
         return self._script.has_trained and self._loop is None
+
+    def _leave_files_alone(self) -> None:
+        """Takes the hooks on files away from a script that trains in another way."""
+        if not self._joined:
+            self._calls.close()
+            self._script.destination = None
 
     def _change_accelerator(self, module: Any) -> None:
         around_all(module.Accelerator, "prepare_data_loader", self._prepare_loader)
@@ -73,20 +86,23 @@ class LoopHooks:
         loops = training_loops() if found and torch.is_grad_enabled() and not self._is_joined_otherwise else []
         if loops and self._loop is None:
             accelerator, plain, _ = found[0]
+            self._joined = loops[0].node, plain
             self._script.begin_training("training loop")
-            self._loop, self._joined = JoinedLoop(self._script, accelerator, plain, loops), (loops[0].node, plain)
+            self._calls.replace_all()
+            self._loop = JoinedLoop(self._script, self._files, accelerator, plain, loops)
         if loops and self._loop and self._loop.has_epochs_left and self._joined == (loops[0].node, found[0].plain):
             yield from self._loop.epoch(loader, loops)
         else:
             yield from iterate(loader)
 
     def _save_state(self, save: Callable[..., Any], accelerator: Any, /, *arguments: Any, **options: Any) -> Any:
-        """Saves a checkpoint. If accelerate numbers them, only the site's first learner does, after those there are."""
+        """Saves a checkpoint. If accelerate numbers them, it goes on after those there are."""
         if self._loop and accelerator.project_configuration.automatic_checkpoint_naming:
-            folder, diversion = Path(accelerator.project_dir, "checkpoints"), self._script.diversion
-            numbers = [one.name.removeprefix("checkpoint_") for one in folder.glob("checkpoint_*")]
+            folder = Path(accelerator.project_dir, "checkpoints")
+            with bypass():
+                numbers = [one.name.removeprefix("checkpoint_") for one in folder.glob("checkpoint_*")]
             last = max((int(one) for one in numbers if one.isdecimal()), default=-1)
-            if not leads_site() or (diversion and diversion.applies()):
+            if self._files.layers:  # accelerate would refuse a number that the first learner has taken.
                 return folder / f"checkpoint_{last}"
             accelerator.project_configuration.iteration = max(accelerator.save_iteration, last + 1)
         return save(accelerator, *arguments, **options)

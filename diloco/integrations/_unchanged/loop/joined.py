@@ -21,8 +21,10 @@ from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._trainer import wrap_in_place
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.loop.catch_up import CatchUp
+from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
 from diloco.integrations._unchanged.loop.source import Extent, Statement
+from diloco.integrations._unchanged.peers import is_leader_away, leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import Script
 from diloco.learner import runtime_of
@@ -35,12 +37,12 @@ class JoinedLoop:
     An epoch of which the run has nothing left is idle. It has one batch, because scripts expect a loss, and no step.
     """
 
-    def __init__(self, script: Script, accelerator: Any, plain: Any, loops: list[Statement]) -> None:
+    def __init__(self, script: Script, files: Files, accelerator: Any, plain: Any, loops: list[Statement]) -> None:
         extent = Extent(loops, accelerator.gradient_accumulation_steps)
         _refuse_unsupported(accelerator)
         self._script, self._accelerator, self._extent = script, accelerator, extent
         self._epochs, self._between_epochs = extent.epochs, ExitStack()
-        self._is_idle = self._is_in_epoch = False
+        self._is_idle = self._is_in_epoch = self._skips_rest = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
@@ -54,11 +56,12 @@ class JoinedLoop:
         self._model = self._engine or _model_of(accelerator, prepared)
         self._optimizer = self._join(prepared)
         self._session = runtime_of(self._optimizer.learner).session
+        around(self._session, "warn", partial(_warn, loops[-1]))
         kept: list[Any] = [*self._schedules, *(one for one in schedulers if isinstance(one, ReduceLROnPlateau))]
         self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
         self._plan.begin(self._optimizer)
         self._follow()
-        self._catch_up = CatchUp(script, self._session, self._plan, loops, extent, accelerator.device)
+        self._catch_up = CatchUp(script, files, self._session, self._plan, loops, extent, accelerator.device)
         self._inherited = 0  # the batches that the script's counters include, and this process has not made
         self._finish_if_done()
 
@@ -121,6 +124,8 @@ class JoinedLoop:
             raise _refusal("an epoch without accelerator.backward(). Evaluate these data inside torch.no_grad()")
         self._is_in_epoch, self._updates = False, 0
         self._finish_if_done()
+        if self._skips_rest:
+            raise SystemExit  # The rest of the script would only make files that do not count.
         self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
 
     def backward(self, backward: Callable[[], None], loss: Any) -> None:
@@ -135,7 +140,7 @@ class JoinedLoop:
 
     def close(self) -> None:
         self._between_epochs.close()
-        self._catch_up.close(has_trained=self._own > 0)
+        self._catch_up.close(has_trained=self._own > 0 and not self._skips_rest)
         if not self._session.closed:
             self._plan.end(early=True, waits=False)
             finish(self._optimizer, self._model, None)
@@ -163,13 +168,30 @@ class JoinedLoop:
         for schedule in self._schedules:
             schedule.follow(self._own, self._plan.step * self._plan.accumulated)
 
+    def _stands_in(self) -> bool:
+        """Returns whether this learner's files may be the only complete ones, and says so."""
+        if is_away := is_leader_away(self._session):
+            self._session.warn(
+                "files-not-kept",
+                "training ends while the site's first learner is away. Unless that one returns, the script's last "
+                f"files are only below {self._script.folder / 'files'}",
+            )
+        return is_away
+
     def _finish_if_done(self) -> None:
         is_at_limit = bool(self._plan.budget) and self._inherited + self._own >= self._extent.batches  # It will leave.
         if self.is_open and (self._plan.is_done or is_at_limit):
             self._plan.end(early=not self._plan.is_done, waits=self._script.is_first)
+            self._skips_rest = not (leads_site() or self._session.ranks.of_leader(self._stands_in))
             finish(self._optimizer, self._model, None)
             self._is_idle = True
             self._script.end_training(self._session.ranks)
+
+
+def _warn(loop: Statement, warn: Callable[..., None], /, code: str, *more: Any, **named: Any) -> None:
+    """Passes a warning on. A script that has left its loop may load any weights, since no step follows."""
+    if code != "weights-loaded-late" or loop.is_running():
+        warn(code, *more, **named)
 
 
 def _model_of(accelerator: Any, optimizer: Any) -> nn.Module:

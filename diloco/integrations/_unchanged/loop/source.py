@@ -11,8 +11,11 @@ import inspect
 import linecache
 import math
 import re
+import sys
 import sysconfig
 import textwrap
+import threading
+import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
@@ -57,6 +60,12 @@ class Statement(NamedTuple):
         lines = {line for *_, line in code.co_lines() if line and line > after}
         nodes = ast.walk(_parsed("".join(linecache.getlines(code.co_filename))))
         return ast.Module([one for one in nodes if isinstance(one, ast.stmt) and one.lineno in lines], [])
+
+    def is_running(self, from_line: int = 0) -> bool:
+        """Returns whether the script is still within the loop, and not ahead of a line."""
+        stack = traceback.walk_stack(sys._current_frames().get(threading.main_thread().ident or 0))
+        lines = range(from_line or self.node.lineno, (self.node.end_lineno or 0) + 1)
+        return any(frame is self.frame and line in lines for frame, line in stack)
 
     def refusal(self, why: str) -> ValueError:
         where = f"line {self.node.lineno} of {self.frame.f_code.co_filename}"

@@ -20,6 +20,9 @@ from diloco.integrations._unchanged.loop.source import Extent, Statement, is_ins
 
 _DEPTH = 2  # of attributes, as in self.stopper.best
 _MOST_PARTS = 10_000  # What has more before the loop is a dataset.
+# What torch.load() must allow for plain values.
+PLAIN_TYPES: list[Any] = [PosixPath, bytes, np.ndarray, np.empty(0).__reduce__()[0], np.dtype]
+PLAIN_TYPES += {type(np.dtype(code)) for code in np.typecodes["All"] if code not in "OV"}
 
 
 class Variables:
@@ -151,7 +154,7 @@ def _split(values: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
 
 
 def _plain(value: Any) -> Any:
-    """Copies a value into types that load without running code, or raises TypeError. It shares the tensors."""
+    """Copies a value into types that are safe to load, or raises TypeError. It shares tensors and arrays."""
     if isinstance(value, dict):
         return {_plain(key): _plain(one) for key, one in value.items()}
     if isinstance(value, list | deque):
@@ -160,6 +163,8 @@ def _plain(value: Any) -> Any:
         return tuple(map(_plain, value))
     if isinstance(value, np.number | np.bool_):
         return value.item()
+    if type(value) is np.ndarray and value.dtype.kind in "biufcSU":
+        return value
     if type(value) is Tensor:
         return value.detach()
     if value is None or type(value) in (bool, int, float, str, PosixPath):

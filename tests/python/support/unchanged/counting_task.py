@@ -1,5 +1,6 @@
 """The task of the scripts in this folder, none of which knows of learners. A sample's last word is its number."""
 
+import io
 import json
 import os
 import sys
@@ -49,14 +50,14 @@ def note(batch, optimizer):
         "pid": os.getpid(),
     }
     row["adam_step"] = min((int(one["step"]) for one in state.values()), default=0)
-    with (file := notes / f"batches-{NAME}-{os.environ.get('RANK', 0)}").open("a") as opened:
-        print(json.dumps(row), file=opened)
+    file = notes / f"batches-{NAME}-{os.environ.get('RANK', 0)}"
+    with io.FileIO(file, "a") as opened:  # Unlike open(), it reaches the real file in every learner.
+        opened.write(f"{json.dumps(row)}\n".encode())
     while len(list(notes.glob("batches-*-0"))) < int(os.environ.get("MEET", 0)):
         time.sleep(0.05)
     if (count := file.read_text().count("\n")) > float(os.environ.get("SLOW_FROM", "inf")):
         time.sleep(0.5)
-    is_noted = file.read_text().endswith(f"{json.dumps(row)}\n")  # A repeated epoch changes no file.
-    if is_noted and count == int(os.environ.get("KILL_AT", 0)) and os.environ.get("KILLED", NAME) == NAME:
+    if count == int(os.environ.get("KILL_AT", 0)) and os.environ.get("KILLED", NAME) == NAME:
         os.kill(os.getpid(), 9)
     time.sleep(0.01 * (NAME != "alone"))  # It leaves a core to the syncer.
 
