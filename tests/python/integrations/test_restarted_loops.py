@@ -124,12 +124,12 @@ log.close()
 
 @pytest.fixture
 def launch(warm_starts, tmp_path, monkeypatch):
-    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False, status=0):
+    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False):
         Path("loop.py").write_text(SET_UP + loop)
         words = f"launch --trainer --out run --preset finetune --setting sync_every=3 {words} loop.py".split()
         done = run_diloco(*words, epochs, kill_at, cwd=tmp_path, timeout_s=300)
         said = done.stdout + done.stderr
-        assert done.returncode == status and ("state-not-restored" in said) == warns, said + logs(tmp_path / "run")
+        assert done.returncode == 0 and warns in (None, "state-not-restored" in said), said + logs(tmp_path / "run")
         return said
 
     monkeypatch.chdir(tmp_path)
@@ -178,7 +178,7 @@ def test_two_learners_that_are_continued_leave_the_files_of_one_run(launch, mort
     first = Path("out/log").read_text().splitlines()
     assert first == ["header", *(f"{epoch} learner-0 {first[-1]}" for epoch in range(4)), first[-1]]
     Path("learner-0").unlink(), Path("learner-1").unlink()
-    said = launch(loop, 12, kill_at=5, words="--learners 2")
+    said = launch(loop, 12, kill_at=5, words="--learners 2", warns=None)  # It may return to a finished epoch 7.
     assert "weights-loaded-late" not in said and ("[restarted]" in said) == (mortal != "nobody")
     lines = Path("out/log").read_text().splitlines()
     assert lines[:6] == first and lines[-1] == first[-1]
@@ -190,7 +190,7 @@ def test_a_second_learner_runs_the_rest_of_the_script_only_if_the_first_is_away(
     loop, own = ROTATES.replace("MORTAL", "learner-0") + "torch.save(1, 'final')", tmp_path / "run/learners/learner-1"
     assert "files-not-kept" not in launch(loop, 2, words="--max-tokens 168") and not any(own.rglob("final"))
     Path("learner-0").unlink(), Path("learner-1").unlink()
-    said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0", status=1)
+    said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0")
     assert f"only below {own / 'files'}" in said and any(own.rglob("final"))
 
 

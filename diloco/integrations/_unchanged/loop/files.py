@@ -21,7 +21,7 @@ from diloco.integrations._unchanged.loop.source import is_installed
 # These packages write where the script says. Others have caches and logs of their own, which must keep working.
 _WRITERS = {"os", "shutil", "pathlib", "logging", "codecs", "gzip", "zipfile"}
 _WRITERS |= {"numpy", "pandas", "joblib", "matplotlib", "PIL"}
-_HOOKS = ("files", "file_calls", "script", "_around")  # the modules of diloco that only pass a script's call on
+_HOOKS = ("files", "file_calls", "hooks", "script", "_around")  # the modules of diloco that only pass a call on
 BYPASSED = ContextVar("bypassed", default=False)
 
 
