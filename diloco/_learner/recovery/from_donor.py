@@ -132,7 +132,9 @@ class Donations:
         # A launcher ends a donor that hangs, so one that stays connected is evaluating or writing a checkpoint.
         is_patient = launched() and isinstance(patience_s, Default)
         self._least_pace_s = PAUSE_S / PACES if is_patient else 0.0
-        self._awaits_starting = is_patient and need is Need.ANY_STATE
+        # A starting learner's script may itself wait for this one, so it is judged by how long this start has taken.
+        start_s = time.monotonic() - session.began if is_patient and need is Need.ANY_STATE else 0.0
+        self._awaits_starting_until = time.monotonic() + PACES * start_s
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
         self._received = self._expected = 0  # bytes of moments, as they travel
         self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
@@ -189,8 +191,9 @@ class Donations:
         patience, pace_s, pause_s = Patience(self._patience_s), 0.0, _LOOK_AGAIN_S
         while patience.lasts(time.monotonic(), pace_s=pace_s):
             self._while_waiting()
+            with_starting = time.monotonic() < self._awaits_starting_until
             try:
-                offers = _offers(self._session, self._patience_s, with_starting=self._awaits_starting)
+                offers = _offers(self._session, self._patience_s, with_starting=with_starting)
             except ConnectionError as error:
                 self._trouble["the syncer"] = str(error)
             else:

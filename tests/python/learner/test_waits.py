@@ -160,6 +160,7 @@ def test_a_learner_without_state_waits_for_one_that_is_starting(stopped_run, mon
         cleanup.callback((heir := Trainer(stopped_run, "a")).opt.close)
         assert heir.recover().step > 0
     cleanup.callback((new := Trainer(stopped_run, "b")).opt.close)
+    runtime_of(new.opt.learner).session.began -= 600  # as after a long download
     assert meanwhile(new.recover, start_late).source == "donor"
     assert_equal(new.moments(), heir.moments())
 
@@ -168,6 +169,7 @@ def test_learners_without_state_do_not_wait_for_each_other(stopped_run, cleanup)
     learners = [Trainer(stopped_run, name) for name in "bc"]
     for one in learners:
         cleanup.callback(one.opt.close)
+        runtime_of(one.opt.learner).session.began -= 600
     with ThreadPoolExecutor(2) as pool:
         assert [result.source for result in pool.map(Trainer.recover, learners)] == ["fresh", "fresh"]
 
