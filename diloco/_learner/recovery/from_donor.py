@@ -132,9 +132,9 @@ class Donations:
         # A launcher ends a donor that hangs, so one that stays connected is evaluating or writing a checkpoint.
         is_patient = launched() and isinstance(patience_s, Default)
         self._least_pace_s = PAUSE_S / PACES if is_patient else 0.0
-        # A starting learner's script may itself wait for this one, so it is judged by how long this start has taken.
+        # A starting learner's script may itself wait for this one. That risk is taken only where starts are long.
         start_s = time.monotonic() - session.began if is_patient and need is Need.ANY_STATE else 0.0
-        self._awaits_starting_until = time.monotonic() + PACES * start_s
+        self._awaits_starting_until = time.monotonic() + PACES * start_s if start_s > patience_s else 0.0
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
         self._received = self._expected = 0  # bytes of moments, as they travel
         self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
