@@ -34,25 +34,25 @@ class FileCalls:
     def __init__(self, files: Files) -> None:
         self._files, self._hooks = files, ExitStack()
         self._of_earlier_lives = set(files.noted())
-        self._replace(builtins, "open", self._open)
+        self._hook(builtins, "open", self._open)
         if self._of_earlier_lives:
             self.replace_all()
 
     def replace_all(self) -> None:
-        self._replace(os, "open", self._open_descriptor)
-        self._replace(os, "stat lstat access readlink", self._read)
-        self._replace(os, "listdir scandir", self._list)
-        self._replace(os, "chmod utime truncate", self._edit)
-        self._replace(os, "mkdir", self._make_folder)
-        self._replace(os, "remove unlink rmdir", self._remove)
-        self._replace(os, "rename replace", self._move)
-        self._replace(os, "link symlink", self._link)
-        self._replace(shutil, "rmtree", self._remove)
-        self._replace(shutil, "copystat", self._copy_status)
-        self._replace(torch, "load", self._read)  # These read in native code.
-        self._replace(safetensors, "safe_open", self._read)
+        self._hook(os, "open", self._open_descriptor)
+        self._hook(os, "stat lstat access readlink", self._read)
+        self._hook(os, "listdir scandir", self._list)
+        self._hook(os, "chmod utime truncate", self._edit)
+        self._hook(os, "mkdir", self._make_folder)
+        self._hook(os, "remove unlink rmdir", self._remove)
+        self._hook(os, "rename replace", self._move)
+        self._hook(os, "link symlink", self._link)
+        self._hook(shutil, "rmtree", self._remove)
+        self._hook(shutil, "copystat", self._copy_status)
+        self._hook(torch, "load", self._read)  # These read in native code.
+        self._hook(safetensors, "safe_open", self._read)
         if hub := sys.modules.get("transformers.utils.hub"):
-            self._replace(hub, "cached_file", self._find_pretrained)
+            self._hook(hub, "cached_file", self._find_pretrained)
 
     def close(self) -> None:
         self._hooks.close()
@@ -63,7 +63,7 @@ class FileCalls:
             view = self._files.overlay_for(path := _absolute(given))
             return str(view.writable(path, keeps_content=keeps_content)) if view else given
 
-    def _replace(self, home: ModuleType, names: str, handle: _Call) -> None:
+    def _hook(self, home: ModuleType, names: str, handle: _Call) -> None:
         """Replaces functions in their module, and in those that have imported them."""
         modules = [vars(one) for key, one in [*sys.modules.items()] if type(one) is ModuleType and key not in _NATIVE]
         for name in names.split():
