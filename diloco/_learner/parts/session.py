@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from typing import Any
 
 from diloco._base import shard_status
@@ -30,7 +29,7 @@ class Session:
         self.progress, self.readers = Progress(), Readers()
         self.described: dict[str, str] = {}
         self.closed = False
-        self.pid, self.began = os.getpid(), time.monotonic()
+        self.pid = os.getpid()
 
     def open(self, native: _C.Learner) -> None:
         """Takes the native learner, which all other methods need."""

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from diloco._base.config import launched, variable
+from diloco._base.config import UNCHANGED_VARIABLE, launched, variable
 from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import counted
 from diloco._base.interruptible import interruptible
@@ -130,11 +130,10 @@ class Donations:
         self._trouble: dict[str, str] = {}  # by learner
         self._first_session = self._session_id()
         # A launcher ends a donor that hangs, so one that stays connected is evaluating or writing a checkpoint.
-        is_patient = launched() and isinstance(patience_s, Default)
-        self._least_pace_s = PAUSE_S / PACES if is_patient else 0.0
-        # A starting learner's script may itself wait for this one. That risk is taken only where starts are long.
-        start_s = time.monotonic() - session.began if is_patient and need is Need.ANY_STATE else 0.0
-        self._awaits_starting_until = time.monotonic() + PACES * start_s if start_s > patience_s else 0.0
+        self._is_patient = launched() and isinstance(patience_s, Default)
+        # Only a script that knows nothing of other learners is sure not to wait for this one before its first step.
+        self._all_will_step = self._is_patient and bool(variable(UNCHANGED_VARIABLE))
+        self._awaits_starting = self._all_will_step and need is Need.ANY_STATE
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
         self._received = self._expected = 0  # bytes of moments, as they travel
         self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
@@ -172,8 +171,14 @@ class Donations:
             self._adopt()
 
     def _pace_s(self, donor: dict[str, Any]) -> float:
-        """A starting learner may have to download the weights, read its state, skip data and compile."""
-        return max(float(donor["step_s"]), self._least_pace_s) if donor["steps"] else PAUSE_S
+        """Returns the time that the donor may need until its next step."""
+        steps, step_s = int(donor["steps"]), float(donor["step_s"])
+        if not steps:
+            return PAUSE_S  # It may have to download the weights, read its state, skip data and compile.
+        pause_s = PAUSE_S / PACES if self._is_patient else 0.0
+        if steps > 1 and not self._all_will_step:  # A first step is not timed, and those of a replay take no time.
+            pause_s = min(pause_s, steps * step_s)
+        return max(step_s, pause_s)
 
     def _session_id(self) -> tuple[int, int]:
         """Identifies the session.
@@ -191,9 +196,8 @@ class Donations:
         patience, pace_s, pause_s = Patience(self._patience_s), 0.0, _LOOK_AGAIN_S
         while patience.lasts(time.monotonic(), pace_s=pace_s):
             self._while_waiting()
-            with_starting = time.monotonic() < self._awaits_starting_until
             try:
-                offers = _offers(self._session, self._patience_s, with_starting=with_starting)
+                offers = _offers(self._session, self._patience_s, with_starting=self._awaits_starting)
             except ConnectionError as error:
                 self._trouble["the syncer"] = str(error)
             else:

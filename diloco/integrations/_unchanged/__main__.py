@@ -12,6 +12,7 @@ import sys
 import traceback
 
 from diloco._base.advice import for_unchanged_script
+from diloco._base.config import UNCHANGED_VARIABLE
 from diloco._base.errors import logger
 from diloco.integrations._unchanged.devices import fit_devices
 from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
@@ -47,6 +48,7 @@ def _fit_error(error: Exception) -> None:
 
 def main() -> None:
     site, *program = sys.argv[1:]
+    os.environ[UNCHANGED_VARIABLE] = "1"
     logger.addFilter(_fit_warning)
     group_wandb_runs()
     script = Script(is_first=site == "first" and leads_site())

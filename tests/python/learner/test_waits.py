@@ -10,12 +10,14 @@ from launched import until
 from recovering import Trainer, assert_equal, meanwhile
 
 import diloco
+from diloco._base.config import UNCHANGED_VARIABLE
 from diloco._base.display import waiting
 from diloco._base.patience import WHILE_PROGRESSING_S, Default, Patience
 from diloco._checkpoint.manifest import Object
 from diloco._learner import joining
 from diloco._learner.parts import transfers
 from diloco._learner.recovery.donor import Donor
+from diloco._learner.recovery.load import Replay
 from diloco.learner import runtime_of
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -112,15 +114,19 @@ def test_a_seed_stays_although_its_upload_outlasts_the_default_wait(syncer, tap,
 
 
 @pytest.mark.usefixtures("shown_at_once")
-def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch, caplog, cleanup):
+@pytest.mark.parametrize("unchanged", ["", "1"])
+def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch, caplog, cleanup, unchanged):
     def evaluate_and_go_on():
         donor.idle() if caplog.text.count("waiting for a donor's") > 20 else time.sleep(0.01)
 
     run = syncer(sync_every=4)
     cleanup.callback((donor := Trainer(run, "a")).opt.close)
     donor.recover(), donor.train_until_merged()
+    for _ in range(0 if unchanged else 2000):
+        donor.idle()
     until(lambda: run.status()["learners"][0]["state"] == "stalled")
     monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    monkeypatch.setenv(UNCHANGED_VARIABLE, unchanged)
     cleanup.callback((new := Trainer(run, "b")).opt.close)
     assert meanwhile(lambda: new.recover(patience_s=Default(3)), evaluate_and_go_on).source == "donor"
     assert_equal(new.moments(), donor.moments())
@@ -160,16 +166,26 @@ def test_a_learner_without_state_waits_for_one_that_is_starting(stopped_run, mon
         cleanup.callback((heir := Trainer(stopped_run, "a")).opt.close)
         assert heir.recover().step > 0
     cleanup.callback((new := Trainer(stopped_run, "b")).opt.close)
-    runtime_of(new.opt.learner).session.began -= 600  # as after a long download
+    monkeypatch.setenv(UNCHANGED_VARIABLE, "1")
     assert meanwhile(new.recover, start_late).source == "donor"
     assert_equal(new.moments(), heir.moments())
 
 
-def test_learners_without_state_do_not_wait_for_each_other(stopped_run, cleanup):
+@pytest.mark.parametrize("replayed", [0, 3])
+def test_a_script_may_wait_for_another_before_its_first_step(stopped_run, cleanup, replayed):
+    cleanup.callback((first := Trainer(stopped_run, "b")).opt.close)
+    first.recover()
+    runtime_of(first.opt.learner)._replay(Replay({"steps": 9, "tokens": 144}, [16] * replayed))
+    until(lambda: stopped_run.status()["trained"].get("b", 0) == 16 * replayed)
+    cleanup.callback((second := Trainer(stopped_run, "c")).opt.close)
+    assert second.recover(patience_s=Default(1)).source == "fresh"
+
+
+def test_learners_without_state_do_not_wait_for_each_other(stopped_run, monkeypatch, cleanup):
+    monkeypatch.setenv(UNCHANGED_VARIABLE, "1")
     learners = [Trainer(stopped_run, name) for name in "bc"]
     for one in learners:
         cleanup.callback(one.opt.close)
-        runtime_of(one.opt.learner).session.began -= 600
     with ThreadPoolExecutor(2) as pool:
         assert [result.source for result in pool.map(Trainer.recover, learners)] == ["fresh", "fresh"]
 
