@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from benchmarks.quality.run import STEP_JITTER, Outcome, Run
+from benchmarks.quality.run import DATA_PARALLEL, STEP_JITTER, Outcome, Run
 from benchmarks.quality.task import TOKENS
 from benchmarks.quality.trainer import Trainer
 from benchmarks.quality.workloads import WORKLOADS
@@ -26,12 +26,27 @@ class GrowingRun(Run):
 
 def train_growing(run: GrowingRun) -> Outcome:
     torch.set_num_threads(1)
+    return _data_parallel(run) if run.method == DATA_PARALLEL else _decoupled(run)
+
+
+def _data_parallel(run: GrowingRun) -> Outcome:
     workload, total, made = WORKLOADS[run.task], run.learners * run.steps, 0
-    batches = [workload.batches(1000 * run.seed + i, workload.batch, i) for i in range(run.most_learners)]
+    model, batch = workload.model(run.seed), workload.batches(run.seed, workload.batch)
+    trainer = run.trainer(model)
+    while made < total:
+        ranks = run.most_learners if GROWS_AT <= made / total < SHRINKS_AT else run.learners
+        trainer.step(torch.cat([batch() for _ in range(ranks)]), made / total)
+        made += ranks
+    return Outcome(workload.held_out_loss(model))
+
+
+def _decoupled(run: GrowingRun) -> Outcome:
+    workload, total, made = WORKLOADS[run.task], run.learners * run.steps, 0
+    batches = [workload.batches(1000 * run.seed + i, workload.batch) for i in range(run.most_learners)]
     trainers: dict[int, Trainer] = {}
 
     def begin(learner: int, model: nn.Module) -> None:
-        trainers[learner] = run.trainer(learner, model)
+        trainers[learner] = run.trainer(model)
         if learner >= run.learners:
             trainers[learner].recover_from(trainers[0])
 

@@ -11,9 +11,8 @@ import torch
 from torch import Tensor, nn
 
 import diloco
-from benchmarks.peers.race.rules import Torchft
+from benchmarks.peers.race.rules import Adam, Torchft
 from benchmarks.peers.race.simulation import torchft_weights
-from benchmarks.quality.faults import FaultyTrainer
 from benchmarks.quality.task import TOKENS
 from benchmarks.quality.trainer import Optimizers, Trainer
 from benchmarks.quality.workloads import WORKLOADS
@@ -30,9 +29,9 @@ def settings_in(method: str) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Run:
-    """Time is counted in steps of the fastest learner."""
+    """Time is counted in steps."""
 
-    method: str  # DATA_PARALLEL, or settings such as "preset=pretrain sync_every=32", which may follow TORCHFT
+    method: str  # DATA_PARALLEL, or settings such as "preset=auto sync_every=32", which may follow TORCHFT
     task: str = "gpt"
     learners: int = 4
     lr: float = 6e-3
@@ -40,23 +39,14 @@ class Run:
     steps: int = 1200
     muon: bool = False
     model_steps: float = 0.0  # the time that the model needs over a link in bf16; 0 is a free link
-    step_times: tuple[float, ...] = ()  # of each learner; all are 1 if this is empty
-    last_link_slower: float = 1.0  # the last learner's link is so many times slower
-    fault: str = ""  # of the last learner, from faults.FAULTS
     table_rate: float = 1.0  # the factor on the rate of embeddings and heads
     beta2: float = 0.95
 
     def settings(self) -> dict[str, Any]:
         return settings_in(self.method)
 
-    def step_time(self, learner: int) -> float:
-        return self.step_times[learner] if self.step_times else 1.0
-
-    def trainer(self, learner: int, model: nn.Module) -> Trainer:
-        chosen = Optimizers(WORKLOADS[self.task].recipe, self.lr, self.table_rate, self.muon, self.beta2)
-        if self.fault and learner == self.learners - 1:
-            return FaultyTrainer(model, chosen, self.fault)
-        return Trainer(model, chosen)
+    def trainer(self, model: nn.Module) -> Trainer:
+        return Trainer(model, Optimizers(WORKLOADS[self.task].recipe, self.lr, self.table_rate, self.muon, self.beta2))
 
 
 @dataclass(frozen=True)
@@ -76,11 +66,10 @@ def train(run: Run) -> Outcome:
 
 
 def data_parallel(run: Run) -> Outcome:
-    """A step has the tokens that all learners process in that time, so it never waits for a straggler."""
     workload = WORKLOADS[run.task]
     model = workload.model(run.seed)
-    batch = workload.batches(run.seed, round(sum(workload.batch / run.step_time(i) for i in range(run.learners))))
-    trainer = run.trainer(0, model)
+    batch = workload.batches(run.seed, run.learners * workload.batch)
+    trainer = run.trainer(model)
     for step in range(run.steps):
         trainer.step(batch(), step / run.steps)
     return Outcome(workload.held_out_loss(model), less_traffic=1.0)
@@ -90,7 +79,7 @@ def torchft(run: Run) -> Outcome:
     """The arithmetic of torchft's DiLoCo as the race has it: four learners on the small task, which exchange f32."""
     settings = Torchft(lr=run.lr, **{name: json.loads(value) for name, value in run.settings().items()})
     model = WORKLOADS[run.task].model(0)
-    model.load_state_dict(next(islice(torchft_weights(settings, run.steps), run.steps - 1, None)))
+    model.load_state_dict(next(islice(torchft_weights(settings, Adam(run.steps, run.beta2)), run.steps - 1, None)))
     loss = WORKLOADS[run.task].held_out_loss(model)
     return Outcome(loss, steps_between_syncs=settings.sync_every, less_traffic=settings.sync_every / 2)
 
@@ -100,17 +89,15 @@ def decoupled(run: Run) -> Outcome:
     model = workload.model(run.seed)
     bf16_bytes = 2 * sum(p.numel() for p in model.parameters() if p.requires_grad)
     rate = bf16_bytes / run.model_steps if run.model_steps else 0.0
-    slower = [1.0] * (run.learners - 1) + [run.last_link_slower]
     specs = [
-        LearnerSpec(f"l{i}", run.step_time(i), tokens_per_step=TOKENS, jitter=STEP_JITTER, bytes_per_s=rate / slower[i])
-        for i in range(run.learners)
+        LearnerSpec(f"l{i}", tokens_per_step=TOKENS, jitter=STEP_JITTER, bytes_per_s=rate) for i in range(run.learners)
     ]
-    batches = [workload.batches(1000 * run.seed + i, workload.batch, i) for i in range(run.learners)]
+    batches = [workload.batches(1000 * run.seed + i, workload.batch) for i in range(run.learners)]
     trainers: dict[int, Trainer] = {}
     cluster: VirtualCluster = VirtualCluster(
         specs,
         model=lambda _: workload.model(run.seed),
-        begin=lambda i, own: trainers.update({i: run.trainer(i, own)}),
+        begin=lambda i, own: trainers.update({i: run.trainer(own)}),
         step=lambda i, _: trainers[i].step(batches[i](), cluster.now / run.steps),
         settings=run.settings(),
         seed=run.seed + 1,

@@ -83,9 +83,3 @@ def new_model(family: str, vocabulary: int, width: int, tied: bool) -> nn.Module
         **own[family],
     )
     return AutoModelForCausalLM.from_config(config)
-
-
-def three_layers_of_gpt2() -> nn.Module:
-    from transformers import AutoConfig, AutoModelForCausalLM
-
-    return AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(PRETRAINED, n_layer=3))

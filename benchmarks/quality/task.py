@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from diloco._tools.workload.transformer import Block, Shape, Transformer
+from diloco._tools.workload.transformer import Shape, Transformer
 
 VOCABULARY, CONTEXT, HEADS = 128, 48, 2
 BATCH = 8  # sequences in one step of one learner
@@ -36,44 +36,16 @@ def torch_docstrings() -> list[bytes]:
     return [b"\n".join(b" ".join(text.split()) for text in re.findall(rb'(?s)"""(.*?)"""', file)) for file in sources]
 
 
-def torch_headers() -> list[bytes]:
-    return torch_files("include/c10/**/*.h", "include/ATen/core/**/*.h", "include/torch/csrc/jit/**/*.h")
-
-
-class ExpertsBlock(Block):
-    """Each token goes to two of four experts, whose weights are stacked. At this size it is fastest to run all four."""
-
-    EXPERTS, CHOSEN = 4, 2
-
-    def add_feed_forward(self, width: int) -> None:
-        bound = width**-0.5
-        self.router = nn.Linear(width, self.EXPERTS, bias=False)
-        self.experts_up = nn.Parameter(torch.empty(self.EXPERTS, width, 2 * width).uniform_(-bound, bound))
-        self.experts_down = nn.Parameter(torch.empty(self.EXPERTS, 2 * width, width).uniform_(-bound, bound))
-
-    def feed_forward(self, x: Tensor) -> Tensor:
-        tokens = x.flatten(0, 1)
-        scores = self.router(tokens)
-        best = scores.topk(self.CHOSEN)
-        gates = torch.zeros_like(scores).scatter(1, best.indices, best.values.softmax(-1))
-        outputs = (tokens @ self.experts_up).relu() @ self.experts_down
-        return (outputs * gates.T.unsqueeze(-1)).sum(0).view_as(x)
-
-
 @dataclass(frozen=True)
 class Task:
     description: str
     files: Callable[[], list[bytes]]
-    block: Callable[[Shape], nn.Module]
     width: int
     depth: int
     vocabulary: int = VOCABULARY
 
 
-TASKS = {
-    "gpt": Task("GPT-style, on the sources of Python's standard library", python_sources, Block, 48, 3),
-    "experts": Task("mixture of experts, on torch's C++ headers", torch_headers, ExpertsBlock, 40, 2),
-}
+BYTES = Task("GPT-style, on the sources of Python's standard library", python_sources, 48, 3)
 
 
 class Model(Transformer):
@@ -82,7 +54,7 @@ class Model(Transformer):
     def __init__(self, task: Task, seed: int) -> None:
         torch.manual_seed(seed)
         shape = Shape(task.vocabulary, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
-        super().__init__(shape, task.block)
+        super().__init__(shape)
         for table in (self.embed, self.wpe):
             nn.init.normal_(table.weight, std=0.1)
 

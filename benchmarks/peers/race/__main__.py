@@ -23,8 +23,10 @@ from benchmarks.peers.race.inner import Inner
 from benchmarks.peers.race.rules import (
     COMMUNICATION_SHARE,
     CONTESTANTS,
+    ENTRIES,
     KILL_STEP,
     LEARNERS,
+    LENGTH_STEPS,
     MOST_STEPS,
     REFERENCE_STEPS,
     ROOT,
@@ -36,7 +38,7 @@ from benchmarks.peers.race.rules import (
     Record,
     Torchft,
 )
-from benchmarks.peers.race.standings import by_seed
+from benchmarks.peers.race.standings import by_seed, target_of
 from diloco._tools.report import common
 from diloco.testing import ProcessError, missing
 
@@ -58,10 +60,18 @@ def model_size() -> int:
     return sum(parameter.numel() for parameter in Inner(0, 0.0).model.parameters())
 
 
+def targets_of(found: Record, seed: int) -> Record:
+    decayed_lr = search.lowest(found["decay"]["ddp"])["lr"]
+    return {
+        "target": simulation.ddp_loss(found["ddp"]["lr"], REFERENCE_STEPS, seed=seed),
+        "decayed_target": simulation.ddp_loss(decayed_lr, REFERENCE_STEPS, decay=True, seed=seed),
+    }
+
+
 def new_race(found: Record) -> Record:
     """The targets are computed again, because the text is that of this machine's Python."""
-    lr, parameters = found["ddp"]["lr"], model_size()
-    first, *others = ({"target": simulation.ddp_loss(lr, REFERENCE_STEPS, seed=seed), "heats": {}} for seed in SEEDS)
+    parameters = model_size()
+    first, *others = (targets_of(found, seed) | {"heats": {}} for seed in SEEDS)
     other_seeds = dict(zip(map(str, SEEDS[1:]), others, strict=True))
     return {
         "parameters": parameters,
@@ -75,6 +85,8 @@ def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
     kill_step = KILL_STEP if scenario == "kill" else None
     lr = results["search"]["ddp"]["lr"]
     one = Heat(contestant, scenario, results["rate_mbit"], MOST_STEPS, lr, seed=seed, kill_step=kill_step)
+    if one.decays:
+        return with_decay(one, results["search"]["decay"])
     if contestant == "ours":
         return one
     if contestant == "ddp":
@@ -83,6 +95,14 @@ def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
     settings = Torchft(**search.best_trial(trials, SCENARIOS[scenario])["settings"])
     save_every = settings.sync_every if contestant == "by_hand" else one.save_every
     return replace(one, lr=settings.lr, torchft=settings, save_every=save_every)
+
+
+def with_decay(one: Heat, found: Record) -> Heat:
+    """Its steps are the length that is tried first."""
+    if one.contestant == "ours":
+        return replace(one, lr=search.lowest(found["ddp"])["lr"], steps=REFERENCE_STEPS // LENGTH_STEPS * LENGTH_STEPS)
+    settings = Torchft(**search.lowest(found["torchft"])["settings"])
+    return replace(one, lr=settings.lr, torchft=settings, steps=search.DECAYED_TRIAL_STEPS)
 
 
 def records_beside(results: Record, one: Heat) -> Record:
@@ -106,8 +126,9 @@ def save(results: Record, file: Path) -> None:
 def attempt(one: Heat, target: float) -> Record | None:
     """The heat's record, or None if it failed or missed its pace."""
     name = f"The heat of {one.contestant} ({one.scenario}, seed {one.seed})"
+    run = heat.run_lengths if one.decays else heat.run
     try:
-        record = common("diloco.race.2", "make race", one.seed) | heat.run(one, target)
+        record = common("diloco.race.2", "make race", one.seed) | run(one, target)
     except ProcessError as error:
         print(f"{name} failed: {error}", *getattr(error, "__notes__", ()), sep="\n", flush=True)
         return None
@@ -118,13 +139,13 @@ def attempt(one: Heat, target: float) -> Record | None:
     return record
 
 
-def finished(heats: list[Heat], targets: dict[int, float], side_by_side: int) -> Iterator[tuple[Heat, Record | None]]:
+def finished(heats: list[Heat], targets: dict[Heat, float], side_by_side: int) -> Iterator[tuple[Heat, Record | None]]:
     """Only DDP waits so much that its heats can share two cores. They start in groups, since a start is much work."""
-    yield from ((one, attempt(one, targets[one.seed])) for one in heats if one.contestant != "ddp")
+    yield from ((one, attempt(one, targets[one])) for one in heats if one.contestant != "ddp")
     waiting = [one for one in heats if one.contestant == "ddp"]
     for first in range(0, len(waiting), side_by_side):
         with ThreadPoolExecutor(side_by_side) as pool:
-            group = {pool.submit(attempt, one, targets[one.seed]): one for one in waiting[first : first + side_by_side]}
+            group = {pool.submit(attempt, one, targets[one]): one for one in waiting[first : first + side_by_side]}
             yield from ((group[done], done.result()) for done in as_completed(group))
 
 
@@ -133,7 +154,7 @@ def race(results: Record, heats: list[Heat], file: Path, side_by_side: int = SID
     for one in heats:
         records_beside(results, one).pop(one.contestant, None)
     save(results, file)
-    targets = {seed: found["target"] for seed, found in by_seed(results).items()}
+    targets = {one: target_of(by_seed(results)[one.seed], one.scenario) for one in heats}
     for one, record in finished(heats, targets, side_by_side):
         if record:
             records_beside(results, one)[one.contestant] = record
@@ -186,6 +207,7 @@ def main() -> int:
         for seed in given.seeds or by_seed(results)
         for name in given.only or CONTESTANTS
         for scenario in ([given.scenario] if given.scenario else SCENARIOS)
+        if name in ENTRIES[scenario]
     ]
     if given.resume:
         heats = [one for one in heats if not is_recorded(results, one)]

@@ -10,7 +10,7 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -20,6 +20,8 @@ from benchmarks.peers.race.contestants import KINDS, Seat
 from benchmarks.peers.race.inner import WORKLOAD, held_out_loss
 from benchmarks.peers.race.rules import (
     LEARNERS,
+    LENGTH_STEPS,
+    MOST_STEPS,
     PRESET,
     ROOT,
     TORCHFT,
@@ -163,3 +165,21 @@ def run(heat: Heat, target: float = -math.inf) -> Record:
         if isinstance(server, SyncerProcess):
             record["rounds"] = round_counts(server.events)
     return record
+
+
+def run_lengths(heat: Heat, target: float) -> Record:
+    """Makes whole runs with a decaying rate, until two neighbouring lengths end on either side of the target.
+
+    The curve has the end of each run. The paces are those of all runs, and begin with the one whose traffic is given.
+    """
+    runs: dict[int, Record] = {}
+    steps = heat.steps
+    while steps not in runs and 0 < steps <= MOST_STEPS:
+        runs[steps] = run(replace(heat, steps=steps, save_every=steps))
+        ((_, loss, _),) = runs[steps]["curve"]
+        steps += -LENGTH_STEPS if loss <= target else LENGTH_STEPS
+    return runs[heat.steps] | {
+        "heat": asdict(heat),
+        "curve": [runs[length]["curve"][0] for length in sorted(runs)],
+        "pace": [pace for one in runs.values() for pace in one["pace"]],
+    }

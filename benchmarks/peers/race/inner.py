@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from benchmarks.peers.race.rules import SEED, Record
+from benchmarks.peers.race.rules import CONSTANT, SEED, Adam, Record
 from benchmarks.quality.workloads import WORKLOADS, Workload, draw
 
 WORKLOAD = WORKLOADS["small"]
@@ -15,17 +15,20 @@ Weights = dict[str, Tensor]
 class Inner:
     """The step of the study in two halves, because each contestant wraps the model or the optimizer."""
 
-    def __init__(self, rank: int, lr: float, seed: int = SEED, workload: Workload = WORKLOAD) -> None:
+    def __init__(
+        self, rank: int, lr: float, seed: int = SEED, workload: Workload = WORKLOAD, adam: Adam = CONSTANT
+    ) -> None:
         self.model, self._workload = workload.model(seed), workload
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, betas=(0.9, 0.95), fused=True)
-        self._lr, self.steps = lr, 0
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, betas=(0.9, adam.beta2), fused=True)
+        self._lr, self._decay_steps, self.steps = lr, adam.decay_steps, 0
         self._rows, self._generator = workload.rows(False), torch.Generator().manual_seed(1000 * seed + rank)
 
     def batch(self) -> Tensor:
         return draw(self._rows, self._workload.batch, self._generator)
 
-    def prepare(self, loss: Tensor, progress: float = 0.0) -> None:
-        """Does everything before optimizer.step(). With `progress` at 0 the rate is constant after the warm-up."""
+    def prepare(self, loss: Tensor) -> None:
+        """Does everything before optimizer.step()."""
+        progress = self.steps / self._decay_steps
         self.steps += 1
         self.optimizer.param_groups[0]["lr"] = self._lr * self._workload.recipe.schedule(self.steps, progress)
         self.model.zero_grad()

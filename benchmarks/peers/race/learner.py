@@ -14,7 +14,7 @@ import torch
 from benchmarks.peers.race.contestants import KINDS, Seat
 from benchmarks.peers.race.inner import WORKLOAD, Inner
 from benchmarks.peers.race.pace import Pace
-from benchmarks.peers.race.rules import VICTIM, Heat, Torchft
+from benchmarks.peers.race.rules import CONSTANT, VICTIM, Adam, Heat, Torchft
 
 
 def say(event: str, **values: object) -> None:
@@ -32,7 +32,8 @@ def train(heat: Heat, seat: Seat, directory: Path) -> None:
     kind, checkpoint = KINDS[heat.contestant], directory / f"checkpoint-{seat.rank}.pt"
     importlib.import_module(kind.LIBRARY)
     tokenized = replace(WORKLOAD, rows=lambda _: torch.load(directory / "rows.pt"))
-    inner, pace = Inner(seat.rank, heat.lr, heat.seed, tokenized), Pace(heat.step_s * heat.slowdown(seat.rank))
+    inner = Inner(seat.rank, heat.lr, heat.seed, tokenized, Adam.decaying(heat.steps) if heat.decays else CONSTANT)
+    pace = Pace(heat.step_s * heat.slowdown(seat.rank))
     reach("loaded")
     if seat.restarted:
         inner_state, outer_state, pace = torch.load(checkpoint, weights_only=False)

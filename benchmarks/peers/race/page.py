@@ -89,7 +89,12 @@ def coverage(results: Record) -> str:
         f"{one['machine']['cpu']}, {one['machine']['cores']} cores, torch {one['software']['torch']}" for one in heats
     }
     where = f", measured on {'; '.join(sorted(machines))}" if machines else ""
-    return f"This page has {len(heats)} of the {len(rules.SEEDS) * len(SCENARIOS) * len(CONTESTANTS)} heats{where}."
+    return f"This page has {len(heats)} of the {len(rules.SEEDS) * sum(map(len, rules.ENTRIES.values()))} heats{where}."
+
+
+def targets(results: Record, scenario: str) -> str:
+    races = standings.by_seed(results).items()
+    return ", ".join(f"{standings.target_of(race, scenario):.3f} for seed {seed}" for seed, race in races)
 
 
 def kill_method() -> str:
@@ -114,10 +119,14 @@ def method(results: Record) -> str:
         {results["parameters"]:,} parameters, which trains with AdamW on Python's standard library in subwords. All
         contestants start from the same weights, and each of the {rules.LEARNERS} learners draws the same batches for
         every contestant.""",
-        f"""**Schedule and target.** The learning rate is constant after the warm-up for all contestants, so none has to
-        know the length of its run. The target is the held-out loss of data-parallel training after
+        f"""**Schedule and target.** In the first three scenarios, the learning rate is constant after the warm-up.
+        The target is the held-out loss of data-parallel training after
         {rules.REFERENCE_STEPS} steps at its best learning rate.
         Each seed has its own initial weights, batches and target.""",
+        f"""**Decaying rate.** Equal learners follow a cosine to the end of their run, and so does the data-parallel run
+        that sets the target: {targets(results, "decay")}. diloco and torchft make whole runs whose lengths differ by
+        {rules.LENGTH_STEPS} steps. The time is interpolated between the two that end on either side of the target.
+        Adam's β₂ is 0.999 here, and 0.95 in the other scenarios. That helps torchft more than diloco.""",
         f"""**Links.** Each learner is a process in a network namespace of its own. Its link to a hub carries
         {results["rate_mbit"]} Mbit/s in each direction, without added latency. The rate comes from a short DDP run, and
         is chosen so that DDP communicates {100 * rules.COMMUNICATION_SHARE:.0f} % of the time. The hub routes between
@@ -131,7 +140,8 @@ def method(results: Record) -> str:
         The time to the target is the first crossing, interpolated linearly. The curves are flat there, so 0.02 more
         loss can cost a tenth more time.""",
         f"""**diloco** runs with `preset = {rules.PRESET}` and DDP's learning rate.
-        Nothing of it is tuned on this task. The preset sends 4 bits per value, and the rivals send 16 or 32.""",
+        No setting is given, but the preset was developed partly on this task.
+        It sends 4 bits per value, and the rivals send 16 or 32.""",
         """**DDP** runs over Gloo with `bf16_compress_hook`. The model fills less than one bucket, so the all-reduce
         does not overlap with the backward pass. A perfect overlap would save less than the compute time.""",
         """**DiLoCo by hand** is [a short loop](../../benchmarks/peers/by_hand.py) over Gloo, with one blocking
@@ -148,31 +158,34 @@ def ddp_search(found: Record) -> str:
         return ", ".join(f"{trial['loss']:.3f} at {trial['lr']}" for trial in trials)
 
     return prose(
-        f"""After {rules.REFERENCE_STEPS} steps at a constant learning rate, DDP's loss is {losses(found["constant"])}.
-        DDP races with {found["lr"]}. As a control for the constant rate, a cosine decay that ends after
-        {found["decayed"][0]["steps"]} steps gives {losses(found["decayed"])}."""
+        f"""After {rules.REFERENCE_STEPS} steps at a constant learning rate, DDP's loss is
+        {losses(found["ddp"]["constant"])}. With the decay it is {losses(found["decay"]["ddp"])}."""
     )
 
 
-def torchft_search(trials: list[Record]) -> str:
+def torchft_search(found: Record) -> str:
     keys = ("lr", "outer_lr", "momentum", "sync_every", "fragments", "delay", "alpha")
-    rows = []
-    for name in ("torchft", "by_hand"):
-        for scenario in SLOWDOWNS:
-            best = search.best_trial(search.trials_for(name, trials), scenario)["settings"]
-            rows.append([NAMES[name], TITLES[scenario], *(best[key] for key in keys)])
+    best = {
+        (name, scenario): search.best_trial(search.trials_for(name, found["torchft"]), scenario)
+        for name in ("by_hand", "torchft")
+        for scenario in SLOWDOWNS
+    } | {("torchft", "decay"): search.lowest(found["decay"]["torchft"])}
+    rows = [
+        [NAMES[name], TITLES[scenario], *(trial["settings"][key] for key in keys)]
+        for (name, scenario), trial in best.items()
+    ]
     heading = ["Inner rate", "Outer rate", "Momentum", "`sync_every`", "Fragments", "Delay", "Alpha"]
     return table(["Contestant", "Scenario", *heading], rows)
 
 
 def write(results: Record, picture: str) -> str:
-    targets = ", ".join(f"{race['target']:.3f} for seed {seed}" for seed, race in standings.by_seed(results).items())
     blocks = [
         "<!-- Written by benchmarks/peers/race/page.py. -->",
         "# The race: wall time to a fixed loss over slow links",
         prose(
             f"""This package, torchft's DiLoCo, DiLoCo by hand and DDP train the same model in real processes over
-            rate-limited links, to a held-out loss of {targets}. The model is tiny and the links are scaled down with
+            rate-limited links, to a held-out loss of {targets(results, "equal")}.
+            The model is tiny and the links are scaled down with
             it. A heat is one run of one contestant in one scenario with one seed. {coverage(results)}"""
         ),
         f"![Held-out loss against wall time]({picture})",
@@ -208,7 +221,7 @@ def write(results: Record, picture: str) -> str:
         conditions(results),
         "## The rivals' settings",
         f"Both searches simulate the rival's arithmetic in one process, with the batches of seed {rules.SEED}.",
-        ddp_search(results["search"]["ddp"]),
+        ddp_search(results["search"]),
         prose(
             f"""torchft's settings come from a coordinate search, whose {len(results["search"]["torchft"])} trials are
             in the JSON file. The outer optimizer is SGD with Nesterov momentum. Delay is `fragment_sync_delay`, and
@@ -217,8 +230,10 @@ def write(results: Record, picture: str) -> str:
             A trial stops when it can no longer be the best in either scenario.
             A wider search may find settings that are somewhat better. DiLoCo by hand takes the best of the
             {len(search.trials_for("by_hand", results["search"]["torchft"]))} trials with one fragment and no delay, so
-            it is tuned less than torchft. The kill uses the settings for equal learners."""
+            it is tuned less than torchft. The kill uses the settings for equal learners. For the decaying rate,
+            {len(results["search"]["decay"]["torchft"])} more trials of {search.DECAYED_TRIAL_STEPS} steps changed both
+            rates and the momentum until no neighbour was better."""
         ),
-        torchft_search(results["search"]["torchft"]),
+        torchft_search(results["search"]),
     ]
     return "\n\n".join(blocks) + "\n"

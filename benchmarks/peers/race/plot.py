@@ -1,4 +1,4 @@
-"""Held-out loss against wall time for the first seed, with one panel for each scenario."""
+"""Held-out loss against wall time for the first seed, with one panel for each scenario with a constant rate."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def panel(axes: Axes, heats: Record, target: float) -> None:
 
 def draw(results: Record) -> Figure:
     figure = Figure(figsize=(10, 4), layout="constrained")
-    scenarios = [scenario for scenario in SCENARIOS if results["heats"].get(scenario)] or list(SCENARIOS)
+    constant = [scenario for scenario in SCENARIOS if scenario != "decay"]
+    scenarios = [scenario for scenario in constant if results["heats"].get(scenario)] or constant
     (panels,) = figure.subplots(1, len(scenarios), sharex=True, sharey=True, squeeze=False)
     for axes, scenario in zip(panels, scenarios, strict=True):
         panel(axes, results["heats"].get(scenario, {}), results["target"])

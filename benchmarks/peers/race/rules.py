@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,15 +19,32 @@ SEEDS = (SEED, 1, 2)
 COMMUNICATION_SHARE = 0.9  # of DDP's wall time with equal learners
 REFERENCE_STEPS = 600  # The target is DDP's loss after this many steps.
 MOST_STEPS = 4 * REFERENCE_STEPS
+LENGTH_STEPS = 96  # The lengths of runs with a decaying rate differ by this, which every interval divides.
 STEP_S = 0.07
 KILL_STEP = 192  # Every interval that the search tries divides it, so each rival has just completed a sync.
 DOWN_S = 5.0  # from the kill until the new process begins to connect
 SLOWDOWNS = {"equal": 1, "straggler": 2}  # the victim's step time over that of the others
-SCENARIOS = {"equal": "equal", "straggler": "straggler", "kill": "equal"}  # with their keys in SLOWDOWNS
+SCENARIOS = {"equal": "equal", "straggler": "straggler", "kill": "equal", "decay": "equal"}  # to keys of SLOWDOWNS
 CONTESTANTS = ("ours", "torchft", "by_hand", "ddp")
-PRESET = "pretrain"
+ENTRIES = dict.fromkeys(SCENARIOS, CONTESTANTS) | {"decay": ("ours", "torchft")}
+PRESET = "auto"
 DEFAULT_LR = 6e-3  # The search for torchft's settings starts here.
 Record = dict[str, Any]  # a part of the JSON file of results
+
+
+@dataclass(frozen=True)
+class Adam:
+    """The settings of the inner optimizer that all contestants share."""
+
+    decay_steps: float = math.inf
+    beta2: float = 0.95
+
+    @classmethod
+    def decaying(cls, steps: int) -> Adam:
+        return cls(steps, 0.999)
+
+
+CONSTANT = Adam()
 
 
 @dataclass(frozen=True)
@@ -61,6 +79,10 @@ class Heat:
     @property
     def fewest_learners(self) -> int:
         return LEARNERS - 1 if self.kill_step else LEARNERS
+
+    @property
+    def decays(self) -> bool:
+        return self.scenario == "decay"
 
     def slowdown(self, rank: int) -> int:
         return SLOWDOWNS[SCENARIOS[self.scenario]] if rank == VICTIM else 1

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
+from itertools import islice
 
 from benchmarks.peers.race.curves import time_to_target
 from benchmarks.peers.race.inner import held_out_loss
-from benchmarks.peers.race.rules import MOST_STEPS, REFERENCE_STEPS, SLOWDOWNS, Record, Torchft
+from benchmarks.peers.race.rules import MOST_STEPS, REFERENCE_STEPS, SLOWDOWNS, Adam, Record, Torchft
 from benchmarks.peers.race.simulation import (
     F32_ALL_REDUCE_STEPS,
     ddp_loss,
@@ -17,15 +18,18 @@ from benchmarks.peers.race.simulation import (
 )
 
 RATES = (3e-3, 4.5e-3, 6e-3, 9e-3, 12e-3)
+DECAYED_TRIAL_STEPS = 864
+
+
+def lowest(trials: list[Record]) -> Record:
+    return min(trials, key=lambda trial: trial["loss"])
 
 
 def search_ddp() -> Record:
-    """The target is the lowest loss that a constant rate reaches. `decayed` asks if a decay gets there sooner."""
+    """The target is the lowest loss that a constant rate reaches."""
     constant = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS)} for lr in RATES]
-    best = min(constant, key=lambda trial: trial["loss"])
-    steps = REFERENCE_STEPS * 5 // 6
-    decayed = [{"lr": lr, "steps": steps, "loss": ddp_loss(lr, steps, decay=True)} for lr in RATES[2:]]
-    return {"target": best["loss"], "lr": best["lr"], "constant": constant, "decayed": decayed}
+    best = lowest(constant)
+    return {"target": best["loss"], "lr": best["lr"], "constant": constant}
 
 
 def cost(trial: Record, scenario: str) -> float:
@@ -123,7 +127,35 @@ def search_torchft(target: float, trials: list[Record], added: Callable[[], None
                 added()
 
 
+def neighbours(best: Torchft) -> Iterator[Torchft]:
+    for factor in (1.5, 1 / 1.5):
+        yield replace(best, lr=round(factor * best.lr, 5))
+        yield replace(best, outer_lr=round(factor * best.outer_lr, 2))
+        yield replace(best, momentum=round(1 - factor * (1 - best.momentum), 2))
+
+
+def descend(start: Torchft, loss_of: Callable[[Torchft], float]) -> list[Record]:
+    """Moves to better neighbours until there is none, and returns all trials."""
+    losses, best = {start: loss_of(start)}, start
+    while untried := next((one for one in neighbours(best) if one not in losses), None):
+        losses[untried] = loss_of(untried)
+        best = min(best, untried, key=losses.__getitem__)
+    return [{"settings": asdict(settings), "loss": loss} for settings, loss in losses.items()]
+
+
+def decayed_loss(settings: Torchft) -> float:
+    weights = torchft_weights(settings, Adam.decaying(DECAYED_TRIAL_STEPS))
+    return held_out_loss(next(islice(weights, DECAYED_TRIAL_STEPS - 1, None)))
+
+
+def search_decay(trials: list[Record]) -> Record:
+    """Tunes the rivals again for a decaying rate. torchft keeps its interval and delay, which suit the link."""
+    ddp = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS, decay=True)} for lr in RATES[2:]]
+    start = replace(Torchft(**best_trial(trials, "equal")["settings"]), lr=lowest(ddp)["lr"])
+    return {"ddp": ddp, "torchft": descend(start, decayed_loss)}
+
+
 def everything() -> Record:
     ddp, trials = search_ddp(), []
     search_torchft(ddp["target"], trials, lambda: print(f"A trial of torchft gave {trials[-1]}.", flush=True))
-    return {"ddp": ddp, "torchft": trials}
+    return {"ddp": ddp, "torchft": trials, "decay": search_decay(trials)}

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 
 import torch
 
 from benchmarks.peers.race.inner import Inner, Weights, fragment_names, held_out_loss, outer_optimizer
-from benchmarks.peers.race.rules import COMMUNICATION_SHARE, LEARNERS, SEED, Torchft
+from benchmarks.peers.race.rules import COMMUNICATION_SHARE, CONSTANT, LEARNERS, SEED, Adam, Torchft
 
 # torchft reduces f32, twice the bytes of DDP's bf16 all-reduce, whose duration the link rate is chosen to fix.
 F32_ALL_REDUCE_STEPS = 2 * COMMUNICATION_SHARE / (1 - COMMUNICATION_SHARE)
@@ -16,30 +15,28 @@ F32_ALL_REDUCE_STEPS = 2 * COMMUNICATION_SHARE / (1 - COMMUNICATION_SHARE)
 
 def ddp_loss(lr: float, steps: int, decay: bool = False, seed: int = SEED) -> float:
     """The held-out loss after `steps`. With `decay` the rate follows the task's cosine, which ends at that step."""
-    learners = [Inner(rank, lr, seed) for rank in range(LEARNERS)]
+    learners = [Inner(rank, lr, seed, adam=Adam.decaying(steps) if decay else CONSTANT) for rank in range(LEARNERS)]
     first = learners[0]
-    for step in range(steps):
-        first.prepare(first.model(torch.cat([one.batch() for one in learners])), step / steps if decay else 0.0)
+    for _ in range(steps):
+        first.prepare(first.model(torch.cat([one.batch() for one in learners])))
         first.optimizer.step()
     return held_out_loss(first.model.state_dict())
 
 
-def torchft_weights(settings: Torchft, decay_steps: float = math.inf) -> Iterator[Weights]:
+def torchft_weights(settings: Torchft, adam: Adam = CONSTANT) -> Iterator[Weights]:
     """Yields the global weights after each step of torchft's (Streaming) DiLoCo. They are updated in place."""
-    learners = [Inner(rank, settings.lr) for rank in range(LEARNERS)]
+    learners = [Inner(rank, settings.lr, adam=adam) for rank in range(LEARNERS)]
     local = [one.model.state_dict() for one in learners]
     weights = {name: tensor.clone() for name, tensor in local[0].items()}
     fragments = fragment_names(learners[0].model, settings.fragments)
     outers = [outer_optimizer([weights[n] for n in names], settings.outer_lr, settings.momentum) for names in fragments]
     period = settings.sync_every // settings.fragments
-    made = 0
     while True:
         for names, outer in zip(fragments, outers, strict=True):
             for step in range(1, period + 1):
                 for one in learners:
-                    one.prepare(one.model(one.batch()), made / decay_steps)
+                    one.prepare(one.model(one.batch()))
                     one.optimizer.step()
-                made += 1
                 if step == period - settings.delay:
                     for name in names:
                         weights[name].grad = weights[name] - torch.stack([own[name] for own in local]).mean(0)

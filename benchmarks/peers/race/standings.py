@@ -13,18 +13,23 @@ TITLES = {
     "equal": "Equal learners",
     "straggler": f"One straggler, {SLOWDOWNS['straggler']}x slower",
     "kill": "One learner killed",
+    "decay": "Decaying rate",
 }
 
 
 def by_seed(results: Record) -> dict[int, Record]:
-    """Each seed's `target` and `heats`. Those of the search's seed stand at the top of the file."""
+    """Each seed's targets and `heats`. Those of the search's seed stand at the top of the file."""
     return {SEED: results} | {int(seed): race for seed, race in results.get("other_seeds", {}).items()}
+
+
+def target_of(race: Record, scenario: str) -> float:
+    return race["decayed_target" if scenario == "decay" else "target"]
 
 
 def heats(results: Record, scenario: str, contestant: str) -> dict[int, Record]:
     """The recorded heats by seed, each with its `target`."""
     return {
-        seed: record | {"target": race["target"]}
+        seed: record | {"target": target_of(race, scenario)}
         for seed, race in by_seed(results).items()
         if (record := race["heats"].get(scenario, {}).get(contestant))
     }

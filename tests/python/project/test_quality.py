@@ -4,12 +4,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from torch.nn.utils import parameters_to_vector
 
 sys.path.append(str(Path(__file__).parents[3]))
 
+
 import diloco
-from benchmarks.quality.faults import FAULTS
 from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, Run, train
 from benchmarks.quality.study import PAGE, with_tables
@@ -39,15 +38,3 @@ def test_pretrain_beats_data_parallel_on_subwords_with_a_split_table():
 
 def test_the_page_shows_the_recorded_results():
     assert with_tables(PAGE.read_text(), Results()) == PAGE.read_text()
-
-
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_changes_the_last_learner_from_its_time_on(fault):
-    run, workload = Run("preset=pretrain", fault=fault), WORKLOADS["gpt"]
-    batch = workload.batches(0, 2)()
-    healthy, faulty = workload.model(0), workload.model(0)
-    trainers = run.trainer(0, healthy), run.trainer(3, faulty)
-    for progress, equal in ((0.6, True), (0.7, False)):
-        for trainer in trainers:
-            trainer.step(batch, progress)
-        assert parameters_to_vector(healthy.parameters()).equal(parameters_to_vector(faulty.parameters())) == equal

@@ -18,7 +18,7 @@ sys.path.append(str(ROOT))
 from benchmarks.peers.race import __main__ as command  # noqa: E402
 from benchmarks.peers.race import heat, inner, pace, page, plot, search, simulation, standings  # noqa: E402
 from benchmarks.peers.race.curves import time_to_target  # noqa: E402
-from benchmarks.peers.race.rules import LEARNERS, SEED, Heat, Record, Torchft  # noqa: E402
+from benchmarks.peers.race.rules import LEARNERS, SEED, Adam, Heat, Record, Torchft  # noqa: E402
 from benchmarks.quality.run import DATA_PARALLEL, Run  # noqa: E402
 from diloco._tools.report import common  # noqa: E402
 
@@ -111,7 +111,7 @@ def test_a_missed_pace_is_named() -> None:
 def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     results: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    compute_s, ran = {"equal": 0.5, "straggler": 1.5, "kill": 0.5}, []
+    compute_s, ran = {"equal": 0.5, "straggler": 1.5, "kill": 0.5, "decay": 0.5}, []
 
     def run(one: Heat, target: float) -> Record:
         ran.append(one.scenario)
@@ -121,19 +121,35 @@ def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     file = tmp_path / "results.json"
     file.write_text(json.dumps(results))
     monkeypatch.setattr(heat, "run", run)
+    monkeypatch.setattr(heat, "run_lengths", run)
     monkeypatch.setattr(command, "missing", lambda: "")
     monkeypatch.setattr(sys, "argv", ["race", "--resume", "--only", "ours", "--json", str(file)])
     assert command.main() == 1
     assert sorted(json.loads(file.read_text())["heats"]["straggler"]) == ["ddp", "torchft"]
     text = file.with_suffix(".md").read_text()
     assert "| One learner killed | diloco | 7.0 s |" in text and "| diloco | 1 | 0.25 s | 6.00 s |" in text
-    assert "has 6 of the 36 heats" in " ".join(text.split())
+    assert "has 7 of the 42 heats" in " ".join(text.split())
     compute_s["straggler"] = 0.5
     assert command.main() == 0
-    assert ran == ["equal", "straggler", "kill", "straggler"]
+    assert ran == ["equal", "straggler", "kill", "decay", "straggler"]
     file.write_text(json.dumps(results | {"parameters": 7}))
     with pytest.raises(SystemExit, match="has 7"):
         command.main()
+
+
+@pytest.mark.parametrize(("needed", "lengths"), [(400, [384, 480, 576]), (600, [576, 672])])
+def test_a_decaying_rate_is_timed_between_two_whole_runs(monkeypatch, needed, lengths):
+    monkeypatch.setattr(heat, "run", lambda one: made_up(0, [[one.steps / 10, 9 - one.steps / 100, one.save_every]]))
+    record = heat.run_lengths(Heat("ours", "decay", 50.0, 576), target := 9 - needed / 100)
+    assert [step for _, _, step in record["curve"]] == lengths and len(record["pace"]) == len(lengths)
+    assert standings.seconds(record | {"target": target}) == pytest.approx(needed / 10)
+
+
+def test_the_descent_ends_where_no_neighbour_is_better():
+    trials = search.descend(
+        Torchft(), lambda one: abs(one.lr - 0.0135) + abs(one.outer_lr - 0.47) + abs(one.momentum - 0.7)
+    )
+    assert search.lowest(trials)["settings"] == asdict(Torchft(lr=0.0135, outer_lr=0.47))
 
 
 def test_only_rounds_with_all_learners_are_complete() -> None:
@@ -142,11 +158,11 @@ def test_only_rounds_with_all_learners_are_complete() -> None:
 
 
 def test_the_inner_step_is_that_of_the_quality_task() -> None:
-    model, ours = inner.WORKLOAD.model(SEED), inner.Inner(0, 6e-3)
-    trainer = Run(DATA_PARALLEL, "small").trainer(0, model)
+    model, ours = inner.WORKLOAD.model(SEED), inner.Inner(0, 6e-3, adam=Adam(3))
+    trainer = Run(DATA_PARALLEL, "small").trainer(model)
     batch = inner.WORKLOAD.batches(1000 * SEED, inner.WORKLOAD.batch)
-    for _ in range(3):
-        trainer.step(batch(), 0.0)
+    for step in range(3):
+        trainer.step(batch(), step / 3)
         ours.prepare(ours.model(ours.batch()))
         ours.optimizer.step()
     torch.testing.assert_close(ours.model.state_dict(), model.state_dict())
@@ -182,7 +198,7 @@ def test_the_page_and_the_plot_give_times_ratios_and_bounds(results: Record) -> 
 def test_each_seed_has_its_own_target_and_ratios_pair_the_seeds(results: Record) -> None:
     for seed, target in ((1, 2.8), (2, 1.8)):  # Ours takes 11 s and 16 s, and DDP takes 50 s and 100 s.
         heats = {name: made_up(seed, one["curve"]) for name, one in results["heats"]["equal"].items()}
-        results["other_seeds"][str(seed)] = {"target": target, "heats": {"equal": heats}}
+        results["other_seeds"][str(seed)] = {"target": target, "decayed_target": 1.0, "heats": {"equal": heats}}
     text = page.write(results, "race.png")
     assert "| DDP | 90.0 s (50.0 to 100.0) | 6.00x (4.55 to 6.25) |" in text
     assert "| not within 30 s, 21.0 s, not within 30 s |" in text
