@@ -29,7 +29,8 @@ void ShardInvariants::Impl::check_extrapolation(const MergeJob& job) {
     if (settings.given.contains(name)) fail("fit", fmt::format("the user has set {}, and a merge is extrapolated", name));
   }
   if (job.outer.momentum < 0.01F) return;  // The rate of the early phase includes the lookahead.
-  if (job.retraction != 0.0F) fail("fit", "a merge looks ahead, and has an outer momentum too");
+  const bool may_share_last_step = somebody_finished && job.share < 1.0;
+  if (job.retraction != 0.0F && !may_share_last_step) fail("fit", "a merge looks ahead, and has an outer momentum too");
   const double times_mean = job.share * job.iso.floor * job.outer.lr / (1.0 - job.outer.momentum);
   if (times_mean > 1.001 * static_cast<double>(job.members.size())) {
     fail("fit", fmt::format("the mean of {} members is multiplied by {}, which is more than their sum", job.members.size(), times_mean));

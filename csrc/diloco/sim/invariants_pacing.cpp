@@ -80,8 +80,9 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     fail("complete_rounds",
          fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p, life.id, members.size()));
   }
-  const bool whole_step = (all_here && !is_long(members, job, options.learners.size(), settings)) || settings.grace != Grace::kAuto ||
-                          settings.mode != Mode::kDecoupled;
+  const bool may_share_last_step = settings.fit && members.size() < options.learners.size() && somebody_finished;
+  const bool whole_step = (all_here && !may_share_last_step && !is_long(members, job, options.learners.size(), settings)) ||
+                          settings.grace != Grace::kAuto || settings.mode != Mode::kDecoupled;
   if (whole_step ? job.share != 1.0 : !(job.share > 0.0 && job.share <= 1.0)) {
     fail("share",
          fmt::format("fragment {} takes {} of a step with {} members of {} learners", p, job.share, members.size(), sessions.size()));

@@ -195,6 +195,7 @@ def test_eight_learners_that_pretrain_sync_more_often_and_look_ahead():
 def test_other_runs_are_sent_the_global_weights_themselves(other):
     cluster = pretraining(**other)
     assert logged(cluster, "clock")[-1] > 150 and not logged(cluster, "lookahead")
+    assert sum("does not look ahead" in line for line in cluster.log_lines()) == ("downlink_dtype" in other)
 
 
 @pytest.mark.parametrize("name", ["outer_lr", "outer_momentum", "iso_gain", "iso_floor"])
@@ -278,6 +279,32 @@ def test_merges_with_a_lookahead_replay(tmp_path):
         until(step)
         for optimizer in optimizers:
             optimizer.close()
+    assert run_diloco("replay", log, "--capture", capture).returncode == 0
+
+
+def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_path):
+    log, capture = tmp_path / "events.jsonl", tmp_path / "capture"
+    models = [nn.ParameterDict({"up": torch.zeros(16, 16)}) for _ in range(4)]
+    settings = {"preset": "auto", "num_fragments": 1, "sync_every": 200, "shutdown_s": 0.1}
+    with diloco.Syncer(event_log=log, capture=capture, **settings) as syncer:
+        optimizers = [
+            diloco.DiLoCoOptimizer(
+                torch.optim.Adam(model.parameters(), 0.1),
+                model,
+                syncer.endpoint,
+                learner_id=f"l{i}",
+                join_timeout_s=100,
+            )
+            for i, model in enumerate(models)
+        ]
+        for model, optimizer in list(zip(models, optimizers, strict=True)) * 130:
+            model.up.grad = 1 + torch.randn_like(model.up)
+            optimizer.step()
+        for optimizer in optimizers:
+            optimizer.close(finish=True)
+    merges = [event for event in map(json.loads, log.read_text().splitlines()) if event["event"] == "merge"]
+    assert [(len(one["members"]), one["share"]) for one in merges] == [(1, 0.25)] * 4
+    assert [one["retraction"] for one in merges] == pytest.approx([0.75 * 0.9 * 0.25**2] * 4)
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
 
 

@@ -247,6 +247,43 @@ def test_islands_of_every_kind_end_with_the_exported_model(ranks, tmp_path, sett
     assert status["ended"] and all(row["merged_fraction"] > 0 for row in status["learners"])
 
 
+def test_eight_learners_in_bf16_look_ahead_through_a_restart_and_end_with_the_exported_model(tmp_path):
+    def learn_until(condition):
+        while not condition():
+            for model, optimizer in zip(models, optimizers, strict=True):
+                optimizer.param_groups[0]["lr"] = 0.001 * min(optimizer.stats()["steps"] + 1, 20)
+                optimizer.zero_grad()
+                loss_of(model, 32).backward()
+                optimizer.step()
+
+    def loss_of(model, rows):
+        inputs = torch.randn(rows, 16, dtype=torch.bfloat16)
+        return (model(inputs) - inputs).square().mean()
+
+    def looked_ahead():
+        return (tmp_path / "events-1.jsonl").read_text().count('"lookahead"')
+
+    torch.manual_seed(0)
+    models = [nn.Sequential(nn.Linear(16, 16), nn.BatchNorm1d(16), nn.Linear(16, 16)).bfloat16() for _ in range(8)]
+    settings = {"preset": "auto", "num_fragments": 2, "sync_every": 8, "heartbeat_interval_s": 1}
+    with Shards(2, tmp_path, logs=True, **settings) as shards:
+        optimizers = [
+            diloco.DiLoCoOptimizer(torch.optim.Adam(one.parameters()), one, shards.endpoint, learner_id=f"l{at}")
+            for at, one in enumerate(models)
+        ]
+        learn_until(lambda: looked_ahead() > 16)  # A restart before step 128 would bring the early phase back.
+        shards.syncers[1].stop(0)
+        before, again = looked_ahead(), shards.start(1, shards.syncers[1].endpoint)
+        train_until(lambda: sum(row["state"] != "gone" for row in again.status()["learners"]) == 8)
+        learn_until(lambda: looked_ahead() > before + 8)
+        for one in optimizers:
+            one.close(finish=True)
+        final = exported(shards.endpoint, tmp_path / "model.safetensors")
+    assert loss_of(last := models[-1].eval(), 1000) < 0.2
+    assert all(torch.equal(final[name], values) for name, values in last.named_parameters())
+    assert torch.equal(final["1.running_var"], last[1].running_var)
+
+
 def test_the_state_directory_of_521c019_goes_on_with_shards(tmp_path):
     shutil.copytree(Path(__file__).parents[2] / "released" / "521c019" / "state", tmp_path / "state")
     stored = exported(tmp_path / "state", tmp_path / "stored.safetensors")

@@ -46,6 +46,9 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   Track& track = tracks_.at(round.fragment);
   const std::optional<double> trusted = trusted_factor(round.clock);
   const bool may_publish_ahead = of_many && pretrains() && job.shadow && settings().anchor == Anchor::kLearner;
+  if (!trusted && of_many && pretrains() && !may_publish_ahead) {
+    say_once("the preset does not look ahead for many learners, because that needs anchor = learner and a downlink of deltas");
+  }
   if (!(trusted || may_publish_ahead) || gives_up(round, track, peak_.value())) return;
   const bool early = is_early(round.clock);
   learners = std::max<std::size_t>(learners, std::lround(members->count));
@@ -87,8 +90,10 @@ std::optional<double> Extrapolator::trusted_factor(Clock clock) {
   return std::nullopt;
 }
 
-void Extrapolator::say_why_not(const std::string& reason) {
-  if (said_.insert(reason).second) log(LogLevel::kInfo, "preset-choice", "the preset does not extrapolate, because " + reason);
+void Extrapolator::say_why_not(const std::string& reason) { say_once("the preset does not extrapolate, because " + reason); }
+
+void Extrapolator::say_once(const std::string& choice) {
+  if (said_.insert(choice).second) log(LogLevel::kInfo, "preset-choice", choice);
 }
 
 // The first two rounds can be half of a short run. Later rounds that bear the sum add what those withheld, as fast as they agree.

@@ -50,6 +50,7 @@ class Extrapolator : Component {
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   std::optional<double> trusted_factor(Clock clock);
   void say_why_not(const std::string& reason);
+  void say_once(const std::string& choice);
   bool gives_up(const Round& round, Track& track, double stride) const;
   void follow_model();
 

@@ -69,12 +69,31 @@ void Fitter::apply_to(MergeJob& job, Round& round) {
   job.outer.lr = static_cast<float>(fit_.outer_lr);
   job.outer.momentum = static_cast<float>(fit_.outer_momentum);
   job.iso.gain = static_cast<float>(fit_.iso_gain);
+  const std::size_t sharing = learners_of_last_step(round);
+  if (sharing > 0) job.share = std::min(job.share, static_cast<double>(round.members.size()) / static_cast<double>(sharing));
   const double shortened = long_round_factor(settings(), run_, steps_as_if_complete(settings(), run_, job, round));
   job.share *= shortened;
   const auto learners = std::ranges::count_if(sessions_.live(), [](const Session& session) { return session.pace.steps() > 0; });
-  extrapolator_.apply_to(job, round, static_cast<std::size_t>(learners), shortened < 1.0, fit_.many && !run_.orthogonal);
+  extrapolator_.apply_to(job, round, std::max<std::size_t>(learners, sharing), shortened < 1.0, fit_.many && !run_.orthogonal);
+  if (sharing > 0 && extrapolates(settings())) {  // They also share what the old momentum adds to Nesterov's step.
+    job.retraction += static_cast<float>(1.0 - job.share) * job.outer.lr * job.outer.momentum * job.outer.momentum;
+  }
   const FragmentSlot& slot = fragments_[round.fragment];
   if (job.shadow) job.change = slot.change_as(slot.narrow_down);
+}
+
+// Learners that pause before they finish, as for an evaluation, are merged one after the other. Their updates all began at the same
+// weights, so they share one outer step. Returns how many do, or 0 for any other round.
+std::size_t Fitter::learners_of_last_step(const Round& round) {
+  const FragmentId p = round.fragment;
+  const auto has_finished = [this](const Contribution& member) { return ledger_.account(member.incarnation).finished; };
+  std::size_t& sharing = sharing_last_step_[p];
+  if (!pacer_.active() || !std::ranges::all_of(round.members, has_finished)) return sharing = 0;
+  const std::size_t to_come = std::ranges::count_if(sessions_.live(), [p](const Session& one) {
+    return one.has(p) && !one.account->finished && one.account->tokens > one.account->merged_to[p];
+  });
+  if (to_come == 0) return std::exchange(sharing, 0);
+  return sharing = std::max(sharing, round.members.size() + to_come);
 }
 
 void Fitter::describe(const Round& round, nlohmann::json& line) const {

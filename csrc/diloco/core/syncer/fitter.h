@@ -30,6 +30,7 @@ class Fitter : Component {
  private:
   RunTraits measure();
   void choose();
+  std::size_t learners_of_last_step(const Round& round);
   bool has_mask(FragmentId p);
 
   Pacer& pacer_;
@@ -41,6 +42,7 @@ class Fitter : Component {
   Fit fit_ = Fit::of(settings());
   std::map<std::string, std::string> recorded_;
   std::size_t rounds_left_ = 0;  // until the run is measured again
+  std::map<FragmentId, std::size_t> sharing_last_step_;
   bool said_mask_ = false;
 };
 
