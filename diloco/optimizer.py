@@ -239,6 +239,10 @@ class DiLoCoOptimizer(Optimizer):
         A step that is refused here changes nothing.
         """
         runtime = None if self._learner is None else self._runtime
+        may_only_save = runtime is not None and (runtime.session.closed or runtime.replica.weights.are_aside)
+        if may_only_save and not (closure or self._inner.state) and is_initialising_call(self.param_groups, None):
+            self._stepping = True
+            return None, True
         if runtime is not None and runtime.session.closed:
             runtime.session.check_process()
             raise RuntimeError(

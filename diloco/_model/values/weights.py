@@ -141,6 +141,11 @@ class Weights:
 
     # ---- steps ----
 
+    @property
+    def are_aside(self) -> bool:
+        """Whether the model has the global weights in place of this learner's."""
+        return self._aside is not None
+
     def check_open(self, call: str) -> None:
         if self._aside is not None:
             raise RuntimeError(
