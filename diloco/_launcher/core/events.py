@@ -32,6 +32,7 @@ class Ending(NamedTuple):
     status: int = 1  # with which a launch ends if this ends it
     lost_state: bool = False  # whether a signal has ended a learner before it had closed
     gave_up_step: bool = False  # whether it has closed without the step under way
+    unpublished: str = ""  # where an unchanged script's files are, if they have not reached the folders that it named
 
 
 def ending_of(returncode: int) -> Ending:

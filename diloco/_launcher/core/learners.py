@@ -28,6 +28,7 @@ class Learners:
         self.lost_state = False  # whether a stop has ended one before it had closed
         self.skipped = False  # whether one had finished in an earlier launch
         self.nothing_to_do = False  # whether a script has found its loop at the end already
+        self.unpublished: dict[str, str] = {}  # by learner whose script has run to its end, as its Ending says
         self._earlier: dict[str, str] = {}  # by learner, the incarnation from before its process was started
         self._step_at_budget: dict[str, int] = {}  # by incarnation
         self._given: set[str] = set()  # the learners whose process may have been sent trained weights
@@ -57,6 +58,13 @@ class Learners:
     def failed(self) -> list[str]:
         return [name for name, one in self.processes.items() if one.state is State.FAILED]
 
+    @property
+    def lack_files(self) -> bool:
+        """Whether an unchanged script's folders still lack its last files. The first learner's replace all others."""
+        if not (self._context.options.trainer and self.processes) or self.skipped:
+            return False
+        return bool(self.unpublished.get(next(iter(self.processes)), all(self.unpublished.values())))
+
     def start(self) -> None:
         context = self._context
         for name in [] if context.in_pod else context.options.names:
@@ -84,9 +92,13 @@ class Learners:
                 self.lost_state |= ending.lost_state and context.stopping
                 if ending.gave_up_step and context.stopping:
                     context.do(Say(f"{name} {HALTED}."))
+                if ending.outcome is Outcome.FINISHED:
+                    self.unpublished[name] = ending.unpublished
                 self._ended(process, ending.outcome, trained)
-            if context.stopping or context.spent:
+            if context.stopping or (context.spent and not self._owes_files(name)):
                 process.cancel_restart()
+            elif context.spent and any(one.running for one in self.processes.values()):
+                pass  # Another learner may still leave the files.
             elif process.state is State.RESTARTING and context.answer and context.answer.can_seed:
                 self._disown(name)
                 process.restart_if_due()
@@ -167,6 +179,10 @@ class Learners:
         for process in self.processes.values():
             process.kill()
 
+    def _owes_files(self, name: str) -> bool:
+        """Whether a learner is needed for the end of the script, even if nothing is left to train."""
+        return self.lack_files and name == next(iter(self.processes))
+
     def _disown(self, name: str) -> None:
         if member := self._context.view.members.get(name):
             self._earlier[name] = member.incarnation
@@ -186,6 +202,8 @@ class Learners:
         elif process.terminated or context.seen.signals or (context.stopping and not finished):
             process.state = State.FAILED if process.killed or finished else State.STOPPED
             self.cut_short |= finished
+        elif context.spent and self._owes_files(name) and not (finished or own_fault):
+            process.failed(outcome, patient=False)
         elif finished or context.spent:
             why = f"{outcome} after " + ("the budget was spent" if context.spent else "it had finished training")
             process.give_up(why)

@@ -90,6 +90,14 @@ class Machine:
             case Phase.CLOSING | Phase.EXPORTING | Phase.ENDED:
                 return site.close(at_once=False)
 
+    def _about_missing_files(self) -> str:
+        text = "the script's folders lack its last files"
+        if folder := next(filter(None, self.learners.unpublished.values()), ""):
+            text += f". What it has saved is below {folder}"
+        if self._context.spent:
+            text += ". A launch with a slightly larger --max-tokens runs the end of the script again"
+        return text
+
     def _conclude(self) -> Exit:
         context, learners, site = self._context, self.learners, self._site
         signals = context.seen.signals
@@ -100,7 +108,9 @@ class Machine:
             context.do(Say(f"Error: {self._folder.error}.", "no-model-folder"))
         elif self._folder.error:
             context.fail("no-model-folder", self._folder.error)
-        complete = not (context.stopping or context.failures or (learners.failed and not context.spent))
+        has_ended = context.spent or (learners.unpublished and not context.stopping)
+        lacks_files = has_ended and learners.lack_files and not (context.failures or is_cut_short)
+        complete = not (context.stopping or context.failures or lacks_files or (learners.failed and not context.spent))
         if not (context.stopping or context.spent or context.failures):
             if failed := learners.failed:
                 context.fail("learner-unfinished", f"{failed[0]} did not finish", failed[0])
@@ -110,6 +120,8 @@ class Machine:
                     "diloco.DiLoCoOptimizer, and close(finish=True) where the script closes it"
                 )
                 context.fail("nothing-merged", text, next(iter(learners.processes)))
+        if lacks_files:
+            context.fail("files-not-kept", self._about_missing_files())
         status = 0
         if context.failures:
             status = context.failure_status

@@ -15,6 +15,7 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.private import secrets_of
 from diloco._launcher.state.endings import NEVER_AGAIN, Reports, task_of
+from diloco._launcher.state.results import unpublished
 
 
 class Islands:
@@ -49,7 +50,7 @@ class Islands:
         if name not in self._reports:
             return ending_of(returncode)
         self._returncodes[name] = returncode
-        return self._reports[name].ending(returncode)
+        return self._reports[name].ending(returncode)._replace(unpublished=unpublished(self._options.directory, name))
 
     def finished(self, answer: View | Silence) -> set[str]:
         """Returns the learners that have finished. An earlier launch's report counts only for the same task."""

@@ -37,9 +37,14 @@ def saved_folders(run: RunDirectory) -> str:
     return f"What the script has saved is in {' and '.join(folders)}." if folders else ""
 
 
-def _of_scripts(run: RunDirectory) -> list[dict[str, Any]]:
+def unpublished(run: RunDirectory, learner: str) -> str:
+    """Returns the folder with a learner's files if they are not where its script wanted them, or ""."""
+    return next((_short(one["unpublished"]) for one in _of_scripts(run, learner) if one.get("unpublished")), "")
+
+
+def _of_scripts(run: RunDirectory, learner: str = "*") -> list[dict[str, Any]]:
     with suppress(OSError):
-        files = sorted(RunDirectory(learners_directory(run)).script_results.glob("*.json"))
+        files = sorted(RunDirectory(learners_directory(run)).script_results.glob(f"{learner}.json"))
         return [read_record(file) for file in files if file.stat().st_mtime >= run.lock_file.stat().st_mtime]
     return []
 

@@ -23,12 +23,13 @@ def leads_site() -> bool:
     return variable("DILOCO_SHARE").startswith("0/")
 
 
-def is_leader_away(session: Session) -> bool:
-    """Returns whether the first learner of the site has left the run without finishing."""
-    leader = session.learner_id.rpartition("-")[0] + "-0"
+def is_next_in_line(session: Session) -> bool:
+    """Returns whether all earlier learners of the site are away without having finished."""
+    stem, _, index = session.learner_id.rpartition("-")
+    earlier = {f"{stem}-{one}" for one in range(int(index))}
     with suppress(OSError, ValueError):
         rows = session.status()["learners"]
-        return any(row["id"] == leader and row["state"] == "gone" and not row["finished"] for row in rows)
+        return all(row["state"] == "gone" and not row["finished"] for row in rows if row["id"] in earlier)
     return False
 
 
@@ -49,7 +50,7 @@ class EarlyStop:
 
     def is_ours_to_decide(self) -> bool:
         """Returns whether this learner's script may end the run. All ranks call it together."""
-        self._decides = self._decides or self._session.ranks.of_leader(self._is_first_connected)
+        self._decides = self._decides or self._session.ranks.of_leader(lambda: is_next_in_line(self._session))
         return self._decides
 
     def announce(self) -> None:
@@ -60,13 +61,6 @@ class EarlyStop:
     def look(self) -> None:
         """Updates `is_due` without waiting for the syncer. All ranks call it together."""
         self.is_due = self.is_due or self._session.ranks.of_leader(self._latest)
-
-    def _is_first_connected(self) -> bool:
-        stem, _, index = self._session.learner_id.rpartition("-")
-        earlier = {f"{stem}-{one}" for one in range(int(index))}
-        with suppress(OSError, ValueError):
-            return all(row["state"] == "gone" for row in self._session.status()["learners"] if row["id"] in earlier)
-        return False
 
     def _latest(self) -> bool:
         if time.monotonic() > self._ask_at:

@@ -50,6 +50,7 @@ class Script:
         records: The folder in which the site's learners take turns, and note what they have saved.
         saves: How often the script has saved.
         destination: Returns where a save goes in place of the path that the script gives.
+        view: The folder that has this learner's files, if they do not count as the script's last ones.
         until_training: Is closed when training begins.
     """
 
@@ -59,7 +60,7 @@ class Script:
         self.has_trained = self._has_joined = self._has_warned = self._is_over = self._is_saving = False
         self.destination: Callable[[Any], Any] | None = None
         self.until_training = ExitStack()
-        self.saves = 0
+        self.saves, self.view = 0, ""
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
         self.records = records = RunDirectory(self.folder.parents[1]).script_results
         self.outputs = Outputs(self.folder, records / "copies")
@@ -107,9 +108,9 @@ class Script:
         if not (self._is_over and self._is_leader):
             return
         try:
-            self._result["folders"] = [str(folder) for folder in self.outputs.publish()]
+            self._result |= {"folders": [str(folder) for folder in self.outputs.publish()], "unpublished": self.view}
         except OSError as error:
-            self._result["folders"] = []
+            self._result |= {"folders": [], "unpublished": str(self.folder)}
             log_warning("files-not-kept", "the script's files are only in %s: %s", self.folder, error)
         with suppress(OSError):
             replace_text(self._result_file, json.dumps(self._result), durable=False)

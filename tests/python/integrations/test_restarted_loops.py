@@ -11,8 +11,10 @@ from unittest import mock
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from launch import run_diloco
 from launched import logs
+from safetensors.torch import load_file
 
 from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._unchanged.loop.catch_up import _Record
@@ -120,16 +122,33 @@ net.load_state_dict(torch.load(best_path))
 print(best_pids[0], file=log)
 log.close()
 """
+# Its loss falls with every step.
+BY_HISTORY = """
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict  # as in save_state() under FSDP2
+os.makedirs("out", exist_ok=True)
+losses, steps, best, bad, first = [], 0, math.inf, 0, net.bias[0].item()
+for epoch in range(epochs):
+    for batch in loader:
+        train_on(batch, steps)
+        steps += 1
+    get_optimizer_state_dict(net, optimizer.optimizer)
+    losses.append(net.bias[0].item())
+    best, bad = (losses[epoch], 0) if losses[epoch] < best else (best, bad + 1)
+    if STOPS:
+        break
+json.dump(losses, open("history", "w"))
+"""
+PLATEAU = "epoch - losses.index(min(losses)) >= 2"
 
 
 @pytest.fixture
 def launch(warm_starts, tmp_path, monkeypatch):
-    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False):
+    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False, status=0):
         Path("loop.py").write_text(SET_UP + loop)
         words = f"launch --trainer --out run --preset finetune --setting sync_every=3 {words} loop.py".split()
         done = run_diloco(*words, epochs, kill_at, cwd=tmp_path, timeout_s=300)
         said = done.stdout + done.stderr
-        assert done.returncode == 0 and warns in (None, "state-not-restored" in said), said + logs(tmp_path / "run")
+        assert (done.returncode, "state-not-restored" in said) == (status, warns), said + logs(tmp_path / "run")
         return said
 
     monkeypatch.chdir(tmp_path)
@@ -178,7 +197,7 @@ def test_two_learners_that_are_continued_leave_the_files_of_one_run(launch, mort
     first = Path("out/log").read_text().splitlines()
     assert first == ["header", *(f"{epoch} learner-0 {first[-1]}" for epoch in range(4)), first[-1]]
     Path("learner-0").unlink(), Path("learner-1").unlink()
-    said = launch(loop, 12, kill_at=5, words="--learners 2", warns=None)  # It may return to a finished epoch 7.
+    said = launch(loop, 12, kill_at=5, words="--learners 2")
     assert "weights-loaded-late" not in said and ("[restarted]" in said) == (mortal != "nobody")
     lines = Path("out/log").read_text().splitlines()
     assert lines[:6] == first and lines[-1] == first[-1]
@@ -190,8 +209,58 @@ def test_a_second_learner_runs_the_rest_of_the_script_only_if_the_first_is_away(
     loop, own = ROTATES.replace("MORTAL", "learner-0") + "torch.save(1, 'final')", tmp_path / "run/learners/learner-1"
     assert "files-not-kept" not in launch(loop, 2, words="--max-tokens 168") and not any(own.rglob("final"))
     Path("learner-0").unlink(), Path("learner-1").unlink()
-    said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0")
-    assert f"only below {own / 'files'}" in said and any(own.rglob("final"))
+    Path("final").unlink()
+    said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0", status=1)
+    assert "What it has saved is below run/learners/learner-1/files" in said and any(own.rglob("final"))
+    assert "larger --max-tokens" in said and not Path("final").exists()
+    launch(loop, 7, words="--max-tokens 640")
+    assert Path("final").exists()
+
+
+def test_the_first_learner_is_restarted_for_the_last_files_when_the_budget_is_spent(launch):
+    loop = """
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict  # as in save_state() under FSDP2
+if os.environ["DILOCO_LEARNER_ID"] == "learner-0" and not os.path.exists("died"):
+    os.system("touch died; until [ -e spent ]; do sleep 0.1; done; sleep 1")
+    os.kill(os.getpid(), 9)
+for epoch in range(epochs):
+    for batch in loader:
+        train_on(batch, 0)
+    get_optimizer_state_dict(net, optimizer.optimizer)
+torch.save(net.state_dict(), "final.pt")
+os.system("touch spent")
+"""
+    assert "with 1 learner restart" in launch(loop, 3, words="--max-tokens 252")
+    torch.testing.assert_close(torch.load("final.pt"), load_file("run/model.safetensors"), rtol=0, atol=0)
+
+
+def test_patience_from_a_list_outlasts_repeated_epochs(launch):
+    assert "with 1 learner restart" in launch(BY_HISTORY.replace("STOPS", PLATEAU), 6, kill_at=4 * 21 + 15)
+    assert len(set(json.loads(Path("history").read_text()))) == 6
+
+
+def test_a_stop_in_a_repeated_epoch_fails_and_the_advice_completes_the_run(launch):
+    said = launch(BY_HISTORY.replace("STOPS", "losses[0] < first - 0.025"), 6, kill_at=4 * 21 + 15, status=1)
+    assert "a number that counts its bad epochs" in said and "stopped the run early" not in said
+    launch(BY_HISTORY.replace("STOPS", "bad >= 2"), 6)
+    assert len(set(json.loads(Path("history").read_text()))) == 6
+
+
+@pytest.mark.parametrize(("stops", "status"), [(PLATEAU, 1), ("bad >= 2", 0)], ids=["list", "number"])
+def test_epochs_that_the_first_learner_has_missed_do_not_end_the_run(launch, stops, status):
+    comes_late = """
+def meet():
+    if me == "learner-1" and steps >= 4 * 21 + 10:
+        os.system("touch ahead; [ -e history ] || sleep 1")
+    if me == "learner-0" and epoch >= 4:
+        os.system("touch history")
+if (me := os.environ["DILOCO_LEARNER_ID"]) == "learner-0":
+    os.system("until [ -e ahead ]; do sleep 0.1; done; sleep 1")
+"""
+    loop = BY_HISTORY.replace("STOPS", stops).replace("steps += 1", "steps += 1; meet()")
+    said = launch(comes_late + loop, 7, words="--learners 2", status=status)
+    assert "stopped the run early" not in said and ("counts its bad epochs" in said) == bool(status)
+    assert (len(json.loads(Path("history").read_text())) < 7) == bool(status)
 
 
 def test_a_finished_loop_that_runs_again_repeats_no_line_and_no_removal(launch):
@@ -231,7 +300,7 @@ for epoch in range(epochs):
 
 
 def test_a_stored_record_of_a_loop_is_still_read():
-    record = _Record(**torch.load(Path(__file__).parents[2] / "released/loop-1/learner-0.loop"))
+    record = _Record.of(torch.load(Path(__file__).parents[2] / "released/loop-1/learner-0.loop"))
     assert (record.epoch, record.counters, record.values["stopper.bad"]) == (5, {"steps": 105}, 3)
 
 
@@ -253,6 +322,9 @@ CARRIED = {
     "x = g(0)",
     "attribute": "class T:| def f(self, e):|  self.e = e|  for b in loader: a.backward(b)|  self.x += a.loss|"
     "t = T()|t.x = 0|for e in range(2):| t.f(e)|x = t.x",
+    "beside-a-file": "import csv, os|x = 0|with open(os.devnull, 'w') as f: w = csv.writer(f)|"
+    + EPOCHS
+    + "x += a.loss| if x:|  with open(os.devnull, 'a') as f: w = csv.writer(f)",
     "container": "import collections, numpy|h = collections.defaultdict(list)|"
     + EPOCHS
     + "h['l'].append(numpy.float32(a.loss))|x = sum(h['l'] + h['other'])",
@@ -356,6 +428,15 @@ def test_a_second_learner_loads_the_model_and_the_tokenizer_that_it_has_saved(li
         assert AutoModelForCausalLM.from_pretrained("best").lm_head.weight.equal(model.lm_head.weight)
         assert AutoTokenizer.from_pretrained("best").encode("b") == [1]
     assert os.listdir() == ["d"]
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_a_second_learners_distributed_checkpoint_stays_in_its_view(life):
+    with life(leads=False) as files:
+        files.switch(None)
+        dcp.save({"a": torch.ones(1)}, checkpoint_id="shards")
+        dcp.load(state := {"a": torch.zeros(1)}, checkpoint_id="shards")
+    assert state["a"] == 1 and os.listdir() == ["d"]
 
 
 def test_what_precedes_the_loop_changes_only_the_files_that_are_not_the_loops(life):

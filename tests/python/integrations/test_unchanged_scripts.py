@@ -101,7 +101,7 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
     status = alone.alone(kind, options, batch := 8 if words else 4)
     launched.launch(kind, options, words, MEET=2)
     assert f"The whole batch of this site has {2 * batch} samples" in (said := launched.end(status))
-    assert "So short a run" in said
+    assert ("So short a run" in said) == (status == 0)
     losses, expected = launched.losses(), alone.losses()["alone"]
     record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
     assert launched.files() == alone.files()
@@ -212,6 +212,37 @@ def test_a_second_learner_ends_the_run_once_the_first_is_given_up(place, kind):
     said = launched.end(1)
     assert "[given-up]" in said and "stopped the run early" in said, said
     assert launched.seen().total() < (EPOCHS - 1) * SAMPLES
+    if kind == "accelerate":
+        view = launched.out / "learners/learner-1/files"
+        assert f"What it has saved is below {view}" in said and launched.files() == []
+        assert any(view.rglob("tuned/model.safetensors"))
+    else:
+        assert "files-not-kept" not in said and list(launched.losses()) == ["learner-1"]
+
+
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_a_budget_that_is_spent_without_the_first_learner_leaves_the_last_files(place, kind):
+    launched, words = place("launched"), f"--max-restarts 0 --max-tokens {100 * 64}"
+    launched.launch(kind, {}, words, MEET=2, KILLED="learner-0", KILL_AT=12)
+    assert "[given-up]" in launched.end() and any(name.startswith("tuned/") for name in launched.files())
+    assert launched.losses() == {"learner-1": pytest.approx(held_out_loss(launched.exported()), abs=1e-6)}
+
+
+def test_a_first_learner_that_returns_after_the_end_leaves_no_stale_checkpoint(place):
+    (launched := place("launched")).launch(
+        "lightning", {}, "", MEET=2, KILLED="learner-0", KILL_AT=50, LATE="learner-0"
+    )
+    assert "with 1 learner restart" in launched.end() and list(launched.losses()) == ["learner-1", "learner-0"]
+    for file in (launched.folder / "tuned/best.ckpt", *launched.folder.rglob("epoch=*.ckpt")):
+        assert torch.load(file)["state_dict"]["model.lm_head.weight"].equal(launched.exported().lm_head.weight), file
+
+
+def test_a_launch_fails_if_the_files_cannot_be_copied_to_the_scripts_folder(place):
+    launched = place("launched")
+    make_model().save_pretrained(launched.folder / "tuned")  # The script loads this older model, and succeeds.
+    (launched.folder / "tuned/checkpoint-20").touch()
+    launched.launch("trainer", {"arguments": {"max_steps": 20, "save_strategy": "steps"}}, "--learners 1")
+    assert f"What it has saved is below {launched.out / 'learners/learner-0'}" in launched.end(1)
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])

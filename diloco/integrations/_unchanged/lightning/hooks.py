@@ -62,7 +62,8 @@ class LightningHooks:
             self._script.note_best(*best, greater_is_better=saver.mode == "max")
         session = runtime_of(pace.optimizer.learner).session
         if not (session.progress.steps or leads_site()):
-            raise SystemExit  # It came too late, and has none of the checkpoints that the rest of the script expects.
+            self._script.view = str(self._script.folder)
+            raise SystemExit  # It came too late, and may lack checkpoints that the rest of the script expects.
         self._script.end_training(session.ranks)
 
     def _set_up_checkpoints(

@@ -32,7 +32,7 @@ class Pace(DiLoCoCallback):
         )
         self._finishes_last = finishes_last
         self._epochs: _Epochs | None = None
-        self._has_global_weights = False
+        self._has_global_weights = self._is_late = False
         self._validations = 0
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
@@ -78,6 +78,7 @@ class Pace(DiLoCoCallback):
         self._has_position, loop._data_fetcher.prefetch_batches = True, 0
         super().on_train_start(trainer, pl_module)
         self._plan.begin(self.optimizer)
+        self._is_late = self._plan.is_done
         if self._plan.budget:
             loop.max_epochs = loop.epoch_loop.max_steps = -1
         around(loop.epoch_loop.val_loop, "run", self._validate)
@@ -93,6 +94,20 @@ class Pace(DiLoCoCallback):
         if isinstance(trainer.val_check_interval, float):  # a part of the run's epoch
             before, self._validations = self._validations, self._due_validations()
             trainer.val_check_batch = 1 if trainer.is_last_batch or self._validations > before else sys.maxsize
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        """Validates and saves the last weights if the run has ended while this learner was away."""
+        super().on_train_end(trainer, pl_module)
+        if not self._is_late:
+            return
+        if trainer.enable_validation:
+            trainer.validating = True
+            trainer.fit_loop.epoch_loop.val_loop.run()
+            trainer.training = True
+        for saver in trainer.checkpoint_callbacks:
+            if is_a(saver, "ModelCheckpoint") and saver.monitor in (None, *trainer.callback_metrics):
+                saver._save_topk_checkpoint(trainer, metrics := saver._monitor_candidates(trainer))
+                saver._save_last_checkpoint(trainer, metrics)
 
     def _due_validations(self) -> int:
         """Returns how many validations the run has passed in this epoch, without the one at its end."""

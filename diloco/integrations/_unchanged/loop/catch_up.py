@@ -25,10 +25,14 @@ class _Record(NamedTuple):
 
     stage: str  # the run's timeline and its dataset
     epoch: int
-    read: float  # the batches of the run
     counters: dict[str, int]
     values: dict[str, Any]
     not_stored: list[str]
+    has_left: bool = False  # whether the script has left its loop
+
+    @classmethod
+    def of(cls, stored: dict[str, Any]) -> _Record:
+        return cls(**{name: value for name, value in stored.items() if name in cls._fields})
 
 
 class CatchUp:
@@ -60,6 +64,7 @@ class CatchUp:
         self._stage = f"{timeline} {description_of(plan.loader)}"
         self._is_behind = self._lacks_variables = plan.progress > 0
         self._number = self._saves = self.counted = 0
+        self._missed = 0  # the epochs in a row that the others have finished without this learner
         self._has_warned = False
         has_run = self._is_behind and session.ranks.of_leader(self._file.exists)
         record = self._read() if has_run else None
@@ -89,15 +94,20 @@ class CatchUp:
         if self._saves != self._script.saves and not self._is_behind:
             self._store()
 
+    def is_misled(self) -> bool:
+        """Returns whether the script may have left its loop only because finished epochs have the same weights."""
+        if self._lacks_variables:  # It repeats an epoch, and may leave only where it has left before.
+            return not (self._record and self._record.has_left and self._number + 1 == self._passed)
+        has_plateau = self._missed > 1 and not self._session.closed
+        return has_plateau and self._session.ranks.of_leader(self._variables.stops_by_history)
+
     def close(self, *, has_trained: bool) -> None:
         """Records the end of the last epoch, for a launch that continues with more of them."""
-        if self._is_behind and not self._session.closed:
-            self._session.warn(
-                "state-not-restored", "the script has left its loop in an epoch that the run had finished before"
-            )
+        if self._lacks_variables and not self.is_misled():
+            self._session.warn("state-not-restored", "the script has stopped early again, without its loop's variables")
         if has_trained and not self._is_behind:
             self._number += 1
-            self._store()
+            self._store(has_left=True)
 
     def _catch_up(self, *, is_finished: bool, is_last: bool) -> None:
         is_passed = self._number < self._passed
@@ -105,6 +115,9 @@ class CatchUp:
         if is_repeated or is_finished:  # The weights are the same in all of these, which would look like a plateau.
             for name, value in self._patience.items():
                 self._variables.set(name, value)
+        if is_repeated and self._record:
+            self._variables.replay_histories(self._record.values)
+        self._missed = self._missed + 1 if is_finished and not is_repeated else 0
         if self._lacks_variables and not is_repeated:
             self._files.switch(None)
             self._restore_variables()
@@ -152,11 +165,11 @@ class CatchUp:
                 count = min(max(count, of_run // share()[1]), of_run)
             self._variables.set(name, max(count, self._first_counts[name]))
 
-    def _store(self) -> None:
+    def _store(self, *, has_left: bool = False) -> None:
         self._saves = self._script.saves
         self._files.flush()
         epoch = min(self._number, max(self._plan.whole_epochs, int(self._plan.epoch)))
-        self._record = _Record(self._stage, epoch, self._plan.read, self._counts(), {}, [])
+        self._record = _Record(self._stage, epoch, self._counts(), {}, [], has_left)
         if self._session.ranks.rank == 0:
             values, lost = self._variables.changed()
             self._write(self._record._replace(values=values, not_stored=lost))
@@ -169,7 +182,7 @@ class CatchUp:
 
         try:
             with torch.serialization.safe_globals(PLAIN_TYPES):
-                record = _Record(**torch.load(self._file, place, weights_only=True))
+                record = _Record.of(torch.load(self._file, place, weights_only=True))
         except Exception as error:  # torch has many kinds for a damaged file.
             self._session.warn(
                 "state-not-restored", f"the loop's variables in {self._file} cannot be read ({type(error).__name__})"

@@ -158,7 +158,7 @@ def _has_content(path: Path) -> bool:
 
 
 def _callers() -> tuple[set[str], bool]:
-    """Returns the packages between the script and this call, and whether it is part of a save that Script watches."""
+    """Returns the packages between the script and this call, and whether it is part of a known way to save."""
     frame, packages, is_saving = inspect.currentframe(), set[str](), False
     main = str(sys.modules["__main__"].__package__).partition(".")[0]  # A script may be an installed module.
     while frame := frame and frame.f_back:
@@ -167,6 +167,7 @@ def _callers() -> tuple[set[str], bool]:
             is_saving |= names[-1] == "script"
         elif names[0] == "diloco" or (is_installed(frame.f_code.co_filename) and names[0] not in ("__main__", main)):
             packages.add(names[0])
+            is_saving |= names[:3] == ["torch", "distributed", "checkpoint"]
         else:
             break
     return packages, is_saving

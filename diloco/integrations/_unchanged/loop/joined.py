@@ -24,11 +24,17 @@ from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
 from diloco.integrations._unchanged.loop.source import Extent, Statement
-from diloco.integrations._unchanged.peers import is_leader_away, leads_site
+from diloco.integrations._unchanged.peers import is_next_in_line, leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import Script
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
+
+_CUT_SHORT = (
+    "the script has stopped early in an epoch that the run had finished before. All such epochs have the same weights, "
+    "so its last files are not those of a whole run. Let it stop by a number that counts its bad epochs, and launch it "
+    "again"
+)
 
 
 class JoinedLoop:
@@ -41,6 +47,7 @@ class JoinedLoop:
         extent = Extent(loops, accelerator.gradient_accumulation_steps)
         _refuse_unsupported(accelerator)
         self._script, self._accelerator, self._extent = script, accelerator, extent
+        script.view = "" if leads_site() else str(script.folder / "files")
         self._epochs, self._between_epochs = extent.epochs, ExitStack()
         self._is_idle = self._is_in_epoch = self._skips_rest = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
@@ -140,10 +147,15 @@ class JoinedLoop:
 
     def close(self) -> None:
         self._between_epochs.close()
+        is_cut_short = not self._skips_rest and self._catch_up.is_misled()
         self._catch_up.close(has_trained=self._own > 0 and not self._skips_rest)
         if not self._session.closed:
-            self._plan.end(early=True, waits=False)
+            self._plan.end(early=not is_cut_short, waits=False)
             finish(self._optimizer, self._model, None)
+        if is_cut_short and leads_site():
+            raise SystemExit(f"--trainer cannot go on: {_CUT_SHORT}")
+        if is_cut_short:
+            self._session.warn("state-not-restored", f"the run goes on without this learner: {_CUT_SHORT}")
 
     def _step(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         self._count_update(may_follow_epoch=True)  # on the rest of its gradients
@@ -170,11 +182,11 @@ class JoinedLoop:
 
     def _stands_in(self) -> bool:
         """Returns whether this learner's files may be the only complete ones, and says so."""
-        if is_away := is_leader_away(self._session):
+        if is_away := is_next_in_line(self._session):
             self._session.warn(
                 "files-not-kept",
                 "training ends while the site's first learner is away. Unless that one returns, the script's last "
-                f"files are only below {self._script.folder / 'files'}",
+                f"files are only below {self._script.view}",
             )
         return is_away
 

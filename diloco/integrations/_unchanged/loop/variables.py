@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import csv
 import ctypes
 import inspect
+import io
 import sys
 from collections import deque
 from collections.abc import Iterator
@@ -20,6 +22,7 @@ from diloco.integrations._unchanged.loop.source import Extent, Statement, is_ins
 
 _DEPTH = 2  # of attributes, as in self.stopper.best
 _MOST_PARTS = 10_000  # What has more before the loop is a dataset.
+_LEFT_ALONE = bool, np.bool_, io.IOBase, csv.DictWriter, type(csv.writer(io.StringIO()))
 # What torch.load() must allow for plain values.
 PLAIN_TYPES: list[Any] = [PosixPath, bytes, np.ndarray, np.empty(0).__reduce__()[0], np.dtype]
 PLAIN_TYPES += {type(np.dtype(code)) for code in np.typecodes["All"] if code not in "OV"}
@@ -28,7 +31,7 @@ PLAIN_TYPES += {type(np.dtype(code)) for code in np.typecodes["All"] if code not
 class Variables:
     """Knows the variables by dotted names, and what they were when the loop asked for its first batch.
 
-    Flags are left alone. They say what this process has set up, or that it is leaving the loop.
+    Flags and files are left alone. They say what this process has set up, or that it is leaving the loop.
 
     Attributes:
         counters: Those that count steps, each with the batches of one.
@@ -60,10 +63,19 @@ class Variables:
         """Returns the numbers from which the script decides to stop early, and those that it takes for unset."""
         return {
             name: value
-            for name, value in self._found().items()
-            if name.partition(".")[0] in self._flow.deciding
-            and (isinstance(value, int | float) or (value is None and self._flow.may_be_unset(name)))
+            for name, value in self._deciding().items()
+            if isinstance(value, int | float) or (value is None and self._flow.may_be_unset(name))
         }
+
+    def replay_histories(self, values: dict[str, Any]) -> None:
+        """Gives the lists from which the script decides to stop the entries that they had in an earlier life."""
+        for name, now in self._deciding().items():
+            if isinstance(now, list | deque) and isinstance(then := values.get(name), list) and len(then) >= len(now):
+                self.set(name, _plain(then[: len(now)]))
+
+    def stops_by_history(self) -> bool:
+        """Returns whether earlier epochs have a part in the script's decision to stop."""
+        return any(self._has_changed(name, value) for name, value in self._deciding().items())
 
     def get(self, name: str) -> Any:
         return self._places(name)[0].get(name.rpartition(".")[2])
@@ -107,11 +119,14 @@ class Variables:
         waiting = [(name, self.get(name)) for name in self._flow.names if name in self._places(name)[0]]
         found, renewed = {}, set(map(self._identity, self._flow.renewed))
         for name, value in waiting:
-            if not (name in self._others or self._identity(name) in renewed or isinstance(value, bool | np.bool_)):
+            if not (name in self._others or self._identity(name) in renewed or isinstance(value, _LEFT_ALONE)):
                 found[name] = value
                 if name.count(".") < _DEPTH and self._holds_variables(name, value):
                     waiting += [(f"{name}.{key}", one) for key, one in vars(value).items()]
         return found
+
+    def _deciding(self) -> dict[str, Any]:
+        return {name: value for name, value in self._found().items() if name.partition(".")[0] in self._flow.deciding}
 
     def _identity(self, name: str) -> tuple[int, str]:
         """Returns the same for two names of one attribute, such as trainer.epoch and self.epoch."""

@@ -41,6 +41,13 @@ def held_out_loss(model):
     return model(**torch.utils.data.default_collate(HELD_OUT)).loss.item()
 
 
+def wait_if_late():
+    """Lets a restarted learner begin only when another has ended its script."""
+    if os.environ.get("LATE") == NAME and Path(os.environ["NOTES"], f"batches-{NAME}-0").exists():
+        while not os.path.exists("result"):
+            time.sleep(0.1)
+
+
 def note(batch, optimizer):
     """Notes a batch for the test, which may let the learners meet at their first one, or slow or kill one."""
     notes, state = Path(os.environ["NOTES"]), getattr(optimizer, "state", {})

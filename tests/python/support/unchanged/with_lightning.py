@@ -37,6 +37,7 @@ class Module(pl.LightningModule):
         return [adamw], [{"scheduler": scheduler, "interval": "step"}]
 
 
+task.wait_if_late()
 callbacks = [pl.callbacks.ModelCheckpoint("tuned", "best", monitor="val_loss"), pl.callbacks.ModelCheckpoint()]
 if options.get("stops") == task.NAME:
     callbacks.append(pl.callbacks.EarlyStopping("val_loss", 100, 1))
