@@ -69,7 +69,8 @@ std::span<const CodeInfo> codes_table() {
       {"no-global-weights", kQuality, "A learner uses its own weights, because the global ones have not arrived.",
        "A learner that trains joins when they arrive. For one that only evaluates, raise `join_timeout_s`."},
       {"weights-loaded-late", kQuality, "Weights were loaded into a model that had already joined a run.",
-       "Load the model first, and then wrap the optimizer. To take a whole run back, [use a snapshot](go-back.md)."},
+       "Load the model before you wrap the optimizer, or under `--trainer` before the training loop. To take a whole run back, [use a "
+       "snapshot](go-back.md)."},
       {"weights-swapped", kQuality, "Parameters were changed between two steps.",
        "Put the trained weights back before the next step. To change weights as part of training, do so in a step post hook of the inner "
        "optimizer."},
@@ -161,9 +162,12 @@ std::span<const CodeInfo> codes_table() {
       {"long-wait", kRoutine, "A learner or a download has been waiting for more than ten seconds.",
        "No action is needed while it [makes progress](../reference/timeouts.md#waits-that-follow-progress)."},
       {"state-not-restored", kQuality, "A part of a learner's stored or recovered state is not used.",
-       "That part starts fresh. Give `recover()` the same objects under the same names at every start."},
-      {"state-not-kept", kQuality, "A learner's optimizer state is missing from a snapshot or from the next launch.",
-       "The weights are not affected. Check the room on the disk, and look for the reason in that learner's log."},
+       "That part starts fresh. If the script calls `recover()`, give it the same objects under the same names at every start. For an "
+       "unchanged loop, see [what a restart restores](accelerate.md#after-a-restart)."},
+      {"state-not-kept", kQuality,
+       "A learner's optimizer state or its loop's variables are missing from a snapshot or from the next start.",
+       "The weights are not affected. If the message names a variable, keep [only plain values](accelerate.md#after-a-restart) in it. "
+       "Otherwise check the room on the disk, and that learner's log."},
       {"state-by-position", kQuality, "Optimizer state is paired with parameters by position, although their order has changed.",
        "Build the optimizer with its parameters in their earlier order."},
       {"steps-differ", kOther, "The ranks of a collective run continue from different steps.",
@@ -181,14 +185,15 @@ std::span<const CodeInfo> codes_table() {
       {"run-ended-first", kRoutine, "The run ended before a learner had delivered its last steps.",
        "Call `close(finish=True)` directly after the loop, and evaluate afterwards."},
       {"finished-late", kOther, "The run or a script ended without the last work of a learner.",
-       "Use the model that the launcher writes, and call `close(finish=True)` directly after the loop."},
+       "Use the model that the launcher writes. If the script makes its own learner, call `close(finish=True)` directly after the loop."},
       {"work-not-delivered", kQuality, "A learner leaves without having delivered all of its work.",
        "The weights lack its last steps. If you have set the launch's `--stop-s`, or the `flush_s` of `close()` or "
        "`leave_on_sigterm()`, raise it."},
       {"weights-not-final", kQuality, "A learner ends without the last global weights.",
        "Take the model from the launcher or from `diloco export`. In collective mode, save the learner's `anchor_state_dict()`."},
       {"never-joined", kQuality, "A script has trained without ever having reached the syncer.",
-       "Wrap the optimizer in `diloco.DiLoCoOptimizer`, or launch a Trainer with `--trainer`. If you did, see [No syncer "
+       "Wrap the optimizer in `diloco.DiLoCoOptimizer`, or launch [a supported script](trainer.md) with `--trainer`. If you did, see [No "
+       "syncer "
        "answers](#no-syncer-answers)."},
       {"error-at-exit", kOther, "An error occurred while a learner was ending.",
        "Correct the error in that learner's log. If it arose while closing at exit, close the learner yourself before the script ends."},
@@ -311,8 +316,9 @@ std::span<const CodeInfo> codes_table() {
        "Restore your backup of them, or [replace the keys](rented.md#lost-or-leaked-keys)."},
       {"volume-not-kept", kOther, "Deleting the run's manifests would delete its model.",
        "Delete only the Jobs until you have copied the model."},
-      {"files-not-kept", kOther, "A learner has no place for its ledger or its own files.",
-       "Make room in `--out` and make it writable on every node, or give Kubernetes a `--claim`."},
+      {"files-not-kept", kOther, "A learner has no place for its files, or the script's folders lack its last ones.",
+       "If the message names a folder with the script's files, copy them from there. Otherwise make room in `--out` and make it writable "
+       "on every node, or give Kubernetes a `--claim`."},
       {"restarted", kOther, "A process has ended unexpectedly, and is started again.", "Read the end of its log in `run1/logs/`."},
       {"keeps-failing", kOther, "A process of a trained run keeps failing, and is started again after longer pauses.",
        "Correct the error that the launcher shows. The next restart runs the corrected script."},

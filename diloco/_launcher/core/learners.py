@@ -194,7 +194,7 @@ class Learners:
             process.state = State.STOPPED if context.stopping and outcome is Outcome.STOPPED else State.DONE
             self.nothing_to_do |= bool(trained and self.member(name) and not process.progress)
             if context.full_answer and not (self.member(name) or process.progress or context.stopping):
-                advice = "It needs a diloco.DiLoCoOptimizer, or for a Hugging Face Trainer a launch with --trainer."
+                advice = "It needs a diloco.DiLoCoOptimizer, or a launch with --trainer."
                 context.do(Say(f"Warning: the script of {name} has ended without joining. {advice}", "never-joined"))
         elif outcome is Outcome.WENT_BACK:
             context.do(Say(f"The run has gone back to earlier weights, so {name} is restarted on them."))

@@ -108,7 +108,8 @@ class Machine:
             context.do(Say(f"Error: {self._folder.error}.", "no-model-folder"))
         elif self._folder.error:
             context.fail("no-model-folder", self._folder.error)
-        has_ended = context.spent or (learners.unpublished and not context.stopping)
+        # A site that has come too late to train gets only the model.
+        has_ended = (context.spent and site.merged) or (learners.unpublished and not context.stopping)
         lacks_files = has_ended and learners.lack_files and not (context.failures or is_cut_short)
         complete = not (context.stopping or context.failures or lacks_files or (learners.failed and not context.spent))
         if not (context.stopping or context.spent or context.failures):

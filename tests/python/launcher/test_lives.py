@@ -129,6 +129,32 @@ def test_the_rules_hold_in_random_lives_with_long_steps_and_writes(batch):
             raise
 
 
+def test_the_rules_hold_in_random_lives_whose_scripts_must_leave_their_files():
+    codes = set()
+    for number in range(2 * SLOW_BATCH):
+        draw = Random(number).choice
+        shape = (
+            draw([0, 1, 2]),
+            draw([1, 2]),
+            1,
+            draw(["asks", "counts"]),
+            draw([0, 5]),
+            False,
+            draw([None, 0, 1]),
+            False,
+        )
+        phases = [Phase.TRAINING] * 4 + PHASES
+        events = [
+            Event(draw([0, 0, 1, 2]), draw(phases), draw(range(26)), draw([*FAULTS]), draw(range(4)))
+            for _ in range(number % 8)
+        ]
+        (world := World(Plan(*shape, trainer=True), events)).live()
+        failures = {one.code for line in world.story if isinstance(line[-1], Exit) for one in line[-1].failures}
+        assert events or not failures
+        codes |= failures
+    assert "files-not-kept" in codes
+
+
 def test_a_slow_life_shows_a_stop_that_goes_by_the_clock(monkeypatch):
     life = (0, 1, 1, "asks", 0, False, None, True, 90, 250, True), [(0, "TRAINING", 25, "run_is_stopped", 0)]
     live_stored(*life)

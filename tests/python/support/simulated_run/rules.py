@@ -88,7 +88,9 @@ def a_preemption_needs_no_kill(site):
 
 def a_preemption_is_a_clean_stop(site):
     if site.killed_at and _is_only_preempted(site.world):
-        check(not (site.exit.failures or site.owed & site.world.ledger.destroyed.keys()), "a preemption lost work")
+        # If the last steps spend the budget, the launch must report that the script has not reached its end.
+        failures = [one for one in site.exit.failures if not (one.code == "files-not-kept" and site.exit.is_over)]
+        check(not (failures or site.owed & site.world.ledger.destroyed.keys()), "a preemption lost work")
 
 
 def success_means_a_current_model(site):

@@ -44,6 +44,7 @@ class Site:
     def take_role(self, name, joins):
         plan, self.name, self.joins = self.world.plan, name, joins
         role = {"join": "a:1"} if joins else {"listen": "a:1" if plan.sites else ""}
+        role["trainer"] = plan.trainer
         count = 1 if joins else plan.learners
         self.options = LaunchOptions(
             [], "run", count, 2, plan.shards, 0, plan.max_restarts, site=name, patient=plan.patient, **LIMITS, **role

@@ -33,6 +33,7 @@ class Plan(NamedTuple):
     store_s: float = 0  # for which a learner writes its state when it has left
     patient: bool = False  # whether the user has left --stop-s unset
     fetch_s: float = 0  # for each fragment of the model
+    trainer: bool = False
 
 
 class Event(NamedTuple):
