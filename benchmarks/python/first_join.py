@@ -1,5 +1,5 @@
 """The first join of a model shaped like a 0.5 B LLM, beside raw TCP that moves the same bytes into fresh memory,
-and the time for which its steps block the training thread (docs/results/performance.md)."""
+and the time for which its steps block the training thread."""
 
 import argparse
 import json

@@ -150,7 +150,7 @@ def decayed_loss(settings: Torchft) -> float:
 
 def search_decay(trials: list[Record]) -> Record:
     """Tunes the rivals again for a decaying rate. torchft keeps its interval and delay, which suit the link."""
-    ddp = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS, decay=True)} for lr in RATES[2:]]
+    ddp = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS, decay=True)} for lr in RATES[1:]]
     start = replace(Torchft(**best_trial(trials, "equal")["settings"]), lr=lowest(ddp)["lr"])
     return {"ddp": ddp, "torchft": descend(start, decayed_loss)}
 
