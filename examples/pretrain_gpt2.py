@@ -75,7 +75,7 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
         {"params": [one for one in gpt2.parameters() if one.dim() > 1], "weight_decay": 0.1},
         {"params": [one for one in gpt2.parameters() if one.dim() == 1], "weight_decay": 0.0},
     ]
-    optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(groups, options.lr, betas=(0.9, 0.95), fused=True), model)
+    optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(groups, options.lr, fused=True), model)
     scheduler = diloco.ProgressLR(optimizer, warmup=0.05, decay="cosine", final=0.1)  # it follows the token budget
     leads = distributed.get_rank() == 0
 

@@ -2,7 +2,7 @@
 
     .venv/bin/python -m benchmarks.quality.study [--fresh] [--workers N] [TABLE ...]
 
-All runs take about eleven hours of one core.
+All runs take about five hours of one core.
 An interrupted study continues where it was.
 """
 

@@ -26,11 +26,7 @@ BY_TRAFFIC = {
         for h in (24, 240)
     },
 }
-# The searches for data-parallel's rate, the factor for its tables and Muon's rate start at these values.
-LANGUAGE_MODELS = {
-    Run(AUTO, "gpt2-2k", lr=0.001, steps=400): (0.001, 32.0, 0.008),
-    Run(AUTO, "gpt2-50k", learners=2, lr=0.001, steps=2000): (0.0005, 8.0, 0.002),
-}
+WIDER = Run(AUTO, "gpt2-2k", lr=0.001, steps=400)
 
 Table = Iterator[list[str]]  # the header, then the rows
 
@@ -86,14 +82,12 @@ def against_muon(results: Results) -> Table:
 
 
 def language_models(results: Results) -> Table:
-    baselines = ["data-parallel AdamW", "with a rate for the tables", "data-parallel Muon"]
-    yield ["model", "learners", "tokens", *baselines, "`auto` with AdamW"]
-    for run, (lr, table_rate, muon_lr) in LANGUAGE_MODELS.items():
-        adamw = results.at_best(replace(synchronous(run), lr=lr))
-        tables = results.at_best(replace(adamw, table_rate=table_rate), "table_rate")
-        baseline, *others = results.losses(adamw, tables, results.at_best(replace(adamw, lr=muon_lr, muon=True)), run)
-        case = [WORKLOADS[run.task].description, str(run.learners), tokens(run)]
-        yield [*case, f"{baseline:.3f}", *(beside(loss, baseline) for loss in others)]
+    yield ["tokens", "data-parallel AdamW", "with a rate for the tables", "data-parallel Muon", "`auto` with AdamW"]
+    adamw = results.at_best(synchronous(WIDER))
+    tables = results.at_best(replace(adamw, table_rate=32.0), "table_rate")
+    muon = results.at_best(replace(adamw, lr=0.008, muon=True))
+    baseline, *others = results.losses(adamw, tables, muon, replace(WIDER, lr=adamw.lr))
+    yield [tokens(WIDER), f"{baseline:.3f}", *(beside(loss, baseline) for loss in others)]
 
 
 def by_growth(results: Results) -> Table:
