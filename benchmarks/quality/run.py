@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any
 
 import torch
@@ -12,7 +11,7 @@ from torch import Tensor, nn
 
 import diloco
 from benchmarks.peers.race.rules import Adam, Torchft
-from benchmarks.peers.race.simulation import torchft_weights
+from benchmarks.peers.race.simulation import torchft_loss
 from benchmarks.quality.task import TOKENS
 from benchmarks.quality.trainer import Optimizers, Trainer
 from benchmarks.quality.workloads import WORKLOADS
@@ -78,9 +77,7 @@ def data_parallel(run: Run) -> Outcome:
 def torchft(run: Run) -> Outcome:
     """The arithmetic of torchft's DiLoCo as the race has it: four learners on the small task, which exchange f32."""
     settings = Torchft(lr=run.lr, **{name: json.loads(value) for name, value in run.settings().items()})
-    model = WORKLOADS[run.task].model(0)
-    model.load_state_dict(next(islice(torchft_weights(settings, Adam(run.steps, run.beta2)), run.steps - 1, None)))
-    loss = WORKLOADS[run.task].held_out_loss(model)
+    loss = torchft_loss(settings, Adam(run.steps, run.beta2))
     return Outcome(loss, steps_between_syncs=settings.sync_every, less_traffic=settings.sync_every / 2)
 
 

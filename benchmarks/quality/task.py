@@ -38,14 +38,13 @@ def torch_docstrings() -> list[bytes]:
 
 @dataclass(frozen=True)
 class Task:
-    description: str
     files: Callable[[], list[bytes]]
     width: int
     depth: int
     vocabulary: int = VOCABULARY
 
 
-BYTES = Task("GPT-style, on the sources of Python's standard library", python_sources, 48, 3)
+BYTES = Task(python_sources, width=48, depth=3)
 
 
 class Model(Transformer):

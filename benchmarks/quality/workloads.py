@@ -16,7 +16,6 @@ from benchmarks.quality.task import BYTES, CONTEXT, Recipe, Task
 
 @dataclass(frozen=True)
 class Workload:
-    description: str
     model: Callable[[int], nn.Module]  # from a seed; it maps a batch of rows to their mean loss
     rows: Callable[[bool], Tensor]  # all samples, for training or held out
     batch: int = task.BATCH  # rows in one step of one learner
@@ -43,7 +42,7 @@ def _windows(tokens: Tensor, context: int = CONTEXT) -> Tensor:
 
 
 def _language(one: Task) -> Workload:
-    return Workload(one.description, partial(task.Model, one), lambda held_out: _windows(task.text(one, held_out)))
+    return Workload(partial(task.Model, one), lambda held_out: _windows(task.text(one, held_out)))
 
 
 def _subword_rows(files: Files, vocabulary: int, context: int, held_out: bool) -> Tensor:
@@ -53,9 +52,7 @@ def _subword_rows(files: Files, vocabulary: int, context: int, held_out: bool) -
 def from_scratch(
     family: str, vocabulary: int, files: Files = python_manual, *, width: int = 256, tied: bool = True, batch: int = 4
 ) -> Workload:
-    name = {"gpt2": "GPT-2", "llama": "Llama"}[family]
     return Workload(
-        f"{name}, {vocabulary:,} subwords{'' if tied else ', untied'}",
         partial(LanguageModel, partial(subwords.new_model, family, vocabulary, width, tied)),
         partial(_subword_rows, files, vocabulary, subwords.CONTEXT),
         batch,
@@ -69,7 +66,7 @@ def _small() -> Workload:
     """It is cheap enough for 64 learners and for long runs, and its tables are still most of its weights."""
     shape = replace(BYTES, width=64, depth=2, vocabulary=1024)
     rows = partial(_subword_rows, shape.files, shape.vocabulary, CONTEXT)
-    return Workload("GPT-style, 1,024 subwords", partial(task.Model, shape), rows, batch=4, held_out_rows=384)
+    return Workload(partial(task.Model, shape), rows, batch=4, held_out_rows=384)
 
 
 WORKLOADS = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
-from itertools import islice
+from functools import partial
 
 from benchmarks.peers.race.curves import time_to_target
 from benchmarks.peers.race.inner import held_out_loss
@@ -13,6 +13,7 @@ from benchmarks.peers.race.rules import MOST_STEPS, REFERENCE_STEPS, SLOWDOWNS, 
 from benchmarks.peers.race.simulation import (
     F32_ALL_REDUCE_STEPS,
     ddp_loss,
+    torchft_loss,
     torchft_step_cost,
     torchft_weights,
 )
@@ -143,16 +144,11 @@ def descend(start: Torchft, loss_of: Callable[[Torchft], float]) -> list[Record]
     return [{"settings": asdict(settings), "loss": loss} for settings, loss in losses.items()]
 
 
-def decayed_loss(settings: Torchft) -> float:
-    weights = torchft_weights(settings, Adam.decaying(DECAYED_TRIAL_STEPS))
-    return held_out_loss(next(islice(weights, DECAYED_TRIAL_STEPS - 1, None)))
-
-
 def search_decay(trials: list[Record]) -> Record:
     """Tunes the rivals again for a decaying rate. torchft keeps its interval and delay, which suit the link."""
     ddp = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS, decay=True)} for lr in RATES[1:]]
     start = replace(Torchft(**best_trial(trials, "equal")["settings"]), lr=lowest(ddp)["lr"])
-    return {"ddp": ddp, "torchft": descend(start, decayed_loss)}
+    return {"ddp": ddp, "torchft": descend(start, partial(torchft_loss, adam=Adam.decaying(DECAYED_TRIAL_STEPS)))}
 
 
 def everything() -> Record:

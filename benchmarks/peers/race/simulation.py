@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 import torch
 
@@ -46,6 +47,11 @@ def torchft_weights(settings: Torchft, adam: Adam = CONSTANT) -> Iterator[Weight
                         for name in names:
                             own[name].lerp_(weights[name], 1 - settings.alpha)
                 yield weights
+
+
+def torchft_loss(settings: Torchft, adam: Adam) -> float:
+    """Returns the held-out loss at the end of the decay."""
+    return held_out_loss(next(islice(torchft_weights(settings, adam), int(adam.decay_steps) - 1, None)))
 
 
 def torchft_step_cost(settings: Torchft, slowdown: int) -> float:
