@@ -61,11 +61,11 @@ def model_size() -> int:
 
 
 def targets_of(found: Record, seed: int) -> Record:
-    decayed_lr = search.lowest(found["decay"]["ddp"])["lr"]
-    return {
-        "target": simulation.ddp_loss(found["ddp"]["lr"], REFERENCE_STEPS, seed=seed),
-        "decayed_target": simulation.ddp_loss(decayed_lr, REFERENCE_STEPS, decay=True, seed=seed),
-    }
+    targets = {"target": simulation.ddp_loss(found["ddp"]["lr"], REFERENCE_STEPS, seed=seed)}
+    if "decay" in found:  # The files of earlier releases lack that search.
+        lr = search.lowest(found["decay"]["ddp"])["lr"]
+        targets["decayed_target"] = simulation.ddp_loss(lr, REFERENCE_STEPS, decay=True, seed=seed)
+    return targets
 
 
 def new_race(found: Record) -> Record:
@@ -207,7 +207,7 @@ def main() -> int:
         for seed in given.seeds or by_seed(results)
         for name in given.only or CONTESTANTS
         for scenario in ([given.scenario] if given.scenario else SCENARIOS)
-        if name in ENTRIES[scenario]
+        if name in ENTRIES[scenario] and (scenario != "decay" or "decay" in results["search"])
     ]
     if given.resume:
         heats = [one for one in heats if not is_recorded(results, one)]

@@ -123,10 +123,6 @@ def method(results: Record) -> str:
         The target is the held-out loss of data-parallel training after
         {rules.REFERENCE_STEPS} steps at its best learning rate.
         Each seed has its own initial weights, batches and target.""",
-        f"""**Decaying rate.** Equal learners follow a cosine to the end of their run, and so does the data-parallel run
-        that sets the target: {targets(results, "decay")}. diloco and torchft make whole runs whose lengths differ by
-        {rules.LENGTH_STEPS} steps. The time is interpolated between the two that end on either side of the target.
-        Adam's β₂ is 0.999 here, and 0.95 in the other scenarios. That helps torchft more than diloco.""",
         f"""**Links.** Each learner is a process in a network namespace of its own. Its link to a hub carries
         {results["rate_mbit"]} Mbit/s in each direction, without added latency. The rate comes from a short DDP run, and
         is chosen so that DDP communicates {100 * rules.COMMUNICATION_SHARE:.0f} % of the time. The hub routes between
@@ -153,13 +149,26 @@ def method(results: Record) -> str:
     return "\n".join(prose(f"- {item}") for item in items)
 
 
-def ddp_search(found: Record) -> str:
-    def losses(trials: list[Record]) -> str:
-        return ", ".join(f"{trial['loss']:.3f} at {trial['lr']}" for trial in trials)
+def losses(trials: list[Record]) -> str:
+    return ", ".join(f"{trial['loss']:.3f} at {trial['lr']}" for trial in trials)
 
+
+def ddp_search(found: Record) -> str:
+    tried = losses(found["ddp"]["constant"])
+    return prose(f"After {rules.REFERENCE_STEPS} steps at a constant learning rate, DDP's loss is {tried}.")
+
+
+def decay_method(results: Record) -> str:
+    if not (found := results["search"].get("decay")):
+        return "These results have no settings for this scenario. A new race with `--search` has them."
     return prose(
-        f"""After {rules.REFERENCE_STEPS} steps at a constant learning rate, DDP's loss is
-        {losses(found["ddp"]["constant"])}. With the decay it is {losses(found["decay"]["ddp"])}."""
+        f"""Equal learners follow a cosine to the end of their run, and so does the data-parallel run that sets the
+        target: {targets(results, "decay")}. It has the best rate on seed {rules.SEED}, where its loss is
+        {losses(found["ddp"])}. diloco and torchft make whole runs whose lengths differ by {rules.LENGTH_STEPS} steps.
+        The time is interpolated between the two that end on either side of the target.
+        Adam's β₂ is 0.999 here, and 0.95 in the other scenarios. That helps torchft more than diloco.
+        For torchft, {len(found["torchft"])} more trials of {search.DECAYED_TRIAL_STEPS} steps changed both rates and
+        the momentum until no neighbour was better."""
     )
 
 
@@ -169,7 +178,9 @@ def torchft_search(found: Record) -> str:
         (name, scenario): search.best_trial(search.trials_for(name, found["torchft"]), scenario)
         for name in ("by_hand", "torchft")
         for scenario in SLOWDOWNS
-    } | {("torchft", "decay"): search.lowest(found["decay"]["torchft"])}
+    }
+    if "decay" in found:
+        best["torchft", "decay"] = search.lowest(found["decay"]["torchft"])
     rows = [
         [NAMES[name], TITLES[scenario], *(trial["settings"][key] for key in keys)]
         for (name, scenario), trial in best.items()
@@ -198,6 +209,8 @@ def write(results: Record, picture: str) -> str:
         "## The kill",
         kill_method(),
         kills(results),
+        "## The decaying rate",
+        decay_method(results),
         "## Commands",
         "The race needs root, for the network namespaces. If DDP's heats are refused for late steps, repeat them with\n"
         "`--resume --side-by-side 1`.",
@@ -230,9 +243,7 @@ def write(results: Record, picture: str) -> str:
             A trial stops when it can no longer be the best in either scenario.
             A wider search may find settings that are somewhat better. DiLoCo by hand takes the best of the
             {len(search.trials_for("by_hand", results["search"]["torchft"]))} trials with one fragment and no delay, so
-            it is tuned less than torchft. The kill uses the settings for equal learners. For the decaying rate,
-            {len(results["search"]["decay"]["torchft"])} more trials of {search.DECAYED_TRIAL_STEPS} steps changed both
-            rates and the momentum until no neighbour was better."""
+            it is tuned less than torchft. The kill uses the settings for equal learners."""
         ),
         torchft_search(results["search"]),
     ]

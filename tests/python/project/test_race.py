@@ -152,6 +152,13 @@ def test_the_descent_ends_where_no_neighbour_is_better():
     assert search.lowest(trials)["settings"] == asdict(Torchft(lr=0.0135, outer_lr=0.47))
 
 
+def test_a_file_without_the_decaying_rate_is_still_reported(results, tmp_path, monkeypatch):
+    del results["search"]["decay"], results["decayed_target"]
+    (file := tmp_path / "old.json").write_text(json.dumps(results))
+    monkeypatch.setattr(sys, "argv", ["race", "--report", "--json", str(file)])
+    assert command.main() == 0 and "| DDP | 90.0 s | 6.00x |" in file.with_suffix(".md").read_text()
+
+
 def test_only_rounds_with_all_learners_are_complete() -> None:
     events = [{"event": "merge", "members": [{}] * count} for count in (LEARNERS, LEARNERS - 1, LEARNERS)]
     assert heat.round_counts([{"event": "join"}, *events]) == {"merged": 3, "complete": 2}
