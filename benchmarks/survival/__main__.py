@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load_model
 
 from benchmarks.quality.subwords import CONTEXT
-from benchmarks.quality.workloads import WORKLOADS
+from benchmarks.survival.tasks import TASKS
 from benchmarks.survival.train import LEARNING_RATE, adamw, backward
 from diloco._launcher.state.presence import read_record
 from diloco._learner.recovery import quantised
@@ -28,7 +28,7 @@ KEEP_FREED_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**3
 
 def two_sites(task: str, steps: int, seed: int, *, loses_the_first: bool) -> float:
     """Each site has one learner. The one that takes over goes on with two."""
-    workload = WORKLOADS[task]
+    workload = TASKS[task]
     with tempfile.TemporaryDirectory() as scratch, ExitStack() as stack:
         home, budget = Path(scratch), 2 * steps * workload.batch
         torch.save(workload.rows(False)[::CONTEXT], home / "rows")
@@ -69,7 +69,7 @@ def take_over(task: str, steps: int, seed: int) -> dict[str, float]:
 
 def moments(task: str, steps: int, seed: int) -> dict[str, float]:
     """One learner alone gets other moments at half of its run. With torch's beta2, it keeps their errors to the end."""
-    workload, losses = WORKLOADS[task], {}
+    workload, losses = TASKS[task], {}
     draw = workload.batches(seed, workload.batch)
     batches = [draw() for _ in range(steps)]
 
@@ -98,7 +98,7 @@ def main() -> None:
     cases = {"take-over": take_over, "moments": moments}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=cases, nargs="+", default=list(cases))
-    parser.add_argument("--task", choices=WORKLOADS, default="gpt2-50k")
+    parser.add_argument("--task", choices=TASKS, default="gpt2-50k")
     parser.add_argument("--steps", type=int, default=300, help="of each learner")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     given = parser.parse_args()

@@ -13,6 +13,7 @@ from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, Run, train
 from benchmarks.quality.study import PAGE, with_tables
 from benchmarks.quality.workloads import WORKLOADS
+from benchmarks.survival import __main__ as survival
 
 
 @pytest.mark.timeout(600)
@@ -38,3 +39,8 @@ def test_pretrain_beats_data_parallel_on_subwords_with_a_split_table():
 
 def test_the_page_shows_the_recorded_results():
     assert with_tables(PAGE.read_text(), Results()) == PAGE.read_text()
+
+
+def test_the_survival_benchmark_has_the_tasks_of_its_release():
+    assert {"experts", "domains", "vision", "pretrained", "lora", "gpt2"} < survival.TASKS.keys()
+    assert all(0 < loss < 6 for loss in survival.moments("experts", 4, 0).values())
