@@ -27,6 +27,21 @@ double quantile_of(const Range& range, double share, Value value = {}) {
 
 double norm_as(const Length& length, const Length& like) { return length.norm() * length.scale_to(like); }
 
+// Each contribution counts by its steps, or the many short ones from the start of a run would outvote the later ones.
+double median_norm(const std::deque<Length>& lengths, const Length& like) {
+  std::multimap<double, double> steps_by_norm;
+  double to_middle = 0.0;
+  for (const Length& one : lengths) {
+    steps_by_norm.emplace(norm_as(one, like), one.steps);
+    to_middle += one.steps / 2.0;
+  }
+  for (const auto& [norm, steps] : steps_by_norm) {
+    to_middle -= steps;
+    if (to_middle < 0.0) return norm;
+  }
+  return 0.0;
+}
+
 // On gradients that are pure noise, an optimizer still moves a weight by about its stride times the root of the steps.
 double resting_below(double stride, double steps) { return 0.2 * stride * std::sqrt(steps); }
 
@@ -57,7 +72,7 @@ double Length::scale_to(const Length& other) const {
 // In a linear warm-up the last norm is up to twice the median. Faster growth does not become usual.
 double Lengths::Track::usual(const Length& like) const {
   if (accepted.empty()) return 0.0;
-  const double median = quantile_of(accepted, 0.5, [&](const Length& one) { return norm_as(one, like); });
+  const double median = median_norm(accepted, like);
   return std::clamp(norm_as(accepted.front(), like), median, 2.0 * median);
 }
 

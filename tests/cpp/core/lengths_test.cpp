@@ -48,5 +48,17 @@ TEST(Lengths, OnlyWorkFromAfterARejectionConfirmsAJump) {
   EXPECT_DOUBLE_EQ(excess_of(lengths, 1, length_of(100.0, kRate, 510)), 0.0);
 }
 
+TEST(Lengths, AWarmUpIsUsualWhileTheIntervalsGrow) {
+  Lengths lengths([](Incarnation) { return true; });
+  lengths.note(0, kGone, length_of(1.0));  // a peer that is still at the start of its warm-up
+  lengths.accept(0, kGone);
+  for (std::uint64_t step = 1; step <= 128; step *= 2) {
+    const auto steps = static_cast<double>(step);
+    const Length length{.tensors = {{steps * steps, 1000.0}}, .steps = steps, .from = 10 * step, .to = 20 * step};
+    EXPECT_DOUBLE_EQ(excess_of(lengths, 0, length), 0.0) << step;
+    lengths.accept(0, kAlone);
+  }
+}
+
 }  // namespace
 }  // namespace diloco
