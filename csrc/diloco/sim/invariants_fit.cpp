@@ -24,12 +24,16 @@ void ShardInvariants::Impl::on_interval(const nlohmann::json& line) {
   for (const FragmentId p : own) fragments[p].due = std::min<Clock>(fragments[p].due, line["due_by"]);
 }
 
-void ShardInvariants::Impl::check_extrapolation(const MergeJob& job) {
+bool ShardInvariants::Impl::all_members_finished(FragmentId p) const {
+  return std::ranges::all_of(fragments[p].closing->members, [this](const auto& member) { return finished_lives.contains(member.first); });
+}
+
+void ShardInvariants::Impl::check_extrapolation(FragmentId p, const MergeJob& job) {
   for (const char* name : {"outer_lr", "outer_momentum", "iso_gain", "iso_floor"}) {
     if (settings.given.contains(name)) fail("fit", fmt::format("the user has set {}, and a merge is extrapolated", name));
   }
   if (job.outer.momentum < 0.01F) return;  // The rate of the early phase includes the lookahead.
-  const bool may_share_last_step = somebody_finished && job.share < 1.0;
+  const bool may_share_last_step = all_members_finished(p) && job.share < 1.0;
   if (job.retraction != 0.0F && !may_share_last_step) fail("fit", "a merge looks ahead, and has an outer momentum too");
   const double times_mean = job.share * job.iso.floor * job.outer.lr / (1.0 - job.outer.momentum);
   if (times_mean > 1.001 * static_cast<double>(job.members.size())) {
@@ -37,7 +41,7 @@ void ShardInvariants::Impl::check_extrapolation(const MergeJob& job) {
   }
 }
 
-void ShardInvariants::Impl::check_fit(const MergeJob& job) {
+void ShardInvariants::Impl::check_fit(FragmentId p, const MergeJob& job) {
   if (!settings.fit) return;
   for (const auto& [name, value] : fitted) {
     if (settings.given.contains(name)) fail("fit", fmt::format("the user has set {}, and the preset chooses {}", name, value));
@@ -62,7 +66,7 @@ void ShardInvariants::Impl::check_fit(const MergeJob& job) {
     }
   }
   const bool is_extrapolated = has_more_gain || job.iso.floor != static_cast<float>(settings.iso_floor) || job.retraction != 0.0F;
-  if (is_extrapolated) return check_extrapolation(job);
+  if (is_extrapolated) return check_extrapolation(p, job);
   const auto expect_used = [this](const char* name, float used, float least_share = 1.0F) {
     const std::string logged = fitted.contains(name) ? fitted.at(name) : settings.get(name);
     if (const auto value = static_cast<float>(std::stod(logged)); used > value || used < least_share * value)

@@ -234,7 +234,7 @@ struct ShardInvariants::Impl {
   std::optional<std::uint32_t> early_interval;  // as the last "interval" event said, while it is not the fitted one
   void on_interval(const nlohmann::json& line);
   void on_fit(const nlohmann::json& line);
-  void check_extrapolation(const MergeJob& job);
+  void check_extrapolation(FragmentId p, const MergeJob& job);
   std::uint32_t sync_every() const { return early_interval.value_or(fitted_sync_every()); }
   std::uint32_t fitted_sync_every() const {
     const auto found = fitted.find("sync_every");
@@ -306,7 +306,9 @@ struct ShardInvariants::Impl {
   void on_refuse(const nlohmann::json& line);
   void on_order(const std::string& order);
   void on_quorum(const nlohmann::json& line);
-  bool somebody_finished = false, somebody_was_idle = false;
+  std::set<const LifeBooks*> finished_lives;
+  bool all_members_finished(FragmentId p) const;
+  bool somebody_was_idle = false;
   void take_members(FragmentBooks::Closing& closing, FragmentId p, const MergeJob& job);
   void check_close(FragmentId fragment, const nlohmann::json& line);
   void check_window(FragmentId fragment, double window_s, bool capped);
@@ -330,7 +332,7 @@ struct ShardInvariants::Impl {
   void check_buffer(const MergeJob& job, const MergeResult& result, std::size_t s, const std::vector<double>& weights);
 
   // invariants_fit.cpp
-  void check_fit(const MergeJob& job);
+  void check_fit(FragmentId p, const MergeJob& job);
 
   // invariants_leases.cpp
   LeaseBooks leases;

@@ -80,7 +80,7 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     fail("complete_rounds",
          fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p, life.id, members.size()));
   }
-  const bool may_share_last_step = settings.fit && members.size() < options.learners.size() && somebody_finished;
+  const bool may_share_last_step = settings.fit && members.size() < options.learners.size() && all_members_finished(p);
   const bool whole_step = (all_here && !may_share_last_step && !is_long(members, job, options.learners.size(), settings)) ||
                           settings.grace != Grace::kAuto || settings.mode != Mode::kDecoupled;
   if (whole_step ? job.share != 1.0 : !(job.share > 0.0 && job.share <= 1.0)) {

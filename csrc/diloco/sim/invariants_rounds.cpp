@@ -86,7 +86,7 @@ bool ShardInvariants::Impl::somebody_trains() const {
 // Only learners that have said that they bring nothing, and outliers, may be left out of a quorum.
 void ShardInvariants::Impl::on_quorum(const nlohmann::json& line) {
   auto& round = fragments.at(line["fragment"]).round;
-  if (!round || line["quorum"] == 0 || !(somebody_finished || somebody_was_idle || round->had_outlier)) {
+  if (!round || line["quorum"] == 0 || (finished_lives.empty() && !somebody_was_idle && !round->had_outlier)) {
     return fail("quorum", "a quorum is lowered without a reason: " + line.dump());
   }
   round->quorum = line["quorum"];
@@ -142,7 +142,7 @@ void ShardInvariants::runs_merge(const RunMerge& merge, const MergeResult& resul
   at.note_quorum(p);
   at.take_members(closing, p, merge.merge);
   at.check_complete(p, merge.merge);
-  at.check_fit(merge.merge);
+  at.check_fit(p, merge.merge);
   const auto& members = merge.merge.members;
   if (members.size() < books.round->quorum) {
     at.fail("quorum", fmt::format("fragment {} is merged from {} contributions, K is {}", p, members.size(), books.round->quorum));

@@ -147,7 +147,8 @@ void ShardInvariants::at_syncer(PeerId peer, const Header& header, Bytes payload
       at.check_memory();
       break;
     case MessageType::kFinish:
-      session->finished = at.somebody_finished = true;
+      session->finished = true;
+      at.finished_lives.insert(session->life);
       session->stays = (header.flags & kFinishStays) != 0;
       break;
     case MessageType::kChunk:
