@@ -97,6 +97,11 @@ class RunDirectory:
         return self.path / ".scripts"
 
     @property
+    def unfinished_script(self) -> Path:
+        """The file that exists until the unchanged script of the site's first learner has run to its end."""
+        return self.script_results / "unfinished"
+
+    @property
     def rescued(self) -> Path:
         """A link to weights that are newer than the state."""
         return self.path / "rescued"

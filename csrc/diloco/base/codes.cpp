@@ -148,6 +148,9 @@ std::span<const CodeInfo> codes_table() {
        "If reading slows your steps, change what the message names. Most streams need [more files](data.md#streams), and no `skip()` or "
        "`take()`."},
       // Recovery
+      {"repeated-evaluation", kQuality, "A script's own loop evaluates the same global weights after several epochs.",
+       "Let it stop early by a number that counts its bad epochs. If its epochs are short, give `--setting sync_every=N` with fewer "
+       "steps than one learner makes in an epoch."},
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",
        "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
        "[`recover(shared=...).step`](recovery.md#recover-from-another-learner). A Trainer needs `recover=True`. Add the first step to the "
@@ -327,7 +330,8 @@ std::span<const CodeInfo> codes_table() {
       {"failed-before-training", kOther, "The script failed before any of its rounds was merged.",
        "Correct the error that the launcher shows, and repeat the command."},
       {"failed-after-training", kOther, "The script failed or was killed after its training, so its later work may be missing.",
-       "The model is saved. Repeat the script's evaluation or upload from that model."},
+       "The model is saved. Under `--trainer`, the same command at the first site runs the end of the script again. Otherwise repeat the "
+       "script's evaluation or upload from that model."},
       {"idle-after-training", kOther, "The script has finished training and is idle, and the launcher waits for it.",
        "Wait if it is uploading, and press Ctrl-C if it hangs."},
       {"finished-earlier", kOther, "A learner is not started, because it finished in the launch that this one continues.",

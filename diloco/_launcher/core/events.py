@@ -190,6 +190,7 @@ class Found(NamedTuple):
     joined_state: bool = False
     rescued_weights: bool = False
     wants_snapshot: bool = False  # whether --from-snapshot names one that the run has not gone back to yet
+    unfinished_script: bool = False  # whether the first learner's unchanged script has not run to its end
 
 
 class Observation(NamedTuple):

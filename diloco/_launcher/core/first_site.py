@@ -51,6 +51,10 @@ class FirstSite:
         return {**self._shards.stored, **self._shards.newest}
 
     @property
+    def _runs_script(self) -> bool:
+        return not self._context.spent or self._learners.must_end_script
+
+    @property
     def _serves(self) -> bool:
         """Whether the run ends at all sites. After a signal or a failure, the others wait for this one's return."""
         context = self._context
@@ -119,7 +123,7 @@ class FirstSite:
             self._begun = True
             self._guests.begin(self._shards.stored if not view.steps else {}, context.spent)
             self._snapshots.begin()
-            context.do(Begin(trains=not context.spent))
+            context.do(Begin(trains=self._runs_script))
             self._start_learners()
             return Phase.TRAINING
         return Phase.STARTING
@@ -135,7 +139,7 @@ class FirstSite:
             context.say_once("awaits", text, "awaiting-weights")
             return
         self._started = True
-        if not context.spent and not context.stopping:
+        if self._runs_script and not context.stopping:
             self._learners.start()
 
     def trains(self) -> bool:

@@ -65,18 +65,26 @@ class Learners:
             return False
         return bool(self.unpublished.get(next(iter(self.processes)), all(self.unpublished.values())))
 
+    @property
+    def must_end_script(self) -> bool:
+        """Whether an earlier launch has left the end of an unchanged script undone, which repeats no training."""
+        return self._context.seen.found.unfinished_script and not self._context.in_pod
+
     def start(self) -> None:
-        context = self._context
-        for name in [] if context.in_pod else context.options.names:
+        context, names = self._context, self._context.options.names
+        for name in [] if context.in_pod else names[:1] if context.spent else names:
             process = self.processes[name] = Process(name, context)
-            if name in context.seen.finished:
+            has_trained = context.spent or name in context.seen.finished
+            if has_trained and not (self.must_end_script and name == names[0]):
                 process.state, self.nothing_to_do, self.skipped = State.DONE, True, True
                 text = f"{name} finished its training in an earlier launch, so its script is not started again."
                 advice = f"To start it, remove {context.options.directory.endings} and launch again."
                 context.do(Say(f"{text} {advice}", "finished-earlier"))
-            else:
-                self._disown(name)
-                process.start()
+                continue
+            if has_trained:
+                context.do(Say(f"The training is over, and {name} runs the script again for what comes after it."))
+            self._disown(name)
+            process.start()
 
     def observe(self, trained: bool) -> None:
         """Handles endings and restarts. `trained` says whether the script has ever got a round merged in this run."""

@@ -94,8 +94,8 @@ class Machine:
         text = "the script's folders lack its last files"
         if folder := next(filter(None, self.learners.unpublished.values()), ""):
             text += f". What it has saved is below {folder}"
-        if self._context.spent:
-            text += ". A launch with a slightly larger --max-tokens runs the end of the script again"
+        if not self._context.options.join:
+            text += ". The same command runs the end of the script again"
         return text
 
     def _conclude(self) -> Exit:
@@ -109,7 +109,8 @@ class Machine:
         elif self._folder.error:
             context.fail("no-model-folder", self._folder.error)
         # A site that has come too late to train gets only the model.
-        has_ended = (context.spent and site.merged) or (learners.unpublished and not context.stopping)
+        has_trained = site.merged or learners.must_end_script
+        has_ended = (context.spent and has_trained) or (learners.unpublished and not context.stopping)
         lacks_files = has_ended and learners.lack_files and not (context.failures or is_cut_short)
         complete = not (context.stopping or context.failures or lacks_files or (learners.failed and not context.spent))
         if not (context.stopping or context.spent or context.failures):

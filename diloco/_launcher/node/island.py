@@ -21,7 +21,7 @@ from itertools import count, takewhile
 from pathlib import Path
 
 from diloco._base import config
-from diloco._base.errors import log_warning
+from diloco._base.errors import coded, log_warning
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
@@ -43,6 +43,10 @@ from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF,
 _LIMITS = {"hang": 0, "stop": 60, "alone": 0}  # in seconds, for the manifests of a release that lacks one
 _LEDGER_BYTES = 1 << 20
 _WAIT_FOR_SYNCER_S = 600.0
+_ENDED_WITHOUT_POD = (
+    "the budget is spent, and the script has not run to its end, so its folders lack its last files. A launch with a "
+    "slightly larger --max-tokens runs the end of the script again"
+)
 
 
 def _say(text: str) -> None:
@@ -180,7 +184,12 @@ def main() -> int:
     view, reports = view_of(status), Reports(_run_directory(), name, len(hosts.hosts) or 1)
     task, failed_at = task_of(program, view), 0.0
     has_finished = of_this_learner() and any(one.has_finished(task) for one in reports.read())
-    if in_pod and (view.spent or view.stopping or view.final or has_finished):
+    folder = _run_directory().of_timeline(view.timeline) if joined else _run_directory()
+    must_end_script = "--trainer" in own and name.endswith("-0") and folder.unfinished_script.exists()
+    if in_pod and must_end_script and view.spent:  # The syncer's pod would not wait for the script.
+        _say(coded("files-not-kept", _ENDED_WITHOUT_POD))
+        return NEVER_AGAIN
+    if in_pod and (view.spent or view.stopping or view.final or (has_finished and not must_end_script)):
         _say("the run is ending or this learner has finished, so the script is not started")
         return 0
 

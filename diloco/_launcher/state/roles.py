@@ -46,11 +46,13 @@ def survey(options: LaunchOptions) -> Found:
         wants_snapshot = wanted_snapshot(options) is not None
     except CommandError:  # Going back then fails with it, so that the launch leaves its result.
         wants_snapshot = True
+    folder = present_timeline(options.directory) or options.directory
     return Found(
         first_state=options.directory.timeline_file.exists(),
         joined_state=bool(options.site and options.directory.timelines()),
         rescued_weights=bool(rescue_links(options)),
         wants_snapshot=wants_snapshot,
+        unfinished_script=options.trainer and options.learners > 0 and folder.unfinished_script.exists(),
     )
 
 

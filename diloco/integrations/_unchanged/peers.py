@@ -33,6 +33,17 @@ def is_next_in_line(session: Session) -> bool:
     return False
 
 
+def last_metrics(session: Session) -> dict[str, float]:
+    """Returns the last value that any learner has reported for each metric. All ranks call it together."""
+
+    def ask() -> dict[str, float]:
+        with suppress(OSError, ValueError):
+            return {name: one["value"] for name, one in session.status()["figures"].items() if one["value"] is not None}
+        return {}
+
+    return session.ranks.of_leader(ask)
+
+
 class EarlyStop:
     """Passes one script's decision to stop on to all learners. It travels as a metric, which any site may report.
 

@@ -15,6 +15,7 @@ from diloco._learner.data.spans import Spans
 from diloco.data import ends_epoch, expect_read_ahead, follow_run, share
 from diloco.integrations._batches import Batches
 from diloco.integrations._share import LoaderShare
+from diloco.integrations._unchanged.evaluations import Evaluations
 from diloco.integrations._unchanged.peers import EarlyStop, wait_for_the_others
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
@@ -69,7 +70,7 @@ class Plan:
         runtime = runtime_of(optimizer.learner)
         runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
         self._session = session = runtime.session
-        self.early_stop, self.has_begun = EarlyStop(optimizer), True
+        self.early_stop, self.evaluations, self.has_begun = EarlyStop(optimizer), Evaluations(session), True
         session.described["batches of a step"] = str(self.accumulated)
         self._first_tokens, self.budget = session.ranks.of_leader(session.budget)
         self._first_read, self._steps_seen = self._read(), session.progress.steps

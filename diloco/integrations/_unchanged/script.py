@@ -62,7 +62,11 @@ class Script:
         self.until_training = ExitStack()
         self.saves, self.view = 0, ""
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
-        self.records = records = RunDirectory(self.folder.parents[1]).script_results
+        run = RunDirectory(self.folder.parents[1])
+        self.records = records = run.script_results
+        self._unfinished = run.unfinished_script
+        if leads_site():
+            self.mark_unfinished()
         self.outputs = Outputs(self.folder, records / "copies")
         self._turns = Turns(records, self.folder.name, is_leader=self._is_leader, goes_last=leads_site())
         self._result_file = records / f"{self.folder.name}.json"
@@ -82,6 +86,8 @@ class Script:
                 "Launch each stage as a script of its own"
             )
         self.has_trained, self._has_joined = True, joins
+        if not joins:  # It would train again if it were repeated.
+            self._mark_finished()
         self.until_training.close()
 
     def note_best(self, checkpoint: str, metric: str, value: float, *, greater_is_better: bool) -> None:
@@ -102,6 +108,9 @@ class Script:
         self.end_training(Ranks())
         self._is_over = False
         self._turns.close()
+        if leads_site() and (folder := self._result.get("unpublished")):
+            raise SystemExit(f"The script's folders lack its last files. What it has saved is below {folder}")
+        self._mark_finished()
 
     def publish(self) -> None:
         """Brings the script's folders up to date, once it has trained."""
@@ -114,6 +123,17 @@ class Script:
             log_warning("files-not-kept", "the script's files are only in %s: %s", self.folder, error)
         with suppress(OSError):
             replace_text(self._result_file, json.dumps(self._result), durable=False)
+
+    def mark_unfinished(self) -> None:
+        """Tells a later launch that the site's first learner must run its script, even if nothing is left to train."""
+        with suppress(OSError):
+            self.records.mkdir(exist_ok=True)
+            self._unfinished.touch()
+
+    def _mark_finished(self) -> None:
+        if self._is_leader and leads_site():
+            with suppress(OSError):
+                self._unfinished.unlink()
 
     def _make_generator(self, make: Callable[..., Any], /, seed: Any = None) -> Any:
         is_common = seed is None and not self.has_trained and os.getpid() == self._pid

@@ -143,9 +143,11 @@ PLATEAU = "epoch - losses.index(min(losses)) >= 2"
 
 @pytest.fixture
 def launch(warm_starts, tmp_path, monkeypatch):
-    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False, status=0):
+    def run(loop, epochs, kill_at=-1, words="--learners 1", warns=False, status=0, sync_every=3):
         Path("loop.py").write_text(SET_UP + loop)
-        words = f"launch --trainer --out run --preset finetune --setting sync_every=3 {words} loop.py".split()
+        words = (
+            f"launch --trainer --out run --preset finetune --setting sync_every={sync_every} {words} loop.py".split()
+        )
         done = run_diloco(*words, epochs, kill_at, cwd=tmp_path, timeout_s=300)
         said = done.stdout + done.stderr
         assert (done.returncode, "state-not-restored" in said) == (status, warns), said + logs(tmp_path / "run")
@@ -212,8 +214,8 @@ def test_a_second_learner_runs_the_rest_of_the_script_only_if_the_first_is_away(
     Path("final").unlink()
     said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0", status=1)
     assert "What it has saved is below run/learners/learner-1/files" in said and any(own.rglob("final"))
-    assert "larger --max-tokens" in said and not Path("final").exists()
-    launch(loop, 7, words="--max-tokens 640")
+    assert "The same command runs the end" in said and not Path("final").exists()
+    launch(loop, 7, words="--max-tokens 588")
     assert Path("final").exists()
 
 
@@ -260,7 +262,30 @@ if (me := os.environ["DILOCO_LEARNER_ID"]) == "learner-0":
     loop = BY_HISTORY.replace("STOPS", stops).replace("steps += 1", "steps += 1; meet()")
     said = launch(comes_late + loop, 7, words="--learners 2", status=status)
     assert "stopped the run early" not in said and ("counts its bad epochs" in said) == bool(status)
-    assert (len(json.loads(Path("history").read_text())) < 7) == bool(status)
+    assert (len(json.loads(Path("history").read_text())) < 7) == bool(status) and "[repeated-evaluation]" in said
+
+
+@pytest.mark.parametrize(("stops", "status"), [(PLATEAU, 1), ("bad >= 1", 0)], ids=["list", "number"])
+def test_epochs_without_a_merge_are_no_plateau(launch, stops, status):
+    plateau = "cut = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer.optimizer, patience=0, threshold=0)"
+    loop = plateau + BY_HISTORY.replace("if STOPS", f"cut.step(losses[-1])\n    if {stops}")
+    said = launch(loop + "assert cut.get_last_lr() == [1e-3]", 5, sync_every=1000, status=status)
+    losses = json.loads(Path("history").read_text())
+    assert (len(losses), len(set(losses))) == ((3, 1) if status else (5, 2))
+    assert ("[repeated-evaluation]" in said) == ("counts its bad epochs" in said) == bool(status)
+
+
+@pytest.mark.parametrize("words", ["--max-tokens 168", ""], ids=["budget", "epochs"])
+def test_the_same_command_repeats_the_end_of_a_script_until_it_succeeds(launch, words):
+    loop = BY_HISTORY.replace("STOPS", "bad >= 2") + "torch.save(net.state_dict(), 'missing/final.pt')"
+    launch(loop, 2, words=words, status=1)
+    trained = load_file("run/model.safetensors")
+    assert "[failed-after-training]" in launch(loop, 2, words=words, status=1)
+    os.mkdir("missing")
+    assert "runs the script again for what comes after" in launch(loop, 2, words=words)
+    for found in (torch.load("missing/final.pt"), load_file("run/model.safetensors")):
+        torch.testing.assert_close(found, trained, rtol=0, atol=0)
+    assert "runs the script again" not in launch(loop, 2, words=words)
 
 
 def test_a_finished_loop_that_runs_again_repeats_no_line_and_no_removal(launch):
@@ -302,6 +327,11 @@ for epoch in range(epochs):
 def test_a_stored_record_of_a_loop_is_still_read():
     record = _Record.of(torch.load(Path(__file__).parents[2] / "released/loop-1/learner-0.loop"))
     assert (record.epoch, record.counters, record.values["stopper.bad"]) == (5, {"steps": 105}, 3)
+
+
+def test_a_stored_list_of_a_loops_files_is_still_read(tmp_path):
+    files = Files(tmp_path, Path(__file__).parents[2] / "released/loop-1/loop.py.files", "0", leads=False)
+    assert {Path("/project/out/log"), Path("/project/out/best.pt")} < files.noted()
 
 
 def run_loop(folder, text, begin_epoch):

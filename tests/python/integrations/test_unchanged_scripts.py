@@ -110,6 +110,7 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
     assert expected < held_out_loss(make_model()) / 2
     assert held_out_loss(launched.exported()) == pytest.approx(losses["learner-0"], abs=1e-6)
     assert launched.seen() == alone.seen() == dict.fromkeys(range(SAMPLES), EPOCHS)
+    assert all(row["is_unchanged"] for row in launched.batches())  # So it waits for donors that are starting.
     if "sampler" in options:
         assert all(len({sample // 4 for sample in row["samples"]}) == 1 for row in launched.batches())
 
@@ -228,9 +229,18 @@ def test_a_budget_that_is_spent_without_the_first_learner_leaves_the_last_files(
     assert launched.losses() == {"learner-1": pytest.approx(held_out_loss(launched.exported()), abs=1e-6)}
 
 
-def test_a_first_learner_that_returns_after_the_end_leaves_no_stale_checkpoint(place):
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_evaluations_of_the_same_weights_use_up_no_patience(place, kind):
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch"} if kind == "trainer" else {}
+    options, launched = {"stops": "learner-0", "arguments": best}, place("launched")
+    launched.launch(kind, options, "--learners 1 --setting sync_every=10000")
+    assert "stopped the run early" not in launched.end() and min(launched.seen().values()) == EPOCHS
+
+
+@pytest.mark.parametrize("monitor", ["val_loss", "rate"])
+def test_a_first_learner_that_returns_after_the_end_leaves_no_stale_checkpoint(place, monitor):
     (launched := place("launched")).launch(
-        "lightning", {}, "", MEET=2, KILLED="learner-0", KILL_AT=50, LATE="learner-0"
+        "lightning", {"monitor": monitor}, "", MEET=2, KILLED="learner-0", KILL_AT=50, LATE="learner-0"
     )
     assert "with 1 learner restart" in launched.end() and list(launched.losses()) == ["learner-1", "learner-0"]
     for file in (launched.folder / "tuned/best.ckpt", *launched.folder.rglob("epoch=*.ckpt")):
@@ -241,8 +251,15 @@ def test_a_launch_fails_if_the_files_cannot_be_copied_to_the_scripts_folder(plac
     launched = place("launched")
     make_model().save_pretrained(launched.folder / "tuned")  # The script loads this older model, and succeeds.
     (launched.folder / "tuned/checkpoint-20").touch()
-    launched.launch("trainer", {"arguments": {"max_steps": 20, "save_strategy": "steps"}}, "--learners 1")
+    launched.launch(
+        *(command := ("trainer", {"arguments": {"max_steps": 20, "save_strategy": "steps"}}, "--learners 1"))
+    )
     assert f"What it has saved is below {launched.out / 'learners/learner-0'}" in launched.end(1)
+    (launched.folder / "tuned/checkpoint-20").unlink()
+    launched.launch(*command)
+    launched.end()
+    assert len(launched.batches()) == 20
+    assert launched.losses() == {"learner-0": pytest.approx(held_out_loss(launched.exported()), abs=1e-6)}
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])

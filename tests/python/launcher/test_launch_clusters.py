@@ -25,6 +25,7 @@ from diloco._launcher.clusters.placement import Placement, dialled_as
 from diloco._launcher.clusters.slurm import job_script
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import keys
+from diloco._launcher.state.endings import NEVER_AGAIN
 from diloco._model.state.serialise import unpack
 
 RECOVERS = SUPPORT / "recovering_script.py"
@@ -250,3 +251,33 @@ def test_stop_completes_all_pods_and_a_later_error_does_not_count_against_a_job(
     learner.send_signal(signal.SIGTERM)
     ignored = {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [learner.wait()]}}
     assert ignored in manifests["Job", "-learners"]["spec"]["podFailurePolicy"]["rules"]
+
+
+_LOOP = """
+import accelerate, time, torch
+accelerator, net = accelerate.Accelerator(cpu=True), torch.nn.Linear(2, 2)
+loader = torch.utils.data.DataLoader(torch.ones(80, 2), 4)
+model, optimizer, loader = accelerator.prepare(net, torch.optim.Adam(net.parameters()), loader)
+for batch in loader:
+    accelerator.backward(model(batch).sum())
+    optimizer.step(), time.sleep(0.03)
+torch.save(net.state_dict(), "final.pt")
+"""
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(400)
+def test_a_first_pod_that_comes_too_late_for_the_last_files_fails(host, process, tmp_path):
+    (script := tmp_path / "loop.py").write_text(_LOOP)
+    with_budget = partial(write_manifests, tmp_path, "--trainer", "--claim", "kept", "--max-tokens")
+    manifests = with_budget(80, script)
+    start = partial(start_pod, process, node_of(manifests, "127.0.0.1", host, tmp_path), tmp_path)
+    syncer = start(manifests, "-syncer")
+    assert start(manifests, "-learners", 1).wait(200) == 0
+    late = start(manifests, "-learners")
+    assert late.wait(100) == NEVER_AGAIN and "[files-not-kept]" in late.tail()
+    syncer.send_signal(signal.SIGTERM)  # It would stay for further late pods.
+    assert syncer.wait(100) == 0 and not (tmp_path / "final.pt").exists()
+
+    start(manifests := with_budget(160, script), "-syncer")
+    assert start(manifests, "-learners").wait(200) == 0 and (tmp_path / "final.pt").exists()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from transformers import TrainerCallback, optimization
+from transformers import EarlyStoppingCallback, TrainerCallback, optimization
 
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
@@ -68,6 +68,9 @@ class Pace(TrainerCallback):
         self._session = session = runtime_of(self._joined.wrapper().learner).session
         self._plan.begin(self._joined.wrapper())
         self._trains = True
+        for callback in self._joined.trainer.callback_handler.callbacks:
+            if isinstance(callback, EarlyStoppingCallback):
+                around(callback, "on_evaluate", self._plan.evaluations.unless_repeat)
         self._follow(state)
         if self._resumed_at and not self._plan.progress and session.ranks.rank == 0:
             text = f"the checkpoint is at step {self._resumed_at} and the run is new, so the schedule begins again"
@@ -96,9 +99,11 @@ class Pace(TrainerCallback):
         """Evaluates, and ends the whole run if a callback of the learner that decides stops because of the result."""
         trainer = self._joined.trainer
         was_stopping = trainer.control.should_training_stop
+        if self._trains:
+            self._plan.evaluations.begin()
         metrics = evaluate(*arguments, **options)
         if self._trains and not self._session.closed and trainer.control.should_training_stop:
-            if self._plan.early_stop.is_ours_to_decide():
+            if not self._plan.evaluations.is_repeat and self._plan.early_stop.is_ours_to_decide():
                 self._trains = False
                 self._plan.end(early=True, waits=self._finishes_last)
             else:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import SequentialSampler
 
@@ -16,9 +17,11 @@ from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
+from diloco.integrations._unchanged.peers import last_metrics
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a
+from diloco.learner import runtime_of
 
 _REFUSED_CALLBACKS = ("LearningRateFinder", "BatchSizeFinder", "StochasticWeightAveraging")
 
@@ -34,6 +37,7 @@ class Pace(DiLoCoCallback):
         self._epochs: _Epochs | None = None
         self._has_global_weights = self._is_late = False
         self._validations = 0
+        self._validated: set[str] = set()  # the names of the metrics that validations report
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         super().setup(trainer, pl_module, stage)
@@ -104,10 +108,17 @@ class Pace(DiLoCoCallback):
             trainer.validating = True
             trainer.fit_loop.epoch_loop.val_loop.run()
             trainer.training = True
-        for saver in trainer.checkpoint_callbacks:
-            if is_a(saver, "ModelCheckpoint") and saver.monitor in (None, *trainer.callback_metrics):
-                saver._save_topk_checkpoint(trainer, metrics := saver._monitor_candidates(trainer))
-                saver._save_last_checkpoint(trainer, metrics)
+        session = runtime_of(self.optimizer.learner).session
+        # This learner has made no step, so the metrics of the training come from those that have finished it.
+        reported = {name: torch.tensor(value) for name, value in last_metrics(session).items()}
+        for saver in _savers(trainer):
+            metrics = reported | saver._monitor_candidates(trainer)
+            if saver.monitor in (None, *metrics):
+                saver._save_topk_checkpoint(trainer, metrics)
+            else:
+                text = f"the last value of '{saver.monitor}' is unknown, so its best checkpoint may be an older one"
+                session.warn("files-not-kept", text)
+            saver._save_last_checkpoint(trainer, metrics)
 
     def _due_validations(self) -> int:
         """Returns how many validations the run has passed in this epoch, without the one at its end."""
@@ -143,6 +154,8 @@ class Pace(DiLoCoCallback):
     def _check_early_stop(self, stopper: Any, check: Callable[[Any], None], trainer: Any) -> None:
         """Lets the callback count its patience, and takes its decision back if another learner decides."""
         was_stopping, before = trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch)
+        if self._plan.has_begun and self._plan.evaluations.is_repeat:
+            return
         check(trainer)
         if trainer.should_stop and not (was_stopping or self._plan.early_stop.is_ours_to_decide()):
             trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch) = False, before
@@ -151,12 +164,17 @@ class Pace(DiLoCoCallback):
         if not (self.optimizer.learner.closed or trainer.received_sigterm):
             stops_early = any(one.stopping_reason.value for one in trainer.early_stopping_callbacks)
             if stops_early or self._plan.is_done:
+                for name in {saver.monitor for saver in _savers(trainer)} - self._validated:
+                    if name in trainer.callback_metrics:
+                        self.optimizer.report(name, trainer.callback_metrics[name])
                 self._plan.end(early=stops_early, waits=self._finishes_last)
         super()._finish(trainer, pl_module)
 
     def _validate(self, validate: Callable[[], Any]) -> Any:
+        self._plan.evaluations.begin()
         results = self._on_global_weights(validate)
         for metrics in results:
+            self._validated |= metrics.keys()
             for name, value in metrics.items():
                 self.optimizer.report(name, float(value))
         return results
@@ -199,6 +217,10 @@ class _Epochs:
             yield batch
             if is_last:
                 return
+
+
+def _savers(trainer: Any) -> list[Any]:
+    return [one for one in trainer.checkpoint_callbacks if is_a(one, "ModelCheckpoint")]
 
 
 def _limit_of(trainer: Any, plain: Any, per_epoch: float) -> int:

@@ -31,9 +31,8 @@ from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
 
 _CUT_SHORT = (
-    "the script has stopped early in an epoch that the run had finished before. All such epochs have the same weights, "
-    "so its last files are not those of a whole run. Let it stop by a number that counts its bad epochs, and launch it "
-    "again"
+    "the script has stopped early after an epoch that brought no new global weights, so its last files are not those "
+    "of a whole run. Let it stop by a number that counts its bad epochs, and launch it again"
 )
 
 
@@ -133,6 +132,8 @@ class JoinedLoop:
         self._finish_if_done()
         if self._skips_rest:
             raise SystemExit  # The rest of the script would only make files that do not count.
+        if not self._is_idle:
+            self._catch_up.before_evaluation()
         self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
 
     def backward(self, backward: Callable[[], None], loss: Any) -> None:
@@ -183,6 +184,7 @@ class JoinedLoop:
     def _stands_in(self) -> bool:
         """Returns whether this learner's files may be the only complete ones, and says so."""
         if is_away := is_next_in_line(self._session):
+            self._script.mark_unfinished()  # The first may never have started.
             self._session.warn(
                 "files-not-kept",
                 "training ends while the site's first learner is away. Unless that one returns, the script's last "

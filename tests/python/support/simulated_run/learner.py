@@ -78,6 +78,7 @@ class Learner:
 
     def _training(self, view, _):
         script = self.world.plan.script
+        finds_plan_done = self.world.plan.trainer and self.site.has_finished.get(self.name) == self.task
         if self.terminated:
             self._enter("leaving", "finished")  # as a script's own handler of SIGTERM would
         elif self.is_busy:
@@ -87,7 +88,7 @@ class Learner:
             self._enter("leaving", "spent")
         elif self.drained:
             self._enter("leaving", "stopped")
-        elif script == "counts" and self.step == STEPS:
+        elif script == "counts" and (self.step == STEPS or finds_plan_done):
             self.done = True
             self.site.has_finished[self.name] = self.task
             self._enter("leaving", "finished")

@@ -37,6 +37,7 @@ class Site:
         self.pending = {}  # by action, when its result comes
         self.learners, self.ended, self.signals, self.served = {}, {}, [], ()
         self.reports, self.has_finished = {}, {}  # the files, and the truth
+        self.unfinished_script = False
         self.wanted = False  # whether somebody has given its command
         self.stop_asked, self.pods, self.fetched_at = False, set(), 0.0
         self.killed_at, self.owed = None, set()  # the end of a preemption's grace, and the site's samples until then
@@ -71,7 +72,9 @@ class Site:
         self.heard_of, self.new_model, self.lineage = set(), None, Lineage()
         self.kept = {self.copy.timeline: self.copy.weights} if self.copy and self.joins else {}
         goes_back = self.world.goes_back and self.had_trained
-        self.found = Found(self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back)
+        self.found = Found(
+            self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back, self.unfinished_script
+        )
         self.done, self.shard_deaths, self.unreachable_s = set(), Counter(), Counter()
         self.pods = set(self.options.names if self.in_pod else ())
         self.world.progress_at = self.world.now
@@ -117,6 +120,8 @@ class Site:
             self.learners[name] = Learner(self, name)
         for name, learner in list(self.learners.items()):
             how = learner.tick(view)
+            if self.options.trainer and name == self.options.names[0] and learner.judge:
+                self.unfinished_script = how is not Outcome.FINISHED
             if self.joins and (not view or learner.stage == "leaving") and not learner.hangs:
                 self._keep(Copy(learner.timeline, dict(learner.held)))
             if learner.ranks.finished:

@@ -56,6 +56,7 @@ def note(batch, optimizer):
         "lr": optimizer.param_groups[0]["lr"],
         "pid": os.getpid(),
     }
+    row["is_unchanged"] = os.environ.get("LEARNER_IS_UNCHANGED")
     row["adam_step"] = min((int(one["step"]) for one in state.values()), default=0)
     file = notes / f"batches-{NAME}-{os.environ.get('RANK', 0)}"
     with io.FileIO(file, "a") as opened:  # Unlike open(), it reaches the real file in every learner.

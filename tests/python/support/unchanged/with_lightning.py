@@ -20,6 +20,7 @@ class Module(pl.LightningModule):
 
     def training_step(self, batch):
         task.note(batch, self.trainer.optimizers[0])
+        self.log("rate", self.trainer.optimizers[0].param_groups[0]["lr"])
         return self.model(**batch).loss
 
     def validation_step(self, batch):
@@ -38,7 +39,8 @@ class Module(pl.LightningModule):
 
 
 task.wait_if_late()
-callbacks = [pl.callbacks.ModelCheckpoint("tuned", "best", monitor="val_loss"), pl.callbacks.ModelCheckpoint()]
+monitor = options.get("monitor", "val_loss")
+callbacks = [pl.callbacks.ModelCheckpoint("tuned", "best", monitor=monitor), pl.callbacks.ModelCheckpoint()]
 if options.get("stops") == task.NAME:
     callbacks.append(pl.callbacks.EarlyStopping("val_loss", 100, 1))
 usual = {"max_epochs": task.EPOCHS, "accelerator": "cpu", "devices": 1, "enable_progress_bar": False}
