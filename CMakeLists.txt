@@ -1,5 +1,6 @@
 cmake_minimum_required(VERSION 3.25)
 file(STRINGS version.txt DILOCO_VERSION LIMIT_COUNT 1)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS version.txt)
 project(diloco VERSION ${DILOCO_VERSION} LANGUAGES CXX)
 
 option(DILOCO_BUILD_PYTHON "Build the Python module diloco._C (needs torch in the active Python)" ON)
