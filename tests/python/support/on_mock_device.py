@@ -46,8 +46,8 @@ class Meter:
             if name == "step":
                 self.steps.append(self._sums)
                 self._sums = [0, 0]
+                Waits(self.learner, "mock").rest()  # A pass is counted before the worker launches its kernels.
                 self._report()
-                Waits(self.learner, "mock").rest()
             return result
 
         setattr(kind, name, measured)
