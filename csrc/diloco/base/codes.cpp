@@ -148,9 +148,8 @@ std::span<const CodeInfo> codes_table() {
        "If reading slows your steps, change what the message names. Most streams need [more files](data.md#streams), and no `skip()` or "
        "`take()`."},
       // Recovery
-      {"repeated-evaluation", kQuality, "A script's own loop evaluates the same global weights after several epochs.",
-       "Let it stop early by a number that counts its bad epochs. If its epochs are short, give `--setting sync_every=N` with fewer "
-       "steps than one learner makes in an epoch."},
+      {"epochs-missed", kQuality, "The run has finished several epochs that the loop of a site's first learner has not evaluated.",
+       "If you need the best epoch, compare the evaluations in the other learners' logs. Their files are in `run1/learners/ID/files`."},
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",
        "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
        "[`recover(shared=...).step`](recovery.md#recover-from-another-learner). A Trainer needs `recover=True`. Add the first step to the "

@@ -72,8 +72,11 @@ class Learners:
 
     def start(self) -> None:
         context, names = self._context, self._context.options.names
-        for name in [] if context.in_pod else names[:1] if context.spent else names:
+        for name in [] if context.in_pod else names:
             process = self.processes[name] = Process(name, context)
+            if context.spent and name != names[0]:
+                process.state = State.DONE
+                continue
             has_trained = context.spent or name in context.seen.finished
             if has_trained and not (self.must_end_script and name == names[0]):
                 process.state, self.nothing_to_do, self.skipped = State.DONE, True, True

@@ -94,8 +94,6 @@ class Machine:
         text = "the script's folders lack its last files"
         if folder := next(filter(None, self.learners.unpublished.values()), ""):
             text += f". What it has saved is below {folder}"
-        if not self._context.options.join:
-            text += ". The same command runs the end of the script again"
         return text
 
     def _conclude(self) -> Exit:
@@ -124,6 +122,9 @@ class Machine:
                 context.fail("nothing-merged", text, next(iter(learners.processes)))
         if lacks_files:
             context.fail("files-not-kept", self._about_missing_files())
+        codes = {failure.code for failure in context.failures}
+        if context.options.trainer and not context.options.join and codes & {"files-not-kept", "failed-after-training"}:
+            context.do(Say("Once you have mended the error below, the same command runs the end of the script again."))
         status = 0
         if context.failures:
             status = context.failure_status

@@ -1,4 +1,4 @@
-"""Keeps a script from taking two evaluations of the same global weights for a plateau."""
+"""Keeps a script that evaluates more often than the run syncs from seeing a plateau in the global weights."""
 
 from __future__ import annotations
 
@@ -11,29 +11,42 @@ from diloco._learner.parts.session import Session
 from diloco.integrations._around import around_all
 
 
-class Evaluations:
-    """Notices when no merge has arrived between two evaluations, as with short epochs or while the syncer is away."""
+class SyncMark:
+    """Tells whether every fragment has been merged since a moment. All ranks use it together."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._versions: object = None  # of the weights that were last evaluated
-        self._last_step = self._step_of_repeat = -1
-        around_all(ReduceLROnPlateau, "step", self.unless_repeat)
+        self._marked = self._versions()
+
+    def is_passed(self) -> bool:
+        return all(now != then for now, then in zip(self._versions(), self._marked, strict=False))
+
+    def _versions(self) -> list[Any]:
+        return self._session.ranks.of_leader(lambda: list(self._session.native.stats()["versions"]))
+
+
+class Evaluations:
+    """Lets at most one of a Trainer's evaluations in each sync count for its patience."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._mark: SyncMark | None = None
+        self._step, self._is_early = -1, False
+        around_all(ReduceLROnPlateau, "step", self._step_if_counted)
 
     @property
-    def is_repeat(self) -> bool:
-        """Whether the evaluation after this step sees the same weights as the one before it."""
-        return self._step_of_repeat == self._session.progress.steps and not self._session.closed
+    def is_too_early(self) -> bool:
+        """Whether there is an evaluation after this step, less than a sync after the last one that has counted."""
+        return self._is_early and self._step == self._session.progress.steps and not self._session.closed
 
     def begin(self) -> None:
         """Notes an evaluation. All of them after one step count as one. All ranks call it together."""
-        session, step = self._session, self._session.progress.steps
-        if session.closed or step == self._last_step:
+        if self._session.closed or self._step == self._session.progress.steps:
             return
-        versions = session.ranks.of_leader(lambda: session.native.stats()["versions"])
-        if versions == self._versions:
-            self._step_of_repeat = step
-        self._versions, self._last_step = versions, step
+        self._step, self._is_early = self._session.progress.steps, bool(self._mark and not self._mark.is_passed())
+        if not self._is_early:
+            self._mark = SyncMark(self._session)
 
-    def unless_repeat(self, judge: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        return None if self.is_repeat else judge(*arguments, **options)
+    def _step_if_counted(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        if not self.is_too_early:
+            step(*arguments, **options)

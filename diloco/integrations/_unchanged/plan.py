@@ -11,11 +11,11 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from diloco._base.config import variable
 from diloco._learner.data.spans import Spans
-from diloco.data import ends_epoch, expect_read_ahead, follow_run, share
+from diloco.data import description_of, ends_epoch, expect_read_ahead, follow_run, share
 from diloco.integrations._batches import Batches
 from diloco.integrations._share import LoaderShare
-from diloco.integrations._unchanged.evaluations import Evaluations
 from diloco.integrations._unchanged.peers import EarlyStop, wait_for_the_others
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
@@ -70,7 +70,7 @@ class Plan:
         runtime = runtime_of(optimizer.learner)
         runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
         self._session = session = runtime.session
-        self.early_stop, self.evaluations, self.has_begun = EarlyStop(optimizer), Evaluations(session), True
+        self.early_stop, self.has_begun = EarlyStop(optimizer), True
         session.described["batches of a step"] = str(self.accumulated)
         self._first_tokens, self.budget = session.ranks.of_leader(session.budget)
         self._first_read, self._steps_seen = self._read(), session.progress.steps
@@ -132,6 +132,11 @@ class Plan:
         """Returns how many steps of so many batches the run has made. An epoch's short last step counts as one."""
         filling = -self.per_epoch % (batches if batches == self.accumulated else 1)
         return int(round(self.read + self.whole_epochs * filling, 3) // batches)
+
+    @property
+    def stage(self) -> str:
+        """The dataset, and the part of the run's timeline that stays when the run is taken over."""
+        return f"{variable('DILOCO_RUN_ID').partition('.')[0]} {description_of(self.loader)}"
 
     @property
     def epoch(self) -> float:

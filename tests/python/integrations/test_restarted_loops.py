@@ -214,7 +214,7 @@ def test_a_second_learner_runs_the_rest_of_the_script_only_if_the_first_is_away(
     Path("final").unlink()
     said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0", status=1)
     assert "What it has saved is below run/learners/learner-1/files" in said and any(own.rglob("final"))
-    assert "The same command runs the end" in said and not Path("final").exists()
+    assert "the same command runs the end" in said and not Path("final").exists()
     launch(loop, 7, words="--max-tokens 588")
     assert Path("final").exists()
 
@@ -262,17 +262,12 @@ if (me := os.environ["DILOCO_LEARNER_ID"]) == "learner-0":
     loop = BY_HISTORY.replace("STOPS", stops).replace("steps += 1", "steps += 1; meet()")
     said = launch(comes_late + loop, 7, words="--learners 2", status=status)
     assert "stopped the run early" not in said and ("counts its bad epochs" in said) == bool(status)
-    assert (len(json.loads(Path("history").read_text())) < 7) == bool(status) and "[repeated-evaluation]" in said
+    assert (len(json.loads(Path("history").read_text())) < 7) == bool(status) and "[epochs-missed]" in said
 
 
-@pytest.mark.parametrize(("stops", "status"), [(PLATEAU, 1), ("bad >= 1", 0)], ids=["list", "number"])
-def test_epochs_without_a_merge_are_no_plateau(launch, stops, status):
-    plateau = "cut = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer.optimizer, patience=0, threshold=0)"
-    loop = plateau + BY_HISTORY.replace("if STOPS", f"cut.step(losses[-1])\n    if {stops}")
-    said = launch(loop + "assert cut.get_last_lr() == [1e-3]", 5, sync_every=1000, status=status)
-    losses = json.loads(Path("history").read_text())
-    assert (len(losses), len(set(losses))) == ((3, 1) if status else (5, 2))
-    assert ("[repeated-evaluation]" in said) == ("counts its bad epochs" in said) == bool(status)
+def test_epochs_that_are_shorter_than_a_sync_are_no_plateau(launch):
+    launch(BY_HISTORY.replace("STOPS", "bad >= 1"), 5, sync_every=100)
+    assert len(set(json.loads(Path("history").read_text()))) == 5
 
 
 @pytest.mark.parametrize("words", ["--max-tokens 168", ""], ids=["budget", "epochs"])

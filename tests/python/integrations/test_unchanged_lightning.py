@@ -32,7 +32,7 @@ class Prints(BoringModel):
     ],
 )
 def test_what_cannot_follow_the_run_is_refused_before_the_first_step(kind, options, callbacks, why, tmp_path):
-    callbacks = [Pace(finishes_last=True), *callbacks]
+    callbacks = [Pace(script=None), *callbacks]
     trainer = Trainer(callbacks=callbacks, max_epochs=1, logger=False, default_root_dir=tmp_path, **options)
     with pytest.raises(ValueError, match=why):
         trainer.fit(kind())

@@ -230,11 +230,28 @@ def test_a_budget_that_is_spent_without_the_first_learner_leaves_the_last_files(
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
-def test_evaluations_of_the_same_weights_use_up_no_patience(place, kind):
+def test_evaluations_within_one_sync_use_up_no_patience(place, kind):
     best = {"load_best_model_at_end": True, "save_strategy": "epoch"} if kind == "trainer" else {}
     options, launched = {"stops": "learner-0", "arguments": best}, place("launched")
-    launched.launch(kind, options, "--learners 1 --setting sync_every=10000")
+    launched.launch(kind, options, "--learners 1 --setting sync_every=200")
     assert "stopped the run early" not in launched.end() and min(launched.seen().values()) == EPOCHS
+
+
+@pytest.mark.parametrize(("kind", "words"), [("trainer", "--max-tokens 7680"), ("lightning", "--ranks 2")])
+def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words):
+    """A higher loss counts as better, so the first evaluation stays the best."""
+
+    def saved():
+        """Without the flags that told the Trainer what to do next."""
+        return {file: re.sub(rb'"should_.*', b"", file.read_bytes()) for file in launched.folder.glob("tuned/**/*.*")}
+
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch", "greater_is_better": True, "save_total_limit": 1}
+    options, launched = {"arguments": best} if kind == "trainer" else {"mode": "max"}, place("launched")
+    launched.launch(kind, options | {"status": 1}, f"--learners 1 {words}")
+    first, before, batches = launched.end(1), saved(), launched.batches()
+    launched.launch(kind, options, f"--learners 1 {words}")
+    assert re.search("The best model is in tuned.*", first)[0] in launched.end()
+    assert saved() == before and launched.batches() == batches
 
 
 @pytest.mark.parametrize("monitor", ["val_loss", "rate"])

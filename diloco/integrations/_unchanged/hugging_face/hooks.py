@@ -68,8 +68,8 @@ class HuggingFaceHooks:
         share = share_for(trainer.train_dataset)
         callback = join(trainer, share=share, recover=True, evaluate_global=True, split_replicas=None)
         assert callback.joined is not None
-        trainer.callback_handler.callbacks.insert(0, Pace(callback.joined, finishes_last=script.is_first))
-        result = callback.joined.train(train, trainer, *arguments, **options)
+        trainer.callback_handler.callbacks.insert(0, pace := Pace(callback.joined, script))
+        result = pace.conclude(callback.joined.train(train, trainer, *arguments, **options))
         if args.load_best_model_at_end and (best := trainer.state.best_model_checkpoint):
             metric, value = "eval_" + args.metric_for_best_model.removeprefix("eval_"), float(trainer.state.best_metric)
             script.note_best(best, metric, value, greater_is_better=args.greater_is_better)

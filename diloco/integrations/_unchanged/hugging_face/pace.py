@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import sys
 from collections.abc import Callable
@@ -13,7 +14,10 @@ from transformers import EarlyStoppingCallback, TrainerCallback, optimization
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
 from diloco.integrations._trainer import JoinedTrainer
+from diloco.integrations._unchanged.evaluations import Evaluations
+from diloco.integrations._unchanged.final_state import FinalState
 from diloco.integrations._unchanged.plan import Plan
+from diloco.integrations._unchanged.script import Script
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.learner import runtime_of
 
@@ -26,8 +30,10 @@ class Pace(TrainerCallback):
     It comes before all other callbacks. `global_step` still counts one learner's steps.
     """
 
-    def __init__(self, joined: JoinedTrainer, *, finishes_last: bool) -> None:
-        self._joined, self._finishes_last = joined, finishes_last
+    def __init__(self, joined: JoinedTrainer, script: Script) -> None:
+        self._joined, self._script = joined, script
+        self._counted_at: int | None = -1  # the step of the last evaluation, if that has counted for the patience
+        self._best_to_beat: float | None = None
         self._max_steps, self._trains = joined.trainer.args.max_steps, False
         around(joined.trainer, "evaluate", self._evaluate)
         around(joined.trainer, "get_train_dataloader", self._make_plan)
@@ -68,9 +74,14 @@ class Pace(TrainerCallback):
         self._session = session = runtime_of(self._joined.wrapper().learner).session
         self._plan.begin(self._joined.wrapper())
         self._trains = True
+        self._evaluations = Evaluations(session)
+        self._final = FinalState(self._script.records, self._joined.wrapper(), self._plan)
+        if self._final.metrics is not None:
+            around(self._joined.trainer, "_maybe_log_save_evaluate", lambda *_, **__: None)
+            self._final_log = state.log_history[:]
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):
-                around(callback, "on_evaluate", self._plan.evaluations.unless_repeat)
+                around(callback, "on_evaluate", self._count_patience)
         self._follow(state)
         if self._resumed_at and not self._plan.progress and session.ranks.rank == 0:
             text = f"the checkpoint is at step {self._resumed_at} and the run is new, so the schedule begins again"
@@ -89,6 +100,25 @@ class Pace(TrainerCallback):
         if self._trains and not self._session.closed:
             self._end_if_done(args, state, control)
 
+    def conclude(self, result: Any) -> Any:
+        """Returns the result of train(). A repeat of a complete training has the result and the log of that one."""
+        if not (self._plan.has_begun and hasattr(result, "metrics")):
+            return result
+        if (metrics := self._final.metrics) is None:
+            self._final.store(result.metrics)
+            return result
+        self._joined.trainer.state.log_history[:] = self._final_log
+        return result._replace(training_loss=metrics["train_loss"], metrics=metrics)
+
+    def _count_patience(self, count: Callable[..., None], /, args: Any, state: Any, *more: Any, **named: Any) -> None:
+        """Shows EarlyStoppingCallback only the evaluations that count, and the best metric as of the previous one."""
+        if self._counted_at not in (None, state.global_step):
+            self._best_to_beat = state.best_metric
+        self._counted_at = None if self._evaluations.is_too_early else state.global_step
+        if self._counted_at is not None:
+            (shown := copy.copy(state)).best_metric = self._best_to_beat
+            count(args, shown, *more, **named)
+
     def _follow(self, state: Any) -> None:
         plan, scheduler = self._plan, self._joined.trainer.lr_scheduler
         state.epoch, state.max_steps = plan.epoch, max(plan.steps, state.global_step + 1)
@@ -100,12 +130,12 @@ class Pace(TrainerCallback):
         trainer = self._joined.trainer
         was_stopping = trainer.control.should_training_stop
         if self._trains:
-            self._plan.evaluations.begin()
+            self._evaluations.begin()
         metrics = evaluate(*arguments, **options)
         if self._trains and not self._session.closed and trainer.control.should_training_stop:
-            if not self._plan.evaluations.is_repeat and self._plan.early_stop.is_ours_to_decide():
+            if not self._evaluations.is_too_early and self._plan.early_stop.is_ours_to_decide():
                 self._trains = False
-                self._plan.end(early=True, waits=self._finishes_last)
+                self._end(early=True)
             else:
                 trainer.control.should_training_stop = was_stopping
         return metrics
@@ -116,7 +146,11 @@ class Pace(TrainerCallback):
         state.max_steps, control.should_training_stop = state.global_step, True
         control.should_evaluate |= args.eval_strategy == "steps"
         control.should_save |= args.save_strategy == "steps"
-        self._plan.end(early=False, waits=self._finishes_last)
+        self._end(early=False)
+
+    def _end(self, *, early: bool) -> None:
+        self._plan.end(early=early, waits=self._script.is_first)
+        self._final.store()
 
 
 def stretch(trainer: Any) -> None:

@@ -54,8 +54,9 @@ class LightningHooks:
             self._keep_apart(saver, trainer)
         if not joins:
             return fit(trainer, *arguments, **options)
-        trainer.callbacks.insert(0, pace := Pace(finishes_last=self._script.is_first))
+        trainer.callbacks.insert(0, pace := Pace(self._script))
         fit(trainer, *arguments, **options)
+        pace.conclude()
         saver = trainer.checkpoint_callback
         if getattr(saver, "monitor", None) and saver.best_model_score is not None:
             best = saver.best_model_path, saver.monitor, float(saver.best_model_score)

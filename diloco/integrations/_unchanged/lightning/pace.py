@@ -16,9 +16,12 @@ from diloco.data import ShareLoader
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._tokens import tokens_or_samples
+from diloco.integrations._unchanged.evaluations import Evaluations
+from diloco.integrations._unchanged.final_state import FinalState
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
 from diloco.integrations._unchanged.peers import last_metrics
 from diloco.integrations._unchanged.plan import Plan, batches_of
+from diloco.integrations._unchanged.script import Script
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a
 from diloco.learner import runtime_of
@@ -29,11 +32,11 @@ _REFUSED_CALLBACKS = ("LearningRateFinder", "BatchSizeFinder", "StochasticWeight
 class Pace(DiLoCoCallback):
     """Joins the Trainer, whose `current_epoch` becomes the run's. `global_step` counts one learner's steps."""
 
-    def __init__(self, *, finishes_last: bool) -> None:
+    def __init__(self, script: Script) -> None:
         super().__init__(
             share=False, recover=True, split_replicas=None, tokens=lambda batch: self._plan.tokens_of(batch)
         )
-        self._finishes_last = finishes_last
+        self._script = script
         self._epochs: _Epochs | None = None
         self._has_global_weights = self._is_late = False
         self._validations = 0
@@ -82,7 +85,9 @@ class Pace(DiLoCoCallback):
         self._has_position, loop._data_fetcher.prefetch_batches = True, 0
         super().on_train_start(trainer, pl_module)
         self._plan.begin(self.optimizer)
-        self._is_late = self._plan.is_done
+        self._evaluations = Evaluations(runtime_of(self.optimizer.learner).session)
+        self._final = FinalState(self._script.records, self.optimizer, self._plan)
+        self._is_late = self._plan.is_done and self._final.metrics is None
         if self._plan.budget:
             loop.max_epochs = loop.epoch_loop.max_steps = -1
         around(loop.epoch_loop.val_loop, "run", self._validate)
@@ -120,6 +125,13 @@ class Pace(DiLoCoCallback):
                 session.warn("files-not-kept", text)
             saver._save_last_checkpoint(trainer, metrics)
 
+    def conclude(self) -> None:
+        """Stores the metrics with which fit() has ended. A repeat of a complete training gets those of that one."""
+        if self._epochs is not None and self._plan.has_begun:
+            metrics = self._trainer.callback_metrics
+            metrics.update({name: torch.tensor(value) for name, value in (self._final.metrics or {}).items()})
+            self._final.store({name: float(value) for name, value in metrics.items()})
+
     def _due_validations(self) -> int:
         """Returns how many validations the run has passed in this epoch, without the one at its end."""
         assert self._epochs is not None
@@ -154,7 +166,7 @@ class Pace(DiLoCoCallback):
     def _check_early_stop(self, stopper: Any, check: Callable[[Any], None], trainer: Any) -> None:
         """Lets the callback count its patience, and takes its decision back if another learner decides."""
         was_stopping, before = trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch)
-        if self._plan.has_begun and self._plan.evaluations.is_repeat:
+        if self._plan.has_begun and self._evaluations.is_too_early:
             return
         check(trainer)
         if trainer.should_stop and not (was_stopping or self._plan.early_stop.is_ours_to_decide()):
@@ -167,11 +179,12 @@ class Pace(DiLoCoCallback):
                 for name in {saver.monitor for saver in _savers(trainer)} - self._validated:
                     if name in trainer.callback_metrics:
                         self.optimizer.report(name, trainer.callback_metrics[name])
-                self._plan.end(early=stops_early, waits=self._finishes_last)
+                self._plan.end(early=stops_early, waits=self._script.is_first)
+                self._final.store()
         super()._finish(trainer, pl_module)
 
     def _validate(self, validate: Callable[[], Any]) -> Any:
-        self._plan.evaluations.begin()
+        self._evaluations.begin()
         results = self._on_global_weights(validate)
         for metrics in results:
             self._validated |= metrics.keys()

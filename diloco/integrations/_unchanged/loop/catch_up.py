@@ -8,17 +8,21 @@ from typing import Any, NamedTuple
 
 import torch
 
-from diloco._base.config import variable
 from diloco._base.errors import name_list
 from diloco._checkpoint.atomic import replacing
 from diloco._learner.parts.session import Session
-from diloco.data import description_of, share
+from diloco.data import share
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.source import Extent, Statement
 from diloco.integrations._unchanged.loop.variables import PLAIN_TYPES, Variables
 from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import Plan
 from diloco.integrations._unchanged.script import Script
+
+_MISSED = (
+    "the other learners have finished several epochs without this one, so its script evaluates the same weights for "
+    "each. It may miss its best epoch, and a list of its losses shows a plateau that the training does not have"
+)
 
 
 class _Record(NamedTuple):
@@ -61,14 +65,11 @@ class CatchUp:
         self._patience = self._variables.patience()
         self._first_counts = self._counts()
         self._file = script.records / f"{script.folder.name}.loop"
-        timeline = variable("DILOCO_RUN_ID").partition(".")[0]  # It stays when the run is taken over.
-        self._stage = f"{timeline} {description_of(plan.loader)}"
+        self._stage = plan.stage
         self._is_behind = self._lacks_variables = plan.progress > 0
         self._number = self._saves = self.counted = 0
         self._missed = 0  # the epochs in a row that the others have finished without this learner
-        self._at_epoch_start: dict[str, Any] = {}  # the patience when this epoch began
-        self._before_evaluation: dict[str, Any] = {}  # and before the last evaluation of new weights
-        self._has_warned = self._has_warned_of_repeat = False
+        self._has_warned = False
         has_run = self._is_behind and session.ranks.of_leader(self._file.exists)
         record = self._read() if has_run else None
         self._record = record if all(session.ranks.gather(record is not None)) else None
@@ -89,7 +90,6 @@ class CatchUp:
                 self._is_behind, self._patience = True, self._variables.patience()
         if self._is_behind:
             self._catch_up(is_finished=is_finished, is_last=is_last)
-        self._at_epoch_start = self._variables.patience()
         periods = self._variables.counters
         counts = self._counts()
         self.counted = max(((counts[one] - self._first_counts[one]) * periods[one] for one in periods), default=0)
@@ -98,25 +98,10 @@ class CatchUp:
         if self._saves != self._script.saves and not self._is_behind:
             self._store()
 
-    def before_evaluation(self) -> None:
-        """Lets an evaluation replace the previous one in the script's patience, if both see the same weights."""
-        self._plan.evaluations.begin()
-        found = self._variables.patience()
-        found = {name: value for name, value in self._at_epoch_start.items() if found.get(name) is value}  # no sums
-        if not self._plan.evaluations.is_repeat:
-            self._before_evaluation = found
-            return
-        for name in found.keys() & self._before_evaluation.keys():
-            self._variables.set(name, self._before_evaluation[name])
-        if self._variables.stops_by_list():
-            self._warn_of_repeat("no merge has arrived during an epoch")
-
     def is_misled(self) -> bool:
-        """Returns whether the script may have left its loop only because several epochs had the same weights."""
+        """Returns whether the script may have left its loop only because finished epochs have the same weights."""
         if self._lacks_variables:  # It repeats an epoch, and may leave only where it has left before.
             return not (self._record and self._record.has_left and self._number + 1 == self._passed)
-        if self._plan.evaluations.is_repeat and not self._missed:
-            return self._session.ranks.of_leader(self._variables.stops_by_list)
         has_plateau = self._missed > 1 and not self._session.closed
         return has_plateau and self._session.ranks.of_leader(self._variables.stops_by_history)
 
@@ -137,8 +122,8 @@ class CatchUp:
         if is_repeated and self._record:
             self._variables.replay_histories(self._record.values)
         self._missed = self._missed + 1 if is_finished and not is_repeated else 0
-        if self._missed > 1 and self._number < self._plan.whole_epochs:
-            self._warn_of_repeat("the other learners have finished several epochs without this one")
+        if self._missed == 2 and self._number < self._plan.whole_epochs and leads_site():
+            self._session.warn("epochs-missed", _MISSED)
         if self._lacks_variables and not is_repeated:
             self._files.switch(None)
             self._restore_variables()
@@ -169,15 +154,6 @@ class CatchUp:
             "worse one. Keep only numbers, text, paths, arrays and tensors, also in lists and dictionaries such as a "
             "copy of a state_dict()",
         )
-
-    def _warn_of_repeat(self, why: str) -> None:
-        if leads_site() and not self._has_warned_of_repeat:
-            self._has_warned_of_repeat = True
-            self._session.warn(
-                "repeated-evaluation",
-                f"{why}, so the script evaluates the same weights again. It may miss its best epoch, and a list of its "
-                "losses shows a plateau that the training does not have",
-            )
 
     def _counts(self) -> dict[str, int]:
         counts = {name: self._variables.get(name) for name in self._variables.counters}

@@ -20,6 +20,7 @@ from diloco.integrations._finish import finish
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._trainer import wrap_in_place
 from diloco.integrations._unchanged.devices import ranks_of_learner
+from diloco.integrations._unchanged.evaluations import SyncMark
 from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
@@ -31,14 +32,16 @@ from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
 
 _CUT_SHORT = (
-    "the script has stopped early after an epoch that brought no new global weights, so its last files are not those "
-    "of a whole run. Let it stop by a number that counts its bad epochs, and launch it again"
+    "the script has stopped early in an epoch that the run had finished before. All such epochs have the same weights, "
+    "so its last files are not those of a whole run. Let it stop by a number that counts its bad epochs, and launch it "
+    "again"
 )
 
 
 class JoinedLoop:
     """Gives each of the script's epochs this learner's part of the run's. Between them it has the global weights.
 
+    After an epoch without a whole sync it keeps the learner's own, since the global ones would show a false plateau.
     An epoch of which the run has nothing left is idle. It has one batch, because scripts expect a loss, and no step.
     """
 
@@ -105,6 +108,7 @@ class JoinedLoop:
             schedule.is_idle = self._is_idle
         device = getattr(loader, "device", self._accelerator.device)
         self._is_in_epoch, self._updates = True, 0
+        mark = None if self._is_idle else SyncMark(self._session)
         loader.begin()
         loader.remainder = -1  # No batch is padded, so gather_for_metrics() has nothing to drop.
         for batch in [plan.any_batch()] if self._is_idle else plan.endless():
@@ -132,9 +136,8 @@ class JoinedLoop:
         self._finish_if_done()
         if self._skips_rest:
             raise SystemExit  # The rest of the script would only make files that do not count.
-        if not self._is_idle:
-            self._catch_up.before_evaluation()
-        self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
+        if self._is_idle or (mark and mark.is_passed()):
+            self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
 
     def backward(self, backward: Callable[[], None], loss: Any) -> None:
         """Makes the backward pass, in which DeepSpeed also steps."""

@@ -73,14 +73,6 @@ class Variables:
             if isinstance(now, list | deque) and isinstance(then := values.get(name), list) and len(then) >= len(now):
                 self.set(name, _plain(then[: len(now)]))
 
-    def stops_by_list(self) -> bool:
-        """Returns whether the script decides to stop from a list that its loop fills, and not from a counter."""
-        if self.patience().keys() & self._flow.asked & self._flow.rebound:
-            return False
-        return any(
-            isinstance(one, list | deque) and self._has_changed(name, one) for name, one in self._deciding().items()
-        )
-
     def stops_by_history(self) -> bool:
         """Returns whether earlier epochs have a part in the script's decision to stop."""
         return any(self._has_changed(name, value) for name, value in self._deciding().items())

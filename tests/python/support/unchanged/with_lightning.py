@@ -39,8 +39,8 @@ class Module(pl.LightningModule):
 
 
 task.wait_if_late()
-monitor = options.get("monitor", "val_loss")
-callbacks = [pl.callbacks.ModelCheckpoint("tuned", "best", monitor=monitor), pl.callbacks.ModelCheckpoint()]
+criterion = {"monitor": options.get("monitor", "val_loss"), "mode": options.get("mode", "min")}
+callbacks = [pl.callbacks.ModelCheckpoint("tuned", "best", **criterion), pl.callbacks.ModelCheckpoint()]
 if options.get("stops") == task.NAME:
     callbacks.append(pl.callbacks.EarlyStopping("val_loss", 100, 1))
 usual = {"max_epochs": task.EPOCHS, "accelerator": "cpu", "devices": 1, "enable_progress_bar": False}
