@@ -19,7 +19,8 @@ from unchanged_script import SAMPLES, make
 from warm_starts import relayed_to
 
 from diloco._checkpoint.store import Store
-from diloco.integrations._trainer_state import TrainerProgress
+from diloco._model.state.serialise import unpack
+from diloco.integrations._trainer_state import PROGRESS, TrainerProgress
 
 SCRIPT = SUPPORT / "unchanged_script.py"
 SMALL = "--preset finetune --setting sync_every=4 --setting num_fragments=2"
@@ -353,6 +354,14 @@ def test_going_back_returns_the_best_checkpoint_of_that_time(run, monkeypatch):
     TrainerProgress(after).restore(TrainerProgress(before).capture())
     assert after.state.best_model_checkpoint == f"{after.args.output_dir}/checkpoint-4"
     assert after.state.load_from_json(f"{after.state.best_model_checkpoint}/trainer_state.json").best_metric == 2.0
+
+
+def test_a_stored_final_state_is_still_read(run):
+    stored, trainer = unpack(SUPPORT.parents[1] / "released/final-1/learner-0.final"), make()
+    trainer.args.metric_for_best_model, trainer.args.greater_is_better, trainer.eval_dataset = "loss", True, range(128)
+    os.makedirs(best := f"{trainer.args.output_dir}/checkpoint-60")
+    TrainerProgress(trainer).restore(stored["own"][PROGRESS])
+    assert (trainer.state.best_model_checkpoint, stored["metrics"]["epoch"]) == (best, 2)
 
 
 def run_text(run, text, status, options=""):
