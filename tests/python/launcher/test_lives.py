@@ -222,6 +222,18 @@ def test_the_first_site_stays_while_a_slow_download_gets_further(monkeypatch):
             (2, 1, 1, "ignores", 0, False, None, True),
             [(2, "SAVING", 6, "shards_cannot_start", 3), (0, "TRAINING", 5, "links_are_cut_for_long", 0)],
         ),
+        (
+            (0, 1, 2, "asks", 90, True, None, False),
+            [(0, "TRAINING", 0, "answers_are_lost", 0), (0, "TRAINING", 2, "shard_answers_late", 2)],
+        ),
+        (
+            (1, 1, 2, "ignores", 0, True, None, False),
+            [
+                *[(0, "TRAINING", 0, "answers_are_lost", 0)] * 4,
+                (0, "TRAINING", 2, "shards_cannot_start", 3),
+                (1, "FINALISING", 0, "first_site_loses_its_state", 0),
+            ],
+        ),
     ],
 )
 def test_the_rules_hold_in_rare_lives(plan, events):

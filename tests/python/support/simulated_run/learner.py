@@ -18,7 +18,7 @@ class Learner:
         self.step, self.held, self.sent, self.timeline = 0, {}, {}, None
         self.samples = []  # of its steps
         self.busy_at = self.step_ends_at = 0.0
-        self.hangs = self.drained = self.terminated = self.done = False
+        self.hangs = self.drained = self.terminated = self.done = self.has_given_up = False
 
     @property
     def connected(self):
@@ -100,7 +100,8 @@ class Learner:
             self.step_ends_at = self.world.now + self.world.plan.step_s
 
     def _leaving(self, view, waited_s):
-        if (view and view.has_weights) or waited_s > DELIVER_S:
+        self.has_given_up = waited_s > DELIVER_S
+        if (view and view.has_weights) or self.has_given_up:
             self._enter("storing" if self.world.plan.store_s and self.step else "afterwards")
 
     def _storing(self, _, waited_s):

@@ -37,6 +37,11 @@ class Ledger:
         taken.update(*(one.undelivered for one in learners))
         return next(one for one in count() if one not in taken)
 
+    def lose_unmerged(self):
+        """A launch has failed, and said that its last rounds may be missing."""
+        for index in range(self.world.syncer.count):
+            self.destroyed.update(self.delivered - {*self.world.syncer.samples_of(index), *self.destroyed})
+
     def go_back_to(self, weights):
         """The fragments of a snapshot or of a copy may be of different ages."""
         parts = [set(samples_in(one)) for one in weights.values()]

@@ -109,8 +109,9 @@ def the_model_has_every_sample_once(site):
     if site.joins or site.exit.status or not site.model:
         return
     ledger, parts = site.world.ledger, [Counter(samples_in(weights)) for weights in site.model.values()]
-    # A link that stays cut beyond the end may have let a step reach only one shard.
-    cut_off = [one.undelivered for other in site.world.sites if other.cut for one in other.learners.values()]
+    # A step may have reached only one shard, if a link stays cut or its learner has stopped waiting for the other.
+    learners = [one for other in site.world.sites for one in other.learners.values()]
+    cut_off = [one.undelivered for one in learners if one.site.cut or one.has_given_up]
     lost = sum(map(Counter, cut_off), ledger.destroyed)
     for counts in parts:
         owed = ledger.delivered.union(*parts) - lost.keys()

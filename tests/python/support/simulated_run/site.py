@@ -306,6 +306,8 @@ class Site:
                 self.exit = action
                 for rule in rules.AT_EXIT:
                     rule(self)
+                if not self.joins and any(one.code == "weights-lost" for one in action.failures):
+                    world.ledger.lose_unmerged()
                 self.machine, self.served = None, [name for name, has_it in action.sites.items() if has_it]
                 if action.complete:
                     self.reports, self.has_finished = {}, {}
