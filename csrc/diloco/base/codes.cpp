@@ -150,6 +150,8 @@ std::span<const CodeInfo> codes_table() {
       // Recovery
       {"epochs-missed", kQuality, "The run has finished several epochs that the loop of a site's first learner has not evaluated.",
        "If you need the best epoch, compare the evaluations in the other learners' logs. Their files are in `run1/learners/ID/files`."},
+      {"stopped-within-sync", kQuality, "A script's own loop has stopped early after an epoch that was shorter than a sync.",
+       "If the stop looks too early, begin again with more patience, or with a shorter `--setting sync_every=N`."},
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",
        "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
        "[`recover(shared=...).step`](recovery.md#recover-from-another-learner). A Trainer needs `recover=True`. Add the first step to the "

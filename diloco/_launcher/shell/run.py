@@ -263,7 +263,9 @@ class _Shell:
         options, say, seconds = self._options, self._display.say, time.monotonic() - self._began
         self._waits.close()
         self._display.close()
-        saved = [best := results.best_model(options.directory), results.saved_folders(options.directory)]
+        is_repeat = not end.status and self._first.get("run_tokens") == self._status.get("run_tokens")
+        best = results.best_model(options.directory, is_repeat=is_repeat and options.trainer)
+        saved = [best, results.saved_folders(options.directory)]
         if has_trained := self._first and (self._status["run_tokens"] or self._status["trained"]):
             rows = rows_of(options, self._status, self._machine.learners)
             if self._syncer:

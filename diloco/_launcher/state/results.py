@@ -23,13 +23,20 @@ from diloco._launcher.state.site_copy import learners_directory
 _OPENING = re.compile(r'(<section id="ending">.*?</section>)?<p id="limit"( hidden)?>', re.DOTALL)
 
 
-def best_model(run: RunDirectory) -> str:
-    """Returns a line about the best checkpoint that this launch's unchanged scripts have chosen, or ""."""
-    chosen = [one["best"] for one in _of_scripts(run) if "best" in one and os.path.exists(one["best"]["path"])]
+def best_model(run: RunDirectory, *, is_repeat: bool = False) -> str:
+    """Returns a line about the best checkpoint that this launch's unchanged scripts have chosen, or "".
+
+    A repeat has trained nothing, so the choices of the launch before it still count.
+    """
+    records = _of_scripts(run, also_earlier=is_repeat)
+    chosen = [one["best"] for one in records if "best" in one and os.path.exists(one["best"]["path"])]
     if not (best := min(chosen, key=lambda one: one["cost"], default=None)):
         return ""
     path = best["copy"] if os.path.exists(best.get("copy", "")) else best["path"]
-    return f"The best model is in {_short(path)}, with {best['metric']} {best['value']:.4g}."
+    line = f"The best model is in {_short(path)}, with {best['metric']} {best['value']:.4g}."
+    if (own := next((one for one in chosen if "copy" in one), best))["cost"] > best["cost"]:
+        line += f" The script's own files come from the first learner, whose best has {own['value']:.4g}."
+    return line
 
 
 def saved_folders(run: RunDirectory) -> str:
@@ -42,10 +49,11 @@ def unpublished(run: RunDirectory, learner: str) -> str:
     return next((_short(one["unpublished"]) for one in _of_scripts(run, learner) if one.get("unpublished")), "")
 
 
-def _of_scripts(run: RunDirectory, learner: str = "*") -> list[dict[str, Any]]:
+def _of_scripts(run: RunDirectory, learner: str = "*", *, also_earlier: bool = False) -> list[dict[str, Any]]:
     with suppress(OSError):
         files = sorted(RunDirectory(learners_directory(run)).script_results.glob(f"{learner}.json"))
-        return [read_record(file) for file in files if file.stat().st_mtime >= run.lock_file.stat().st_mtime]
+        since = 0.0 if also_earlier else run.lock_file.stat().st_mtime
+        return [read_record(file) for file in files if file.stat().st_mtime >= since]
     return []
 
 

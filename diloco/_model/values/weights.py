@@ -63,6 +63,7 @@ class Weights:
         self._steps = 0  # since the last rewritten()
         self._versions: list[int] = []
         self._aside: _Kept | None = None  # the local weights, while the model has the global ones
+        self.shows_local = False  # With it, showing_global() only protects the local weights from what its block loads.
         self.borrowed = False  # the parameters have their trained values only until trained() ends
         self.wants_before_step = True
 
@@ -323,7 +324,8 @@ class Weights:
     def _set_aside(self) -> None:
         self._drop_caches()
         self._aside, self.wants_before_step = self._keep(), True
-        self._write_global()
+        if not self.shows_local:
+            self._write_global()
 
     def _take_back(self) -> None:
         if self._aside is not None:

@@ -266,7 +266,9 @@ if (me := os.environ["DILOCO_LEARNER_ID"]) == "learner-0":
 
 
 def test_epochs_that_are_shorter_than_a_sync_are_no_plateau(launch):
-    launch(BY_HISTORY.replace("STOPS", "bad >= 1"), 5, sync_every=100)
+    loop = BY_HISTORY.replace("STOPS", "bad >= 1 or epoch == 4") + "torch.nn.init.zeros_(net.bias)"
+    said = launch(loop, 9, sync_every=100)
+    assert "[stopped-within-sync]" in said and "merged 100% of the new tokens" in said
     assert len(set(json.loads(Path("history").read_text()))) == 5
 
 

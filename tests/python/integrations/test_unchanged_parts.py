@@ -162,6 +162,10 @@ def test_the_closing_line_names_the_best_models_copy_if_there_is_one(tmp_path, m
     assert best_model(run) == "The best model is in a, with loss 0.5."
     (tmp_path / "tuned-a").mkdir()
     assert best_model(run) == "The best model is in tuned-a, with loss 0.5."
+    (run.script_results / "c.json").write_text('{"best": {"path": "b", "metric": "loss", "value": 0.25, "cost": 0.25}}')
+    os.utime(run.script_results / "c.json", (1, 1))
+    assert "0.25" not in best_model(run)
+    assert re.search("in b, with loss 0.25.* whose best has 0.5", best_model(run, is_repeat=True))
 
 
 def test_only_one_learner_saves_at_a_time(tmp_path):

@@ -261,6 +261,7 @@ def test_a_first_learner_that_returns_after_the_end_leaves_no_stale_checkpoint(p
     )
     assert "with 1 learner restart" in launched.end() and list(launched.losses()) == ["learner-1", "learner-0"]
     for file in (launched.folder / "tuned/best.ckpt", *launched.folder.rglob("epoch=*.ckpt")):
+        assert torch.load(file)["epoch"] == EPOCHS - 1
         assert torch.load(file)["state_dict"]["model.lm_head.weight"].equal(launched.exported().lm_head.weight), file
 
 

@@ -6,10 +6,12 @@ import copy
 import math
 import sys
 from collections.abc import Callable
+from statistics import fmean
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import EarlyStoppingCallback, TrainerCallback, optimization
+from transformers.trainer_utils import TrainOutput
 
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
@@ -102,13 +104,18 @@ class Pace(TrainerCallback):
 
     def conclude(self, result: Any) -> Any:
         """Returns the result of train(). A repeat of a complete training has the result and the log of that one."""
-        if not (self._plan.has_begun and hasattr(result, "metrics")):
+        if not (self._plan.has_begun and isinstance(result, TrainOutput)):
             return result
+        log = self._joined.trainer.state.log_history
         if (metrics := self._final.metrics) is None:
-            self._final.store(result.metrics)
-            return result
-        self._joined.trainer.state.log_history[:] = self._final_log
-        return result._replace(training_loss=metrics["train_loss"], metrics=metrics)
+            metrics = result.metrics
+            if not self._session.progress.steps:  # The Trainer would report a loss of 0.
+                losses = [entry["loss"] for entry in log if "loss" in entry]
+                metrics["train_loss"] = log[-1]["train_loss"] = fmean(losses) if losses else math.nan
+            self._final.store(metrics)
+        else:
+            log[:] = self._final_log
+        return result._replace(training_loss=metrics.get("train_loss", result.training_loss), metrics=metrics)
 
     def _count_patience(self, count: Callable[..., None], /, args: Any, state: Any, *more: Any, **named: Any) -> None:
         """Shows EarlyStoppingCallback only the evaluations that count, and the best metric as of the previous one."""

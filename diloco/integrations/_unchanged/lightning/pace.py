@@ -107,8 +107,13 @@ class Pace(DiLoCoCallback):
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Validates and saves the last weights if the run has ended while this learner was away."""
         super().on_train_end(trainer, pl_module)
-        if not self._is_late:
-            return
+        if self._is_late:
+            counters, ended = trainer.fit_loop.epoch_progress.current, self._plan.has_read_all
+            counters.processed -= ended  # The last validation belongs to the last epoch.
+            self._validate_and_save(trainer)
+            counters.processed += ended
+
+    def _validate_and_save(self, trainer: Any) -> None:
         if trainer.enable_validation:
             trainer.validating = True
             trainer.fit_loop.epoch_loop.val_loop.run()

@@ -36,6 +36,10 @@ _CUT_SHORT = (
     "so its last files are not those of a whole run. Let it stop by a number that counts its bad epochs, and launch it "
     "again"
 )
+_STOPPED_WITHIN_SYNC = (
+    "the script has stopped early after an epoch that was shorter than a sync. A merge can raise the loss for so short "
+    "a time, so the script alone may have trained for longer"
+)
 
 
 class JoinedLoop:
@@ -65,6 +69,7 @@ class JoinedLoop:
         self._model = self._engine or _model_of(accelerator, prepared)
         self._optimizer = self._join(prepared)
         self._session = runtime_of(self._optimizer.learner).session
+        self._weights = runtime_of(self._optimizer.learner).replica.weights
         around(self._session, "warn", partial(_warn, loops[-1]))
         kept: list[Any] = [*self._schedules, *(one for one in schedulers if isinstance(one, ReduceLROnPlateau))]
         self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
@@ -136,8 +141,8 @@ class JoinedLoop:
         self._finish_if_done()
         if self._skips_rest:
             raise SystemExit  # The rest of the script would only make files that do not count.
-        if self._is_idle or (mark and mark.is_passed()):
-            self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
+        self._weights.shows_local = bool(mark and self.is_open and not mark.is_passed())
+        self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
 
     def backward(self, backward: Callable[[], None], loss: Any) -> None:
         """Makes the backward pass, in which DeepSpeed also steps."""
@@ -154,6 +159,8 @@ class JoinedLoop:
         is_cut_short = not self._skips_rest and self._catch_up.is_misled()
         self._catch_up.close(has_trained=self._own > 0 and not self._skips_rest)
         if not self._session.closed:
+            if self._weights.shows_local and leads_site():
+                self._session.warn("stopped-within-sync", _STOPPED_WITHIN_SYNC)
             self._plan.end(early=not is_cut_short, waits=False)
             finish(self._optimizer, self._model, None)
         if is_cut_short and leads_site():
