@@ -1,13 +1,14 @@
 """How the end of a learner is judged, and what follows from it."""
 
 import json
+import os
 import shutil
 import signal
 from pathlib import Path
 
 import pytest
 from launch import run_diloco
-from launched import SCRIPT, SMALL, events, logs, training, until
+from launched import SCRIPT, SMALL, events, logs, syncer_pids, training, until
 from safetensors.torch import load_file
 
 from diloco._checkpoint.run_directory import RunDirectory
@@ -69,6 +70,20 @@ def test_a_failure_after_the_training_is_reported_and_trains_nothing_again(then,
     shutil.rmtree(tmp_path / "run/endings")
     assert launch(then).wait(100) == 1 and steps_in_model(tmp_path) == 40
     assert launch("'mended'").wait(100) == 0 and steps_in_model(tmp_path) == 60
+
+
+def test_a_learner_that_finishes_during_an_outage_waits_for_the_syncer(launch, tmp_path):
+    away = "open('joined', 'w').close()\nwhile learner.stats()['state'] != 'away': time.sleep(0.1)\nfor _ in range(20)"
+    (tmp_path / "train.py").write_text(GRADES.replace("for _ in range(20)", away))
+    launcher = launch("pass", "--setting", "heartbeat_timeout_s=3")
+    until((tmp_path / "joined").exists, launcher.tail)
+    (syncer,) = syncer_pids(tmp_path / "run")
+    os.kill(syncer, signal.SIGSTOP)
+    try:
+        until(lambda: "[long-wait]" in logs(tmp_path / "run") or (tmp_path / "trained").exists(), launcher.tail)
+    finally:
+        os.kill(syncer, signal.SIGCONT)
+    assert launcher.wait(100) == 0 and steps_in_model(tmp_path) == 20
 
 
 def test_a_finished_learner_stays_finished_when_its_launcher_dies(launch, tmp_path):

@@ -98,13 +98,15 @@ bool Boundaries::must_hold(FragmentId p) const {
 }
 
 // As long as a syncer is there that may still ask or answer. One that is away would have to recover first, so only a learner that
-// stays gives a lost connection a moment. It waits longer for one shard among several, since the others have counted its work.
+// stays gives a lost connection a moment. It waits longer for one shard among several, since the others have counted its work, and
+// for the syncer of a launch, which is restarted.
 bool Boundaries::must_finish() const {
   if (!context().finish_by() || now() >= *context().finish_by() || context().closing() || context().out()) return false;
   const bool run_is_there = std::ranges::any_of(links_, &ShardLink::up);
   return std::ranges::any_of(links_, [&](const ShardLink& link) {
     if (!context().stays()) return link.up() && !link.let_go;
-    const bool may_return = (run_is_there && !link.let_go) || now() < link.away_since + settings().heartbeat_timeout_s;
+    const bool is_restarted = options().source >= Source::kLaunchedBare && tokens() > 0;
+    const bool may_return = is_restarted || (run_is_there && !link.let_go) || now() < link.away_since + settings().heartbeat_timeout_s;
     return !link.settled && (link.up() || (link.ever_joined && may_return));
   });
 }
