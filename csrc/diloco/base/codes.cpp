@@ -356,6 +356,8 @@ std::span<const CodeInfo> codes_table() {
        "Make room, or copy the weights to another disk with the command in the message."},
       {"weights-lost", kOther, "The syncer ended before its newest weights were known to be stored.",
        "Launch the run again, which continues from the stored weights."},
+      {"shard-behind", kOther, "A shard has missed more than 5 % of the budget, because it was away when training ended.",
+       "Train on with a larger `--max-tokens`, or [go back](go-back.md) to a snapshot from before the outage."},
       {"model-not-saved", kOther, "The newest model or state is not in `--out`.",
        "Make room, and give the command that the message names."},
       {"model-not-fetched", kOther, "A joined site did not get the model from the syncer.",

@@ -166,7 +166,7 @@ json shard_row(const json& answer) {
   for (const char* key : {"index", "address", "error"}) row[key] = answer.at(key);
   const json& status = answer.at("status");
   if (status.empty()) return row;
-  for (const char* key : {"epoch", "uptime_s", "rounds_merged", "bytes"}) row[key] = status.at(key);
+  for (const char* key : {"epoch", "uptime_s", "run_tokens", "rounds_merged", "bytes"}) row[key] = status.at(key);
   row["fragments"] = status.at("fragments").size();
   row["rss_bytes"] = status.at("memory").at("rss_bytes");
   return row;

@@ -35,6 +35,7 @@ class Context:
         self.answer: View | None = None  # of this moment
         self.view = View()  # the last answer
         self.spent = False  # it stays so, although a restarted shard may know fewer tokens
+        self.tokens_of_all_shards: int | None = None  # the most that every shard has counted since then
         self.stopping = False
         self.failures: list[Say] = []
         self.failure_status = 1
@@ -50,6 +51,10 @@ class Context:
         if answer := self.answer:
             same_run = (answer.timeline, answer.budget) == (self.view.timeline, self.view.budget)
             self.spent = answer.spent or (self.spent and same_run)
+            if not self.spent:
+                self.tokens_of_all_shards = None
+            elif answer.spent and not answer.silent:
+                self.tokens_of_all_shards = max(self.tokens_of_all_shards or 0, answer.tokens - answer.shard_lag)
             if answer.rounds_merged != self.view.rounds_merged:
                 self.without_merge.stop()
             self.view = answer

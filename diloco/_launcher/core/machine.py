@@ -13,6 +13,8 @@ from diloco._launcher.core.joined_site import JoinedSite
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.options import LaunchOptions
 
+_LEAST_SHARE_OF_BUDGET = 0.95  # Shards may differ by the last steps of a learner that was killed.
+
 
 class Machine:
     """Leads a launch through its phases. Every phase waits for a state that it can observe, and repeats its commands
@@ -90,10 +92,22 @@ class Machine:
             case Phase.CLOSING | Phase.EXPORTING | Phase.ENDED:
                 return site.close(at_once=False)
 
+    def _check_shards(self) -> None:
+        """Fails if the learners have spent the budget and left while one shard was away."""
+        tokens, budget = self._context.tokens_of_all_shards, self._context.view.budget
+        if tokens is not None and tokens < _LEAST_SHARE_OF_BUDGET * budget:
+            text = (
+                f"a shard was away when training ended, so its part of the model has only {tokens:,} of the budget's "
+                f"{budget:,} tokens. Train on with a larger --max-tokens"
+            )
+            self._context.fail("shard-behind", text)
+
     def _about_missing_files(self) -> str:
         text = "the script's folders lack its last files"
         if folder := next(filter(None, self.learners.unpublished.values()), ""):
             text += f". What it has saved is below {folder}"
+        elif self._context.options.join:
+            text += ". Take them from the first site"
         return text
 
     def _conclude(self) -> Exit:
@@ -106,6 +120,8 @@ class Machine:
             context.do(Say(f"Error: {self._folder.error}.", "no-model-folder"))
         elif self._folder.error:
             context.fail("no-model-folder", self._folder.error)
+        if site.is_current and not signals:
+            self._check_shards()
         # A site that has come too late to train gets only the model.
         has_trained = site.merged or learners.must_end_script
         has_ended = (context.spent and has_trained) or (learners.unpublished and not context.stopping)

@@ -59,6 +59,7 @@ class View(NamedTuple):
     rounds_wait: bool = False  # for the disk
     uptime_s: float = 0.0
     stopped_early: bool = False  # whether a script has decided so for all learners
+    shard_lag: int = 0  # the most of the run's tokens that any shard has not counted
     # Only a run with --listen has the rest.
     timeline: str = ""  # it changes when the run goes back to a snapshot or begins anew
     awaits_weights: bool = False  # whether the syncer has lost its state, and takes only trained weights
@@ -109,7 +110,7 @@ class View(NamedTuple):
 
 
 def view_of(status: Status) -> View:
-    sites, storage = status.get("sites", {}), status["storage"]
+    sites, storage, shards = status.get("sites", {}), status["storage"], status.get("shards", ())
     return View(
         members={row["id"]: _member(row) for row in status["learners"]},
         tokens=status["run_tokens"],
@@ -118,7 +119,7 @@ def view_of(status: Status) -> View:
         lockstep=status["mode"] == "lockstep",
         max_learners=int(status["settings"]["max_learners"]),
         versions={one["index"]: tuple(one["version"]) for one in status["fragments"]},
-        silent=frozenset(one["index"] for one in status.get("shards", ()) if one["error"]),
+        silent=frozenset(one["index"] for one in shards if one["error"]),
         trained=frozenset(name for name, tokens in status["trained"].items() if tokens),
         rounds_merged=status["rounds_merged"],
         in_flight=status["ledger"]["in_flight"] > 0,
@@ -131,6 +132,7 @@ def view_of(status: Status) -> View:
         rounds_wait=storage["rounds_wait"],
         uptime_s=status["uptime_s"],
         stopped_early=has_stopped_early(status),
+        shard_lag=max((status["run_tokens"] - one["run_tokens"] for one in shards if not one["error"]), default=0),
         timeline=sites.get("timeline", ""),
         awaits_weights=sites.get("awaits_weights", False),
         stopping=sites.get("stopping", False),

@@ -35,6 +35,10 @@ open("trained", "w").close()
 exec(sys.argv[1])
 open("graded", "w").close()
 """
+IN_AN_OUTAGE = GRADES.replace(
+    "for _ in range(20)",
+    "open('joined', 'w').close()\nwhile learner.stats()['state'] != 'away': time.sleep(0.1)\nfor _ in range(20)",
+)
 WAITS = "while not os.path.exists('go'): time.sleep(0.1)"
 
 
@@ -73,8 +77,7 @@ def test_a_failure_after_the_training_is_reported_and_trains_nothing_again(then,
 
 
 def test_a_learner_that_finishes_during_an_outage_waits_for_the_syncer(launch, tmp_path):
-    away = "open('joined', 'w').close()\nwhile learner.stats()['state'] != 'away': time.sleep(0.1)\nfor _ in range(20)"
-    (tmp_path / "train.py").write_text(GRADES.replace("for _ in range(20)", away))
+    (tmp_path / "train.py").write_text(IN_AN_OUTAGE)
     launcher = launch("pass", "--setting", "heartbeat_timeout_s=3")
     until((tmp_path / "joined").exists, launcher.tail)
     (syncer,) = syncer_pids(tmp_path / "run")
@@ -84,6 +87,21 @@ def test_a_learner_that_finishes_during_an_outage_waits_for_the_syncer(launch, t
     finally:
         os.kill(syncer, signal.SIGCONT)
     assert launcher.wait(100) == 0 and steps_in_model(tmp_path) == 20
+
+
+def test_a_launch_fails_if_one_shard_has_missed_the_training(launch, tmp_path):
+    (tmp_path / "train.py").write_text(IN_AN_OUTAGE.replace("(finish=", "(3, finish="))
+    launcher = launch("pass", "--shards", 2, "--max-tokens", 20)
+    until((tmp_path / "joined").exists, launcher.tail)
+    os.kill(shard := syncer_pids(tmp_path / "run")[0], signal.SIGSTOP)
+    try:
+        until((tmp_path / "trained").exists, launcher.tail)
+    finally:
+        os.kill(shard, signal.SIGCONT)
+    assert launcher.wait(100) == 1 and "[shard-behind]" in launcher.tail()
+    assert launch("pass", "--shards", 2, "--max-tokens", 20).wait(100) == 1
+    (tmp_path / "train.py").write_text(GRADES)
+    assert launch("pass", "--shards", 2, "--max-tokens", 40).wait(100) == 0
 
 
 def test_a_finished_learner_stays_finished_when_its_launcher_dies(launch, tmp_path):

@@ -50,6 +50,7 @@ class Site:
     expected: set[int] = field(default_factory=set)
     trained: bool = False
     script_failed_late: bool = False
+    first_note: int = 0  # of its present launch
     inherited: dict[str, int] = field(default_factory=dict)  # the modification times of the files that it found
 
     def written_at(self, name: str) -> int:
@@ -191,6 +192,7 @@ class World:
     def launch(self, site: Site) -> None:
         self.tell(f"{site.name} is launched")
         site.expected, site.trained, site.script_failed_late = set(), False, False
+        site.first_note = len(self.seen.notes)
         site.inherited = {name: site.written_at(name) for name in ("address", "model.safetensors", "result.json")}
         self.order("budget", self.first.options["max-tokens"])
         options = (f"--{name}={value}".removesuffix("=None") for name, value in site.options.items())
@@ -330,6 +332,18 @@ class World:
             site.has_written("model.safetensors"),
             [" ".join(words[:5]) for words in site.processes().values() if site.trained],
         )
+        # The first site does not wait for a learner elsewhere that is still restarting when the budget is spent.
+        is_done = any(
+            one["event"] == "done" and one["learner"].startswith(f"{site.name}.")
+            for one in self.seen.notes[site.first_note :]
+        )
+        if (
+            site is not self.first
+            and site.expected
+            and not is_done
+            and (end.result or {}).get("codes") == ["files-not-kept"]
+        ):
+            end.expected = {1}
         if site is self.first and end.status >= 0:
             end.published = dict(self.published)
             end.stored, end.stored_model = self.stored()

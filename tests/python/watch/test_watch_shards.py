@@ -149,7 +149,14 @@ def test_every_key_is_combined_by_its_rule(both: Both, shards: list[Status]) -> 
             outer, _, inner = path.partition(".")
             value = found[outer][inner] if inner else found[outer]
             assert (value, type(value)) == (wanted, type(wanted)), path
-    counts = {"epoch": 2, "uptime_s": 30.0, "rounds_merged": 30, "fragments": 3, "rss_bytes": 20}
+    counts = {
+        "run_tokens": shards[1]["run_tokens"],
+        "epoch": 2,
+        "uptime_s": 30.0,
+        "rounds_merged": 30,
+        "fragments": 3,
+        "rss_bytes": 20,
+    }
     assert (
         status["shards"][1] == {"index": 1, "address": ADDRESSES[1], "error": "", "bytes": shards[1]["bytes"]} | counts
     )
