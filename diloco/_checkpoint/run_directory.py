@@ -102,6 +102,14 @@ class RunDirectory:
         return self.script_results / "unfinished"
 
     @property
+    def returns_file(self) -> Path:
+        """The file that gets a line whenever a run of unchanged scripts goes back, which outdates their records."""
+        return self.script_results / "returns"
+
+    def returns(self) -> str:
+        return self.returns_file.read_text() if self.returns_file.exists() else ""
+
+    @property
     def rescued(self) -> Path:
         """A link to weights that are newer than the state."""
         return self.path / "rescued"

@@ -14,6 +14,7 @@ from pathlib import Path
 from diloco._base.display.command import CommandError
 from diloco._base.display.metrics import snapshot_texts
 from diloco._base.light import light
+from diloco._checkpoint.atomic import replace_text
 from diloco._checkpoint.export.extra_files import copy_extra_files
 from diloco._checkpoint.links import target_of
 from diloco._checkpoint.run_directory import Origin
@@ -100,6 +101,9 @@ def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator
     aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *rescue_links(options)])
     aside.move(directory.path, folders_in(directory.path))
     copy_extra_files(wanted.folder, directory.learner_states)
+    if directory.script_results.exists():
+        undo.callback(replace_text, directory.returns_file, earlier_returns := directory.returns())
+        replace_text(directory.returns_file, f"{earlier_returns}{wanted.id}\n")
     directory.record_origin(wanted)
     kept = f" What it abandons is kept in {aside.folder} until you remove it." if aside.folder.exists() else ""
     yield f"The run goes back to the snapshot {options.from_snapshot}.{kept}"

@@ -12,6 +12,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from diloco._base.config import variable
+from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.data.spans import Spans
 from diloco.data import description_of, ends_epoch, expect_read_ahead, follow_run, share
 from diloco.integrations._batches import Batches
@@ -135,8 +136,9 @@ class Plan:
 
     @property
     def stage(self) -> str:
-        """The dataset, and the part of the run's timeline that stays when the run is taken over."""
-        return f"{variable('DILOCO_RUN_ID').partition('.')[0]} {description_of(self.loader)}"
+        """A text that changes with the dataset and when the run goes back, but not when it is taken over."""
+        timeline, run = variable("DILOCO_RUN_ID").partition(".")[0], of_this_learner()  # Only --listen makes one.
+        return f"{timeline or (run.returns() if run else '')} {description_of(self.loader)}"
 
     @property
     def epoch(self) -> float:

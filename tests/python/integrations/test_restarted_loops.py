@@ -294,6 +294,22 @@ def test_a_finished_loop_that_runs_again_repeats_no_line_and_no_removal(launch):
     torch.testing.assert_close(torch.load("final.pt"), torch.load("out/best.pt"), rtol=0, atol=0)
 
 
+def test_going_back_forgets_the_variables_of_the_abandoned_epochs(launch):
+    loop = """
+import glob
+lives = []
+for epoch in range(epochs):
+    for batch in loader:
+        train_on(batch, 0)
+        time.sleep(0 if glob.glob("run/snapshots/*-tokens") else 0.5)
+    lives.append(os.getpid())
+json.dump(lives, open("history", "w"))
+"""
+    launch(loop, 4, words="--learners 1 --snapshot-every-s 2")
+    launch(loop, 5, words=f"--learners 1 --from-snapshot {min(Path('run/snapshots').glob('*-tokens'))}")
+    assert len(set(json.loads(Path("history").read_text()))) == 1
+
+
 def test_a_stage_on_other_data_saves_all_of_its_epochs(launch):
     launch(BY_STEPS, 3, words="--learners 1 --max-tokens 220")
     other = "loader = accelerator.prepare(torch.utils.data.DataLoader(torch.ones(80, 2), 4))"

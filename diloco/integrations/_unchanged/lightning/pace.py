@@ -135,7 +135,7 @@ class Pace(DiLoCoCallback):
         if self._epochs is not None and self._plan.has_begun:
             metrics = self._trainer.callback_metrics
             metrics.update({name: torch.tensor(value) for name, value in (self._final.metrics or {}).items()})
-            self._final.store({name: float(value) for name, value in metrics.items()})
+            self._final.store({name: one.tolist() for name, one in metrics.items() if torch.is_tensor(one)})
 
     def _due_validations(self) -> int:
         """Returns how many validations the run has passed in this epoch, without the one at its end."""
