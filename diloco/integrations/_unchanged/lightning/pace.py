@@ -109,9 +109,9 @@ class Pace(DiLoCoCallback):
         super().on_train_end(trainer, pl_module)
         if self._is_late:
             counters, ended = trainer.fit_loop.epoch_progress.current, self._plan.has_read_all
-            counters.processed -= ended  # The last validation belongs to the last epoch.
+            counters.completed -= ended  # The last validation belongs to the last epoch.
             self._validate_and_save(trainer)
-            counters.processed += ended
+            counters.completed += ended
 
     def _validate_and_save(self, trainer: Any) -> None:
         if trainer.enable_validation:
