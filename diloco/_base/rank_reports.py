@@ -18,7 +18,10 @@ _PULSE_S = 0.5
 _semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the thread, which a forked child lacks.
 
 # "waits" says that a transfer which the rank waits for is making progress, and "halts" that it gives up a step.
-Word = Literal["trains", "finished", "spent", "stopped", "halts", "closes", "closed", "pulse", "waits"]
+# "left" says that all ranks have left the training loop, and "undelivered" that no syncer took the last work.
+Word = Literal[
+    "trains", "finished", "left", "undelivered", "spent", "stopped", "halts", "closes", "closed", "pulse", "waits"
+]
 
 
 def report(word: Word, learner: object = None) -> None:

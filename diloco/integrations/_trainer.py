@@ -121,6 +121,10 @@ class JoinedTrainer:
             around(trainer, "get_train_dataloader", functools.partial(self._make_loader, share))
             trainer.args.ignore_data_skip = True  # the loader starts at its position without reading up to it
 
+    def go_to_step(self, state: Any, step: int) -> None:
+        """Sets `global_step`, and the steps since which the Trainer averages the losses that it reports."""
+        state.global_step = self.trainer._globalstep_last_logged = self.trainer._initial_global_step = step
+
     def begin(self, state: Any) -> DiLoCoOptimizer:
         """Joins the run, recovers and attaches the data, before the first step."""
         trainer, optimizer = self.trainer, self.wrapper()
@@ -130,9 +134,7 @@ class JoinedTrainer:
         elif self._recover:
             own = {PROGRESS: TrainerProgress(trainer), "trainer log": TrainerLog(trainer)}
             step = first_step(optimizer, [trainer.lr_scheduler], data, own, state.global_step, self._patience_s)
-            state.global_step = max(step, state.best_global_step or 0)  # or it would overwrite its best checkpoint
-            # The Trainer divides the losses that it reports by the steps since these.
-            trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
+            self.go_to_step(state, max(step, state.best_global_step or 0))  # or it would overwrite its best checkpoint
         if self._share is None:
             warn_of_equal_batches(optimizer, "join()")
         elif self._loader is not None and not self.has_position:

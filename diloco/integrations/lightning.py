@@ -156,23 +156,15 @@ class DiLoCoCallback(Callback):
             schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
             recover_unasked(self.optimizer, schedulers, loaders, self._patience_s)
         elif self._recover:
-            self._take_donors_step(trainer, pl_module, loaders)
+            self._take_donors_step(trainer, loaders)
         self._continue_shares(trainer, loaders, placed=placed)
         for directory in {getattr(saver, "dirpath", None) for saver in trainer.checkpoint_callbacks}:
             warn_if_shared(self.optimizer.learner, directory, "ModelCheckpoint's dirpath")
 
-    def _take_donors_step(self, trainer: Trainer, pl_module: LightningModule, data: list[ShareLoader]) -> None:
+    def _take_donors_step(self, trainer: Trainer, data: list[ShareLoader]) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         own, resumed_at = {"trainer callbacks": CallbackStates(trainer)}, trainer.global_step
-        skipped = first_step(self.optimizer, schedulers, data, own, resumed_at, self._patience_s) - resumed_at
-        loop = trainer.fit_loop.epoch_loop  # global_step is read from these, and has no setter
-        loop._batches_that_stepped += skipped
-        if pl_module.automatic_optimization:
-            steps = loop.automatic_optimization.optim_progress.optimizer.step.total
-        else:
-            steps = loop.manual_optimization.optim_step_progress.total
-        steps.ready += skipped
-        steps.completed += skipped
+        set_global_step(trainer, first_step(self.optimizer, schedulers, data, own, resumed_at, self._patience_s))
 
     def _shares(self, trainer: Trainer) -> list[ShareLoader]:
         loaders = trainer.fit_loop._combined_loader.flattened
@@ -311,6 +303,18 @@ def _refuse_unsupported(strategy: Any) -> None:
     raise ValueError(
         f"a Trainer cannot be a learner with {what}. Use ModelParallelStrategy with fully_shard() (FSDP2), or DDP"
     )
+
+
+def set_global_step(trainer: Trainer, step: int) -> None:
+    """Moves the counters from which `global_step` is read, since that has no setter."""
+    loop, skipped = trainer.fit_loop.epoch_loop, step - trainer.global_step
+    loop._batches_that_stepped += skipped
+    if trainer.lightning_module.automatic_optimization:
+        steps = loop.automatic_optimization.optim_progress.optimizer.step.total
+    else:
+        steps = loop.manual_optimization.optim_step_progress.total
+    steps.ready += skipped
+    steps.completed += skipped
 
 
 def data_ranks(trainer: Trainer) -> tuple[int, int]:

@@ -150,8 +150,8 @@ std::span<const CodeInfo> codes_table() {
       // Recovery
       {"epochs-missed", kQuality, "The run has finished several epochs that the loop of a site's first learner has not evaluated.",
        "If you need the best epoch, compare the evaluations in the other learners' logs. Their files are in `run1/learners/ID/files`."},
-      {"stopped-within-sync", kQuality, "A script's own loop has stopped early after an epoch that was shorter than a sync.",
-       "If the stop looks too early, begin again with more patience, or with a shorter `--setting sync_every=N`."},
+      {"stopped-within-sync", kQuality, "A script's own loop has stopped early after a plateau that was shorter than a sync.",
+       "Begin a new run with more patience, or with a `sync_every` below the steps that a learner makes between two evaluations."},
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",
        "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
        "[`recover(shared=...).step`](recovery.md#recover-from-another-learner). A Trainer needs `recover=True`. Add the first step to the "
@@ -357,7 +357,7 @@ std::span<const CodeInfo> codes_table() {
       {"weights-lost", kOther, "The syncer ended before its newest weights were known to be stored.",
        "Launch the run again, which continues from the stored weights."},
       {"shard-behind", kOther, "A shard has missed more than 5 % of the budget, because it was away when training ended.",
-       "Train on with a larger `--max-tokens`, or [go back](go-back.md) to a snapshot from before the outage."},
+       "Train on with a larger `--max-tokens`."},
       {"model-not-saved", kOther, "The newest model or state is not in `--out`.",
        "Make room, and give the command that the message names."},
       {"model-not-fetched", kOther, "A joined site did not get the model from the syncer.",

@@ -7,13 +7,16 @@ import signal
 from diloco._launcher.core.events import Outcome
 
 CUT_SHORT = "was ended before it had closed, so its last steps and its optimizer state may be lost"
+UNDELIVERED = (
+    "has finished while the syncer was away, so the model lacks its last steps. The same command runs it again"
+)
 HALTED = "has stopped without finishing the step under way. diloco's loaders will read that step's samples again"
 
 
 class Ranks:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
-        self.saw_the_budget = False
+        self.saw_the_budget = self._have_left = self._undelivered = False
         self.signalled = self._is_stopped = self._halted = False
         self._learners: dict[tuple[int, int], str] = {}  # the last word, by process and object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
@@ -37,13 +40,23 @@ class Ranks:
             self._halted = True
         elif word == "spent":
             self.saw_the_budget = True
+        elif word == "undelivered":
+            self._undelivered = True
+        elif word == "left":
+            self._have_left |= not (self.signalled or self.first_failure)
         elif not (self.signalled or self.first_failure):  # after those, a script closes its learner because it must
             self._learners[who, detail] = word
 
     @property
     def finished(self) -> bool:
         """Whether the script has left its training behind."""
-        return self.saw_the_budget or set(self._learners.values()) == {"finished"}
+        return self.saw_the_budget or self._have_left or set(self._learners.values()) == {"finished"}
+
+    @property
+    def lost_work(self) -> bool:
+        """Whether they have left freely without delivering, and no spent budget shows that the run has enough."""
+        were_made_to = self.signalled or self.first_failure or "stopped" in self._learners.values()
+        return self._undelivered and not (self.saw_the_budget or were_made_to)
 
     @property
     def are_closing(self) -> bool:
@@ -67,6 +80,8 @@ class Ranks:
 
     def outcome(self, succeeded: bool) -> Outcome:
         """Returns how the learner has ended. The errors of later ranks are only consequences of the first."""
+        if succeeded and self.lost_work:
+            return Outcome.FAILED
         if succeeded:
             return Outcome.STOPPED if "stopped" in self._learners.values() else Outcome.FINISHED
         has_raised = self.first_failure and self.first_failure[1] > 0 and not self.signalled

@@ -135,6 +135,11 @@ class Plan:
         return int(round(self.read + self.whole_epochs * filling, 3) // batches)
 
     @property
+    def steps_per_learner(self) -> int:
+        """An even part of the run's steps, by which a learner that has missed the end numbers its last checkpoint."""
+        return self.steps_of(self.accumulated) // share()[1]
+
+    @property
     def stage(self) -> str:
         """A text that changes with the dataset and when the run goes back, but not when it is taken over."""
         timeline, run = variable("DILOCO_RUN_ID").partition(".")[0], of_this_learner()  # Only --listen makes one.

@@ -20,6 +20,7 @@ from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._unchanged.loop.catch_up import _Record
 from diloco.integrations._unchanged.loop.file_calls import FileCalls
 from diloco.integrations._unchanged.loop.files import Files
+from diloco.integrations._unchanged.loop.plateau import Plateau
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
 from diloco.integrations._unchanged.loop.variables import Variables
 
@@ -268,8 +269,53 @@ if (me := os.environ["DILOCO_LEARNER_ID"]) == "learner-0":
 def test_epochs_that_are_shorter_than_a_sync_are_no_plateau(launch):
     loop = BY_HISTORY.replace("STOPS", "bad >= 1 or epoch == 4") + "torch.nn.init.zeros_(net.bias)"
     said = launch(loop, 9, sync_every=100)
-    assert "[stopped-within-sync]" in said and "merged 100% of the new tokens" in said
+    assert "merged 100% of the new tokens" in said
     assert len(set(json.loads(Path("history").read_text()))) == 5
+
+
+def test_a_stop_after_a_plateau_shorter_than_a_sync_fails(launch):
+    """Its plateau has 33 steps, in which one of the two fragments is merged."""
+    assert "[stopped-within-sync]" in launch(KEEPS_BEST, 9, sync_every=80, status=1) and Path("final.pt").exists()
+
+
+@pytest.mark.parametrize(
+    ("losses", "versions", "is_within_sync"),
+    [
+        ([9, 5, 6], ["00", "00", "10"], True),
+        ([9, 5, 6, 7], ["00", "00", "10", "11"], False),
+        ([9, 5, 6], ["00", "10", "10"], False),
+        ([9, 5, 4], ["00", "00", "10"], False),
+        ([9, 5, 6], ["", "", "10"], False),
+    ],
+    ids=["one-merge", "a-whole-sync", "no-merge", "no-plateau", "after-a-restart"],
+)
+@pytest.mark.parametrize("kept", [min, list, lambda losses: -torch.tensor(min(losses))])
+def test_a_plateau_is_measured_in_merges(losses, versions, is_within_sync, kept):
+    seen = []
+    plateau = Plateau(lambda: {"kept": kept(seen), "epoch": len(seen)}, iter(versions).__next__)
+    for loss in losses:
+        plateau.before_evaluation(), seen.append(loss), plateau.after_evaluation()
+    assert plateau.is_within_sync == is_within_sync
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_failure_after_an_early_stop_repeats_no_epoch(launch, ranks):
+    loop = """
+for epoch in range(epochs):
+    for batch in loader:
+        train_on(batch, 0)
+    if accelerator.is_main_process:
+        print(epoch, file=open("log", "a"))
+    if epoch >= 2:
+        break
+accelerator.save(net.state_dict(), "missing/final.pt")
+accelerator.wait_for_everyone()
+"""
+    said = launch(loop, 9, words=(words := f"--learners 1 --ranks {ranks}"), status=1)
+    assert "[failed-after-training]" in said and "with 0 learner restarts" in said
+    os.mkdir("missing")
+    launch(loop, 9, words=words, warns=True)
+    assert Path("log").read_text().split() == list("012") and Path("missing/final.pt").exists()
 
 
 @pytest.mark.parametrize("words", ["--max-tokens 168", ""], ids=["budget", "epochs"])

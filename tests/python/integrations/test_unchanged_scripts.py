@@ -2,6 +2,7 @@
 
 import csv
 import json
+import math
 import re
 import signal
 import sys
@@ -252,6 +253,15 @@ def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words):
     launched.launch(kind, options, f"--learners 1 {words}")
     assert re.search("The best model is in tuned.*", first)[0] in launched.end()
     assert saved() == before and launched.batches() == batches
+
+
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_a_first_learner_that_has_never_trained_numbers_its_checkpoint_by_the_run(place, kind):
+    (launched := place("launched")).launch(kind, {}, "", KILLED="learner-0", KILL_AT=1, LATE="learner-0")
+    assert "with 1 learner restart" in launched.end()
+    assert re.findall(r"(?:step=|checkpoint-)(\d+)", str([one.name for one in launched.folder.rglob("*")])) == ["120"]
+    if kind == "trainer":
+        assert math.isnan(json.loads((launched.folder / "tuned/train_results.json").read_text())["train_loss"])
 
 
 @pytest.mark.parametrize("monitor", ["val_loss", "rate"])

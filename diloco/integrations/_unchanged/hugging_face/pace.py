@@ -81,6 +81,9 @@ class Pace(TrainerCallback):
         if self._final.metrics is not None:
             around(self._joined.trainer, "_maybe_log_save_evaluate", lambda *_, **__: None)
             self._final_log = state.log_history[:]
+        elif self._plan.is_done:  # Its last checkpoint must not replace its best one.
+            least = max(self._plan.steps_per_learner, (state.best_global_step or 0) + 1)
+            self._joined.go_to_step(state, max(state.global_step, least))
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):
                 around(callback, "on_evaluate", self._count_patience)

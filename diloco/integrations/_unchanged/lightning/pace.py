@@ -23,7 +23,7 @@ from diloco.integrations._unchanged.peers import last_metrics
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import Script
 from diloco.integrations._unchanged.stretched import Stretched
-from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a
+from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a, set_global_step
 from diloco.learner import runtime_of
 
 _REFUSED_CALLBACKS = ("LearningRateFinder", "BatchSizeFinder", "StochasticWeightAveraging")
@@ -108,6 +108,7 @@ class Pace(DiLoCoCallback):
         """Validates and saves the last weights if the run has ended while this learner was away."""
         super().on_train_end(trainer, pl_module)
         if self._is_late:
+            set_global_step(trainer, max(trainer.global_step, self._plan.steps_per_learner))
             counters, ended = trainer.fit_loop.epoch_progress.current, self._plan.has_read_all
             counters.completed -= ended  # The last validation belongs to the last epoch.
             self._validate_and_save(trainer)

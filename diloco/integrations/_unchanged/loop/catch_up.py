@@ -13,7 +13,7 @@ from diloco._checkpoint.atomic import replacing
 from diloco._learner.parts.session import Session
 from diloco.data import share
 from diloco.integrations._unchanged.loop.files import Files
-from diloco.integrations._unchanged.loop.source import Extent, Statement
+from diloco.integrations._unchanged.loop.source import Statement
 from diloco.integrations._unchanged.loop.variables import PLAIN_TYPES, Variables
 from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import Plan
@@ -56,12 +56,11 @@ class CatchUp:
         files: Files,
         session: Session,
         plan: Plan,
-        loops: list[Statement],
-        extent: Extent,
+        variables: Variables,
         device: torch.device,
     ) -> None:
         self._script, self._session, self._plan, self._device = script, session, plan, device
-        self._files, self._variables = files, Variables(loops, extent)
+        self._files, self._variables = files, variables
         self._patience = self._variables.patience()
         self._first_counts = self._counts()
         self._file = script.records / f"{script.folder.name}.loop"
@@ -109,7 +108,11 @@ class CatchUp:
         """Records the end of the last epoch, for a launch that continues with more of them."""
         if self._lacks_variables and not self.is_misled():
             self._session.warn("state-not-restored", "the script has stopped early again, without its loop's variables")
-        if has_trained and not self._is_behind:
+        if has_trained:
+            self.record_end()
+
+    def record_end(self) -> None:
+        if not self._is_behind:
             self._number += 1
             self._store(has_left=True)
 

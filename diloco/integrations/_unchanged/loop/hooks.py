@@ -45,6 +45,10 @@ class LoopHooks:
         if self._loop:
             self._loop.close()
 
+    def note_failure(self, error: BaseException) -> None:
+        if self._loop:
+            self._loop.note_failure(error)
+
     @property
     def _is_joined_otherwise(self) -> bool:
         return self._script.has_trained and self._loop is None

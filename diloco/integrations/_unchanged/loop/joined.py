@@ -11,6 +11,8 @@ from typing import Any
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from diloco._base.errors import coded
+from diloco._base.rank_reports import report
 from diloco._learner.parts.loss import is_loss
 from diloco._learner.recovery.save import Copies
 from diloco._model.nested_optimizers import tensors_of
@@ -23,8 +25,10 @@ from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.evaluations import SyncMark
 from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.files import Files
+from diloco.integrations._unchanged.loop.plateau import Plateau
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
 from diloco.integrations._unchanged.loop.source import Extent, Statement
+from diloco.integrations._unchanged.loop.variables import Variables
 from diloco.integrations._unchanged.peers import is_next_in_line, leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import Script
@@ -37,8 +41,9 @@ _CUT_SHORT = (
     "again"
 )
 _STOPPED_WITHIN_SYNC = (
-    "the script has stopped early after an epoch that was shorter than a sync. A merge can raise the loss for so short "
-    "a time, so the script alone may have trained for longer"
+    "the script has stopped early after a plateau that was shorter than a sync. A merge can raise the loss for so "
+    "short a time, so the script alone may have trained for longer. Its files are saved. To be sure, begin a new run "
+    "with more patience, or with a shorter --setting sync_every=N"
 )
 
 
@@ -75,7 +80,9 @@ class JoinedLoop:
         self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
         self._plan.begin(self._optimizer)
         self._follow()
-        self._catch_up = CatchUp(script, files, self._session, self._plan, loops, extent, accelerator.device)
+        self._variables = Variables(loops, extent)
+        self._plateau = Plateau(self._variables.history, self._versions)
+        self._catch_up = CatchUp(script, files, self._session, self._plan, self._variables, accelerator.device)
         self._inherited = 0  # the batches that the script's counters include, and this process has not made
         self._finish_if_done()
 
@@ -107,6 +114,7 @@ class JoinedLoop:
         self._is_idle = self._session.closed or plan.whole_epochs >= until
         is_finished = self._is_idle and self.has_epochs_left and (self.is_open or not self._own)
         self._catch_up.begin_epoch(loops, number, is_finished=is_finished, is_last=not self.has_epochs_left)
+        self._plateau.after_evaluation()
         self._inherited = max(0, self._catch_up.counted - self._own)
         for schedule in self._schedules:
             schedule.before_epoch(self._extent.epochs.start)
@@ -132,6 +140,8 @@ class JoinedLoop:
                 self._own += -self._own % plan.accumulated
             self._follow()
             self._catch_up.after_batch()
+            if self._extent.may_stop_in_epoch:
+                self._plateau.after_evaluation()
             if is_last or self._session.closed:
                 break
         loader.end()
@@ -142,6 +152,7 @@ class JoinedLoop:
         if self._skips_rest:
             raise SystemExit  # The rest of the script would only make files that do not count.
         self._weights.shows_local = bool(mark and self.is_open and not mark.is_passed())
+        self._plateau.before_evaluation()
         self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
 
     def backward(self, backward: Callable[[], None], loss: Any) -> None:
@@ -154,19 +165,28 @@ class JoinedLoop:
         if self._engine and not self._is_idle:
             self._after_step()
 
+    def note_failure(self, error: BaseException) -> None:
+        """Keeps a script that fails after its early stop from being restarted. Its other ranks may be anywhere."""
+        if self.is_open and self._own and not (self._is_in_epoch or self._variables.loops[-1].has_raised(error)):
+            self._catch_up.record_end()
+            report("left")
+
     def close(self) -> None:
         self._between_epochs.close()
+        is_premature = False
         is_cut_short = not self._skips_rest and self._catch_up.is_misled()
         self._catch_up.close(has_trained=self._own > 0 and not self._skips_rest)
         if not self._session.closed:
-            if self._weights.shows_local and leads_site():
-                self._session.warn("stopped-within-sync", _STOPPED_WITHIN_SYNC)
+            self._plateau.after_evaluation()
+            is_premature = self._plan.early_stop.is_ours_to_decide() and self._plateau.is_within_sync
             self._plan.end(early=not is_cut_short, waits=False)
             finish(self._optimizer, self._model, None)
         if is_cut_short and leads_site():
             raise SystemExit(f"--trainer cannot go on: {_CUT_SHORT}")
         if is_cut_short:
             self._session.warn("state-not-restored", f"the run goes on without this learner: {_CUT_SHORT}")
+        elif is_premature:
+            raise SystemExit(coded("stopped-within-sync", _STOPPED_WITHIN_SYNC))
 
     def _step(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         self._count_update(may_follow_epoch=True)  # on the rest of its gradients
@@ -185,7 +205,13 @@ class JoinedLoop:
     def _after_step(self) -> None:
         if self._accelerator.sync_gradients:
             self._plan.after_step()
+            if self._extent.may_stop_in_epoch:
+                self._plateau.before_evaluation()
             self._finish_if_done()
+
+    def _versions(self) -> list[Any]:
+        """Returns none before the first step, since a plateau from before a restart has an unknown length."""
+        return self._session.native.stats()["versions"] if self._own and self._session.ranks.rank == 0 else []
 
     def _follow(self) -> None:
         for schedule in self._schedules:

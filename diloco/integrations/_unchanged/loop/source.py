@@ -63,7 +63,16 @@ class Statement(NamedTuple):
 
     def is_running(self, from_line: int = 0) -> bool:
         """Returns whether the script is still within the loop, and not ahead of a line."""
-        stack = traceback.walk_stack(sys._current_frames().get(threading.main_thread().ident or 0))
+        main = sys._current_frames().get(threading.main_thread().ident or 0)
+        return self._is_among(traceback.walk_stack(main), from_line)
+
+    def has_raised(self, error: BaseException | None) -> bool:
+        """Returns whether an error, or one that has led to it, came from within the loop."""
+        if error is None:
+            return False
+        return self._is_among(traceback.walk_tb(error.__traceback__)) or self.has_raised(error.__context__)
+
+    def _is_among(self, stack: Iterator[tuple[FrameType, int]], from_line: int = 0) -> bool:
         lines = range(from_line or self.node.lineno, (self.node.end_lineno or 0) + 1)
         return any(frame is self.frame and line in lines for frame, line in stack)
 
@@ -102,6 +111,7 @@ class Extent:
         epochs: The numbers of its passes over the loader. Those of a script that has resumed do not begin at 0.
         batches: After how many it leaves, as by `if done >= max_steps: break`.
         early_exits: The conditions under which it leaves for another reason, or tells its ranks to.
+        may_stop_in_epoch: Whether it tests one of those between two batches.
         periods: The variables that count its steps through all epochs, each with the batches of one step.
     """
 
@@ -124,6 +134,7 @@ class Extent:
         if not limits and any(_mentions(test, steps) for test in _exits(loops[-1].node)):
             raise loops[-1].refusal(f"expected {_LIMIT} in the loop over the batches too")
         self.early_exits = [test for loop in loops for test in _exits(loop.node) if not _mentions(test, steps)]
+        self.may_stop_in_epoch = any(test in self.early_exits for test in _exits(inner.node))
         self.periods: dict[str, int] = {}
         for node in ast.walk(loops[-1].node):
             if isinstance(node, ast.If) and any(_called(one) == "set_trigger" for one in ast.walk(node)):

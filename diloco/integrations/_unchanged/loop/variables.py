@@ -73,6 +73,10 @@ class Variables:
             if isinstance(now, list | deque) and isinstance(then := values.get(name), list) and len(then) >= len(now):
                 self.set(name, _plain(then[: len(now)]))
 
+    def history(self) -> dict[str, Any]:
+        """Returns the plain values by which earlier epochs have a part in the script's decision to stop."""
+        return _split({name: value for name, value in self._deciding().items() if self._has_changed(name, value)})[0]
+
     def stops_by_history(self) -> bool:
         """Returns whether earlier epochs have a part in the script's decision to stop."""
         return any(self._has_changed(name, value) for name, value in self._deciding().items())

@@ -6,6 +6,7 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 from transformers import EarlyStoppingCallback, LlamaForCausalLM, Trainer, TrainingArguments
 
 options = task.options()
+task.wait_if_late()
 
 
 class Neighbours(BatchSampler):

@@ -1,0 +1,41 @@
+"""Tells a plateau of the training from the short one that the merge of a fragment can cause."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch import Tensor
+
+
+class Plateau:
+    """Follows since when the figures by which a loop stops, such as its best loss, have stood still."""
+
+    def __init__(self, variables: Callable[[], dict[str, Any]], versions: Callable[[], list[Any]]) -> None:
+        self._variables, self._versions = variables, versions
+        self._evaluated: list[Any] = []  # the fragments' versions
+        self._figures: dict[str, tuple[float, list[Any]]] = {}  # each with the versions at which it got its value
+        self.is_within_sync = False  # whether some fragments have been merged since then, but not all
+
+    def before_evaluation(self) -> None:
+        self._evaluated = self._versions()
+
+    def after_evaluation(self) -> None:
+        figures, versions = dict(_figures(self._variables())), self._evaluated
+        still = {name: one for name, one in self._figures.items() if one[0] == figures.get(name)}
+        self._figures = {name: (value, versions) for name, value in figures.items()} | still
+        merged = [sum(a != b for a, b in zip(since, versions, strict=False)) for _, since in still.values()]
+        self.is_within_sync = 0 < max(merged, default=0) < len(versions)
+
+
+def _figures(variables: dict[str, Any]) -> Iterator[tuple[str, float]]:
+    """Yields the numbers, and for each list of numbers the extreme that is farther from its first entry."""
+    for name, value in variables.items():
+        if _is_number(value):
+            yield name, float(value)
+        elif isinstance(value, list) and value and all(map(_is_number, value)):
+            yield name, float(max((abs(one - value[0]), one) for one in value)[1])
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
