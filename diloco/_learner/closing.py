@@ -31,6 +31,7 @@ from diloco._model.island import Island
 EXIT_FLUSH_S = 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
 _REST_S = 30.0  # for the small messages that follow a delivery without a time limit
+_MUCH = 0.01  # of its work
 _AGREE_S = 0.5  # the ranks have at least this long to agree, however long delivering took
 
 
@@ -143,6 +144,8 @@ class Closing:
             self._finish(flush_s)
             while session.readers.unsent_reports and not _is_away(session):
                 session.readers.unsent_reports.popitem()[1]()
+        if session.syncer and session.ranks.rank == 0 and _is_away(session) and _has_much_unmerged(session):
+            report("undelivered")
         stays, follows_progress = finish and self._leave_within_s is None, flush_s == WHILE_PROGRESSING_S
         if finish:
             flush_s = _REST_S if follows_progress else max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
@@ -225,6 +228,11 @@ def _watch(session: Session, delivery: Delivery, follows_progress: bool) -> None
 
 def _is_away(session: Session) -> bool:
     return session.native.stats()["state"] in ("away", "connecting")
+
+
+def _has_much_unmerged(session: Session) -> bool:
+    stats = session.native.stats()  # The outstanding tokens are summed over the fragments.
+    return bool(stats["tokens_outstanding"] > _MUCH * stats["tokens"] * len(stats["versions"]))
 
 
 def _log_summary(session: Session, stats: dict[str, Any], finish: bool) -> None:

@@ -29,7 +29,7 @@ from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
-from diloco._launcher.core.ranks import CUT_SHORT, HALTED, Ranks
+from diloco._launcher.core.ranks import CUT_SHORT, HALTED, UNDELIVERED, Ranks
 from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.listener import Listener
@@ -198,8 +198,8 @@ def main() -> int:
         lost_state = outcome is not None and ranks.were_cut_short  # Until the end, some may still close.
         if ranks.first_failure and not failed_at:  # at once, since srun kills this process when another host fails
             failed_at, outcome = time.time(), watchdog.verdict or ranks.outcome(succeeded=False)
-        finished = ranks.finished or outcome is Outcome.FINISHED
-        done = task if finished and not ranks.saw_the_budget else ""
+        finished = ranks.finished or outcome is Outcome.FINISHED or (outcome is Outcome.FAILED and ranks.lost_work)
+        done = task if finished and not (ranks.saw_the_budget or ranks.lost_work) else ""
         at = failed_at or time.time()
         reports.write(hosts.rank, Report(finished, done, outcome or "", at, lost_state, ranks.gave_up_step))
 
@@ -223,6 +223,8 @@ def main() -> int:
             log_warning("stop-cut-short", "[%s] it %s", name, CUT_SHORT)
         elif ranks.gave_up_step:
             _say(f"{name} {HALTED}")
+        elif ranks.lost_work:
+            _say(f"{name} {UNDELIVERED}")
         if ranks.first_failure and code == 1:
             who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")

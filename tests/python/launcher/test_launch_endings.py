@@ -89,6 +89,22 @@ def test_a_learner_that_finishes_during_an_outage_waits_for_the_syncer(launch, t
     assert launcher.wait(100) == 0 and steps_in_model(tmp_path) == 20
 
 
+@pytest.mark.parametrize(("shards", "end"), [(1, "learner.close()"), (2, "learner.close(3, finish=True)"), (1, "")])
+def test_a_launch_without_a_budget_fails_if_its_work_is_not_delivered(launch, tmp_path, shards, end):
+    script = IN_AN_OUTAGE.replace("'away'", "'away' and not os.path.exists('graded')")
+    (tmp_path / "train.py").write_text(script.replace("learner.close(finish=True)", end))
+    launcher = launch("pass", "--shards", shards)
+    until((tmp_path / "joined").exists, launcher.tail)
+    os.kill(syncer := syncer_pids(tmp_path / "run")[0], signal.SIGSTOP)
+    try:
+        until(lambda: "so the model lacks its last steps" in logs(tmp_path / "run"), launcher.tail)
+    finally:
+        os.kill(syncer, signal.SIGCONT)
+    assert launcher.wait(100) == 1 and codes(tmp_path) == ["failed-after-training"]
+    assert launch("pass", "--shards", shards).wait(100) == 0
+    assert all(one.mean() > 0 for one in load_file(tmp_path / "run/model.safetensors").values())
+
+
 def test_a_launch_fails_if_one_shard_has_missed_the_training(launch, tmp_path):
     (tmp_path / "train.py").write_text(IN_AN_OUTAGE.replace("(finish=", "(3, finish="))
     launcher = launch("pass", "--shards", 2, "--max-tokens", 20)
