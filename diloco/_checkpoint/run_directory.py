@@ -98,7 +98,10 @@ class RunDirectory:
 
     @property
     def unfinished_script(self) -> Path:
-        """The file that exists until the unchanged script of the site's first learner has run to its end."""
+        """The file that exists until the unchanged script of the site's first learner has run to its end.
+
+        It is empty, or names the plan that the script has stopped early.
+        """
         return self.script_results / "unfinished"
 
     @property

@@ -42,6 +42,8 @@ class TrainerProgress(FrameworkState):
         for name, callback in self._callbacks():  # Their arguments stay as the script gives them.
             for attribute, value in progress["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
+            if isinstance(state.stateful_callbacks.get(kind := type(callback).__name__), dict):
+                state.stateful_callbacks[kind] = callback.state()  # The Trainer does that only for a checkpoint.
         metric, step, name = progress["best"]
         folder = Path(self._trainer.args.output_dir, name)  # The run's directory may have moved.
         if name and not (folder.is_dir() or _bring_back(folder, metric, copies=self._trainer.args.should_save)):

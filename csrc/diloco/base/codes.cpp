@@ -148,8 +148,8 @@ std::span<const CodeInfo> codes_table() {
        "If reading slows your steps, change what the message names. Most streams need [more files](data.md#streams), and no `skip()` or "
        "`take()`."},
       // Recovery
-      {"epochs-missed", kQuality, "The run has finished several epochs that the loop of a site's first learner has not evaluated.",
-       "If you need the best epoch, compare the evaluations in the other learners' logs. Their files are in `run1/learners/ID/files`."},
+      {"epochs-missed", kQuality, "The run has finished epochs that the script of a site's first learner has not evaluated.",
+       "If you need the best epoch, compare the evaluations in the other learners' logs. Their files are below `run1/learners/ID`."},
       {"stopped-within-sync", kQuality, "A script's own loop has stopped early after a plateau that was shorter than a sync.",
        "Begin a new run with more patience, or with a `sync_every` below the steps that a learner makes between two evaluations."},
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",

@@ -9,9 +9,15 @@ from typing import Any
 from diloco._checkpoint.atomic import replacing
 from diloco._model.state.serialise import as_bytes, pack, unpack
 from diloco._model.state.state import FrameworkState
+from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import Plan
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
+
+_MISSED = (
+    "training has ended without this learner. It evaluates and saves the last weights, but the script's folders lack "
+    "the checkpoints that it has missed, and its best model and its training loss cover only what it has seen"
+)
 
 
 class FinalState:
@@ -29,13 +35,15 @@ class FinalState:
         self._holders = {
             name: one for name, one in runtime.replica.state.own.items() if isinstance(one, FrameworkState)
         }
-        self._plan = f"{plan.stage} {plan.steps} {plan.budget}"
+        self._plan = plan.name
         found = self._read()
         if not all(self._session.ranks.gather(bool(found))):
             found = {}
         for name in found.get("own", {}).keys() & self._holders.keys():
             self._holders[name].restore(found["own"][name])
         self.metrics: dict[str, Any] | None = found.get("metrics") if plan.is_done else None
+        if plan.is_done and not found and leads_site():
+            self._session.warn("epochs-missed", _MISSED)
         if not plan.is_done and self._session.ranks.rank == 0:
             with suppress(OSError):
                 self._file.unlink()

@@ -5,17 +5,24 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
 
 from diloco._base.config import variable
 from diloco._base.display.waiting import WaitLine
 from diloco._base.patience import PAUSE_S, Patience
 from diloco._base.rank_reports import report
 from diloco._base.shard_status import EARLY_STOP, has_stopped_early
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._learner.parts.session import Session
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
 
 _ASK_EVERY_S, _LOOK_EVERY_S = 0.2, 2.0
+
+
+def site_directory() -> RunDirectory:
+    """Returns the directory that has the folders of this site's learners."""
+    return RunDirectory(Path(variable("DILOCO_LEARNER_DIR")).parents[1])
 
 
 def leads_site() -> bool:
@@ -48,16 +55,24 @@ class EarlyStop:
     """Passes one script's decision to stop on to all learners. It travels as a metric, which any site may report.
 
     Of a site's connected learners, only the first decides. Each evaluates at a slightly different moment, so the first
-    of many to lose its patience would do so sooner than the script alone.
+    of many to lose its patience would do so sooner than the script alone. The decision holds for the same `plan` until
+    the script has run to its end, so that a script which fails after its stop does not train on when it is repeated.
+
+    Attributes:
+        is_repeat: Whether the site had decided before this process began.
     """
 
-    def __init__(self, optimizer: DiLoCoOptimizer) -> None:
+    def __init__(self, optimizer: DiLoCoOptimizer, plan: str) -> None:
         self._optimizer, self._session = optimizer, runtime_of(optimizer.learner).session
         self._is_heard = self.is_due = False
         self._ask_at, self._decides = 0.0, leads_site()
         if self._session.ranks.rank == 0:
             self._ask()
         self.look()
+        self._plan, self._file = plan, site_directory().unfinished_script
+        self.is_repeat = self._session.ranks.of_leader(self._is_recorded)
+        if self.is_repeat:
+            self.announce()
 
     def is_ours_to_decide(self) -> bool:
         """Returns whether this learner's script may end the run. All ranks call it together."""
@@ -68,10 +83,18 @@ class EarlyStop:
         self.is_due = True
         if self.is_ours_to_decide():
             self._optimizer.report(EARLY_STOP, 1.0)
+            with suppress(OSError), self._file.open("r+") as file:
+                file.write(self._plan)
+                file.truncate()
 
     def look(self) -> None:
         """Updates `is_due` without waiting for the syncer. All ranks call it together."""
         self.is_due = self.is_due or self._session.ranks.of_leader(self._latest)
+
+    def _is_recorded(self) -> bool:
+        with suppress(OSError, ValueError):
+            return self._file.read_text() == self._plan
+        return False
 
     def _latest(self) -> bool:
         if time.monotonic() > self._ask_at:

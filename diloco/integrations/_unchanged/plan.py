@@ -71,9 +71,10 @@ class Plan:
         runtime = runtime_of(optimizer.learner)
         runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
         self._session = session = runtime.session
-        self.early_stop, self.has_begun = EarlyStop(optimizer), True
         session.described["batches of a step"] = str(self.accumulated)
         self._first_tokens, self.budget = session.ranks.of_leader(session.budget)
+        self.name = f"{self.stage} {self.steps} {self.budget}"
+        self.early_stop, self.has_begun = EarlyStop(optimizer, self.name), True
         self._first_read, self._steps_seen = self._read(), session.progress.steps
         is_measured = self._stream is not None and not self._batches.are_prompts and not self.budget
         self._stream_tokens = session.ranks.of_leader(self._measure_stream) if is_measured else 0.0

@@ -17,13 +17,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco._checkpoint.atomic import replace_text
-from diloco._checkpoint.run_directory import RunDirectory
 from diloco._learner.data.identity import seed_generators
 from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._around import around_all
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
-from diloco.integrations._unchanged.peers import leads_site
+from diloco.integrations._unchanged.peers import leads_site, site_directory
 from diloco.integrations._unchanged.turns import Turns
 
 _SEED = 42  # A stored run's data depend on it, so it must stay the same in every release.
@@ -62,7 +61,7 @@ class Script:
         self.until_training = ExitStack()
         self.saves, self.view = 0, ""
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
-        run = RunDirectory(self.folder.parents[1])
+        run = site_directory()
         self.records = records = run.script_results
         self._unfinished = run.unfinished_script
         if leads_site():

@@ -276,6 +276,8 @@ def test_epochs_that_are_shorter_than_a_sync_are_no_plateau(launch):
 def test_a_stop_after_a_plateau_shorter_than_a_sync_fails(launch):
     """Its plateau has 33 steps, in which one of the two fragments is merged."""
     assert "[stopped-within-sync]" in launch(KEEPS_BEST, 9, sync_every=80, status=1) and Path("final.pt").exists()
+    assert "made no step in this launch" in launch(KEEPS_BEST, 9, sync_every=80)
+    assert Path("out/log").read_text().split() == list("01234")
 
 
 @pytest.mark.parametrize(
@@ -301,21 +303,53 @@ def test_a_plateau_is_measured_in_merges(losses, versions, is_within_sync, kept)
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_failure_after_an_early_stop_repeats_no_epoch(launch, ranks):
     loop = """
+bad = 0
 for epoch in range(epochs):
     for batch in loader:
         train_on(batch, 0)
+    bad += 1
     if accelerator.is_main_process:
         print(epoch, file=open("log", "a"))
-    if epoch >= 2:
+    if bad == 3:
         break
-accelerator.save(net.state_dict(), "missing/final.pt")
+accelerator.save(epoch, "missing/final.pt")
 accelerator.wait_for_everyone()
 """
     said = launch(loop, 9, words=(words := f"--learners 1 --ranks {ranks}"), status=1)
     assert "[failed-after-training]" in said and "with 0 learner restarts" in said
     os.mkdir("missing")
-    launch(loop, 9, words=words, warns=True)
-    assert Path("log").read_text().split() == list("012") and Path("missing/final.pt").exists()
+    assert "made no step in this launch" in launch(loop, 9, words=words)
+    assert Path("log").read_text().split() == list("012") and torch.load("missing/final.pt") == 2
+
+
+@pytest.mark.parametrize("leaves", ["raise OSError", "break"])
+def test_a_failure_within_the_loop_is_no_early_stop(launch, leaves):
+    loop = f"""
+for batch in loader:
+    train_on(batch, 0)
+    if fails := os.system("[ -e failed ] || ! grep -q published run/events*.jsonl"):
+        os.system("touch failed; sleep 3")
+        {leaves}
+    time.sleep(0.1)
+assert not fails
+"""
+    said = launch(loop, 1)
+    assert "with 1 learner restart" in said and "stopped the run early" not in said
+
+
+def test_a_loop_that_stops_within_an_epoch_may_load_other_weights(launch):
+    loop = """
+first = copy.deepcopy(net.state_dict())
+for batch in loader:
+    train_on(batch, 0)
+    if net.bias[0] < first["bias"][0] - 0.0045:
+        break
+net.load_state_dict(first)
+torch.save(first, "first.pt")
+"""
+    assert "[weights-swapped]" not in launch(loop, 1, sync_every=100)
+    moved = torch.load("first.pt")["bias"] - load_file("run/model.safetensors")["bias"]
+    assert moved.tolist() == pytest.approx([0.005] * 2, rel=0.02)
 
 
 @pytest.mark.parametrize("words", ["--max-tokens 168", ""], ids=["budget", "epochs"])

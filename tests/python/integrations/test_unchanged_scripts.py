@@ -238,8 +238,9 @@ def test_evaluations_within_one_sync_use_up_no_patience(place, kind):
     assert "stopped the run early" not in launched.end() and min(launched.seen().values()) == EPOCHS
 
 
-@pytest.mark.parametrize(("kind", "words"), [("trainer", "--max-tokens 7680"), ("lightning", "--ranks 2")])
-def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words):
+@pytest.mark.parametrize(("kind", "words"), [("trainer", "--max-tokens 11520"), ("lightning", "--ranks 2")])
+@pytest.mark.parametrize("stops", ["nobody", "learner-0"])
+def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words, stops):
     """A higher loss counts as better, so the first evaluation stays the best."""
 
     def saved():
@@ -248,6 +249,7 @@ def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words):
 
     best = {"load_best_model_at_end": True, "save_strategy": "epoch", "greater_is_better": True, "save_total_limit": 1}
     options, launched = {"arguments": best} if kind == "trainer" else {"mode": "max"}, place("launched")
+    options["stops"] = stops
     launched.launch(kind, options | {"status": 1}, f"--learners 1 {words}")
     first, before, batches = launched.end(1), saved(), launched.batches()
     launched.launch(kind, options, f"--learners 1 {words}")
@@ -258,7 +260,7 @@ def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words):
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_a_first_learner_that_has_never_trained_numbers_its_checkpoint_by_the_run(place, kind):
     (launched := place("launched")).launch(kind, {}, "", KILLED="learner-0", KILL_AT=1, LATE="learner-0")
-    assert "with 1 learner restart" in launched.end()
+    assert "[epochs-missed]" in launched.end()
     assert re.findall(r"(?:step=|checkpoint-)(\d+)", str([one.name for one in launched.folder.rglob("*")])) == ["120"]
     if kind == "trainer":
         assert math.isnan(json.loads((launched.folder / "tuned/train_results.json").read_text())["train_loss"])

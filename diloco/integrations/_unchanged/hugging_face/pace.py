@@ -153,7 +153,9 @@ class Pace(TrainerCallback):
     def _end_if_done(self, args: Any, state: Any, control: Any) -> None:
         if not self._plan.is_done:
             return
-        state.max_steps, control.should_training_stop = state.global_step, True
+        control.should_training_stop = True
+        if not self._plan.early_stop.is_repeat:
+            state.max_steps = state.global_step
         control.should_evaluate |= args.eval_strategy == "steps"
         control.should_save |= args.save_strategy == "steps"
         self._end(early=False)

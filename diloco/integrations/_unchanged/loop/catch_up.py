@@ -99,6 +99,8 @@ class CatchUp:
 
     def is_misled(self) -> bool:
         """Returns whether the script may have left its loop only because finished epochs have the same weights."""
+        if self._plan.early_stop.is_repeat:
+            return False
         if self._lacks_variables:  # It repeats an epoch, and may leave only where it has left before.
             return not (self._record and self._record.has_left and self._number + 1 == self._passed)
         has_plateau = self._missed > 1 and not self._session.closed
@@ -108,13 +110,14 @@ class CatchUp:
         """Records the end of the last epoch, for a launch that continues with more of them."""
         if self._lacks_variables and not self.is_misled():
             self._session.warn("state-not-restored", "the script has stopped early again, without its loop's variables")
-        if has_trained:
-            self.record_end()
-
-    def record_end(self) -> None:
-        if not self._is_behind:
+        if has_trained and not self._is_behind:
             self._number += 1
             self._store(has_left=True)
+
+    def record_stop(self) -> None:
+        """Keeps the variables from before the last evaluation, with which a repeat stops at the same place."""
+        if record := self._file.exists() and self._read():
+            self._write(record._replace(has_left=True))
 
     def _catch_up(self, *, is_finished: bool, is_last: bool) -> None:
         is_passed = self._number < self._passed
@@ -130,7 +133,9 @@ class CatchUp:
         if self._lacks_variables and not is_repeated:
             self._files.switch(None)
             self._restore_variables()
-        if is_repeated or (is_passed and self._record and self._session.closed):
+        if self._record and self._record.has_left and self._plan.early_stop.is_repeat:  # No epoch is new.
+            self._files.switch(self._variables.loops[-1].is_running)
+        elif is_repeated or (is_passed and self._record and self._session.closed):
             loop = self._variables.loops[-1]  # Its lines ahead of the batches belong to the next epoch.
             first_line = loop.node.lineno if self._number + 1 < self._passed else loop.frame.f_lineno
             self._files.switch(partial(loop.is_running, first_line))

@@ -40,10 +40,11 @@ _CUT_SHORT = (
     "so its last files are not those of a whole run. Let it stop by a number that counts its bad epochs, and launch it "
     "again"
 )
+_SHORT_PLATEAU = "the script has stopped early after a plateau that was shorter than a sync"
 _STOPPED_WITHIN_SYNC = (
-    "the script has stopped early after a plateau that was shorter than a sync. A merge can raise the loss for so "
-    "short a time, so the script alone may have trained for longer. Its files are saved. To be sure, begin a new run "
-    "with more patience, or with a shorter --setting sync_every=N"
+    f"{_SHORT_PLATEAU}. A merge can raise the loss for so short a time, so the script alone may have trained for "
+    "longer. Begin a new run with more patience, or with a shorter --setting sync_every=N. The same command accepts "
+    "this stop"
 )
 
 
@@ -133,6 +134,8 @@ class JoinedLoop:
                 yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
             except GeneratorExit:  # The script has left its loop.
                 self._is_in_epoch = False
+                if self._extent.may_stop_in_epoch:  # It may now load its best weights.
+                    self._leave_weights_to_script(shows_local=True)
                 raise
             if self._is_idle:
                 self._model.zero_grad()
@@ -151,8 +154,11 @@ class JoinedLoop:
         self._finish_if_done()
         if self._skips_rest:
             raise SystemExit  # The rest of the script would only make files that do not count.
-        self._weights.shows_local = bool(mark and self.is_open and not mark.is_passed())
         self._plateau.before_evaluation()
+        self._leave_weights_to_script(shows_local=bool(mark and self.is_open and not mark.is_passed()))
+
+    def _leave_weights_to_script(self, *, shows_local: bool) -> None:
+        self._weights.shows_local = shows_local
         self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
 
     def backward(self, backward: Callable[[], None], loss: Any) -> None:
@@ -166,10 +172,31 @@ class JoinedLoop:
             self._after_step()
 
     def note_failure(self, error: BaseException) -> None:
-        """Keeps a script that fails after its early stop from being restarted. Its other ranks may be anywhere."""
-        if self.is_open and self._own and not (self._is_in_epoch or self._variables.loops[-1].has_raised(error)):
-            self._catch_up.record_end()
-            report("left")
+        """Ends the training of a script that has failed after its early stop.
+
+        An island cannot deliver its last steps, because its other ranks may be anywhere. If its last evaluation has
+        seen those steps, a repeat must therefore train on.
+        """
+        if self._variables.loops[-1].has_raised(error) or not self._has_stopped_early():
+            return
+        report("left")
+        is_alone = self._session.ranks.island is None
+        self._plateau.after_evaluation()
+        if self._plateau.is_within_sync:
+            self._session.warn("stopped-within-sync", _STOPPED_WITHIN_SYNC)
+        if leads_site() and self._session.ranks.rank == 0 and (is_alone or not self._weights.shows_local):
+            self._catch_up.record_stop()
+            self._plan.early_stop.announce()
+        else:
+            self._catch_up.close(has_trained=True)
+        if is_alone:
+            finish(self._optimizer, self._model, None)
+
+    def _has_stopped_early(self) -> bool:
+        """Returns whether an evaluation has ended the loop. Within an epoch, a script may also leave for a NaN."""
+        if self._is_in_epoch or self._is_idle or not (self.is_open and self._extent.early_exits):
+            return False
+        return self._variables.stops_by_history() or not self._extent.may_stop_in_epoch
 
     def close(self) -> None:
         self._between_epochs.close()
@@ -179,6 +206,8 @@ class JoinedLoop:
         if not self._session.closed:
             self._plateau.after_evaluation()
             is_premature = self._plan.early_stop.is_ours_to_decide() and self._plateau.is_within_sync
+            if self._plateau.is_within_sync and not is_premature:
+                self._session.warn("stopped-within-sync", f"the run goes on without this learner: {_SHORT_PLATEAU}")
             self._plan.end(early=not is_cut_short, waits=False)
             finish(self._optimizer, self._model, None)
         if is_cut_short and leads_site():
