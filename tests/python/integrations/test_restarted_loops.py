@@ -333,8 +333,10 @@ for batch in loader:
     time.sleep(0.1)
 assert not fails
 """
+    if leaves == "break":
+        assert "[failed-after-training]" in launch(loop, 1, status=1)
     said = launch(loop, 1)
-    assert "with 1 learner restart" in said and "stopped the run early" not in said
+    assert "has trained on 84 tokens" in said and "stopped the run early" not in said
 
 
 def test_a_loop_that_stops_within_an_epoch_may_load_other_weights(launch):

@@ -61,7 +61,7 @@ class JoinedLoop:
         self._script, self._accelerator, self._extent = script, accelerator, extent
         script.view = "" if leads_site() else str(script.folder / "files")
         self._epochs, self._between_epochs = extent.epochs, ExitStack()
-        self._is_idle = self._is_in_epoch = self._skips_rest = False
+        self._is_idle = self._is_in_epoch = self._has_cut_epoch = self._skips_rest = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
@@ -121,7 +121,7 @@ class JoinedLoop:
             schedule.before_epoch(self._extent.epochs.start)
             schedule.is_idle = self._is_idle
         device = getattr(loader, "device", self._accelerator.device)
-        self._is_in_epoch, self._updates = True, 0
+        self._is_in_epoch, self._has_cut_epoch, self._updates = True, False, 0
         mark = None if self._is_idle else SyncMark(self._session)
         loader.begin()
         loader.remainder = -1  # No batch is padded, so gather_for_metrics() has nothing to drop.
@@ -133,7 +133,7 @@ class JoinedLoop:
             try:
                 yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
             except GeneratorExit:  # The script has left its loop.
-                self._is_in_epoch = False
+                self._is_in_epoch, self._has_cut_epoch = False, True
                 if self._extent.may_stop_in_epoch:  # It may now load its best weights.
                     self._leave_weights_to_script(shows_local=True)
                 raise
@@ -172,31 +172,27 @@ class JoinedLoop:
             self._after_step()
 
     def note_failure(self, error: BaseException) -> None:
-        """Ends the training of a script that has failed after its early stop.
+        """Ends the training of a script that has failed after it has left its loop early.
 
-        An island cannot deliver its last steps, because its other ranks may be anywhere. If its last evaluation has
-        seen those steps, a repeat must therefore train on.
+        A repeat trains on if it has left within an epoch, as it may for a NaN. So does an island that has evaluated its
+        own weights. That cannot deliver them now, because its other ranks may be anywhere.
         """
-        if self._variables.loops[-1].has_raised(error) or not self._has_stopped_early():
+        may_have_stopped = self.is_open and self._extent.early_exits and not (self._is_in_epoch or self._is_idle)
+        if not may_have_stopped or self._variables.loops[-1].has_raised(error):
             return
         report("left")
-        is_alone = self._session.ranks.island is None
         self._plateau.after_evaluation()
         if self._plateau.is_within_sync:
             self._session.warn("stopped-within-sync", _STOPPED_WITHIN_SYNC)
-        if leads_site() and self._session.ranks.rank == 0 and (is_alone or not self._weights.shows_local):
+        ranks = self._session.ranks
+        trains_on = self._has_cut_epoch or (ranks.island and self._weights.shows_local)
+        if leads_site() and ranks.rank == 0 and not trains_on:
             self._catch_up.record_stop()
             self._plan.early_stop.announce()
         else:
             self._catch_up.close(has_trained=True)
-        if is_alone:
+        if not ranks.island:
             finish(self._optimizer, self._model, None)
-
-    def _has_stopped_early(self) -> bool:
-        """Returns whether an evaluation has ended the loop. Within an epoch, a script may also leave for a NaN."""
-        if self._is_in_epoch or self._is_idle or not (self.is_open and self._extent.early_exits):
-            return False
-        return self._variables.stops_by_history() or not self._extent.may_stop_in_epoch
 
     def close(self) -> None:
         self._between_epochs.close()
