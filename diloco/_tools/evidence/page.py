@@ -99,6 +99,8 @@ def table_lines(table: Table, values: dict[str, Any], usual_seeds: int) -> list[
     lines = [f"## {table.title}", "", table.intro]
     if values["seeds"] != usual_seeds:
         lines += ["", f"This table has {counted(values['seeds'], 'seed')}."]
+    if commit := values.get("commit"):
+        lines += ["", f"It was measured at commit {commit[:8]}."]
     if table.rows_shown:
         lines += ["", *row_lines(table, values)]
     if table.curve_at:
