@@ -332,7 +332,7 @@ std::span<const CodeInfo> codes_table() {
        "Correct the error that the launcher shows, and repeat the command."},
       {"failed-after-training", kOther, "The script failed or was killed after its training, so its later work may be missing.",
        "The model is saved. Under `--trainer`, the same command at the first site runs the end of the script again. Otherwise repeat the "
-       "script's evaluation or upload from that model."},
+       "script's evaluation or upload from that model. If the learner's log says that the syncer was away, repeat the command."},
       {"idle-after-training", kOther, "The script has finished training and is idle, and the launcher waits for it.",
        "Wait if it is uploading, and press Ctrl-C if it hangs."},
       {"finished-earlier", kOther, "A learner is not started, because it finished in the launch that this one continues.",

@@ -300,6 +300,14 @@ def test_a_plateau_is_measured_in_merges(losses, versions, is_within_sync, kept)
     assert plateau.is_within_sync == is_within_sync
 
 
+@pytest.mark.parametrize(("entries", "looks"), [(10, 200), (5000, 2)])
+def test_a_long_list_of_losses_is_not_read_after_every_batch(entries, looks):
+    plateau = Plateau(variables := mock.Mock(return_value={"losses": [1.0] * entries}), list)
+    for _ in range(200):
+        plateau.after_batch()
+    assert variables.call_count == looks
+
+
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_failure_after_an_early_stop_repeats_no_epoch(launch, ranks):
     loop = """

@@ -144,7 +144,7 @@ class JoinedLoop:
             self._follow()
             self._catch_up.after_batch()
             if self._extent.may_stop_in_epoch:
-                self._plateau.after_evaluation()
+                self._plateau.after_batch()
             if is_last or self._session.closed:
                 break
         loader.end()

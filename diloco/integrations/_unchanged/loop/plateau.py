@@ -7,6 +7,8 @@ from typing import Any
 
 from torch import Tensor
 
+_ENTRIES_PER_BATCH = 50
+
 
 class Plateau:
     """Follows since when the figures by which a loop stops, such as its best loss, have stood still."""
@@ -15,13 +17,22 @@ class Plateau:
         self._variables, self._versions = variables, versions
         self._evaluated: list[Any] = []  # the fragments' versions
         self._figures: dict[str, tuple[float, list[Any]]] = {}  # each with the versions at which it got its value
+        self._unpaid = 0  # the entries that the last look has read, less those allowed since
         self.is_within_sync = False  # whether some fragments have been merged since then, but not all
 
     def before_evaluation(self) -> None:
         self._evaluated = self._versions()
 
+    def after_batch(self) -> None:
+        """Looks for an evaluation within an epoch. It does so less often if the script keeps long lists."""
+        self._unpaid -= _ENTRIES_PER_BATCH
+        if self._unpaid <= 0:
+            self.after_evaluation()
+
     def after_evaluation(self) -> None:
-        figures, versions = dict(_figures(self._variables())), self._evaluated
+        variables = self._variables()
+        self._unpaid = sum(len(one) for one in variables.values() if isinstance(one, list | dict))
+        figures, versions = dict(_figures(variables)), self._evaluated
         still = {name: one for name, one in self._figures.items() if one[0] == figures.get(name)}
         self._figures = {name: (value, versions) for name, value in figures.items()} | still
         merged = [sum(a != b for a, b in zip(since, versions, strict=False)) for _, since in still.values()]
