@@ -31,8 +31,8 @@ from diloco._model.island import Island
 EXIT_FLUSH_S = 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
 _REST_S = 30.0  # for the small messages that follow a delivery without a time limit
-_MUCH = 0.01  # of its work
 _AGREE_S = 0.5  # the ranks have at least this long to agree, however long delivering took
+_MOST_UNDELIVERED = 0.01  # A launch fails if an absent syncer lacks a larger share of this learner's work.
 
 
 class Closing:
@@ -232,7 +232,7 @@ def _is_away(session: Session) -> bool:
 
 def _has_much_unmerged(session: Session) -> bool:
     stats = session.native.stats()  # The outstanding tokens are summed over the fragments.
-    return bool(stats["tokens_outstanding"] > _MUCH * stats["tokens"] * len(stats["versions"]))
+    return bool(stats["tokens_outstanding"] > _MOST_UNDELIVERED * stats["tokens"] * len(stats["versions"]))
 
 
 def _log_summary(session: Session, stats: dict[str, Any], finish: bool) -> None:

@@ -51,7 +51,7 @@ class Variables:
 
     def changed(self) -> tuple[dict[str, Any], list[str]]:
         """Returns the plain values that the loop has changed, and the names of the other things that it has."""
-        return _split({name: value for name, value in self._found().items() if self._has_changed(name, value)})
+        return _split(self._changed_among(self._found()))
 
     def restore(self, values: dict[str, Any]) -> None:
         """Makes these the only changes that the loop has made."""
@@ -75,11 +75,11 @@ class Variables:
 
     def history(self) -> dict[str, Any]:
         """Returns the plain values by which earlier epochs have a part in the script's decision to stop."""
-        return _split({name: value for name, value in self._deciding().items() if self._has_changed(name, value)})[0]
+        return _split(self._changed_among(self._deciding()))[0]
 
     def stops_by_history(self) -> bool:
         """Returns whether earlier epochs have a part in the script's decision to stop."""
-        return any(self._has_changed(name, value) for name, value in self._deciding().items())
+        return bool(self._changed_among(self._deciding()))
 
     def get(self, name: str) -> Any:
         return self._places(name)[0].get(name.rpartition(".")[2])
@@ -147,6 +147,9 @@ class Variables:
             if kind.__module__ == "__main__" or not is_installed(inspect.getfile(kind)):
                 return True
         return kind.__name__.endswith("Namespace") or name in self._flow.asked
+
+    def _changed_among(self, values: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for name, value in values.items() if self._has_changed(name, value)}
 
     def _has_changed(self, name: str, value: Any) -> bool:
         first = self._first_parts.get(name, [])
