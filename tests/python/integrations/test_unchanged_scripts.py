@@ -238,7 +238,9 @@ def test_evaluations_within_one_sync_use_up_no_patience(place, kind):
     assert "stopped the run early" not in launched.end() and min(launched.seen().values()) == EPOCHS
 
 
-@pytest.mark.parametrize(("kind", "words"), [("trainer", "--max-tokens 11520"), ("lightning", "--ranks 2")])
+@pytest.mark.parametrize(
+    ("kind", "words"), [("trainer", "--max-tokens 7680"), ("trainer", "--max-tokens 11520"), ("lightning", "--ranks 2")]
+)
 @pytest.mark.parametrize("stops", ["nobody", "learner-0"])
 def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words, stops):
     """A higher loss counts as better, so the first evaluation stays the best."""
