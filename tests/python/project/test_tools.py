@@ -121,6 +121,10 @@ def test_every_test_is_in_exactly_one_suite_and_a_stale_name_is_refused(tmp_path
     assert arguments("all", "pytest", tmp_path) == arguments("all", "ctest", tmp_path) == []
 
 
+def test_the_entries_of_our_own_slow_suite_are_accepted():
+    assert load("suites").arguments("slow", "pytest") == ["-m", "slow"]
+
+
 def test_an_entry_of_the_slow_suite_selects_a_function_or_some_of_its_cases():
     tests = ["test_long", "test_long[1]", "test_long[12]", "test_short[long]"]
     assert [test for test in tests if selects("long", test)] == tests[:3]
