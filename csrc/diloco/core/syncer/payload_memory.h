@@ -24,6 +24,7 @@ class PayloadMemory : Component {
   struct Promised {
     std::uint64_t quorums = 0, lacking = 0;  // bytes of the quorums of open rounds, and of what they lack
   };
+  std::uint64_t bytes_reserved() const;
   std::size_t quorum_lacks(FragmentId p) const;
   Promised promised() const;
 };
