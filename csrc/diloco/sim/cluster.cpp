@@ -225,6 +225,8 @@ void Cluster::Impl::handle(Event& event) {
       break;
     case EventKind::kClosedDown:
       connection(event.peer).readable = false;
+      // The late notice of an old connection ends the one that has replaced it, which is another fault.
+      if (nodes[event.node].peers[line_of(event.shard, event.channel)] > event.peer) disturb(event.node);
       feed_learner(event.node, ChannelDown{event.channel, "closed", event.shard});
       break;
     case EventKind::kStep:

@@ -149,6 +149,7 @@ void Cluster::Impl::store(std::uint32_t shard, const Persist& version) {
   run.fragments.resize(run.model.plan.size());
   run.fragments[version.fragment] = version;
   run.data = syncers[shard].core->data_records();
+  invariants.shard(shard).stores_leases();
 }
 
 void Cluster::Impl::on_record(std::uint32_t shard, const std::string& line) {

@@ -63,7 +63,7 @@ bool ShardInvariants::Impl::check_own(FragmentId p, const char* what) {
 
 void ShardInvariants::starts() {
   Impl& at = *impl_;
-  at.leases = {};
+  at.leases = at.stored_leases;
   at.sessions.clear();
   at.hellos.clear();
   at.lanes.clear();

@@ -47,6 +47,7 @@ class ShardInvariants {
   void record(const nlohmann::json& line, const MergeRecord* merge);
   void after_syncer(const SyncerCore& syncer);
 
+  void stores_leases();
   std::set<Incarnation> connected() const;
   // `connected` is from before the request. A refusal is no reply.
   void leased(Incarnation asker, const std::set<Incarnation>& connected, const LeaseRequest& request,

@@ -219,6 +219,7 @@ struct LeaseBooks {
   };
   Positions read;
   std::map<std::string, Holder> holders;  // by learner id
+  std::map<Incarnation, std::string> readers;  // It has those of the stored record too.
   std::set<std::string> reported;
   std::uint64_t awaited = 0;
   TimePoint opened_at = 0.0;
@@ -335,7 +336,7 @@ struct ShardInvariants::Impl {
   void check_fit(FragmentId p, const MergeJob& job);
 
   // invariants_leases.cpp
-  LeaseBooks leases;
+  LeaseBooks leases, stored_leases;
 
   // invariants_pacing.cpp
   void check_complete(FragmentId fragment, const MergeJob& job);

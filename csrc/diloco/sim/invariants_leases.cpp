@@ -1,4 +1,4 @@
-// lease_once, lease_complete, lease_restart: what shard 0 grants, judged by all that the learners have told it in its present life.
+// lease_once, lease_complete, lease_restart: what shard 0 grants, judged by what it has stored and what the learners have told it since.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -17,6 +17,13 @@ Positions read_or_held(const LeaseBooks& books) {
 }
 
 }  // namespace
+
+void ShardInvariants::stores_leases() {
+  Impl& at = *impl_;
+  if (at.leases.read.none()) return;
+  at.stored_leases.read = at.leases.read;
+  at.stored_leases.readers = at.leases.readers;
+}
 
 std::set<Incarnation> ShardInvariants::connected() const {
   std::set<Incarnation> all;
@@ -39,6 +46,7 @@ void ShardInvariants::leased(Incarnation asker, const std::set<Incarnation>& con
   }
   if (books.reported.empty()) books.opened_at = at.syncer_now;
   books.reported.insert(id);
+  books.readers[asker] = id;
   if (!books.holders.contains(id)) books.awaited = std::max(books.awaited, request.connected);
   books.read |= request.read;
   books.holders[id] = {asker, request.held};
@@ -50,7 +58,9 @@ void ShardInvariants::leased(Incarnation asker, const std::set<Incarnation>& con
   });
 
   const Positions taken = read_or_held(books), &granted = reply->granted;
-  const bool must_wait = books.reported.size() < books.awaited && at.syncer_now < books.opened_at + kLeasesAwaitedS;
+  const auto is_unheard = [&](const auto& one) { return connected.contains(one.first) && !books.reported.contains(one.second); };
+  const bool lacks_report = books.reported.size() < books.awaited || std::ranges::any_of(books.readers, is_unheard);
+  const bool must_wait = lacks_report && at.syncer_now < books.opened_at + kLeasesAwaitedS;
   const std::size_t first_free = lowest_of(~(taken | granted));
   if ((granted & taken).any()) {
     at.fail("lease_once", fmt::format("{} is granted sample {}, which is read or held", id, lowest_of(granted & taken)));

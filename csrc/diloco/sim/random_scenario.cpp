@@ -191,7 +191,11 @@ void choose_fit(Scenario& s) {
   s.settings["chunk_bytes"] = "256";
   s.settings.erase("credit_window_bytes");
   const auto rate = [&] { return std::round(log_uniform(random, 300.0, 2000.0)); };
-  const Link link{0.01, 0.0, rate(), rate()};
+  Link link{0.01, 0.0, rate(), rate()};
+  // The link is slow for the model. It must still carry the steps and heartbeats, or those would queue without end.
+  const Seconds step_s = std::ranges::min(s.learners, {}, &LearnerSpec::step_s).step_s;
+  const double reports_per_s = 1.0 / step_s + 2.0 / std::stod(s.settings.at("heartbeat_interval_s"));
+  link.up_bytes_per_s = std::max(link.up_bytes_per_s, std::ceil(reports_per_s * (kHeaderBytes + 64)));
   for (LearnerSpec& learner : s.learners) learner.link = link;
 }
 

@@ -44,7 +44,9 @@ class RandomScenarios : public ::testing::TestWithParam<std::uint64_t> {};
 
 TEST_P(RandomScenarios, WithoutTensors) {
   SimulateOptions options;
-  options.events = static_cast<std::uint64_t>(testing::sized("events", 1'000'000 / kParts, 100'000'000 / kParts)) / kSlower;
+  // One scenario on a slow link can have 400,000 events, so a part needs more to be a sample. CI has no time for that in its part.
+  const std::int64_t events = GetParam() == 0 ? 125'000 : 1'000'000;
+  options.events = static_cast<std::uint64_t>(testing::sized("events", events, 100'000'000 / kParts)) / kSlower;
   options.seed = 1 + GetParam() * kSeedsApart;
   const SimulateReport report = simulate(options);
   expect_sound(report);
