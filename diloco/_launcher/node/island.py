@@ -183,7 +183,7 @@ def main() -> int:
         return STATUS_OF[Outcome.LOST_THE_RUN] if joined else 1
     view, reports = view_of(status), Reports(_run_directory(), name, len(hosts.hosts) or 1)
     task, failed_at = task_of(program, view), 0.0
-    has_finished = of_this_learner() and any(one.has_finished(task) for one in reports.read())
+    has_finished = of_this_learner() and reports.has_finished(task)
     folder = _run_directory().of_timeline(view.timeline) if joined else _run_directory()
     must_end_script = "--trainer" in own and name.endswith("-0") and folder.unfinished_script.exists()
     if in_pod and must_end_script and view.spent:  # The syncer's pod would not wait for the script.

@@ -58,9 +58,8 @@ class Islands:
             self._task = task_of(self._options.program, answer)
         found = {name for name, code in self._returncodes.items() if code == NEVER_AGAIN}
         for name, reports in self._reports.items():
-            if any(
-                one.finished if name in self._returncodes else one.has_finished(self._task) for one in reports.read()
-            ):
+            has_run = name in self._returncodes
+            if any(one.finished for one in reports.read()) if has_run else reports.has_finished(self._task):
                 found.add(name)
         return found
 

@@ -40,10 +40,6 @@ class Report(NamedTuple):
     lost_state: bool = False
     gave_up_step: bool = False
 
-    def has_finished(self, task: str) -> bool:
-        """Whether it has finished that task. Version 0.3 stored only its first part, without the configuration."""
-        return bool(self.task) and task.startswith(self.task)
-
 
 def task_of(program: list[str], view: View) -> str:
     """Returns a digest of the script, its arguments and the budget, and then one of the configuration files named."""
@@ -90,6 +86,14 @@ class Reports:
 
     def read(self) -> list[Report]:
         return [report for report in map(_read, self._files) if report]
+
+    def has_finished(self, task: str) -> bool:
+        """Returns whether all hosts that have finished name that task. Only the first knows of undelivered work.
+
+        Version 0.3 stored only the first part of a task, without the configuration.
+        """
+        tasks = [one.task for one in self.read() if one.finished]
+        return bool(tasks) and all(one and task.startswith(one) for one in tasks)
 
     def ending(self, returncode: int) -> Ending:
         reports = self.read()

@@ -196,6 +196,15 @@ def test_the_host_that_ends_first_decides(hosts, returncode, how, tmp_path):
     assert reports.outcome(returncode) is how
 
 
+@pytest.mark.parametrize(
+    ("first", "has_finished"), [(Report(True, "task"), True), (Report(), True), (Report(True, ""), False)]
+)
+def test_a_learner_on_two_hosts_runs_again_if_the_first_has_not_delivered(first, has_finished, tmp_path):
+    reports = Reports(RunDirectory(tmp_path), "a", 2)
+    reports.write(0, first), reports.write(1, Report(True, "task"))
+    assert reports.has_finished("task") == has_finished and not reports.has_finished("another")
+
+
 def test_a_launch_that_ends_while_merging_is_paused_says_what_the_model_lacks(program, nobody, tmp_path):
     launcher = program(
         "launch", "--learners", 1, *SMALL, "--out", "run", SCRIPT, nobody, ".", module="diloco", cwd=tmp_path
