@@ -59,7 +59,10 @@ def main() -> None:
     try:
         _run(program)
     except SystemExit as ending:
-        if ending.code or type(ending) is not SystemExit:  # A learner that is stopped raises a subclass.
+        if type(ending) is not SystemExit:  # A learner that is stopped raises a subclass.
+            raise
+        if ending.code:
+            loops.note_failure(ending)
             raise
     except Exception as error:
         _fit_error(error)

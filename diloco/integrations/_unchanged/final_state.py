@@ -36,7 +36,7 @@ class FinalState:
             name: one for name, one in runtime.replica.state.own.items() if isinstance(one, FrameworkState)
         }
         self._plan = plan.name
-        found = self._read()
+        found = self._read(self._file)
         if not all(self._session.ranks.gather(bool(found))):
             found = {}
         for name in found.get("own", {}).keys() & self._holders.keys():
@@ -59,14 +59,17 @@ class FinalState:
         except Exception as error:  # of the disk, or of the script's callbacks
             self._session.warn("state-not-kept", f"a repeat of this script would forget its best checkpoint: {error}")
 
-    def _read(self) -> dict[str, Any]:
+    def metrics_of_others(self) -> dict[str, Any]:
+        """Returns the metrics with which another learner of the site has completed this training, if one has."""
+        others = (file for file in sorted(self._file.parent.glob("*.final")) if file != self._file)
+        return next(filter(None, (self._read(file).get("metrics") for file in others)), {})
+
+    def _read(self, file: Path) -> dict[str, Any]:
         try:
-            found: dict[str, Any] = unpack(self._file.read_bytes())
+            found: dict[str, Any] = unpack(file.read_bytes())
         except FileNotFoundError:
             return {}
         except (OSError, ValueError) as error:
-            self._session.warn(
-                "state-not-restored", f"the Trainer's final state in {self._file} is unreadable: {error}"
-            )
+            self._session.warn("state-not-restored", f"the Trainer's final state in {file} is unreadable: {error}")
             return {}
         return found if found["plan"] == self._plan else {}

@@ -17,6 +17,7 @@ from diloco._learner.data.spans import Spans
 from diloco.data import description_of, ends_epoch, expect_read_ahead, follow_run, share
 from diloco.integrations._batches import Batches
 from diloco.integrations._share import LoaderShare
+from diloco.integrations._unchanged.first_learner import FirstLearner
 from diloco.integrations._unchanged.peers import EarlyStop, wait_for_the_others
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
@@ -64,7 +65,7 @@ class Plan:
         self._estimate = self.progress = 0.0
         self._epoch_of_held: int | None = None  # while a batch is read ahead
         self._endless = self._without_end()
-        self.has_begun = False
+        self.has_begun, self._first = False, FirstLearner()
 
     def begin(self, optimizer: DiLoCoOptimizer) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
@@ -79,6 +80,8 @@ class Plan:
         is_measured = self._stream is not None and not self._batches.are_prompts and not self.budget
         self._stream_tokens = session.ranks.of_leader(self._measure_stream) if is_measured else 0.0
         self._measure(self._first_tokens)
+        self._epoch_of_step = self.whole_epochs
+        self._first.announce(self.whole_epochs)
         if not self.budget and self.steps < math.inf:
             if self._stream is not None and self._batches.are_prompts:
                 raise ValueError(
@@ -122,9 +125,12 @@ class Plan:
             self._session.described["batches of a step"] = str(batches)
         self._measure(self._session.budget()[0])
         self.early_stop.look()
+        if self._stream is None:  # Each learner has its own share of a stream.
+            self._keep_epochs_together()
 
     def end(self, *, early: bool, waits: bool) -> None:
         """Prepares this learner's finish. It tells the others of an `early` one, and `waits` for their work."""
+        self._first.announce(math.inf)
         if early:
             self.early_stop.announce()
         if waits and (self.early_stop.is_due or not self.budget):
@@ -176,6 +182,12 @@ class Plan:
     def is_done(self) -> bool:
         is_estimated = bool(self.budget) or not self._is_exact
         return self.early_stop.is_due or self.has_read_all or (is_estimated and self.progress >= 1)
+
+    def _keep_epochs_together(self) -> None:
+        self._first.announce(self._epoch_of_step)
+        self._epoch_of_step = self.whole_epochs
+        if (self.budget or self.read + self.per_epoch < self._total) and not self.is_done:
+            self._first.wait_if_ahead(self.epoch, self._session.ranks)
 
     def _measure(self, tokens: int) -> None:
         """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""

@@ -308,9 +308,9 @@ def test_a_long_list_of_losses_is_not_read_after_every_batch(entries, looks):
     assert variables.call_count == looks
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_a_failure_after_an_early_stop_repeats_no_epoch(launch, ranks):
-    loop = """
+@pytest.mark.parametrize(("ranks", "exits"), [(1, True), (1, False), (2, False), (2, True)])
+def test_a_failure_after_an_early_stop_repeats_no_epoch(launch, ranks, exits):
+    loop = f"""
 bad = 0
 for epoch in range(epochs):
     for batch in loader:
@@ -320,6 +320,8 @@ for epoch in range(epochs):
         print(epoch, file=open("log", "a"))
     if bad == 3:
         break
+if {exits} and not os.path.exists("missing"):
+    sys.exit(1)
 accelerator.save(epoch, "missing/final.pt")
 accelerator.wait_for_everyone()
 """
@@ -328,6 +330,42 @@ accelerator.wait_for_everyone()
     os.mkdir("missing")
     assert "made no step in this launch" in launch(loop, 9, words=words)
     assert Path("log").read_text().split() == list("012") and torch.load("missing/final.pt") == 2
+
+
+def test_an_error_that_the_script_has_caught_does_not_stop_the_run(launch):
+    loop = """
+def main():
+    try:
+        for epoch in range(epochs):
+            for batch in loader:
+                train_on(batch, 0)
+            assert not os.system("[ -e failed ] || ! touch failed")
+            if net.bias[0] > 9:
+                break
+    except AssertionError:
+        return 1
+sys.exit(main())
+"""
+    said = launch(loop, 3)
+    assert "with 1 learner restart" in said and "has trained on 252 tokens" in said
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_short_epochs_wait_for_a_first_learner_that_starts_late_and_evaluates_slowly(launch, ranks):
+    loop = """
+if is_first := os.environ["DILOCO_LEARNER_ID"] == "learner-0":
+    os.system("until [ -e begun ]; do sleep 0.1; done; sleep 4")
+seen = []
+for epoch in range(epochs):
+    for batch in loader:
+        train_on(batch, 0)
+        os.system("touch begun")
+    seen.append(int(optimizer.state[net.bias]["step"]))
+    time.sleep(2 * is_first)
+torch.save(seen, f"steps-{accelerator.process_index}")
+"""
+    said = launch(loop, 5, words=f"--learners 2 --ranks {ranks}")
+    assert "[epochs-missed]" not in said and len(set(torch.load("steps-0")[:4])) == 4
 
 
 @pytest.mark.parametrize("leaves", ["raise OSError", "break"])
@@ -476,6 +514,22 @@ def test_a_second_life_gets_the_variables_of_the_first(tmp_path, text):
     lives, records = [], []
     assert [run_loop(tmp_path, f"a.loss = {loss}|{text}", begin_epoch)["x"] for loss in (10, 1)] == [20, 11]
     assert all(values.keys() <= {"x", "h", "t.x", "self.x"} and not lost for values, lost in records)
+
+
+@pytest.mark.parametrize(
+    ("clause", "swallows"),
+    [
+        ("except OSError: pass", True),
+        ("except: print(); raise", False),
+        ("except Exception: sys.exit(1)", False),
+        ("except KeyboardInterrupt: pass", False),
+        ("finally: pass", False),
+    ],
+)
+def test_a_loop_knows_whether_its_errors_may_go_unseen(tmp_path, clause, swallows):
+    found, text = [], f"def f():| for b in loader: a.backward(b)|try: pass|except: pass|try: f()|{clause}"
+    run_loop(tmp_path, text, lambda loops: found.append(loops[-1].may_swallow_errors()))
+    assert found == [swallows]
 
 
 def test_patience_is_what_decides_the_stop_and_counters_are_never_set_back(tmp_path):

@@ -66,6 +66,7 @@ class LightningHooks:
             self._script.view = str(self._script.folder)
             raise SystemExit  # It came too late, and may lack checkpoints that the rest of the script expects.
         self._script.end_training(session.ranks)
+        pace.borrow_metrics()
 
     def _set_up_checkpoints(
         self, set_up: Callable[..., None], saver: Any, /, trainer: Any, *more: Any, **named: Any

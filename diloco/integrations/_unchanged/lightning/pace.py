@@ -38,7 +38,7 @@ class Pace(DiLoCoCallback):
         )
         self._script = script
         self._epochs: _Epochs | None = None
-        self._has_global_weights = self._is_late = False
+        self._has_global_weights = self._has_missed_end = False
         self._validations = 0
         self._validated: set[str] = set()  # the names of the metrics that validations report
 
@@ -87,7 +87,7 @@ class Pace(DiLoCoCallback):
         self._plan.begin(self.optimizer)
         self._evaluations = Evaluations(runtime_of(self.optimizer.learner).session)
         self._final = FinalState(self._script.records, self.optimizer, self._plan)
-        self._is_late = self._plan.is_done and self._final.metrics is None
+        self._has_missed_end = self._plan.is_done
         if self._plan.budget:
             loop.max_epochs = loop.epoch_loop.max_steps = -1
         around(loop.epoch_loop.val_loop, "run", self._validate)
@@ -107,7 +107,7 @@ class Pace(DiLoCoCallback):
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Validates and saves the last weights if the run has ended while this learner was away."""
         super().on_train_end(trainer, pl_module)
-        if self._is_late:
+        if self._has_missed_end and self._final.metrics is None:
             set_global_step(trainer, max(trainer.global_step, self._plan.steps_per_learner))
             counters, ended = trainer.fit_loop.epoch_progress.current, self._plan.has_read_all
             counters.completed -= ended  # The last validation belongs to the last epoch.
@@ -137,6 +137,13 @@ class Pace(DiLoCoCallback):
             metrics = self._trainer.callback_metrics
             metrics.update({name: torch.tensor(value) for name, value in (self._final.metrics or {}).items()})
             self._final.store({name: one.tolist() for name, one in metrics.items() if torch.is_tensor(one)})
+
+    def borrow_metrics(self) -> None:
+        """Gives a learner that has missed the end the training's metrics. Call it once the others have concluded."""
+        if self._has_missed_end:
+            ranks = runtime_of(self.optimizer.learner).session.ranks
+            for name, value in ranks.of_leader(self._final.metrics_of_others).items():
+                self._trainer.callback_metrics.setdefault(name, torch.tensor(value))
 
     def _due_validations(self) -> int:
         """Returns how many validations the run has passed in this epoch, without the one at its end."""

@@ -81,7 +81,7 @@ class JoinedLoop:
         self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
         self._plan.begin(self._optimizer)
         self._follow()
-        self._variables = Variables(loops, extent)
+        self._variables, self._may_swallow_errors = Variables(loops, extent), loops[-1].may_swallow_errors()
         self._plateau = Plateau(self._variables.history, self._versions)
         self._catch_up = CatchUp(script, files, self._session, self._plan, self._variables, accelerator.device)
         self._inherited = 0  # the batches that the script's counters include, and this process has not made
@@ -178,7 +178,7 @@ class JoinedLoop:
         own weights. That cannot deliver them now, because its other ranks may be anywhere.
         """
         may_have_stopped = self.is_open and self._extent.early_exits and not (self._is_in_epoch or self._is_idle)
-        if not may_have_stopped or self._variables.loops[-1].has_raised(error):
+        if not may_have_stopped or self._may_swallow_errors or self._variables.loops[-1].has_raised(error):
             return
         report("left")
         self._plateau.after_evaluation()

@@ -19,6 +19,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
+from itertools import takewhile
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -72,6 +73,17 @@ class Statement(NamedTuple):
             return False
         return self._is_among(traceback.walk_tb(error.__traceback__)) or self.has_raised(error.__context__)
 
+    def may_swallow_errors(self) -> bool:
+        """Returns whether the script can catch an error of the running loop and go on, as if the loop had stopped."""
+        for frame, line in takewhile(
+            lambda one: _package_of(one[0]) not in _STARTERS, traceback.walk_stack(self.frame)
+        ):
+            for node in ast.walk(_parsed("".join(linecache.getlines(frame.f_code.co_filename)))):
+                is_around = isinstance(node, ast.Try) and node.lineno <= line <= (node.body[-1].end_lineno or 0)
+                if is_around and any(map(_swallows, ast.iter_child_nodes(node))):
+                    return True
+        return False
+
     def _is_among(self, stack: Iterator[tuple[FrameType, int]], from_line: int = 0) -> bool:
         lines = range(from_line or self.node.lineno, (self.node.end_lineno or 0) + 1)
         return any(frame is self.frame and line in lines for frame, line in stack)
@@ -91,7 +103,7 @@ def training_loops() -> list[Statement]:
     frame = inspect.currentframe()
     loops: list[Statement] = []
     while frame := frame and frame.f_back:
-        if (package := frame.f_globals.get("__name__", "").partition(".")[0]) in _STARTERS:
+        if (package := _package_of(frame)) in _STARTERS:
             break
         if package not in _PLUMBING:
             found = _loops_at("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
@@ -231,6 +243,18 @@ def _exits(node: ast.AST) -> Iterator[ast.expr]:
             yield child.test
         if not isinstance(child, ast.For | ast.While | ast.FunctionDef):
             yield from _exits(child)
+
+
+def _swallows(node: ast.AST) -> bool:
+    """Returns whether this is an `except` clause after which a script that has failed goes on."""
+    if not isinstance(node, ast.ExceptHandler) or (node.type and ast.unparse(node.type) == "KeyboardInterrupt"):
+        return False
+    last = node.body[-1]
+    return not (isinstance(last, ast.Raise) or (isinstance(last, ast.Expr) and _called(last.value) == "exit"))
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
 def _called(node: ast.AST) -> str:

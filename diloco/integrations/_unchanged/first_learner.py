@@ -1,0 +1,71 @@
+"""Keeps short epochs from passing without the site's first learner, whose script picks the best of them."""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import suppress
+
+from diloco._base.config import LOCKSTEP_VARIABLE, variable
+from diloco._base.rank_reports import report
+from diloco._learner.parts.ranks import Ranks
+from diloco.integrations._unchanged.peers import leads_site, site_directory
+
+_HEAD_START = 0.25  # epochs
+_LONGEST_WAIT_S = 30.0  # A small script starts, or restarts, within this time.
+_ASK_EVERY_S, _DONOR_STEP_S = 0.02, 0.5
+_ABSENT, _RECOVERS = -2, -1  # These stand in for the number of an epoch.
+
+
+class FirstLearner:
+    """Tells a site's other learners in which epoch the first one trains. Each makes it before it recovers.
+
+    They pause after a quarter of an epoch that it has not begun, until that epoch is 30 s old. So nobody waits in a run
+    with long epochs. A first learner that stays away is waited for only once.
+    """
+
+    def __init__(self) -> None:
+        site = site_directory()
+        self._file, self._launch = site.script_results / "epoch", str(site.launch_id())
+        self._number: float = _ABSENT  # of the epoch that the first learner has announced, or that another has entered
+        self._look_at, self._wait_until = math.inf, 0.0
+        self._given_up_in: float | None = None
+        self.announce(_RECOVERS)
+
+    def announce(self, number: float) -> None:
+        """Says that this learner trains in that epoch. Infinity means that it has ended its training."""
+        if number != self._number and leads_site() and variable("RANK", "0") == "0":
+            self._number = number
+            with suppress(OSError):
+                self._file.write_text(f"{number} {self._launch}")
+
+    def wait_if_ahead(self, epoch: float, ranks: Ranks) -> None:
+        """Pauses if that is due. All ranks call it together after a step, with the epochs that the run has read."""
+        if leads_site() or variable(LOCKSTEP_VARIABLE):
+            return
+        if int(epoch) > self._number:
+            self._look_at = min(self._look_at, epoch + _HEAD_START)
+            self._number, self._wait_until = int(epoch), time.monotonic() + _LONGEST_WAIT_S
+        if epoch < self._look_at:
+            return
+        while (behind_in := ranks.of_leader(self._behind_in)) is not None:
+            if behind_in == _RECOVERS:  # It may need optimizer state, which a donor gives only at its steps.
+                time.sleep(_DONOR_STEP_S)
+                return
+            report("waits")
+            time.sleep(_ASK_EVERY_S)
+        self._look_at = math.inf
+
+    def _behind_in(self) -> float | None:
+        """Returns what the first learner has announced, if it is to be waited for."""
+        number = self._announced()
+        if number < self._number and time.monotonic() > self._wait_until:
+            self._given_up_in = number
+        return number if number < self._number and number != self._given_up_in else None
+
+    def _announced(self) -> float:
+        with suppress(OSError, ValueError):
+            number, _, launch = self._file.read_text().partition(" ")
+            if launch == self._launch:
+                return float(number)
+        return _ABSENT
