@@ -39,11 +39,14 @@ def recover_unasked(
         )
 
 
-def save_now(optimizer: DiLoCoOptimizer, name: str) -> None:
-    """Stores one own object ahead of the next sync. All ranks call it together."""
+def save_framework_state(optimizer: DiLoCoOptimizer) -> None:
+    """Stores what a Trainer knows of its checkpoints, so that a kill cannot outdate it. All ranks call it together."""
     runtime = runtime_of(optimizer.learner)
-    if runtime.closing.checkpointer and name in runtime.replica.state.own and not runtime.session.closed:
-        runtime.closing.checkpointer.save_own([name])
+    names = [name for name, holder in runtime.replica.state.own.items() if isinstance(holder, FrameworkState)]
+    if (checkpointer := runtime.closing.checkpointer) and names and not runtime.session.closed:
+        checkpointer.save_own(names)
+        if not checkpointer.holds_a_copy:  # That is written first, which can take minutes.
+            checkpointer.wait()
 
 
 def first_step(

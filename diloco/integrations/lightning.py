@@ -22,11 +22,12 @@ from diloco._learner.parts.loss import is_loss
 from diloco._learner.recovery.save import Copies
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader, expect_read_ahead, follow_run
+from diloco.integrations._around import around
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._lightning_state import CallbackStates
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
-from diloco.integrations._recover import first_step, recover_unasked
+from diloco.integrations._recover import first_step, recover_unasked, save_framework_state
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
 from diloco.integrations._tokens import count_tokens as count_tokens
 from diloco.learner import runtime_of
@@ -165,6 +166,7 @@ class DiLoCoCallback(Callback):
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         own, resumed_at = {"trainer callbacks": CallbackStates(trainer)}, trainer.global_step
         set_global_step(trainer, first_step(self.optimizer, schedulers, data, own, resumed_at, self._patience_s))
+        around(trainer, "save_checkpoint", self._save_and_remember)
 
     def _shares(self, trainer: Trainer) -> list[ShareLoader]:
         loaders = trainer.fit_loop._combined_loader.flattened
@@ -189,6 +191,11 @@ class DiLoCoCallback(Callback):
             iter(trainer.fit_loop._data_fetcher)  # Lightning has begun to read at the former position
 
     # ---- checkpoints ----
+
+    def _save_and_remember(self, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        """Saves a checkpoint, and stores which is the best before Lightning deletes the one that was."""
+        save(*arguments, **options)
+        save_framework_state(self.optimizer)
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         _take_back_prefetched(trainer, checkpoint)

@@ -23,10 +23,9 @@ from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
-from diloco.integrations._recover import save_now
+from diloco.integrations._recover import save_framework_state
 from diloco.integrations._share import Share, checked
 from diloco.integrations._trainer import JoinedTrainer, ranks_per_batch, refuse_unsupported, unwrapped
-from diloco.integrations._trainer_state import PROGRESS
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -219,7 +218,7 @@ class DiLoCoCallback(TrainerCallback):
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Stores which checkpoint is the best, since the Trainer may just have deleted the one that was."""
         if self._optimizer is not None:
-            save_now(self._optimizer, PROGRESS)
+            save_framework_state(self._optimizer)
 
     def on_log(
         self,

@@ -7,8 +7,9 @@ import time
 from contextlib import suppress
 
 from diloco._base.config import LOCKSTEP_VARIABLE, variable
+from diloco._base.display.waiting import WaitLine
 from diloco._base.rank_reports import report
-from diloco._learner.parts.ranks import Ranks
+from diloco._learner.parts.session import Session
 from diloco.integrations._unchanged.peers import leads_site, site_directory
 
 _HEAD_START = 0.25  # epochs
@@ -22,6 +23,9 @@ class FirstLearner:
 
     They pause after a quarter of an epoch that it has not begun, until that epoch is 30 s old. So nobody waits in a run
     with long epochs. A first learner that stays away is waited for only once.
+
+    Attributes:
+        left_in: The epoch in which the first learner last trained during this launch, or infinity if that is unknown.
     """
 
     def __init__(self) -> None:
@@ -30,6 +34,7 @@ class FirstLearner:
         self._number: float = _ABSENT  # of the epoch that the first learner has announced, or that another has entered
         self._look_at, self._wait_until = math.inf, 0.0
         self._given_up_in: float | None = None
+        self.left_in = number if (number := self._announced()) >= 0 else math.inf
         self.announce(_RECOVERS)
 
     def announce(self, number: float) -> None:
@@ -39,7 +44,7 @@ class FirstLearner:
             with suppress(OSError):
                 self._file.write_text(f"{number} {self._launch}")
 
-    def wait_if_ahead(self, epoch: float, ranks: Ranks) -> None:
+    def wait_if_ahead(self, epoch: float, session: Session) -> None:
         """Pauses if that is due. All ranks call it together after a step, with the epochs that the run has read."""
         if leads_site() or variable(LOCKSTEP_VARIABLE):
             return
@@ -48,10 +53,13 @@ class FirstLearner:
             self._number, self._wait_until = int(epoch), time.monotonic() + _LONGEST_WAIT_S
         if epoch < self._look_at:
             return
-        while (behind_in := ranks.of_leader(self._behind_in)) is not None:
+        what = "the site's first learner to begin this epoch"
+        line = WaitLine(what, lambda text: session.warn("long-wait", text))
+        while (behind_in := session.ranks.of_leader(self._behind_in)) is not None:
             if behind_in == _RECOVERS:  # It may need optimizer state, which a donor gives only at its steps.
                 time.sleep(_DONOR_STEP_S)
                 return
+            line.show()
             report("waits")
             time.sleep(_ASK_EVERY_S)
         self._look_at = math.inf

@@ -147,6 +147,12 @@ class Plan:
         return self.steps_of(self.accumulated) // share()[1]
 
     @property
+    def has_missed_an_epoch(self) -> bool:
+        """Whether a whole epoch has passed while the site's first learner was away. Ask its rank 0 before a step."""
+        left_in = self._first.left_in if self._session.progress.trained_before else 0
+        return self._stream is None and self.whole_epochs > left_in + 1
+
+    @property
     def stage(self) -> str:
         """A text that changes with the dataset and when the run goes back, but not when it is taken over."""
         timeline, run = variable("DILOCO_RUN_ID").partition(".")[0], of_this_learner()  # Only --listen makes one.
@@ -187,7 +193,7 @@ class Plan:
         self._first.announce(self._epoch_of_step)
         self._epoch_of_step = self.whole_epochs
         if (self.budget or self.read + self.per_epoch < self._total) and not self.is_done:
-            self._first.wait_if_ahead(self.epoch, self._session.ranks)
+            self._first.wait_if_ahead(self.epoch, self._session)
 
     def _measure(self, tokens: int) -> None:
         """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""

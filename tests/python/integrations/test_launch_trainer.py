@@ -18,7 +18,6 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, PreTraine
 from unchanged_script import SAMPLES, make
 from warm_starts import relayed_to
 
-from diloco._checkpoint.store import Store
 from diloco._model.state.serialise import unpack
 from diloco.integrations._trainer_state import PROGRESS, TrainerProgress
 
@@ -323,9 +322,7 @@ def test_a_trainer_remembers_its_best_checkpoint_and_its_patience(run, how):
     (run.folder / "train.py").write_text(WORSENS)
     run.hold(13, "learner-0")
     run.launch(options := "--learners 1 --setting mode=lockstep", "train.py", how)
-    store = Store(run.out / "state/learners/learner-0")
     run.until(lambda: len(run.batches()) > 13)
-    run.until(lambda: [(one.metadata["step"], len(one.names)) for one in store.checkpoints()[:1]] == [(12, 1)])
     best = load((run.own() / "checkpoint-4/model.safetensors").read_bytes())
     if how != "kill":
         run.launcher.send_signal(signal.SIGINT)
@@ -339,7 +336,7 @@ def test_a_trainer_remembers_its_best_checkpoint_and_its_patience(run, how):
     run.end()
     torch.testing.assert_close(load_file(run.own() / "model.safetensors"), best, rtol=0, atol=0)
     assert (run.out / "logs/learner-0.log").read_text().count("{'eval_loss'") == 7
-    assert how == "kill" or len(run.logged("eval_loss")) == 7
+    assert len(run.logged("eval_loss")) == 7
     assert how == "kill" or (steps := [batch["adam_step"] for batch in run.batches()]) == sorted(steps)
 
 

@@ -268,6 +268,28 @@ def test_a_first_learner_that_has_never_trained_numbers_its_checkpoint_by_the_ru
         assert math.isnan(json.loads((launched.folder / "tuned/train_results.json").read_text())["train_loss"])
 
 
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_a_kill_right_after_the_best_checkpoint_does_not_forget_it(place, kind):
+    """A higher loss counts as better, so the first evaluation stays the best. It comes between two syncs."""
+    best = {"load_best_model_at_end": True, "greater_is_better": True, "save_total_limit": 1}
+    best |= {"eval_strategy": "steps", "eval_steps": 19, "save_steps": 19}
+    options = {"arguments": best} if kind == "trainer" else {"mode": "max", "arguments": {"val_check_interval": 19}}
+    (launched := place("launched")).launch(kind, options, "--learners 1", KILL_AT=20)
+    assert "with 1 learner restart" in launched.end()
+    if kind == "trainer":
+        assert json.loads((launched.folder / "tuned/trainer_state.json").read_text())["best_global_step"] == 19
+    else:
+        assert [torch.load(one)["global_step"] for one in launched.folder.glob("tuned/*.ckpt")] == [19]
+
+
+def test_a_trainer_that_returns_some_epochs_later_says_so(place):
+    launched = place("launched")
+    launched.launch("trainer", {}, "", MEET=2, KILLED="learner-0", KILL_AT=12, LATE="learner-0", SLOW_FROM=170)
+    until(lambda: len(launched.batches()) > 180, timeout_s=200)
+    (launched.folder / "result").touch()
+    assert "epochs have ended without this learner" in launched.end()
+
+
 @pytest.mark.parametrize("monitor", ["val_loss", "rate"])
 def test_a_first_learner_that_returns_after_the_end_leaves_no_stale_checkpoint(place, monitor):
     (launched := place("launched")).launch(
