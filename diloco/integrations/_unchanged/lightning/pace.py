@@ -143,7 +143,8 @@ class Pace(DiLoCoCallback):
         if self._has_missed_end:
             ranks = runtime_of(self.optimizer.learner).session.ranks
             for name, value in ranks.of_leader(self._final.metrics_of_others).items():
-                self._trainer.callback_metrics.setdefault(name, torch.tensor(value))
+                for metrics in (self._trainer.callback_metrics, self._trainer.logged_metrics):
+                    metrics.setdefault(name, torch.tensor(value))
 
     def _due_validations(self) -> int:
         """Returns how many validations the run has passed in this epoch, without the one at its end."""

@@ -49,7 +49,8 @@ trainer = pl.Trainer(callbacks=callbacks, logger=pl.loggers.CSVLogger("."), **us
 rows, streams = task.make_rows(), options.get("stream", False)
 rows = datasets.Dataset.from_list(rows).to_iterable_dataset().with_format("torch") if streams else rows
 trainer.fit(Module(), DataLoader(rows, task.BATCH, shuffle=not streams), DataLoader(task.HELD_OUT, 128))
-assert {"rate", "val_loss"} <= trainer.callback_metrics.keys() or "LATE" not in os.environ
+if "LATE" in os.environ:
+    assert {"rate", "val_loss"} <= trainer.callback_metrics.keys() & trainer.logged_metrics.keys()
 trainer.save_checkpoint("final.ckpt")
 Module.load_from_checkpoint("tuned/best.ckpt")
 task.write_result(Module.load_from_checkpoint("final.ckpt").model)
