@@ -44,9 +44,7 @@ def save_framework_state(optimizer: DiLoCoOptimizer) -> None:
     runtime = runtime_of(optimizer.learner)
     names = [name for name, holder in runtime.replica.state.own.items() if isinstance(holder, FrameworkState)]
     if (checkpointer := runtime.closing.checkpointer) and names and not runtime.session.closed:
-        checkpointer.save_own(names)
-        if not checkpointer.holds_a_copy:  # That is written first, which can take minutes.
-            checkpointer.wait()
+        checkpointer.save_own(names, wait=True)
 
 
 def first_step(

@@ -2,6 +2,9 @@
 
 Its own objects are stored once in every sync, and its whole state when it ends. A joined site also stores the whole
 state with each of its copies. A checkpoint stays until all of its parts have successors.
+
+A site's copy can take minutes, so the own objects have their own queue. No object is in both queues, or the later of
+two commits could have its older state.
 """
 
 from __future__ import annotations
@@ -64,6 +67,7 @@ class Checkpointer:
         self._store = Store(run.learner_states / session.learner_id)
         incarnation = session.ranks.of_leader(lambda: uuid.uuid4().hex)
         self._writer = Writer(self._store, "state", incarnation, session.ranks.rank, session.ranks.size)
+        self._own_writer = Writer(self._store, "own", incarnation, session.ranks.rank, session.ranks.size)
         self._origin = {"timeline": variable("DILOCO_RUN_ID"), "launch": run.launch_id()}
         self._objects_by_rank = session.ranks.gather([OPTIMIZER, *(OWN + name for name in own)])
         # The run itself keeps the positions of its loaders.
@@ -72,8 +76,7 @@ class Checkpointer:
             min(_MOST_STEPS, sync_every or _MOST_STEPS) if any(session.ranks.gather(bool(self._due_at))) else 0
         )
         self._watches = [_StepWatch(one) for one in inner_optimizers(replica.state.optimizer)]
-        self._thread: threading.Thread | None = None
-        self._thread_of_all: threading.Thread | None = None
+        self._own_writes, self._copy_writes = _Queue(), _Queue()
         self._saves = self._adoptions = 0
         self._step_due_at = _FIRST_STORED_STEP if session.ranks.rank == 0 and not self._every else None
         self._warned: set[str] = set()
@@ -93,13 +96,13 @@ class Checkpointer:
         if not self._every or session.progress.steps % self._every or replica.weights.replays:
             return
         adoptions, now = session.native.anchor_changes(), time.monotonic()
-        is_ready = not _is_running(self._thread) and (session.ranks.rank > 0 or adoptions != self._adoptions)
+        is_ready = not self._own_writes.is_busy and (session.ranks.rank > 0 or adoptions != self._adoptions)
         ranks = session.ranks.gather((is_ready, [name for name, at in self._due_at.items() if now < at]))
         if all(is_ready for is_ready, _ in ranks):
             self._adoptions = adoptions
             self.save_own(self._due_at.keys() - {name for _, early in ranks for name in early})
 
-    def save_own(self, names: Iterable[str]) -> None:
+    def save_own(self, names: Iterable[str], *, wait: bool = False) -> None:
         """Copies these own objects to host memory, and writes them in the background."""
         wanted = set(names)
         contents = self._copy_own(wanted)
@@ -107,15 +110,19 @@ class Checkpointer:
         failed = {name for rank in ranks for name, is_copied in rank.items() if not is_copied}
         if any(rank.keys() - failed for rank in ranks):
             self._saves += 1
-            self._start({name: contents[name] for name in contents.keys() - failed})
+            self._own_writes.put(self._job(self._own_writer, {one: contents[one] for one in contents.keys() - failed}))
+        if wait:
+            self._own_writes.wait()
 
     def save_all(self, after: Callable[[], None]) -> None:
-        """Copies the whole state to host memory, and writes it in the background once `after` has returned there."""
+        """Copies the whole state to host memory, and writes it in the background. The optimizer waits for `after`."""
         self._saves += 1
         own, rounds = self._replica.state.own, self._replica.state.economises
         if self._may_replace() and (contents := self._whole_state(_copied, own, rounds=rounds)):
-            self._start(contents, after)
-            self._thread_of_all = self._thread
+            if self._every:
+                objects = {OWN + name: contents.pop(OWN + name) for name in self._due_at if OWN + name in contents}
+                self._own_writes.put(self._job(self._own_writer, objects))
+            self._copy_writes.put(after, self._own_writes.wait, self._job(self._writer, contents))
 
     def close(self, *, save: bool) -> None:
         """Writes the exit checkpoint, unless an error has interrupted the optimizer. Other ranks may be gone."""
@@ -139,11 +146,11 @@ class Checkpointer:
     @property
     def holds_a_copy(self) -> bool:
         """Whether a copy of the whole state is still in host memory, on its way to the disk."""
-        return _is_running(self._thread_of_all)
+        return self._copy_writes.is_busy
 
     def wait(self) -> None:
-        if self._thread and self._thread.is_alive():
-            self._thread.join()
+        self._own_writes.wait()
+        self._copy_writes.wait()
 
     # ---- on the training thread ----
 
@@ -159,9 +166,8 @@ class Checkpointer:
                     for one in earlier:
                         self._store.remove(one)
 
-        if not _is_running(self._thread):
-            self._thread = threading.Thread(target=write, name="diloco-checkpoint")
-            self._thread.start()
+        if not self._own_writes.is_busy:
+            self._own_writes.put(write)
 
     def _may_replace(self) -> bool:
         """Returns False if the learner has never had the run's weights, to which its stored state belongs."""
@@ -219,18 +225,14 @@ class Checkpointer:
         position |= {"step_offset": state.step_offset, "scheduler_steps": scheduler_steps(state.shared)}
         return {**self._origin, **position, **trained}
 
-    def _start(self, contents: Contents, after: Callable[[], None] = lambda: None) -> None:
-        earlier, sequence, metadata = self._thread, self._sequence(), self._metadata(contents)
+    def _job(self, writer: Writer, contents: Contents) -> Callable[[], None]:
+        sequence, metadata = self._sequence(), self._metadata(contents)
 
         def write() -> None:
-            after()
-            if earlier:
-                earlier.join()
             with self._or_warning("the optimizer state" if OPTIMIZER in contents else "the state of its own objects"):
-                self._write(self._writer, sequence, contents, metadata)
+                self._write(writer, sequence, contents, metadata)
 
-        self._thread = threading.Thread(target=write, name="diloco-checkpoint")
-        self._thread.start()
+        return write
 
     # ---- on any thread ----
 
@@ -290,6 +292,33 @@ class Checkpointer:
                 self._session.warn("state-not-kept", f"{what} is not kept for the next start: {error}")
 
 
+class _Queue:
+    """Runs jobs in the background, one after another. Unlike an executor, it still takes them while Python exits."""
+
+    def __init__(self) -> None:
+        self._last: threading.Thread | None = None
+
+    @property
+    def is_busy(self) -> bool:
+        return self._last is not None and self._last.is_alive()
+
+    def put(self, *jobs: Callable[[], None]) -> None:
+        earlier = self._last
+
+        def run() -> None:
+            if earlier:
+                earlier.join()
+            for job in jobs:
+                job()
+
+        (thread := threading.Thread(target=run, name="diloco-checkpoint")).start()
+        self._last = thread
+
+    def wait(self) -> None:
+        if self._last:
+            self._last.join()
+
+
 class _StepWatch:
     """Knows whether an optimizer's last step has ended. That stays unknown for one that does not run torch's hooks."""
 
@@ -309,10 +338,6 @@ class _StepWatch:
     def close(self) -> None:
         for hook in self._hooks:
             hook.remove()
-
-
-def _is_running(thread: threading.Thread | None) -> bool:
-    return thread is not None and thread.is_alive()
 
 
 def _copied(state: Any) -> _Serialised:

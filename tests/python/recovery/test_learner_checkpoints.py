@@ -3,6 +3,7 @@
 import gc
 import os
 import shutil
+import threading
 from pathlib import Path
 
 import pytest
@@ -101,6 +102,24 @@ def test_an_object_that_was_once_large_or_has_raised_is_stored_again(start, extr
     learner.train(8).die()
     assert start().other.at == 16
     assert caplog.text.count("[state-not-kept]") == isinstance(extra, Exception)
+
+
+@pytest.mark.parametrize("steps_between", [0, 1])
+def test_own_objects_overtake_a_slow_copy_and_stay_the_newest(start, steps_between):
+    learner, disk_is_free = start().train(5), threading.Event()
+    saver, moments = learner._closing.checkpointer, learner.moments()
+    saver.save_all(after=lambda: disk_is_free.wait(60))
+    for _ in range(steps_between):
+        learner.step()
+    learner.other.take()
+    saver.save_own(["other"], wait=True)
+    assert saver.holds_a_copy and start.store.checkpoints()[0].names == {"own/other"}
+    disk_is_free.set()
+    saver.wait()
+    learner.die()
+    learner = start()
+    assert (learner.data.at, learner.other.at) == (5, 6)
+    assert_equal(learner.moments(), moments)
 
 
 def test_a_learner_that_is_dropped_without_close_stores_its_state(start):
