@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from exact_memory import EXACT_MEMORY
 from toys import small_model
 from zmtp import RawPeer, pack
 
@@ -20,9 +21,6 @@ import diloco
 from diloco.testing import Process, syncer_program
 
 pytestmark = pytest.mark.timeout(120)
-
-# Whatever is freed goes back to the kernel, so that resident memory is what the process really holds.
-EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_ARENA_MAX": "1"}
 # Four fragments of about a quarter Mi elements. With SGD 0.1 one run in forty diverges.
 BIG = {"width": 512, "depth": 4, "batch": 8, "held_out": 8, "lr": 1e-5}
 

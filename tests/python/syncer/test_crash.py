@@ -11,14 +11,12 @@ import sys
 import time
 
 import pytest
+from exact_memory import EXACT_MEMORY
 
 import diloco
 from diloco.testing import ProcessError, SyncerProcess, TinyLearner
 
 pytestmark = pytest.mark.timeout(300)
-# Whatever is freed goes back to the kernel, so that resident memory is what the syncer really holds.
-EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_ARENA_MAX": "1"}
-EXACT_MEMORY["GLIBC_TUNABLES"] = "glibc.malloc.tcache_count=0"  # Each thread would keep freed blocks of every size.
 PADDING = 1024  # elements that align the tensors of a fragment, at most
 PHASES = ("before_hello", "mid_first_upload", "mid_upload", "mid_download", "idle")
 

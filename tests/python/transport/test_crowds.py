@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
+from exact_memory import EXACT_MEMORY
 from launched import until
 from light import FIRST, end_light, events_of, layout_at, start_light, wait_all_merged
 from raw_learner import RawLearner, hello_body
@@ -19,7 +20,6 @@ from diloco.testing import syncer_program
 
 MIB = 1 << 20
 PATIENT = {"heartbeat_interval_s": 1, "heartbeat_timeout_s": 600}
-EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_ARENA_MAX": "1"}
 
 
 @contextmanager
