@@ -85,7 +85,7 @@ class Learners:
                 context.do(Say(f"{text} {advice}", "finished-earlier"))
                 continue
             if has_trained:
-                context.do(Say(f"The training is over, and {name} runs the script again for what comes after it."))
+                context.do(Say(f"{name} runs the script again, because that has not yet run to its end."))
             self._disown(name)
             process.start()
 

@@ -18,7 +18,6 @@ _MISSED = (
     "training has ended without this learner. It evaluates and saves the last weights, but the script's folders lack "
     "the checkpoints that it has missed, and its best model and its training loss cover only what it has seen"
 )
-_OVERTAKEN = "epochs have ended without this learner, so its log and its best model lack their evaluations"
 
 
 class FinalState:
@@ -45,8 +44,6 @@ class FinalState:
         self.metrics: dict[str, Any] | None = found.get("metrics") if plan.is_done else None
         if plan.is_done and not found and leads_site():
             self._session.warn("epochs-missed", _MISSED)
-        elif not plan.is_done and leads_site() and self._session.ranks.rank == 0 and plan.has_missed_an_epoch:
-            self._session.warn("epochs-missed", _OVERTAKEN)
         if not plan.is_done and self._session.ranks.rank == 0:
             with suppress(OSError):
                 self._file.unlink()

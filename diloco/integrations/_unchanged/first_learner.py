@@ -23,9 +23,6 @@ class FirstLearner:
 
     They pause after a quarter of an epoch that it has not begun, until that epoch is 30 s old. So nobody waits in a run
     with long epochs. A first learner that stays away is waited for only once.
-
-    Attributes:
-        left_in: The epoch in which the first learner last trained during this launch, or infinity if that is unknown.
     """
 
     def __init__(self) -> None:
@@ -34,7 +31,6 @@ class FirstLearner:
         self._number: float = _ABSENT  # of the epoch that the first learner has announced, or that another has entered
         self._look_at, self._wait_until = math.inf, 0.0
         self._given_up_in: float | None = None
-        self.left_in = number if (number := self._announced()) >= 0 else math.inf
         self.announce(_RECOVERS)
 
     def announce(self, number: float) -> None:

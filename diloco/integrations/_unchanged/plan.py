@@ -17,6 +17,7 @@ from diloco._learner.data.spans import Spans
 from diloco.data import description_of, ends_epoch, expect_read_ahead, follow_run, share
 from diloco.integrations._batches import Batches
 from diloco.integrations._share import LoaderShare
+from diloco.integrations._unchanged.attendance import Attendance
 from diloco.integrations._unchanged.first_learner import FirstLearner
 from diloco.integrations._unchanged.peers import EarlyStop, wait_for_the_others
 from diloco.learner import runtime_of
@@ -46,9 +47,15 @@ class Plan:
     """
 
     def __init__(
-        self, batches: Batches, steps: float, epochs: float, accumulated: int, tokens_of: Callable[[Any], int]
+        self,
+        batches: Batches,
+        steps: float,
+        epochs: float,
+        accumulated: int,
+        tokens_of: Callable[[Any], int],
+        limit: int = 0,
     ) -> None:
-        """Plans for so many `steps` or `epochs`, whichever end first."""
+        """Plans for so many `steps` or `epochs`, whichever end first. A `limit` cuts epochs to so many batches."""
         self._batches, self.accumulated, self.tokens_of = batches, accumulated, tokens_of
         self.loader = follow_run(batches.loader, tolerant=False)
         self.dataset, self.per_epoch = batches.dataset, batches.per_epoch
@@ -59,7 +66,7 @@ class Plan:
         of_epochs = epochs * math.ceil(self.per_epoch / accumulated) if self.per_epoch else math.inf
         self._total = steps * accumulated if steps < of_epochs else epochs * self.per_epoch
         self.steps: float = fewer if (fewer := min(steps, of_epochs)) == math.inf else math.ceil(fewer)
-        self._epochs = epochs
+        self._epochs, self.limit = epochs, limit
         self._is_exact = steps >= of_epochs and self._stream is None and epochs % 1 == 0  # The leases tell the end.
         self._own = self._stepped = self._tokens = 0  # Of this process: batches, those in a step, and their tokens.
         self._estimate = self.progress = 0.0
@@ -82,6 +89,7 @@ class Plan:
         self._measure(self._first_tokens)
         self._epoch_of_step = self.whole_epochs
         self._first.announce(self.whole_epochs)
+        self._attendance = Attendance(session, f"{self.stage} {self.limit}", int(self._shared(self.whole_epochs)))
         if not self.budget and self.steps < math.inf:
             if self._stream is not None and self._batches.are_prompts:
                 raise ValueError(
@@ -103,7 +111,7 @@ class Plan:
         for _ in range(2):
             if self._own == before and not (self.has_begun and self.is_done):
                 for batch in self._batches.rest_of_epoch():
-                    self._own += 1
+                    self._count_batch(self.loader.epoch)
                     yield batch
 
     def endless(self) -> Iterator[Any]:
@@ -125,12 +133,14 @@ class Plan:
             self._session.described["batches of a step"] = str(batches)
         self._measure(self._session.budget()[0])
         self.early_stop.look()
+        self._attendance.after_step()
         if self._stream is None:  # Each learner has its own share of a stream.
             self._keep_epochs_together()
 
     def end(self, *, early: bool, waits: bool) -> None:
         """Prepares this learner's finish. It tells the others of an `early` one, and `waits` for their work."""
         self._first.announce(math.inf)
+        self._attendance.end(self._shared(max(self.whole_epochs, self.epoch)))
         if early:
             self.early_stop.announce()
         if waits and (self.early_stop.is_due or not self.budget):
@@ -147,10 +157,9 @@ class Plan:
         return self.steps_of(self.accumulated) // share()[1]
 
     @property
-    def has_missed_an_epoch(self) -> bool:
-        """Whether a whole epoch has passed while the site's first learner was away. Ask its rank 0 before a step."""
-        left_in = self._first.left_in if self._session.progress.trained_before else 0
-        return self._stream is None and self.whole_epochs > left_in + 1
+    def owes_evaluation(self) -> bool:
+        """Whether the next step is to end an epoch of the script, since the run has ended one without this learner."""
+        return self._attendance.owes_evaluation and not self.is_done
 
     @property
     def stage(self) -> str:
@@ -189,6 +198,15 @@ class Plan:
         is_estimated = bool(self.budget) or not self._is_exact
         return self.early_stop.is_due or self.has_read_all or (is_estimated and self.progress >= 1)
 
+    def _count_batch(self, epoch: int) -> None:
+        if self.has_begun:
+            self._attendance.enter(int(self._shared(epoch)))
+        self._own += 1
+
+    def _shared(self, epochs: float) -> float:
+        """Converts the loader's epochs to those that all learners' scripts share. A stream has none without a limit."""
+        return self.read / self.limit if self.limit else epochs if self._stream is None else 0
+
     def _keep_epochs_together(self) -> None:
         self._first.announce(self._epoch_of_step)
         self._epoch_of_step = self.whole_epochs
@@ -213,7 +231,7 @@ class Plan:
                 epoch = self.loader.epoch
                 held += islice(batches, reads_ahead)
                 self._epoch_of_held = epoch if held[1:] else None
-                self._own += 1
+                self._count_batch(epoch)
                 yield held.pop(0)
                 held += islice(batches, not reads_ahead)
 

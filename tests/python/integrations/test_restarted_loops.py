@@ -407,7 +407,7 @@ def test_the_same_command_repeats_the_end_of_a_script_until_it_succeeds(launch, 
     trained = load_file("run/model.safetensors")
     assert "[failed-after-training]" in launch(loop, 2, words=words, status=1)
     os.mkdir("missing")
-    assert "runs the script again for what comes after" in launch(loop, 2, words=words)
+    assert "runs the script again, because" in launch(loop, 2, words=words)
     for found in (torch.load("missing/final.pt"), load_file("run/model.safetensors")):
         torch.testing.assert_close(found, trained, rtol=0, atol=0)
     assert "runs the script again" not in launch(loop, 2, words=words)

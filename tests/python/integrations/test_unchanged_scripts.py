@@ -3,6 +3,7 @@
 import csv
 import json
 import math
+import os
 import re
 import signal
 import sys
@@ -287,6 +288,37 @@ def test_a_trainer_that_returns_some_epochs_later_says_so(place):
     launched.launch("trainer", {}, "", MEET=2, KILLED="learner-0", KILL_AT=12, LATE="learner-0", SLOW_FROM=170)
     until(lambda: len(launched.batches()) > 180, timeout_s=200)
     (launched.folder / "result").touch()
+    assert "epochs have ended without this learner" in launched.end()
+
+
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_an_epoch_that_ends_during_a_restart_is_evaluated_and_saved(place, kind):
+    """A higher loss counts as better, so the first evaluation stays the best."""
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch", "greater_is_better": True, "bf16": True}
+    options = {"arguments": best} if kind == "trainer" else {"mode": "max", "arguments": {"precision": "bf16-mixed"}}
+    launched = place("launched")
+    launched.launch(kind, options, "--shards 2", MEET=2, KILLED="learner-0", KILL_AT=3, LATE="learner-0")
+    until(lambda: len(launched.batches()) > 72, timeout_s=200)
+    (launched.folder / "result").touch()
+    assert "[epochs-missed]" not in launched.end()
+    if kind == "trainer":
+        log = json.loads((launched.folder / "tuned/trainer_state.json").read_text())["log_history"]
+        assert sum("eval_loss" in row for row in log) == len(list(launched.folder.glob("tuned/checkpoint-*"))) == EPOCHS
+    else:
+        assert torch.load(launched.folder / "tuned/best.ckpt")["epoch"] == 0
+
+
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_a_first_learner_that_is_overtaken_while_it_hangs_says_so(place, kind):
+    (launched := place("launched")).launch(kind, {}, "", MEET=2, SLOW_FROM=185)
+    until(lambda: (file := launched.notes / "batches-learner-0-0").exists() and file.read_text(), timeout_s=200)
+    os.kill(
+        pid := json.loads((launched.notes / "batches-learner-0-0").read_text().split("\n")[0])["pid"], signal.SIGSTOP
+    )
+    try:
+        until(lambda: len(launched.batches()) > 185, timeout_s=200)
+    finally:
+        os.kill(pid, signal.SIGCONT)
     assert "epochs have ended without this learner" in launched.end()
 
 

@@ -10,7 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from transformers import EarlyStoppingCallback, TrainerCallback, optimization
+from transformers import DefaultFlowCallback, EarlyStoppingCallback, TrainerCallback, optimization
 from transformers.trainer_utils import TrainOutput
 
 from diloco.integrations._around import around
@@ -94,6 +94,9 @@ class Pace(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         before = self._plan.progress
+        if self._plan.owes_evaluation:
+            state.epoch = self._plan.epoch
+            DefaultFlowCallback().on_epoch_end(args, state, control)
         self._plan.after_step()
         self._follow(state)
         for name in ("logging_steps", "eval_steps", "save_steps"):

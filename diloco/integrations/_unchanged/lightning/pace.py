@@ -63,8 +63,8 @@ class Pace(DiLoCoCallback):
         steps = math.inf if trainer.max_steps < 0 else trainer.max_steps
         if limit:
             steps, epochs = min(steps, epochs * math.ceil(limit / accumulated)), math.inf
-        self._plan: Plan = Plan(batches, steps, epochs, accumulated, tokens_or_samples(plain.batch_size))
-        self._epochs = _Epochs(self._plan, plain, trainer.fit_loop, limit)
+        self._plan: Plan = Plan(batches, steps, epochs, accumulated, tokens_or_samples(plain.batch_size), limit)
+        self._epochs = _Epochs(self._plan, plain, trainer.fit_loop)
         return self._epochs
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
@@ -220,13 +220,18 @@ class Pace(DiLoCoCallback):
 class _Epochs:
     """Stands in for the training loader. It has the length of a whole epoch, from which modules plan their schedule."""
 
-    def __init__(self, plan: Plan, plain: Any, loop: Any, limit: int) -> None:
-        self._plan, self._loop, self._limit = plan, loop, limit
-        self.dataset, self.batch_size, self.length = plain.dataset, plain.batch_size, limit or plan.per_epoch
+    def __init__(self, plan: Plan, plain: Any, loop: Any) -> None:
+        self._plan, self._loop = plan, loop
+        self.dataset, self.batch_size, self.length = plain.dataset, plain.batch_size, plan.limit or plan.per_epoch
 
     @property
     def number(self) -> int:
-        return int(self._plan.read // self._limit) if self._limit else self._plan.whole_epochs
+        """The run's epoch, or the one before it if that still lacks its validation. Such an epoch has one batch."""
+        return self._of_run - self._plan.owes_evaluation
+
+    @property
+    def _of_run(self) -> int:
+        return int(self._plan.read // self._plan.limit) if self._plan.limit else self._plan.whole_epochs
 
     def __len__(self) -> int:
         if not self._plan.per_epoch:
@@ -239,7 +244,7 @@ class _Epochs:
             return
         number = self.number
         for batch in plan.endless():
-            if is_last := self.number > number:
+            if is_last := self._of_run > number:
                 fetcher.length = fetcher.fetched + 1
             yield batch
             if is_last:

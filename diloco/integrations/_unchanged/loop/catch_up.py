@@ -15,14 +15,8 @@ from diloco.data import share
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.source import Statement
 from diloco.integrations._unchanged.loop.variables import PLAIN_TYPES, Variables
-from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import Plan
 from diloco.integrations._unchanged.script import Script
-
-_MISSED = (
-    "the other learners have finished several epochs without this one, so its script evaluates the same weights for "
-    "each. It may miss its best epoch, and a list of its losses shows a plateau that the training does not have"
-)
 
 
 class _Record(NamedTuple):
@@ -128,8 +122,6 @@ class CatchUp:
         if is_repeated and self._record:
             self._variables.replay_histories(self._record.values)
         self._missed = self._missed + 1 if is_finished and not is_repeated else 0
-        if self._missed == 2 and self._number < self._plan.whole_epochs and leads_site():
-            self._session.warn("epochs-missed", _MISSED)
         if self._lacks_variables and not is_repeated:
             self._files.switch(None)
             self._restore_variables()

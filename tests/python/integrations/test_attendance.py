@@ -1,0 +1,84 @@
+"""Which epochs a site's first learner has missed, across its restarts and launches."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from diloco.integrations._unchanged.attendance import Attendance
+
+
+class Site:
+    def __init__(self, folder, monkeypatch):
+        self.warnings, self._monkeypatch = [], monkeypatch
+        (folder / ".scripts").mkdir()
+        monkeypatch.setenv("DILOCO_LEARNER_DIR", str(folder / "learners/any"))
+
+    def start(self, epoch, stage="first", learner=0, trained=1):
+        self._monkeypatch.setenv("DILOCO_SHARE", f"{learner}/2")
+        session = SimpleNamespace(
+            ranks=SimpleNamespace(rank=0, of_leader=lambda ask: ask()),
+            progress=SimpleNamespace(trained_before=trained),
+            warn=lambda code, _: self.warnings.append(code),
+        )
+        return Attendance(session, stage, epoch)
+
+    def train(self, *epochs, **options):
+        attendance = self.start(epochs[0], **options)
+        for epoch in epochs:
+            attendance.enter(epoch), attendance.after_step()
+        return attendance
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    return Site(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("lives", "warnings"),
+    [
+        ([(0, 1, 2, 3)], 0),
+        ([(0, 2, 4)], 1),
+        ([(0, 1), (2, 2), (3,)], 0),
+        ([(0, 1), (3,)], 1),
+        ([(0, 1, 2), (1, 2, 3)], 0),
+        ([(0,), (1,), (2,)], 1),  # The second was killed in the evaluation that it owed.
+        ([(5, 6)], 0),  # A run of 0.3.0 has no record.
+    ],
+)
+def test_a_whole_epoch_without_the_first_learner_is_named_once(site, lives, warnings):
+    for epochs in lives:
+        site.train(*epochs)
+    assert site.warnings == ["epochs-missed"] * warnings
+
+
+def test_an_evaluation_is_owed_until_a_batch_has_followed_it(site):
+    site.train(0)
+    assert not site.start(0).owes_evaluation and not site.start(1, learner=1).owes_evaluation
+    assert not site.train(1).owes_evaluation and site.start(1).owes_evaluation
+    site.train(1, 1)
+    assert not site.start(1).owes_evaluation
+
+
+@pytest.mark.parametrize("epochs", [1.98, 2, 2.02])
+def test_a_launch_that_continues_a_finished_one_owes_nothing(site, epochs):
+    site.train(0, 1).end(epochs)
+    assert not site.start(2).owes_evaluation and not site.warnings
+
+
+def test_a_run_that_ends_during_a_long_evaluation_is_noticed(site):
+    site.train(0).end(3)
+    assert site.warnings
+
+
+def test_a_first_learner_that_is_late_for_a_new_stage_is_noticed(site):
+    site.train(7)
+    site.train(0, 2, stage="second", learner=1)
+    assert not site.warnings
+    site.start(2, stage="second")
+    assert site.warnings
+
+
+def test_a_site_that_joins_late_is_told(site):
+    site.start(2, learner=1, trained=0), site.start(2, trained=0)
+    assert site.warnings == ["epochs-missed"]
