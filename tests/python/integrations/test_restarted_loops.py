@@ -4,7 +4,9 @@ import json
 import math
 import os
 import pickle
+import re
 import runpy
+import shutil
 from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest import mock
@@ -25,6 +27,7 @@ from diloco.integrations._unchanged.loop.source import Extent, training_loops
 from diloco.integrations._unchanged.loop.variables import Variables
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.frameworks]
+RELEASED = Path(__file__).parents[2] / "released"
 
 # An epoch has 21 batches, and so 11 steps.
 SET_UP = """
@@ -332,6 +335,24 @@ accelerator.wait_for_everyone()
     assert Path("log").read_text().split() == list("012") and torch.load("missing/final.pt") == 2
 
 
+def test_a_stage_keeps_the_name_that_its_stored_records_have(launch):
+    """A record counts only under an equal name. The digests of random samples depend on the CPU."""
+    loop = """
+for epoch in range(epochs):
+    for batch in loader:
+        train_on(batch, 0)
+    if epoch == 2:
+        break
+sys.exit(1)
+"""
+    stored, records = RELEASED / "stage-1", Path("run/.scripts")
+    records.mkdir(parents=True), shutil.copy(stored / "returns", records)
+    launch(loop, 9, status=1)
+    for name in ("unfinished", "attendance"):
+        then, now = (re.sub(r"\[.*\]", "", (one / name).read_text()) for one in (stored, records))
+        assert now == then
+
+
 def test_an_error_that_the_script_has_caught_does_not_stop_the_run(launch):
     loop = """
 def main():
@@ -466,12 +487,12 @@ for epoch in range(epochs):
 
 
 def test_a_stored_record_of_a_loop_is_still_read():
-    record = _Record.of(torch.load(Path(__file__).parents[2] / "released/loop-1/learner-0.loop"))
+    record = _Record.of(torch.load(RELEASED / "loop-1/learner-0.loop"))
     assert (record.epoch, record.counters, record.values["stopper.bad"]) == (5, {"steps": 105}, 3)
 
 
 def test_a_stored_list_of_a_loops_files_is_still_read(tmp_path):
-    files = Files(tmp_path, Path(__file__).parents[2] / "released/loop-1/loop.py.files", "0", leads=False)
+    files = Files(tmp_path, RELEASED / "loop-1/loop.py.files", "0", leads=False)
     assert {Path("/project/out/log"), Path("/project/out/best.pt")} < files.noted()
 
 
