@@ -17,6 +17,7 @@ target_sources(diloco_core_tests PRIVATE
   growth_random_test.cpp
   hostile_test.cpp growth_hostile_test.cpp
   joins_test.cpp
+  late_reactions_test.cpp
   lives_test.cpp
   quorum_cases_test.cpp
   relay_test.cpp

@@ -6,6 +6,10 @@
 namespace diloco::syncer_core {
 namespace {
 
+// One process on a CPU answers and adopts at its next boundary. A device and an island each need a step more. An adoption takes two
+// more where replicas must be given the version, and one more where a device is just staging the fragment.
+constexpr double kFurtherStepsToAnswer = 2.0, kFurtherStepsToAdopt = 5.0;
+
 // What was queued before its link had been measured may take many intervals.
 bool has_first_download_left(const Session& session) { return session.link.joining() || session.link.first_weights_left() > 0; }
 
@@ -107,7 +111,8 @@ void Pacer::expect_adoption(Session& session, FragmentId p) {
   const LinkCost cost = pacing().expected(session.link.cost());
   // Before the first download has been timed, the uplink is the best guess.
   const TimePoint delivered = session.link.downlink_free_at({cost.up, cost.down > 0.0 ? cost.down : cost.up});
-  session.pacer.adopts_by_[p] = now() + 2.0 * std::max(0.0, delivered - now()) + 1.25 * step_of(session);
+  const TimePoint delivery = now() + 2.0 * std::max(0.0, delivered - now());
+  session.pacer.newest_[p] = {delivery, delivery + 1.25 * step_of(session)};
 }
 
 void Pacer::follow_uploads(Round& round) {
@@ -124,6 +129,9 @@ void Pacer::follow_uploads(Round& round) {
     // Time that all learners have needed, or that the syncer takes to validate an upload, is not held against this one.
     const TimePoint since = session.pulls.has(round.fragment) ? std::max(session.link.progress_at(), *round.quorum_at) : now();
     until = std::max(until, since + patience);
+    if (const auto* pull = session.pulls.find(round.fragment)) {
+      until = std::max(until, pull->at + patience + further_steps(session, pull->at, kFurtherStepsToAnswer));
+    }
   }
   const TimePoint cap = settings().grace_cap_s > 0.0 ? *round.quorum_at + settings().grace_cap_s : kNever;
   round.capped = until >= cap;
@@ -210,6 +218,12 @@ bool Pacer::missed_change(Version held, FragmentId p) const {
 
 Seconds Pacer::step_of(const Session& session) { return session.pace.step_s(pacing().step_s()); }
 
+// The extra time for a learner that has passed a boundary since then without reacting. If a round went on without it, the learners
+// would take turns from then on. One that pauses gets none, and a slow one must not stretch the interval of all.
+Seconds Pacer::further_steps(const Session& session, TimePoint since, double steps) {
+  return session.pace.last_step() > since ? steps * std::min(step_of(session), 2.0 * pacing().step_s()) : 0.0;
+}
+
 bool Pacer::sets_pace(const Session& session) {
   return trains(session) && pacing().steps_in_time(session.pace.step_s()) && keeps_up(session);
 }
@@ -245,7 +259,7 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
       const LinkCost cost = cost_of_catching_up(session);
       const Seconds slack = pacing().step_s() + Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost);
       if (is_starting || !sessions_.stalled(session)) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p), slack));
-      if (change_waits(session, p)) at = std::max(at, session.pacer.adopts_by_[p]);
+      if (change_waits(session, p)) at = std::max(at, session.pacer.newest_[p].boundary);
       continue;
     }
     if (!sets_pace(session)) continue;
@@ -258,7 +272,9 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
     // It can only be asked once it has adopted the version that holds its last contribution.
     const bool cannot_be_asked = session.adopted[p] < session.account->merged_in[p];
     const bool would_miss = settings().sends_changes() && change_waits(session, p);
-    if (cannot_be_asked || would_miss) at = std::max(at, session.pacer.adopts_by_[p]);
+    if (!cannot_be_asked && !would_miss) continue;
+    const auto [delivery, boundary] = session.pacer.newest_[p];
+    at = std::max(at, boundary + (cannot_be_asked ? further_steps(session, delivery, kFurtherStepsToAdopt) : 0.0));
   }
   return at;
 }

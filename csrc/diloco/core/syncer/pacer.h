@@ -55,6 +55,7 @@ class Pacer : Component {
   bool keeps_up(const Session& session);
   bool missed_change(Version held, FragmentId p) const;
   Seconds step_of(const Session& session);
+  Seconds further_steps(const Session& session, TimePoint since, double steps);
   TimePoint merger_ready_at(FragmentId p);
   TimePoint links_ready_at(FragmentId p);
 

@@ -54,10 +54,13 @@ class BootstrapNotes {
 
 class PacerNotes {
   friend class Pacer;
-  bool kept_up_ = false;                       // its link, when the last round closed
-  TimePoint whole_again_at_ = 0.0;             // it is sent no other whole fragment before
-  TimePoint half_due_at_ = 0.0;                // it is then sent the next half image, even if its link has no room
-  std::map<FragmentId, TimePoint> adopts_by_;  // the next round does not wait longer for it to adopt the newest version
+  bool kept_up_ = false;            // its link, when the last round closed
+  TimePoint whole_again_at_ = 0.0;  // it is sent no other whole fragment before
+  TimePoint half_due_at_ = 0.0;     // it is then sent the next half image, even if its link has no room
+  struct Expected {
+    TimePoint delivery = 0.0, boundary = 0.0;
+  };
+  std::map<FragmentId, Expected> newest_;  // by when it should have the newest version, and should have ended the step after that
 };
 
 class CollectorNotes {
