@@ -105,8 +105,12 @@ def train_script(run: ScriptRun) -> Outcome:
         trainer = DefaultTrainer(run, model, Epoch(run, len(model.data.rows), run.learners))
         while trainer.step():
             pass
-    with torch.no_grad():
-        return Outcome(fmean(float(model(rows)) for rows in torch.arange(script.held_out_rows).split(32)))
+    return Outcome(held_out_loss(run, model))
+
+
+@torch.no_grad()
+def held_out_loss(run: ScriptRun, model: Objective) -> float:
+    return fmean(float(model(rows)) for rows in torch.arange(SCRIPTS[run.script].held_out_rows).split(32))
 
 
 def divided(run: ScriptRun, model: Objective) -> VirtualCluster:
