@@ -1,7 +1,6 @@
 """A plain Trainer script whose loss stays flat at first, so that it needs successive steps rather than more data.
 
     python -m benchmarks.quality.majority SEED
-    torchrun --standalone --nproc-per-node 2 -m benchmarks.quality.majority SEED
     diloco launch --trainer --out build/majority-SEED -m benchmarks.quality.majority SEED
 
 A tiny BERT learns whether most of nine random tokens come from the upper half of its vocabulary.
