@@ -1,7 +1,3 @@
 """Makes glibc return what is freed, so that resident memory is what a process really holds."""
 
-EXACT_MEMORY = {
-    "MALLOC_MMAP_THRESHOLD_": "65536",
-    "MALLOC_ARENA_MAX": "1",
-    "GLIBC_TUNABLES": "glibc.malloc.tcache_count=0",  # Each thread would keep freed blocks of every size.
-}
+EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_ARENA_MAX": "1"}

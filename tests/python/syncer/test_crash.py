@@ -17,6 +17,8 @@ import diloco
 from diloco.testing import ProcessError, SyncerProcess, TinyLearner
 
 pytestmark = pytest.mark.timeout(300)
+# Each thread would keep freed blocks of every size.
+NO_CACHES = EXACT_MEMORY | {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
 PADDING = 1024  # elements that align the tensors of a fragment, at most
 PHASES = ("before_hello", "mid_first_upload", "mid_upload", "mid_download", "idle")
 
@@ -124,7 +126,7 @@ def test_a_learner_killed_in_any_phase_is_nobody_elses_business(phase, run, tap)
 
 
 def test_memory_after_a_death_in_mid_upload_is_at_most_one_fragment_above_before(run, tap):
-    syncer = run.syncer(env=EXACT_MEMORY)
+    syncer = run.syncer(env=NO_CACHES)
     big = {"width": 1024, "depth": 4, "batch": 8, "held_out": 8}  # four fragments of about 1 Mi elements
     other = run.learner(syncer, "a", **big)
     relay = tap(syncer)
@@ -146,7 +148,7 @@ def test_memory_after_a_death_in_mid_upload_is_at_most_one_fragment_above_before
 def test_random_kills_under_load(run, sized, record_property):
     """Four learners at full speed, two of them die again and again: nobody else stops, and a dead one's payloads are
     not kept."""
-    syncer = run.syncer(env=EXACT_MEMORY)
+    syncer = run.syncer(env=NO_CACHES)
     # Fragments of a quarter Mi elements. Merged one by one at such a pace, four learners at lr 0.1 can diverge.
     big = {"width": 512, "depth": 4, "batch": 8, "held_out": 8, "lr": 0.01, "step_time_s": 0}
     steady = [run.learner(syncer, name, seed=i, **big) for i, name in enumerate("ab")]
