@@ -176,6 +176,11 @@ class Plan:
         return self.loader.epoch if self._epoch_of_held is None else self._epoch_of_held
 
     @property
+    def script_epoch(self) -> int:
+        """The run's epoch as the script numbers it, which a limit changes."""
+        return int(self._of_script(self.whole_epochs))
+
+    @property
     def read(self) -> float:
         """About how many batches all learners have taken."""
         return round(self._estimate, 6) + self._own - self._stepped
@@ -205,7 +210,10 @@ class Plan:
 
     def _shared(self, epochs: float) -> float:
         """Converts the loader's epochs to those that all learners' scripts share. A stream has none without a limit."""
-        return self.read / self.limit if self.limit else epochs if self._stream is None else 0
+        return self._of_script(epochs) if self.limit or self._stream is None else 0
+
+    def _of_script(self, epochs: float) -> float:
+        return self.read / self.limit if self.limit else epochs
 
     def _keep_epochs_together(self) -> None:
         self._first.announce(self._epoch_of_step)

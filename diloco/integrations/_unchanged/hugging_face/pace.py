@@ -93,12 +93,11 @@ class Pace(TrainerCallback):
             session.warn("schedule-restarts", text)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        before = self._plan.progress
-        if self._plan.owes_evaluation:
-            state.epoch = self._plan.epoch
-            DefaultFlowCallback().on_epoch_end(args, state, control)
+        before, owes_evaluation = self._plan.progress, self._plan.owes_evaluation
         self._plan.after_step()
         self._follow(state)
+        if owes_evaluation:
+            DefaultFlowCallback().on_epoch_end(args, state, control)
         for name in ("logging_steps", "eval_steps", "save_steps"):
             if 0 < (part := getattr(args, name) or 0) < 1:  # of the whole training
                 setattr(state, name, 1 if self._plan.progress // part > before // part else sys.maxsize)

@@ -227,11 +227,7 @@ class _Epochs:
     @property
     def number(self) -> int:
         """The run's epoch, or the one before it if that still lacks its validation. Such an epoch has one batch."""
-        return self._of_run - self._plan.owes_evaluation
-
-    @property
-    def _of_run(self) -> int:
-        return int(self._plan.read // self._plan.limit) if self._plan.limit else self._plan.whole_epochs
+        return self._plan.script_epoch - self._plan.owes_evaluation
 
     def __len__(self) -> int:
         if not self._plan.per_epoch:
@@ -244,7 +240,7 @@ class _Epochs:
             return
         number = self.number
         for batch in plan.endless():
-            if is_last := self._of_run > number:
+            if is_last := plan.script_epoch > number:
                 fetcher.length = fetcher.fetched + 1
             yield batch
             if is_last:
