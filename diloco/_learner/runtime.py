@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._base.config import launched
+from diloco._base.config import UNCHANGED_VARIABLE, launched, variable
 from diloco._base.errors import logger, name_list
 from diloco._base.light import light
 from diloco._base.patience import RECOVERY_S
@@ -102,6 +102,7 @@ class Runtime:
         self._scheduled_tokens = 0
         self._adopted_in_sync = self._fragments = 0
         self._has_trained = False
+        self._state_warning = ""  # of a recovery, until it is given
         self._carried: list[Tensor] = []  # resets that resuming brought, for the next step to tell
 
     def attach(self, optimizer: Optimizer, masters: Masters = None) -> None:
@@ -165,6 +166,13 @@ class Runtime:
         self._allow_leaving()
         return StepResult(adopted, self._to_reset(reset))
 
+    def donate_between_steps(self) -> bool:
+        """Answers a request for state while the training pauses, and returns False if it has none to answer."""
+        if self.donor is None or self.donor.pool.divided or not self.session.native.wanted_objects():
+            return False
+        self.donor.answer(self.session.progress.total_steps())
+        return True
+
     def _allow_leaving(self) -> None:
         """Acts on a SIGTERM that has come during the step, and lets a later one act at once."""
         self.is_mid_step = False
@@ -208,11 +216,17 @@ class Runtime:
         self.context.telemetry.report_batches()
         if not self._has_trained:
             self._has_trained = True
+            self._warn_of_state()
             has_loader, restarted = bool(session.readers.attached), session.progress.trained_before > 0
             unattached.at_first_step(session.learner_id, has_loader=has_loader, restarted=restarted)
             if self.tokens_to_repeat:
                 warn_if_starting_over(session, self.replica.state.optimizer, self.tokens_to_repeat)
         session.readers.after_step()
+
+    def _warn_of_state(self) -> None:
+        if self._state_warning:
+            self.session.warn("no-donor", self._state_warning)
+            self._state_warning = ""
 
     def _accept_step(self, tokens: int) -> None:
         """Makes sure that the parameters hold the trained weights, and counts the step."""
@@ -335,7 +349,10 @@ class Runtime:
         try:
             self.loads.settle()
             with context.adopting():
-                result, replay, closing.at_close, closing.checkpointer = recover(context, snapshot, patience_s)
+                recovered = recover(context, snapshot, patience_s)
+                result, replay, closing.at_close, closing.checkpointer, self._state_warning = recovered
+            if not variable(UNCHANGED_VARIABLE):  # Such a script may have returned only to save its files.
+                self._warn_of_state()
             if self._constants is not None:
                 self._constants.look(for_the_last_time=False)
             self.loads.accept()

@@ -140,7 +140,7 @@ class Machine:
             context.fail("files-not-kept", self._about_missing_files())
         codes = {failure.code for failure in context.failures}
         if context.options.trainer and not context.options.join and codes & {"files-not-kept", "failed-after-training"}:
-            context.do(Say("Once you have mended the error below, the same command runs the end of the script again."))
+            context.do(Say("The same command runs the end of the script again. If that has an error, mend it first."))
         status = 0
         if context.failures:
             status = context.failure_status

@@ -34,7 +34,9 @@ def best_model(run: RunDirectory, *, is_repeat: bool = False) -> str:
         return ""
     path = best["copy"] if os.path.exists(best.get("copy", "")) else best["path"]
     line = f"The best model is in {_short(path)}, with {best['metric']} {best['value']:.4g}."
-    if (own := next((one for one in chosen if "copy" in one), best))["cost"] > best["cost"]:
+    if not (own := next((one for one in chosen if "copy" in one), None)):
+        line += " The first learner has not named its best, which may be better."
+    elif own["cost"] > best["cost"]:
         line += f" The script's own files come from the first learner, whose best has {own['value']:.4g}."
     return line
 

@@ -32,6 +32,7 @@ class Recovered(NamedTuple):
     replay: Replay | None
     at_close: ExitStack
     checkpointer: Checkpointer | None
+    warning: str  # if a donor would have had a better state
 
 
 class _Survey(NamedTuple):
@@ -83,7 +84,7 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     if counted is not None and known and known.step_offset is not None:
         fresh_step = max(0, counted.get(known.learner, 0) + known.step_offset)
         advance(state.shared, known.scheduler_steps, known.step, fresh_step)
-    result = _report(session, state, plan, donated, fresh_step)
+    result = _origin(session, state, plan, donated, fresh_step)
     if counted is not None:
         # A snapshot that the script names gives it the `own` objects of that step too.
         if isinstance(old := plan.schedule, Stored) and not (old.is_current or old.is_named or stored_offset is None):
@@ -92,7 +93,7 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
             result = result._replace(step=step)
         replayed = len(replay.steps) if replay else 0
         state.step_offset = result.step - replayed - counted.get(session.learner_id, 0)
-    return Recovered(result, replay, at_close, checkpointer)
+    return Recovered(result, replay, at_close, checkpointer, _warning(state, plan, donated, fresh_step))
 
 
 def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> tuple[RestorePlan, Donated, int | None]:
@@ -124,33 +125,38 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
         return plan, donated, schedule.get("step_offset")
 
 
-def _report(session: Session, state: State, plan: RestorePlan, donated: Donated, fresh_step: int) -> Recovery:
-    """Says where the state has come from, and warns if a donor would have had a better one."""
+def _origin(session: Session, state: State, plan: RestorePlan, donated: Donated, fresh_step: int) -> Recovery:
+    """Says where the state has come from."""
     source = plan.optimizer
     if donated.step is not None:
         return Recovery(
             "donor", donated.step, ((source.learner,) if isinstance(source, Stored) else ()) + donated.donors
         )
     if isinstance(source, Stored):
-        if not source.is_current:
-            session.warn(
-                "no-donor",
-                f"no donor ({donated.trouble}): the optimizer state is that of '{source.learner}' at "
-                f"step {source.step} in {place_of(source)}, and may be outdated",
-            )
         return Recovery("snapshot", source.step, (source.learner,))
     if state.resumed_at:
         return Recovery("snapshot", state.resumed_at, (session.learner_id,))
-    if donated.trouble:
-        session.warn(
-            "no-donor",
-            f"no donor ({donated.trouble}): the optimizer state of "
-            f"{len(state.parameters) - donated.parameters} of "
-            f"{len(state.parameters)} parameters starts fresh"
-            + (f" at step {fresh_step}" if fresh_step else ", as does a schedule that counts steps")
-            + ("" if launched() else ". If this run has a snapshot, pass it as snapshot="),
-        )
     return Recovery("fresh", fresh_step, donated.donors)
+
+
+def _warning(state: State, plan: RestorePlan, donated: Donated, fresh_step: int) -> str:
+    """Says what the state lacks because no donor has given it, or returns ""."""
+    source = plan.optimizer
+    if donated.step is not None or (isinstance(source, Stored) and source.is_current):
+        return ""
+    if isinstance(source, Stored):
+        return (
+            f"no donor ({donated.trouble}): the optimizer state is that of '{source.learner}' at "
+            f"step {source.step} in {place_of(source)}, and may be outdated"
+        )
+    if state.resumed_at or not donated.trouble:
+        return ""
+    return (
+        f"no donor ({donated.trouble}): the optimizer state of {len(state.parameters) - donated.parameters} of "
+        f"{len(state.parameters)} parameters starts fresh"
+        + (f" at step {fresh_step}" if fresh_step else ", as does a schedule that counts steps")
+        + ("" if launched() else ". If this run has a snapshot, pass it as snapshot=")
+    )
 
 
 def _survey(session: Session, run: RunDirectory | None, named: Path | None, patience_s: float) -> _Survey:

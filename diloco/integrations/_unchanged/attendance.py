@@ -10,19 +10,26 @@ from diloco._learner.parts.session import Session
 from diloco.integrations._unchanged.peers import leads_site, site_directory
 
 _MISSED = (
-    "epochs have ended without this learner, so its script could not evaluate their weights. It may miss its best "
-    "epoch, and its log has a gap or a plateau that the training does not have"
+    "epochs have ended without this learner, so its script could not evaluate or save their weights. It may miss its "
+    "best epoch, and its log has a gap or a plateau that the training does not have"
 )
+_LATE = (
+    "an epoch has ended without this learner, and the run is {:.0%} into the next. What its script evaluates and saves "
+    "for that epoch has these later weights, so it may miss its best model"
+)
+# The part of an epoch by which an evaluation may be late. Learners that train together drift apart by a quarter.
+_LATE_AT_START, _LATE_IN_TRAINING = 0.05, 0.5
 
 
 class Attendance:
-    """Records the last epoch in which the first learner has trained, and warns if it then skips a whole one.
+    """Records the last epoch in which the first learner has trained, and warns if it misses the end of one.
 
     The record outlasts launches. The site's earliest learner begins it for a new `stage`, in case the first is late.
-    All ranks make it together, with the `number` of the run's epoch.
+    All ranks make it together, with the `epochs` that the run has read.
     """
 
-    def __init__(self, session: Session, stage: str, number: int) -> None:
+    def __init__(self, session: Session, stage: str, epochs: float) -> None:
+        number = int(epochs)
         self._session, self._stage, self._file = session, stage, site_directory().script_results / "attendance"
         self._keeps_record = leads_site() and session.ranks.rank == 0
         recorded = session.ranks.of_leader(lambda: self._read_or_begin(number))
@@ -30,6 +37,7 @@ class Attendance:
         self._recorded: int | None = None
         self._has_stepped = self._has_warned = False
         self.enter(number)
+        self._warn_if_late(epochs - self._left_in - 1, _LATE_AT_START)
 
     @property
     def owes_evaluation(self) -> bool:
@@ -38,19 +46,29 @@ class Attendance:
 
     def enter(self, number: int) -> None:
         """Notes that the script takes a batch of this epoch."""
-        if number > self._number + 1 and self._keeps_record and not self._has_warned:
-            self._has_warned = True
-            self._session.warn("epochs-missed", _MISSED)
+        if number > self._number + 1:
+            self.warn(_MISSED)
         self._number = max(self._number, number)
         self._record(self._number - self.owes_evaluation)
 
-    def after_step(self) -> None:
+    def after_step(self, epochs: float) -> None:
         self._has_stepped = True
+        self._warn_if_late(epochs - self._number - 1, _LATE_IN_TRAINING)
 
     def end(self, epochs: float) -> None:
         """Notes that training ends after so many epochs. The script's last evaluation stands for the nearest."""
         self.enter(math.ceil(epochs) - 1)
         self._record(max(self._number, round(epochs)))
+
+    def warn(self, text: str) -> None:
+        """Says what the first learner has missed, but only once."""
+        if self._keeps_record and not self._has_warned:
+            self._has_warned = True
+            self._session.warn("epochs-missed", text)
+
+    def _warn_if_late(self, part: float, tolerated: float) -> None:
+        if part > tolerated:
+            self.warn(_LATE.format(part) if part < 1 else _MISSED)
 
     def _read_or_begin(self, number: int) -> int:
         if leads_site() and not self._session.progress.trained_before:

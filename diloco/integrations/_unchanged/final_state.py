@@ -9,7 +9,6 @@ from typing import Any
 from diloco._checkpoint.atomic import replacing
 from diloco._model.state.serialise import as_bytes, pack, unpack
 from diloco._model.state.state import FrameworkState
-from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import Plan
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
@@ -42,8 +41,8 @@ class FinalState:
         for name in found.get("own", {}).keys() & self._holders.keys():
             self._holders[name].restore(found["own"][name])
         self.metrics: dict[str, Any] | None = found.get("metrics") if plan.is_done else None
-        if plan.is_done and not found and leads_site():
-            self._session.warn("epochs-missed", _MISSED)
+        if plan.is_done and not found:
+            plan.attendance.warn(_MISSED)
         if not plan.is_done and self._session.ranks.rank == 0:
             with suppress(OSError):
                 self._file.unlink()

@@ -76,7 +76,7 @@ class Plan:
 
     def begin(self, optimizer: DiLoCoOptimizer) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
-        runtime = runtime_of(optimizer.learner)
+        self._runtime = runtime = runtime_of(optimizer.learner)
         runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
         self._session = session = runtime.session
         session.described["batches of a step"] = str(self.accumulated)
@@ -89,7 +89,7 @@ class Plan:
         self._measure(self._first_tokens)
         self._epoch_of_step = self.whole_epochs
         self._first.announce(self.whole_epochs)
-        self._attendance = Attendance(session, f"{self.stage} {self.limit}", int(self._shared(self.whole_epochs)))
+        self.attendance = Attendance(session, f"{self.stage} {self.limit}", self._shared(self.position))
         if not self.budget and self.steps < math.inf:
             if self._stream is not None and self._batches.are_prompts:
                 raise ValueError(
@@ -133,14 +133,14 @@ class Plan:
             self._session.described["batches of a step"] = str(batches)
         self._measure(self._session.budget()[0])
         self.early_stop.look()
-        self._attendance.after_step()
+        self.attendance.after_step(self._shared(self.position))
         if self._stream is None:  # Each learner has its own share of a stream.
             self._keep_epochs_together()
 
     def end(self, *, early: bool, waits: bool) -> None:
         """Prepares this learner's finish. It tells the others of an `early` one, and `waits` for their work."""
         self._first.announce(math.inf)
-        self._attendance.end(self._shared(max(self.whole_epochs, self.epoch)))
+        self.attendance.end(self._shared(self.position))
         if early:
             self.early_stop.announce()
         if waits and (self.early_stop.is_due or not self.budget):
@@ -159,7 +159,7 @@ class Plan:
     @property
     def owes_evaluation(self) -> bool:
         """Whether the next step is to end an epoch of the script, since the run has ended one without this learner."""
-        return self._attendance.owes_evaluation and not self.is_done
+        return self.attendance.owes_evaluation and not self.is_done
 
     @property
     def stage(self) -> str:
@@ -170,6 +170,11 @@ class Plan:
     @property
     def epoch(self) -> float:
         return self._read() / self.per_epoch if self._stream is None else float(self.loader.epoch)
+
+    @property
+    def position(self) -> float:
+        """Like `epoch`, but an epoch is over once this learner has left it, even if others still read its end."""
+        return float(max(self.whole_epochs, self.epoch))
 
     @property
     def whole_epochs(self) -> int:
@@ -205,7 +210,7 @@ class Plan:
 
     def _count_batch(self, epoch: int) -> None:
         if self.has_begun:
-            self._attendance.enter(int(self._shared(epoch)))
+            self.attendance.enter(int(self._shared(epoch)))
         self._own += 1
 
     def _shared(self, epochs: float) -> float:
@@ -219,7 +224,7 @@ class Plan:
         self._first.announce(self._epoch_of_step)
         self._epoch_of_step = self.whole_epochs
         if (self.budget or self.read + self.per_epoch < self._total) and not self.is_done:
-            self._first.wait_if_ahead(self.epoch, self._session)
+            self._first.wait_if_ahead(self.epoch, self._runtime)
 
     def _measure(self, tokens: int) -> None:
         """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""

@@ -25,7 +25,7 @@ class Site:
     def train(self, *epochs, **options):
         attendance = self.start(epochs[0], **options)
         for epoch in epochs:
-            attendance.enter(epoch), attendance.after_step()
+            attendance.enter(epoch), attendance.after_step(epoch)
         return attendance
 
 
@@ -50,6 +50,19 @@ def test_a_whole_epoch_without_the_first_learner_is_named_once(site, lives, warn
     for epochs in lives:
         site.train(*epochs)
     assert site.warnings == ["epochs-missed"] * warnings
+
+
+@pytest.mark.parametrize(("back_at", "warnings"), [(0.9, 0), (1.04, 0), (1.3, 1), (2.3, 1)])
+def test_an_evaluation_that_a_restart_has_delayed_is_named(site, back_at, warnings):
+    site.train(0)
+    site.start(back_at, learner=1), site.start(back_at)
+    assert len(site.warnings) == warnings
+
+
+@pytest.mark.parametrize(("run_at", "warnings"), [(1.3, 0), (1.7, 1)])
+def test_a_step_that_ends_late_in_the_next_epoch_is_named(site, run_at, warnings):
+    site.train(0).after_step(run_at)
+    assert len(site.warnings) == warnings
 
 
 def test_an_evaluation_is_owed_until_a_batch_has_followed_it(site):

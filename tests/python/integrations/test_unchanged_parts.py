@@ -166,6 +166,8 @@ def test_the_closing_line_names_the_best_models_copy_if_there_is_one(tmp_path, m
     os.utime(run.script_results / "c.json", (1, 1))
     assert "0.25" not in best_model(run)
     assert re.search("in b, with loss 0.25.* whose best has 0.5", best_model(run, is_repeat=True))
+    (run.script_results / "a.json").unlink(), (run.script_results / "b.json").unlink()
+    assert "The first learner has not named its best" in best_model(run, is_repeat=True)
 
 
 def test_only_one_learner_saves_at_a_time(tmp_path):

@@ -71,8 +71,11 @@ class Pace(TrainerCallback):
         stretch(self._joined.trainer)
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self._plan.has_begun:
-            return
+        if not self._plan.has_begun:
+            self._begin(state)
+        self._epoch = self._plan.whole_epochs
+
+    def _begin(self, state: Any) -> None:
         self._session = session = runtime_of(self._joined.wrapper().learner).session
         self._plan.begin(self._joined.wrapper())
         self._trains = True
@@ -105,6 +108,8 @@ class Pace(TrainerCallback):
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self._trains and not self._session.closed:
+            if self._plan.whole_epochs > self._epoch and not control.should_training_stop:
+                state.epoch = float(self._plan.whole_epochs)  # Scripts name their files by it.
             self._end_if_done(args, state, control)
 
     def conclude(self, result: Any) -> Any:
@@ -133,7 +138,7 @@ class Pace(TrainerCallback):
 
     def _follow(self, state: Any) -> None:
         plan, scheduler = self._plan, self._joined.trainer.lr_scheduler
-        state.epoch, state.max_steps = plan.epoch, max(plan.steps, state.global_step + 1)
+        state.epoch, state.max_steps = plan.position, max(plan.steps, state.global_step + 1)
         if isinstance(scheduler, Stretched):
             scheduler.go_to(plan.step)
 
