@@ -30,7 +30,11 @@ class Place:
         self.folder.mkdir(), self.notes.mkdir(exist_ok=True)
 
     def alone(self, kind, options, batch=4):
-        command = ["env", f"BATCH={batch}", f"NOTES={self.notes}", sys.executable, *script(kind, options)]
+        python = [sys.executable]
+        if options.get("fsdp2"):
+            python += ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+            batch //= 2
+        command = ["env", f"BATCH={batch}", f"NOTES={self.notes}", *python, *script(kind, options)]
         done = run_program(*command, cwd=self.folder, timeout_s=300)
         assert (self.folder / "result").exists(), done.stderr
         return done.returncode
@@ -44,13 +48,16 @@ class Place:
         assert self.launcher.wait(200) == status, self.launcher.tail() + logs(self.out)
         return "\n".join(self.launcher.stdout_lines + self.launcher.stderr_lines)
 
+    def first_log(self):
+        return (self.out / "logs/learner-0.log").read_text()
+
     def files(self):
         """Without the steps in their names, and without what ranks and learners add to a checkpoint."""
         names = [str(one.relative_to(self.folder)) for one in self.folder.rglob("*") if one.is_file()]
         return sorted(
             re.sub(r"(checkpoint-|step=)\d+", "N", name)
             for name in names
-            if not re.search("rng_|random_|diloco_data", name)
+            if not re.search("rng_|random_|diloco_data|diloco_outer_state", name)
         )
 
     def losses(self):
@@ -90,6 +97,8 @@ TABLE = {
     "lightning-ddp": ("lightning", {}, "--ranks 2"),
     "old-package": ("lightning", {"package": "pytorch_lightning", "by_epoch": True}, ""),
     "accelerate-ddp": ("accelerate", {}, "--ranks 2"),
+    "trainer-fsdp2": ("trainer", {"fsdp2": True}, "--ranks 2"),
+    "accelerate-fsdp2": ("accelerate", {"fsdp2": True}, "--ranks 2"),
     "one-cycle": ("lightning", {}, ""),
 }
 
@@ -113,6 +122,9 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
     assert held_out_loss(launched.exported()) == pytest.approx(losses["learner-0"], abs=1e-6)
     assert launched.seen() == alone.seen() == dict.fromkeys(range(SAMPLES), EPOCHS)
     assert all(row["is_unchanged"] for row in launched.batches())  # So it waits for donors that are starting.
+    if kind == "trainer":
+        log = json.loads((launched.folder / "tuned/trainer_state.json").read_text())["log_history"]
+        assert [row["epoch"] for row in log if "eval_loss" in row] == [1, 2, 3, 4]
     if "sampler" in options:
         assert all(len({sample // 4 for sample in row["samples"]}) == 1 for row in launched.batches())
 
@@ -150,7 +162,7 @@ def test_a_learner_continues_its_epoch_and_schedule_after_a_stop_and_after_a_kil
     launched.launcher.send_signal(signal.SIGINT)
     launched.end(130)
     launched.launch(kind, {}, words, KILL_AT=170)
-    assert "with 1 learner restart" in launched.end()
+    assert "with 1 learner restart" in launched.end() and "[no-donor]" in launched.first_log()
     rows = launched.batches()
     first, second, third = ([*life] for _, life in groupby(rows, itemgetter("pid")))
     if kind == "accelerate":  # Each repeated epoch has one batch, on which no step is made.
@@ -264,6 +276,7 @@ def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words, st
 def test_a_first_learner_that_has_never_trained_numbers_its_checkpoint_by_the_run(place, kind):
     (launched := place("launched")).launch(kind, {}, "", KILLED="learner-0", KILL_AT=1, LATE="learner-0")
     assert "[epochs-missed]" in launched.end()
+    assert launched.first_log().count("[epochs-missed]") == 1 and "[no-donor]" not in launched.first_log()
     assert re.findall(r"(?:step=|checkpoint-)(\d+)", str([one.name for one in launched.folder.rglob("*")])) == ["120"]
     if kind == "trainer":
         assert math.isnan(json.loads((launched.folder / "tuned/train_results.json").read_text())["train_loss"])
@@ -300,12 +313,22 @@ def test_an_epoch_that_ends_during_a_restart_is_evaluated_and_saved(place, kind)
     launched.launch(kind, options, "--shards 2", MEET=2, KILLED="learner-0", KILL_AT=3, LATE="learner-0")
     until(lambda: len(launched.batches()) > 72, timeout_s=200)
     (launched.folder / "result").touch()
-    assert "[epochs-missed]" not in launched.end()
+    assert int(re.search(r"the run is (\d+)% into the next", launched.end())[1]) < 50
     if kind == "trainer":
         log = json.loads((launched.folder / "tuned/trainer_state.json").read_text())["log_history"]
         assert sum("eval_loss" in row for row in log) == len(list(launched.folder.glob("tuned/checkpoint-*"))) == EPOCHS
     else:
         assert torch.load(launched.folder / "tuned/best.ckpt")["epoch"] == 0
+
+
+@pytest.mark.parametrize("fsdp2", [False, True])
+def test_an_island_that_pauses_gives_its_optimizer_state_without_training_on(place, fsdp2):
+    launched, options = place("launched"), {"fsdp2": fsdp2, "arguments": {"per_device_train_batch_size": 2}}
+    launched.launch("trainer", options, "--ranks 2", MEET=2, KILLED="learner-0", KILL_AT=3, LATE="learner-0")
+    until(lambda: len(launched.batches()) > 2 * 65, timeout_s=200)
+    (launched.folder / "result").touch()
+    assert int(re.search(r"the run is (\d+)% into the next", launched.end())[1]) < 40
+    assert json.loads((launched.notes / "batches-learner-0-0").read_text().splitlines()[3])["adam_step"] > 60
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])

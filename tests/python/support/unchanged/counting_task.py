@@ -41,6 +41,17 @@ def held_out_loss(model):
     return model(**torch.utils.data.default_collate(HELD_OUT)).loss.item()
 
 
+def select_fsdp2(accelerator):
+    """Stands in for GPUs, since accelerate selects FSDP only there."""
+    from accelerate import DistributedType, FullyShardedDataParallelPlugin, PartialState
+
+    if is_wanted := options().get("fsdp2", False):
+        accelerator.state.distributed_type = PartialState().distributed_type = DistributedType.FSDP
+        accelerator.state.fsdp_plugin = FullyShardedDataParallelPlugin(fsdp_version=2, sync_module_states=False)
+        accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")
+    return is_wanted
+
+
 def wait_if_late():
     """Lets a restarted learner begin only when another has ended its script."""
     if os.environ.get("LATE") == NAME and Path(os.environ["NOTES"], f"batches-{NAME}-0").exists():

@@ -11,6 +11,7 @@ from transformers import LlamaForCausalLM, get_scheduler
 options = task.options()
 epochs, max_steps, by_epoch = options.get("epochs", task.EPOCHS), options.get("max_steps"), options.get("by_epoch")
 accelerator = Accelerator(cpu=options.get("cpu", True), gradient_accumulation_steps=options.get("accumulated", 1))
+task.select_fsdp2(accelerator)
 rows, streams = task.make_rows(), options.get("stream", False)
 rows = datasets.Dataset.from_list(rows).to_iterable_dataset().with_format("torch") if streams else rows
 model, loader = task.make_model(), DataLoader(rows, task.BATCH, shuffle=not streams)

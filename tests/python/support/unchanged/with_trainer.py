@@ -30,8 +30,9 @@ class Noting(Trainer):
 usual = {"num_train_epochs": task.EPOCHS, "per_device_train_batch_size": task.BATCH, "learning_rate": task.RATE}
 usual |= {"use_cpu": True, "disable_tqdm": True, "per_device_eval_batch_size": 128, "eval_strategy": "epoch"}
 arguments, rows = TrainingArguments("tuned", **usual | options.get("arguments", {})), task.make_rows()
-data = datasets.Dataset.from_list(rows).shuffle()
+data = datasets.Dataset.from_list(rows).shuffle(0 if "fsdp2" in options else None)  # torchrun seeds no ranks.
 trainer = Noting(task.make_model(), arguments, train_dataset=data, eval_dataset=task.HELD_OUT)
+trainer.is_fsdp_enabled |= task.select_fsdp2(trainer.accelerator)
 if options.get("stops") == task.NAME:
     trainer.add_callback(EarlyStoppingCallback(1, 100))
 trainer.save_metrics("train", trainer.train().metrics)
