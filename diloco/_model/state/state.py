@@ -40,7 +40,7 @@ class FrameworkState(ABC):
     """An own object that an integration adds. It is alike on all ranks, and never makes a script fail."""
 
     has_ended = False  # Once the framework has finished its training, a later launch begins a new stage.
-    _has_warned = False
+    is_recovered = _has_warned = False
 
     @abstractmethod
     def capture(self) -> Any: ...
@@ -60,6 +60,7 @@ class FrameworkState(ABC):
     def load_state_dict(self, state: Any, /) -> None:
         if state is not None:
             self.restore(state)
+            self.is_recovered = True
 
 
 class Recovery(NamedTuple):

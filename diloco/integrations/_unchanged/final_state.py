@@ -1,4 +1,4 @@
-"""Keeps what a Trainer knew at the end of its training, above all its best checkpoint, for a repeat of the script."""
+"""Keeps what a Trainer knew at the end of its training, above all its best checkpoint, for a later launch."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from diloco._checkpoint.atomic import replacing
+from diloco._checkpoint.atomic import move, replacing
 from diloco._model.state.serialise import as_bytes, pack, unpack
 from diloco._model.state.state import FrameworkState
 from diloco.integrations._unchanged.plan import Plan
@@ -20,12 +20,13 @@ _MISSED = (
 
 
 class FinalState:
-    """Restores it if the plan is still the same. The learner's own checkpoints end before the last evaluation.
+    """Restores it if the data are still the same. The learner's own checkpoints end before the last evaluation.
 
     All ranks make it together, once the plan has begun.
 
     Attributes:
         metrics: Those with which an earlier launch has completed this training and its last checkpoint, or None.
+        is_extended: Whether it is from a training with another number of steps, which this one continues.
     """
 
     def __init__(self, folder: Path, optimizer: DiLoCoOptimizer, plan: Plan) -> None:
@@ -34,18 +35,18 @@ class FinalState:
         self._holders = {
             name: one for name, one in runtime.replica.state.own.items() if isinstance(one, FrameworkState)
         }
-        self._plan = plan.name
-        found = self._read(self._file)
-        if not all(self._session.ranks.gather(bool(found))):
-            found = {}
-        for name in found.get("own", {}).keys() & self._holders.keys():
-            self._holders[name].restore(found["own"][name])
-        self.metrics: dict[str, Any] | None = found.get("metrics") if plan.is_done else None
-        if plan.is_done and not found:
+        self._plan, self._stage = plan.name, plan.stage
+        earlier = self._file.with_suffix(".earlier")  # It counts until the learner has stored a newer state.
+        has_newer = self._file.exists() or any(one.is_recovered for one in self._holders.values())
+        found = self._restore(self._read(self._file))
+        restored = found or self._restore({} if has_newer else self._read(earlier))
+        self.is_extended = bool(restored) and restored["plan"] != self._plan
+        self.metrics = self._metrics_in(found) if plan.is_done else None
+        if plan.is_done and found.get("plan") != self._plan:
             plan.attendance.warn(_MISSED)
         if not plan.is_done and self._session.ranks.rank == 0:
             with suppress(OSError):
-                self._file.unlink()
+                move(self._file, earlier)
 
     def store(self, metrics: dict[str, Any] | None = None) -> None:
         """Stores it. Without `metrics`, the last evaluation and checkpoint are still to come."""
@@ -61,7 +62,18 @@ class FinalState:
     def metrics_of_others(self) -> dict[str, Any]:
         """Returns the metrics with which another learner of the site has completed this training, if one has."""
         others = (file for file in sorted(self._file.parent.glob("*.final")) if file != self._file)
-        return next(filter(None, (self._read(file).get("metrics") for file in others)), {})
+        return next(filter(None, (self._metrics_in(self._read(file)) for file in others)), {})
+
+    def _restore(self, found: dict[str, Any]) -> dict[str, Any]:
+        """Restores it and returns it, unless a rank has found nothing."""
+        if not all(self._session.ranks.gather(bool(found))):
+            return {}
+        for name in found["own"].keys() & self._holders.keys():
+            self._holders[name].restore(found["own"][name])
+        return found
+
+    def _metrics_in(self, found: dict[str, Any]) -> dict[str, Any] | None:
+        return found["metrics"] if found.get("plan") == self._plan else None
 
     def _read(self, file: Path) -> dict[str, Any]:
         try:
@@ -71,4 +83,4 @@ class FinalState:
         except (OSError, ValueError) as error:
             self._session.warn("state-not-restored", f"the Trainer's final state in {file} is unreadable: {error}")
             return {}
-        return found if found["plan"] == self._plan else {}
+        return found if found["plan"].startswith(f"{self._stage} ") else {}

@@ -223,7 +223,7 @@ class Plan:
     def _keep_epochs_together(self) -> None:
         self._first.announce(self._epoch_of_step)
         self._epoch_of_step = self.whole_epochs
-        if (self.budget or self.read + self.per_epoch < self._total) and not self.is_done:
+        if (self.budget or self._total > self.per_epoch) and not self.is_done:
             self._first.wait_if_ahead(self.epoch, self._runtime)
 
     def _measure(self, tokens: int) -> None:

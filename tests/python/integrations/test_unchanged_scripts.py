@@ -2,7 +2,6 @@
 
 import csv
 import json
-import math
 import os
 import re
 import signal
@@ -50,6 +49,9 @@ class Place:
 
     def first_log(self):
         return (self.out / "logs/learner-0.log").read_text()
+
+    def marks(self):
+        return sorted(file.name.removeprefix("epoch-") for file in self.folder.glob("tuned/epoch-*"))
 
     def files(self):
         """Without the steps in their names, and without what ranks and learners add to a checkpoint."""
@@ -274,12 +276,12 @@ def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words, st
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_a_first_learner_that_has_never_trained_numbers_its_checkpoint_by_the_run(place, kind):
-    (launched := place("launched")).launch(kind, {}, "", KILLED="learner-0", KILL_AT=1, LATE="learner-0")
-    assert "[epochs-missed]" in launched.end()
+    (launched := place("launched")).launch(kind, {"marks": True}, "", KILLED="learner-0", KILL_AT=1, LATE="learner-0")
+    assert "[epochs-missed]" in launched.end() and launched.marks() == [str(EPOCHS - 1)]
     assert launched.first_log().count("[epochs-missed]") == 1 and "[no-donor]" not in launched.first_log()
     assert re.findall(r"(?:step=|checkpoint-)(\d+)", str([one.name for one in launched.folder.rglob("*")])) == ["120"]
     if kind == "trainer":
-        assert math.isnan(json.loads((launched.folder / "tuned/train_results.json").read_text())["train_loss"])
+        assert 0.7 < json.loads((launched.folder / "tuned/train_results.json").read_text())["train_loss"] < 2
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
@@ -296,6 +298,18 @@ def test_a_kill_right_after_the_best_checkpoint_does_not_forget_it(place, kind):
         assert [torch.load(one)["global_step"] for one in launched.folder.glob("tuned/*.ckpt")] == [19]
 
 
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_more_epochs_keep_the_best_checkpoint_even_if_their_first_step_is_killed(place, kind):
+    """A higher loss counts as better, so the first evaluation stays the best."""
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch", "greater_is_better": True, "save_total_limit": 1}
+    launched, lines = place("launched"), []
+    for epochs in (1, 2):
+        arguments = best | {"num_train_epochs": epochs} if kind == "trainer" else {"max_epochs": epochs}
+        launched.launch(kind, {"arguments": arguments, "mode": "max", "linear": True}, "--learners 1", KILL_AT=61)
+        lines += re.findall("The best model is in tuned.*", said := launched.end())
+    assert lines[0] == lines[1] and "with 1 learner restart" in said
+
+
 def test_a_trainer_that_returns_some_epochs_later_says_so(place):
     launched = place("launched")
     launched.launch("trainer", {}, "", MEET=2, KILLED="learner-0", KILL_AT=12, LATE="learner-0", SLOW_FROM=170)
@@ -310,10 +324,13 @@ def test_an_epoch_that_ends_during_a_restart_is_evaluated_and_saved(place, kind)
     best = {"load_best_model_at_end": True, "save_strategy": "epoch", "greater_is_better": True, "bf16": True}
     options = {"arguments": best} if kind == "trainer" else {"mode": "max", "arguments": {"precision": "bf16-mixed"}}
     launched = place("launched")
-    launched.launch(kind, options, "--shards 2", MEET=2, KILLED="learner-0", KILL_AT=3, LATE="learner-0")
+    launched.launch(
+        kind, options | {"marks": True}, "--shards 2", MEET=2, KILLED="learner-0", KILL_AT=3, LATE="learner-0"
+    )
     until(lambda: len(launched.batches()) > 72, timeout_s=200)
     (launched.folder / "result").touch()
     assert int(re.search(r"the run is (\d+)% into the next", launched.end())[1]) < 50
+    assert launched.marks() == ["0", "1", "2", "3"]
     if kind == "trainer":
         log = json.loads((launched.folder / "tuned/trainer_state.json").read_text())["log_history"]
         assert sum("eval_loss" in row for row in log) == len(list(launched.folder.glob("tuned/checkpoint-*"))) == EPOCHS

@@ -10,7 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from transformers import DefaultFlowCallback, EarlyStoppingCallback, TrainerCallback, optimization
+from transformers import EarlyStoppingCallback, TrainerCallback, optimization
 from transformers.trainer_utils import TrainOutput
 
 from diloco.integrations._around import around
@@ -40,6 +40,7 @@ class Pace(TrainerCallback):
         around(joined.trainer, "evaluate", self._evaluate)
         around(joined.trainer, "get_train_dataloader", self._make_plan)
         around(joined.trainer, "get_batch_samples", self._take_batches)
+        around(joined.trainer.callback_handler, "on_step_end", self._end_step)
         if not joined.trainer.is_deepspeed_enabled:  # whose engine loads the scheduler
             around(joined.trainer, "_load_optimizer_and_scheduler", self._load)
 
@@ -90,17 +91,26 @@ class Pace(TrainerCallback):
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):
                 around(callback, "on_evaluate", self._count_patience)
+                if self._final.is_extended:
+                    callback.early_stopping_patience_counter = 0
         self._follow(state)
         if self._resumed_at and not self._plan.progress and session.ranks.rank == 0:
             text = f"the checkpoint is at step {self._resumed_at} and the run is new, so the schedule begins again"
             session.warn("schedule-restarts", text)
 
+    def _end_step(self, end: Callable[..., Any], /, args: Any, state: Any, control: Any, **options: Any) -> Any:
+        """Ends a step for all callbacks, and then the epoch that the run has ended while this learner was away."""
+        owes_evaluation, handler = self._plan.owes_evaluation, self._joined.trainer.callback_handler
+        control = end(args, state, control, **options)
+        if not owes_evaluation or control.should_training_stop:
+            return control
+        state.epoch = float(int(state.epoch))
+        return handler.on_epoch_begin(args, state, handler.on_epoch_end(args, state, control))
+
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        before, owes_evaluation = self._plan.progress, self._plan.owes_evaluation
+        before = self._plan.progress
         self._plan.after_step()
         self._follow(state)
-        if owes_evaluation:
-            DefaultFlowCallback().on_epoch_end(args, state, control)
         for name in ("logging_steps", "eval_steps", "save_steps"):
             if 0 < (part := getattr(args, name) or 0) < 1:  # of the whole training
                 setattr(state, name, 1 if self._plan.progress // part > before // part else sys.maxsize)
@@ -121,7 +131,9 @@ class Pace(TrainerCallback):
             metrics = result.metrics
             if not self._session.progress.steps:  # The Trainer would report a loss of 0.
                 losses = [entry["loss"] for entry in log if "loss" in entry]
-                metrics["train_loss"] = log[-1]["train_loss"] = fmean(losses) if losses else math.nan
+                of_others = self._session.ranks.of_leader(self._final.metrics_of_others)
+                loss = of_others.get("train_loss", fmean(losses) if losses else math.nan)
+                metrics["train_loss"] = log[-1]["train_loss"] = loss
             self._final.store(metrics)
         else:
             log[:] = self._final_log

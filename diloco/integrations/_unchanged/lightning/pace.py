@@ -18,8 +18,8 @@ from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._unchanged.evaluations import Evaluations
 from diloco.integrations._unchanged.final_state import FinalState
+from diloco.integrations._unchanged.lightning.missed_epoch import end_missed_epoch, savers_of
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
-from diloco.integrations._unchanged.peers import last_metrics
 from diloco.integrations._unchanged.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import Script
 from diloco.integrations._unchanged.stretched import Stretched
@@ -88,6 +88,8 @@ class Pace(DiLoCoCallback):
         self._evaluations = Evaluations(runtime_of(self.optimizer.learner).session)
         self._final = FinalState(self._script.records, self.optimizer, self._plan)
         self._has_missed_end = self._plan.is_done
+        for stopper in trainer.early_stopping_callbacks if self._final.is_extended else ():
+            stopper.wait_count, stopper.stopped_epoch, stopper.stopping_reason = 0, 0, type(stopper.stopping_reason)(0)
         if self._plan.budget:
             loop.max_epochs = loop.epoch_loop.max_steps = -1
         around(loop.epoch_loop.val_loop, "run", self._validate)
@@ -111,25 +113,8 @@ class Pace(DiLoCoCallback):
             set_global_step(trainer, max(trainer.global_step, self._plan.steps_per_learner))
             counters, ended = trainer.fit_loop.epoch_progress.current, self._plan.has_read_all
             counters.completed -= ended  # The last validation belongs to the last epoch.
-            self._validate_and_save(trainer)
+            end_missed_epoch(trainer, runtime_of(self.optimizer.learner).session)
             counters.completed += ended
-
-    def _validate_and_save(self, trainer: Any) -> None:
-        if trainer.enable_validation:
-            trainer.validating = True
-            trainer.fit_loop.epoch_loop.val_loop.run()
-            trainer.training = True
-        session = runtime_of(self.optimizer.learner).session
-        # This learner has made no step, so the metrics of the training come from those that have finished it.
-        reported = {name: torch.tensor(value) for name, value in last_metrics(session).items()}
-        for saver in _savers(trainer):
-            metrics = reported | saver._monitor_candidates(trainer)
-            if saver.monitor in (None, *metrics):
-                saver._save_topk_checkpoint(trainer, metrics)
-            else:
-                text = f"the last value of '{saver.monitor}' is unknown, so its best checkpoint may be an older one"
-                session.warn("files-not-kept", text)
-            saver._save_last_checkpoint(trainer, metrics)
 
     def conclude(self) -> None:
         """Stores the metrics with which fit() has ended. A repeat of a complete training gets those of that one."""
@@ -190,7 +175,7 @@ class Pace(DiLoCoCallback):
         if not (self.optimizer.learner.closed or trainer.received_sigterm):
             stops_early = any(one.stopping_reason.value for one in trainer.early_stopping_callbacks)
             if stops_early or self._plan.is_done:
-                for name in {saver.monitor for saver in _savers(trainer)} - self._validated:
+                for name in {saver.monitor for saver in savers_of(trainer)} - self._validated:
                     if name in trainer.callback_metrics:
                         self.optimizer.report(name, trainer.callback_metrics[name])
                 self._plan.end(early=stops_early, waits=self._script.is_first)
@@ -245,10 +230,6 @@ class _Epochs:
             yield batch
             if is_last:
                 return
-
-
-def _savers(trainer: Any) -> list[Any]:
-    return [one for one in trainer.checkpoint_callbacks if is_a(one, "ModelCheckpoint")]
 
 
 def _limit_of(trainer: Any, plain: Any, per_epoch: float) -> int:

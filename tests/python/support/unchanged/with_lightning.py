@@ -2,6 +2,7 @@
 
 import importlib
 import os
+from pathlib import Path
 
 import counting_task as task
 import datasets
@@ -26,6 +27,12 @@ class Module(pl.LightningModule):
 
     def validation_step(self, batch):
         self.log("val_loss", self.model(**batch).loss, sync_dist=True)
+
+    def on_train_epoch_end(self):
+        if options.get("marks"):
+            self.log("epochs", self.current_epoch + 1.0)
+            (folder := Path(self.trainer.checkpoint_callback.dirpath)).mkdir(exist_ok=True)
+            (folder / f"epoch-{self.current_epoch}").touch()
 
     def configure_optimizers(self):
         adamw = torch.optim.AdamW(self.parameters(), task.RATE)

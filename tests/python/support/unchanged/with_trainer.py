@@ -1,9 +1,11 @@
 """Trains with Hugging Face's Trainer, and tests the model that it finds under the name of its output_dir."""
 
+from pathlib import Path
+
 import counting_task as task
 import datasets
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
-from transformers import EarlyStoppingCallback, LlamaForCausalLM, Trainer, TrainingArguments
+from transformers import EarlyStoppingCallback, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 options = task.options()
 task.wait_if_late()
@@ -12,6 +14,11 @@ task.wait_if_late()
 class Neighbours(BatchSampler):
     def __iter__(self):
         return ([*range(first, first + task.BATCH)] for first in self.sampler if first % task.BATCH == 0)
+
+
+class MarksEpochs(TrainerCallback):
+    def on_epoch_end(self, args, state, control, **_):
+        Path(args.output_dir, f"epoch-{state.epoch - 1:g}").touch()
 
 
 class Noting(Trainer):
@@ -33,6 +40,8 @@ arguments, rows = TrainingArguments("tuned", **usual | options.get("arguments", 
 data = datasets.Dataset.from_list(rows).shuffle(0 if "fsdp2" in options else None)  # torchrun seeds no ranks.
 trainer = Noting(task.make_model(), arguments, train_dataset=data, eval_dataset=task.HELD_OUT)
 trainer.is_fsdp_enabled |= task.select_fsdp2(trainer.accelerator)
+if options.get("marks"):
+    trainer.add_callback(MarksEpochs)
 if options.get("stops") == task.NAME:
     trainer.add_callback(EarlyStoppingCallback(1, 100))
 trainer.save_metrics("train", trainer.train().metrics)
