@@ -218,7 +218,7 @@ def test_a_second_learner_runs_the_rest_of_the_script_only_if_the_first_is_away(
     Path("final").unlink()
     said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0", status=1)
     assert "What it has saved is below run/learners/learner-1/files" in said and any(own.rglob("final"))
-    assert "the same command runs the end" in said and not Path("final").exists()
+    assert "The same command runs the end" in said and not Path("final").exists()
     launch(loop, 7, words="--max-tokens 588")
     assert Path("final").exists()
 

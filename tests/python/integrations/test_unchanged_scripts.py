@@ -307,7 +307,7 @@ def test_more_epochs_keep_the_best_checkpoint_even_if_their_first_step_is_killed
         arguments = best | {"num_train_epochs": epochs} if kind == "trainer" else {"max_epochs": epochs}
         launched.launch(kind, {"arguments": arguments, "mode": "max", "linear": True}, "--learners 1", KILL_AT=61)
         lines += re.findall("The best model is in tuned.*", said := launched.end())
-    assert lines[0] == lines[1] and "with 1 learner restart" in said
+    assert lines[0] == lines[1] and "with 1 learner restart" in said and "has trained on 7,680 tokens" in said
 
 
 def test_a_trainer_that_returns_some_epochs_later_says_so(place):

@@ -81,7 +81,10 @@ class Pace(TrainerCallback):
         self._plan.begin(self._joined.wrapper())
         self._trains = True
         self._evaluations = Evaluations(session)
+        tokens = state.num_input_tokens_seen
         self._final = FinalState(self._script.records, self._joined.wrapper(), self._plan)
+        if not self._plan.is_done:  # Any rise would count as the tokens of the next step.
+            state.num_input_tokens_seen = tokens
         if self._final.metrics is not None:
             around(self._joined.trainer, "_maybe_log_save_evaluate", lambda *_, **__: None)
             self._final_log = state.log_history[:]

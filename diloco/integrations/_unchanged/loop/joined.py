@@ -198,7 +198,8 @@ class JoinedLoop:
         self._between_epochs.close()
         is_premature = False
         is_cut_short = not self._skips_rest and self._catch_up.is_misled()
-        self._catch_up.close(has_trained=self._own > 0 and not self._skips_rest)
+        if not self._skips_rest:
+            self._catch_up.close(has_trained=self._own > 0)
         if not self._session.closed:
             self._plateau.after_evaluation()
             is_premature = self._plan.early_stop.is_ours_to_decide() and self._plateau.is_within_sync
