@@ -498,6 +498,10 @@ void ShardInvariants::Impl::on_refuse(const nlohmann::json& line) {
     just_screened.reset();
   } else if (mailbox && mailbox->from == from && mailbox->to == to) {
     mailbox.reset();
+    // An outlier in one fragment takes its learner's work from all others, whose rounds may then wait for their quorum again.
+    const auto holds = [p](const auto& one) { return p < one.second->shares.size() && one.second->shares[p].mailbox; };
+    auto& round = fragments.at(p).round;
+    if (round && round->quorum_at && std::ranges::count_if(lives, holds) < round->quorum) round->disturbed = true;
   }
 }
 
