@@ -25,11 +25,10 @@ class Attendance:
     """Records the last epoch in which the first learner has trained, and warns if it misses the end of one.
 
     The record outlasts launches. The site's earliest learner begins it for a new `stage`, in case the first is late.
-    All ranks make it together, with the `epochs` that the run has read.
+    All ranks make it together, with the `number` of their first batch's epoch, and the `epochs` that the run has read.
     """
 
-    def __init__(self, session: Session, stage: str, epochs: float) -> None:
-        number = int(epochs)
+    def __init__(self, session: Session, stage: str, number: int, epochs: float) -> None:
         self._session, self._stage, self._file = session, stage, site_directory().script_results / "attendance"
         self._keeps_record = leads_site() and session.ranks.rank == 0
         recorded = session.ranks.of_leader(lambda: self._read_or_begin(number))

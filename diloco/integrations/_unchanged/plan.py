@@ -89,7 +89,8 @@ class Plan:
         self._measure(self._first_tokens)
         self._epoch_of_step = self.whole_epochs
         self._first.announce(self.whole_epochs)
-        self.attendance = Attendance(session, f"{self.stage} {self.limit}", self._shared(self.position))
+        number = int(self._shared(self.whole_epochs))
+        self.attendance = Attendance(session, f"{self.stage} {self.limit}", number, self._shared(self.position))
         if not self.budget and self.steps < math.inf:
             if self._stream is not None and self._batches.are_prompts:
                 raise ValueError(

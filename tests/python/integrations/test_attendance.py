@@ -20,7 +20,7 @@ class Site:
             progress=SimpleNamespace(trained_before=trained),
             warn=lambda code, _: self.warnings.append(code),
         )
-        return Attendance(session, stage, epoch)
+        return Attendance(session, stage, int(epoch), epoch)
 
     def train(self, *epochs, **options):
         attendance = self.start(epochs[0], **options)

@@ -83,14 +83,15 @@ class Pace(TrainerCallback):
         self._evaluations = Evaluations(session)
         tokens = state.num_input_tokens_seen
         self._final = FinalState(self._script.records, self._joined.wrapper(), self._plan)
-        if not self._plan.is_done:  # Any rise would count as the tokens of the next step.
-            state.num_input_tokens_seen = tokens
         if self._final.metrics is not None:
             around(self._joined.trainer, "_maybe_log_save_evaluate", lambda *_, **__: None)
             self._final_log = state.log_history[:]
         elif self._plan.is_done:  # Its last checkpoint must not replace its best one.
             least = max(self._plan.steps_per_learner, (state.best_global_step or 0) + 1)
             self._joined.go_to_step(state, max(state.global_step, least))
+        else:
+            state.num_input_tokens_seen = tokens  # Any rise would count as the tokens of the next step.
+            self._joined.go_to_step(state, max(state.global_step, state.best_global_step or 0))
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):
                 around(callback, "on_evaluate", self._count_patience)
