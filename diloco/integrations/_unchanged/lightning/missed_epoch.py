@@ -48,4 +48,4 @@ def _call_hooks(trainer: Any, session: Session) -> None:
     except Exception as error:  # It may expect the outputs of training steps.
         text = "the last epoch has ended without this learner, so what on_train_epoch_end() saves may be missing"
         session.warn("files-not-kept", f"{text}: {error!r}")
-    trainer.fit_loop.epoch_loop._results.clear()
+    trainer._logger_connector.reset_results()
