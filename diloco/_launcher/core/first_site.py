@@ -99,7 +99,7 @@ class FirstSite:
         if context.seen.stop_asked and (view := context.full_answer):
             if not view.stopping:  # so that other sites and pods know why their learners leave
                 context.do(Command("stop"))
-            elif view.has_weights:
+            elif view.has_weights or not any(map(self._learners.may_give_weights, view.connected)):
                 self._learners.drain(name for name in view.connected if name not in self._learners.processes)
 
     def start(self) -> Phase:

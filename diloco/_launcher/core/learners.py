@@ -139,7 +139,6 @@ class Learners:
     def hold_weights(self) -> bool:
         """Whether they may have newer weights than the syncer, which can still take those from them."""
         context = self._context
-        waited_s = context.without_weights.elapsed_s
         if context.full_answer and context.full_answer.has_weights:
             return False
         holders = [
@@ -147,7 +146,15 @@ class Learners:
             for name, one in self.processes.items()
             if one.running and (name in self._given or not context.full_answer)
         ]
-        return any(self.is_connected(name) or waited_s < context.options.stop_s for name in holders)
+        return any(map(self.may_give_weights, holders))
+
+    def may_give_weights(self, name: str) -> bool:
+        """Whether a syncer without weights may still get this learner's. After a lost state it needs trained ones."""
+        context, member = self._context, self.member(name)
+        if context.without_weights.elapsed_s < context.options.stop_s:
+            return True
+        needs_trained = context.full_answer and context.full_answer.awaits_weights
+        return bool(member and member.connected and (member.outer_steps or not needs_trained))
 
     def send_home(self, *, by_user: bool, reachable: bool) -> None:
         """Drains, terminates and at last kills the learners. Only a user ends a script that has finished training."""

@@ -455,6 +455,13 @@ def test_the_error_of_a_learner_that_waits_for_the_syncer_is_shown_once():
     assert [action.log_of for action in actions] == ["learner-0"]
 
 
+@pytest.mark.parametrize("pods", [False, True])
+def test_a_stop_does_not_wait_for_lost_weights_that_no_learner_has(pods):
+    plan = Plan(2, 0, 2, "ignores", 0, pods, None, False, step_s=90, store_s=30, patient=True)
+    (world := World(plan, [Event(1, Phase.TRAINING, 2, "first_site_loses_its_state", 2)])).live()
+    assert "awaiting-weights" in str(world.story)
+
+
 def test_a_new_site_whose_script_fails_ends_without_the_syncer_that_the_same_error_has_ended():
     options = LaunchOptions([], "lyon", 1, 1, 1, None, None, 60, join="127.0.0.1:1", site="lyon")
     machine, view = Machine(options, in_pod=False), View(max_learners=9)
