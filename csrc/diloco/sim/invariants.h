@@ -76,6 +76,8 @@ class Invariants {
   void learner_dies(std::size_t learner);
   // Whether a learner runs with a working link, as far as the faults are concerned.
   void set_well(std::size_t learner, bool well);
+  // A connection that a fault has silenced is given up, possibly much later. Rounds go on while its learner connects again.
+  void silenced_connection_ends(TimePoint now);
   // Huge values that are finite reach the weights, and through them everybody.
   void poisoned(std::size_t learner, bool huge);
   void made_step(std::size_t learner, std::uint64_t tokens);

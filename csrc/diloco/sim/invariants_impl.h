@@ -208,6 +208,7 @@ struct RunBooks {
   std::vector<TimePoint> well_since;        // by learner; infinity = not well
   std::vector<TimePoint> shard_well_since;  // by shard
   TimePoint quorum_well_since = 0.0;
+  TimePoint silence_ended_at = 0.0;
   Seconds patience_s = -1.0;
 };
 

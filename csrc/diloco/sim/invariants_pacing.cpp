@@ -55,7 +55,7 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
   FragmentBooks& books = fragments[p];
   const auto& members = books.closing->members;
   bool all_here = true;
-  const TimePoint well_since = std::max(std::ranges::max(run.well_since), run.shard_well_since[shard]);
+  const TimePoint well_since = std::max({std::ranges::max(run.well_since), run.shard_well_since[shard], run.silence_ended_at});
   for (auto& [id, session] : sessions) {
     const auto missed_change = [this, &held = session.adopted](FragmentId q) { return held[q].n + 1 < fragments[q].newest.n; };
     if (session.caught_up_at < well_since && std::ranges::none_of(this->own, missed_change)) session.caught_up_at = now;
