@@ -192,6 +192,9 @@ class FirstSite:
         context, view = self._context, self._context.answer
         if not self._hears_syncer():
             return Phase.FINALISING
+        is_open = self._rounds_at_end is None and not (context.spent or context.stopping or context.failures)
+        if is_open and view and view.connected and self._others_train():  # A site has come at the last moment.
+            return Phase.TRAINING
         if view and self._last_rounds_go_on(view):
             return Phase.FINALISING
         if view and not view.paused:

@@ -462,6 +462,12 @@ def test_a_stop_does_not_wait_for_lost_weights_that_no_learner_has(pods):
     assert "awaiting-weights" in str(world.story)
 
 
+def test_a_site_that_returns_just_as_the_first_sites_script_ends_still_trains():
+    events = [Event(0, Phase.TRAINING, 0, "answers_are_lost", 0), Event(1, Phase.TRAINING, 0, "job_is_requeued", 0)]
+    (world := World(Plan(1, 1, 2, "counts", 0, False, None, True), events)).live()
+    assert "stopping: the run is over" not in str(world.story)
+
+
 def test_a_new_site_whose_script_fails_ends_without_the_syncer_that_the_same_error_has_ended():
     options = LaunchOptions([], "lyon", 1, 1, 1, None, None, 60, join="127.0.0.1:1", site="lyon")
     machine, view = Machine(options, in_pod=False), View(max_learners=9)
