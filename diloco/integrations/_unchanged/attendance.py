@@ -46,7 +46,7 @@ class Attendance:
     def enter(self, number: int) -> None:
         """Notes that the script takes a batch of this epoch."""
         if number > self._number + 1:
-            self.warn(_MISSED)
+            self.warn_once(_MISSED)
         self._number = max(self._number, number)
         self._record(self._number - self.owes_evaluation)
 
@@ -59,7 +59,7 @@ class Attendance:
         self.enter(math.ceil(epochs) - 1)
         self._record(max(self._number, round(epochs)))
 
-    def warn(self, text: str) -> None:
+    def warn_once(self, text: str) -> None:
         """Says what the first learner has missed, but only once."""
         if self._keeps_record and not self._has_warned:
             self._has_warned = True
@@ -67,7 +67,7 @@ class Attendance:
 
     def _warn_if_late(self, part: float, tolerated: float) -> None:
         if part > tolerated:
-            self.warn(_LATE.format(part) if part < 1 else _MISSED)
+            self.warn_once(_LATE.format(part) if part < 1 else _MISSED)
 
     def _read_or_begin(self, number: int) -> int:
         if leads_site() and not self._session.progress.trained_before:

@@ -43,7 +43,7 @@ class FinalState:
         self.is_extended = bool(restored) and restored["plan"] != self._plan
         self.metrics = self._metrics_in(found) if plan.is_done else None
         if plan.is_done and found.get("plan") != self._plan:
-            plan.attendance.warn(_MISSED)
+            plan.attendance.warn_once(_MISSED)
         if not plan.is_done and self._session.ranks.rank == 0:
             with suppress(OSError):
                 move(self._file, earlier)
