@@ -5,6 +5,7 @@ import re
 import shlex
 import signal
 import socket
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -228,6 +229,25 @@ def test_pods_get_secrets_and_variables_and_no_password_in_their_commands(tmp_pa
     assert {"name": "NOTE", "value": "a=$$(b)"} in container["env"]
     assert [key for key, one in manifests.items() if TELLTALE in json.dumps(one)] == [("Secret", "-learners")]
     pytest.importorskip("kubernetes_validate").validate(manifests["Job", "-learners"], "1.33", strict=True)
+
+
+GIVES_UP_SOON = """
+from diloco._launcher.node import island
+island._WAIT_FOR_SYNCER_S = 0
+raise SystemExit(island.main())
+"""
+
+
+def test_a_joined_pod_that_finds_no_syncer_is_not_replaced(process, tmp_path):
+    job = write_manifests(tmp_path, "--join", INVITATION, "train.py")["Job", "-learners"]["spec"]
+    with socket.socket() as nobody:
+        nobody.bind(("127.0.0.1", 0))
+        env = {"DILOCO_LEARNER_ID": "lyon.learner-0", "DILOCO_SYNCER": f"127.0.0.1:{nobody.getsockname()[1]}"}
+        argv = [sys.executable, "-c", GIVES_UP_SOON, "--in-pod", "--joined", "1", "train.py"]
+        pod = process(Process, argv, name="pod", env=env)
+        ending = {"operator": "In", "values": [pod.wait(100)]}
+    assert "no syncer within" in pod.tail()
+    assert {"action": "FailIndex", "onExitCodes": ending} in job["podFailurePolicy"]["rules"]
 
 
 SIGNALS_ITSELF = """

@@ -234,6 +234,14 @@ def test_the_first_site_stays_while_a_slow_download_gets_further(monkeypatch):
                 (1, "FINALISING", 0, "first_site_loses_its_state", 0),
             ],
         ),
+        (
+            (1, 0, 1, "asks", 0, True, None, False),
+            [
+                *[(0, "TRAINING", 0, "answers_are_lost", 0)] * 4,
+                (0, "TRAINING", 0, "disk_is_slow", 2),
+                (0, "FINALISING", 0, "machine_is_preempted", 0),
+            ],
+        ),
     ],
 )
 def test_the_rules_hold_in_rare_lives(plan, events):

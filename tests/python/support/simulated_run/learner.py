@@ -68,7 +68,8 @@ class Learner:
 
     def _starting(self, view, waited_s):
         if not (view and view.can_seed):
-            return Outcome.KILLED if waited_s > WAIT_FOR_SYNCER_S else None
+            gives_up = Outcome.LOST_THE_RUN if self.site.joins and self.site.in_pod else Outcome.KILLED
+            return gives_up if waited_s > WAIT_FOR_SYNCER_S else None
         if self.site.in_pod and (view.spent or view.stopping or view.final):
             return Outcome.FINISHED
         options, self.timeline, self.began = self.site.options, view.timeline, self.world.now

@@ -20,6 +20,7 @@ from .syncer import NO_ANSWER, Shard
 
 DONE, FAILED = Ending(Outcome.FINISHED), Ending(Outcome.FAILED, "no space left")
 REFUSED, OTHER_HISTORY = Ending(Outcome.REFUSED, "no space left"), Silence("other-history", TAKE_OVER)
+NOT_REPLACED = (Outcome.FINISHED, Outcome.STOPPED, Outcome.LOST_THE_RUN)  # by the Job of a pod that ends so
 LIMITS = {"stop_s": 20, "hang_s": 40, "alone_s": 600, "snapshot_every_s": 5}
 
 
@@ -109,7 +110,7 @@ class Site:
             self.shard_deaths[name] += how is not Outcome.FINISHED
         elif name == FETCH:
             self.fetch = None
-        elif self.learners.pop(name).ranks.finished or how in (Outcome.FINISHED, Outcome.STOPPED):
+        elif self.learners.pop(name).ranks.finished or how in NOT_REPLACED:
             self.pods.discard(name)
         if not (self.in_pod and name in self.options.names):
             self.ended[name] = Ending(how, "ended")
