@@ -122,8 +122,9 @@ class JoinedTrainer:
             trainer.args.ignore_data_skip = True  # the loader starts at its position without reading up to it
 
     def go_to_step(self, state: Any, step: int) -> None:
-        """Sets `global_step`, and the steps since which the Trainer averages the losses that it reports."""
+        """Sets `global_step`, and the counts since which the Trainer averages the loss and speed that it reports."""
         state.global_step = self.trainer._globalstep_last_logged = self.trainer._initial_global_step = step
+        self.trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
 
     def begin(self, state: Any) -> DiLoCoOptimizer:
         """Joins the run, recovers and attaches the data, before the first step."""

@@ -244,8 +244,8 @@ class DiLoCoCallback(Callback):
         if spent := self.optimizer.finished:
             trainer.should_stop = True
             trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None  # or Lightning would go on
-        last_batch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
-        if spent or last_batch or 0 <= trainer.max_steps <= trainer.global_step:
+        last_batch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.fit_loop.max_epochs
+        if spent or last_batch or 0 <= trainer.fit_loop.max_steps <= trainer.global_step:
             # Now, so that the last validation and checkpoint have the global weights.
             self._finish(trainer, pl_module)
         step, every = trainer.global_step, getattr(trainer, "log_every_n_steps", 0)

@@ -169,6 +169,10 @@ class DiLoCoCallback(TrainerCallback):
             if isinstance(other, PrinterCallback | ProgressCallback) and "on_log" not in vars(other):
                 around(other, "on_log", self._print)
 
+    def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        if not self._batches:  # Under --trainer, the count of an earlier launch is restored only now.
+            self._counted = state.num_input_tokens_seen
+
     def _count(self, args: TrainingArguments, state: TrainerState) -> None:
         """Adds this rank's share of the new tokens.
 

@@ -42,8 +42,15 @@ def best_model(run: RunDirectory, *, is_repeat: bool = False) -> str:
 
 
 def saved_folders(run: RunDirectory) -> str:
-    folders = dict.fromkeys(_short(folder) for one in _of_scripts(run) for folder in one.get("folders", ()))
-    return f"What the script has saved is in {' and '.join(folders)}." if folders else ""
+    records = _of_scripts(run)
+    folders = dict.fromkeys(_short(folder) for one in records for folder in one.get("folders", ()))
+    line = f"What the script has saved is in {' and '.join(folders)}." if folders else ""
+    if others := [_short(folder) for one in records for folder in one.get("misleading", ())]:
+        line += (
+            " Checkpoints of another training have higher numbers there, so get_last_checkpoint() would miss this "
+            f"run's last one. Move these away: {', '.join(others)}."
+        )
+    return line
 
 
 def unpublished(run: RunDirectory, learner: str) -> str:

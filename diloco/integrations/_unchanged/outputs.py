@@ -64,6 +64,15 @@ class Outputs:
         replace_text(self._record, json.dumps(stamps), durable=False)
         return filled
 
+    def misleading_checkpoints(self) -> list[Path]:
+        """Returns the checkpoints in the script's folders that have higher numbers than this learner's last one."""
+        return [
+            folder
+            for own, wanted in self._wanted.items()
+            for step, folder in sorted(_checkpoints_in(wanted).items())
+            if step > max(_checkpoints_in(own), default=step)
+        ]
+
     def _untouched_copies(self) -> set[Path]:
         with suppress(OSError, ValueError):
             stamps = json.loads(self._record.read_text())
@@ -77,6 +86,11 @@ def _is_the_launchers(folder: Path) -> bool:
         return False
     out = (run.path.parent if run.is_of_a_joined_site else run.path).resolve()
     return folder.resolve() in (out, out / "model")
+
+
+def _checkpoints_in(folder: Path) -> dict[int, Path]:
+    found = {one.name.removeprefix("checkpoint-"): one for one in folder.glob("checkpoint-*/")}
+    return {int(step): one for step, one in found.items() if step.isdecimal()}
 
 
 def _stamp(file: Path) -> list[int]:

@@ -117,6 +117,8 @@ class Script:
             return
         try:
             self._result |= {"folders": [str(folder) for folder in self.outputs.publish()], "unpublished": self.view}
+            if leads_site():
+                self._result["misleading"] = list(map(str, self.outputs.misleading_checkpoints()))
         except OSError as error:
             self._result |= {"folders": [], "unpublished": str(self.folder)}
             log_warning("files-not-kept", "the script's files are only in %s: %s", self.folder, error)

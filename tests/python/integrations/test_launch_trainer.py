@@ -123,6 +123,7 @@ def test_a_lone_learner_has_the_steps_rates_and_evaluations_of_the_plain_script(
     for key, compared in (("loss", "learning_rate"), ("loss", "epoch"), ("eval_loss", "step")):
         expected = [row[compared] for row in plain.state.log_history if key in row]
         assert [row[compared] for row in run.logged(key)] == pytest.approx(expected)
+    assert plain.state.load_from_json(run.own() / "trainer_state.json").num_train_epochs == plain.state.num_train_epochs
 
 
 def test_by_default_every_shard_extrapolates_a_bf16_script_through_its_warm_up(run):

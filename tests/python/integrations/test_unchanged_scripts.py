@@ -175,9 +175,16 @@ def test_a_learner_continues_its_epoch_and_schedule_after_a_stop_and_after_a_kil
     assert min(launched.seen().values()) == EPOCHS and launched.losses()["learner-0"] < 0.75
 
 
-@pytest.mark.parametrize("kind", ["lightning", "accelerate"])
-def test_a_budget_outlasts_the_scripts_epochs_and_stretches_its_schedule(place, kind):
-    options = {"epochs": 1, "arguments": {"max_epochs": 1}}
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("lightning", {"arguments": {"max_epochs": 1}}),
+        ("lightning", {"arguments": {"max_epochs": -1, "max_steps": 60, "enable_progress_bar": True}}),
+        ("accelerate", {"epochs": 1}),
+    ],
+    ids=["lightning", "lightning in steps", "accelerate"],
+)
+def test_a_budget_outlasts_the_scripts_epochs_and_stretches_its_schedule(place, kind, options):
     (launched := place("launched")).launch(kind, options, f"--learners 1 --max-tokens {150 * 64}")
     launched.end()
     rates = [row["lr"] for row in launched.batches()]
@@ -308,6 +315,17 @@ def test_more_epochs_keep_the_best_checkpoint_even_if_their_first_step_is_killed
         launched.launch(kind, {"arguments": arguments, "mode": "max", "linear": True}, "--learners 1", KILL_AT=61)
         lines += re.findall("The best model is in tuned.*", said := launched.end())
     assert lines[0] == lines[1] and "with 1 learner restart" in said and "has trained on 7,680 tokens" in said
+    if kind == "trainer":
+        assert json.loads((launched.folder / "tuned/trainer_state.json").read_text())["num_input_tokens_seen"] == 7680
+
+
+def test_the_launcher_names_older_checkpoints_that_look_newer(place):
+    launched = place("launched")
+    for name in ("5", "900", "best"):
+        (launched.folder / f"tuned/checkpoint-{name}").mkdir(parents=True)
+    launched.launch("trainer", {"arguments": {"num_train_epochs": 1}}, "", MEET=2)
+    assert "Move these away: tuned/checkpoint-900.\n" in launched.end()
+    assert (launched.folder / "tuned/checkpoint-900").exists()
 
 
 def test_a_trainer_that_returns_some_epochs_later_says_so(place):

@@ -69,6 +69,8 @@ class Pace(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         args.max_steps, self._resumed_at = self._max_steps, state.global_step
+        if steps_of_epoch := math.ceil(self._plan.per_epoch / self._plan.accumulated):
+            state.num_train_epochs = math.ceil(self._plan.steps / steps_of_epoch)  # The Trainer sees only a stream.
         stretch(self._joined.trainer)
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -81,7 +83,6 @@ class Pace(TrainerCallback):
         self._plan.begin(self._joined.wrapper())
         self._trains = True
         self._evaluations = Evaluations(session)
-        tokens = state.num_input_tokens_seen
         self._final = FinalState(self._script.records, self._joined.wrapper(), self._plan)
         if self._final.metrics is not None:
             around(self._joined.trainer, "_maybe_log_save_evaluate", lambda *_, **__: None)
@@ -90,7 +91,6 @@ class Pace(TrainerCallback):
             least = max(self._plan.steps_per_learner, (state.best_global_step or 0) + 1)
             self._joined.go_to_step(state, max(state.global_step, least))
         else:
-            state.num_input_tokens_seen = tokens  # Any rise would count as the tokens of the next step.
             self._joined.go_to_step(state, max(state.global_step, state.best_global_step or 0))
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):

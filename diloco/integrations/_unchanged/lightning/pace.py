@@ -91,7 +91,8 @@ class Pace(DiLoCoCallback):
         for stopper in trainer.early_stopping_callbacks if self._final.is_extended else ():
             stopper.wait_count, stopper.stopped_epoch, stopper.stopping_reason = 0, 0, type(stopper.stopping_reason)(0)
         if self._plan.budget:
-            loop.max_epochs = loop.epoch_loop.max_steps = -1
+            _lift_limit(trainer, loop, "max_epochs")
+            _lift_limit(trainer, loop.epoch_loop, "max_steps")
         around(loop.epoch_loop.val_loop, "run", self._validate)
         around(trainer, "save_checkpoint", self._on_global_weights)
         around(loop, "on_advance_end", self._end_epoch)
@@ -230,6 +231,13 @@ class _Epochs:
             yield batch
             if is_last:
                 return
+
+
+def _lift_limit(trainer: Any, loop: Any, name: str) -> None:
+    """Takes a limit from a loop. The Trainer still shows it, because scripts compute their progress from it."""
+    given, usual = getattr(trainer, name), getattr(type(trainer), name).fget
+    setattr(type(trainer), name, property(lambda one: given if one is trainer else usual(one)))
+    setattr(loop, name, -1)
 
 
 def _limit_of(trainer: Any, plain: Any, per_epoch: float) -> int:

@@ -20,7 +20,11 @@ class Module(pl.LightningModule):
         super().__init__()
         self.model = task.make_model()
 
+    def on_fit_start(self):
+        self.limits = self.trainer.max_epochs, self.trainer.max_steps
+
     def training_step(self, batch):
+        assert (self.trainer.max_epochs, self.trainer.max_steps) == self.limits
         task.note(batch, self.trainer.optimizers[0])
         self.log("rate", self.trainer.optimizers[0].param_groups[0]["lr"])
         return self.model(**batch).loss
