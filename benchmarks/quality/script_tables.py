@@ -19,7 +19,6 @@ CONDITIONS = {
         ScriptRun(AUTO, "full", 8, steps=600),
         ScriptRun(AUTO, "classifier", 2, steps=600),
         ScriptRun(AUTO, "classifier", 8, steps=600),
-        ScriptRun(AUTO, "pythia-70m", 8, steps=600),
         ScriptRun(AUTO, "reranker", 8, steps=600),
         ScriptRun(AUTO, "lora", 2, steps=600, rate=10),
         ScriptRun(AUTO, "dpo", 4, steps=600, rate=10),
