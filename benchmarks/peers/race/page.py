@@ -89,7 +89,9 @@ def coverage(results: Record) -> str:
         f"{one['machine']['cpu']}, {one['machine']['cores']} cores, torch {one['software']['torch']}" for one in heats
     }
     where = f", measured on {'; '.join(sorted(machines))}" if machines else ""
-    return f"This page has {len(heats)} of the {len(rules.SEEDS) * sum(map(len, rules.ENTRIES.values()))} heats{where}."
+    planned = len(rules.SEEDS) * sum(map(len, rules.ENTRIES.values()))
+    rest = " The table names the seeds of each row." if len(heats) < planned else ""
+    return f"This page has {len(heats)} of the {planned} heats{where}.{rest}"
 
 
 def targets(results: Record, scenario: str) -> str:
