@@ -33,6 +33,7 @@ from typing import Any
 
 from diloco._tools.chaos.invariants import LOSS_TOLERANCE
 from diloco._tools.chaos.report import text as chaos_text
+from diloco._tools.evidence.command import recorded_tables
 from diloco._tools.report import machine, software
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -175,10 +176,11 @@ def margin(folder: Path, seeds: int = MARGIN_SEEDS, *options: str) -> Part:
 
 def evidence(folder: Path, *options: str) -> Part:
     """`diloco evidence`: writes the whole page. Verdicts are findings and fail nothing; a starved learner does."""
-    status, row, _ = run("diloco", "evidence", "--write", *options)
     file = ROOT / "docs" / "results" / "evidence.json"
+    names = tuple(table.name for table in recorded_tables(file.parent))
+    status, row, _ = run("diloco", "evidence", "--write", *options, more=names)
     verdicts: dict[str, int] = {}
-    for table in json.loads(file.read_text())["tables"] if status in (0, 1) and file.exists() else []:
+    for table in json.loads(file.read_text())["tables"] if status in (0, 1) else []:
         for claim in table["claims"]:
             name = claim["verdict"] + (" (fitted)" if claim.get("fitted") else "")
             verdicts[name] = verdicts.get(name, 0) + 1

@@ -142,7 +142,7 @@ def _evidence(
     seeds: Annotated[int, typer.Option(min=0, metavar="N", help="Seeds of each row; 0 = as many as the page has.")] = 0,
     quick: Annotated[bool, typer.Option("--quick", help="Use only two seeds, for a first look.")] = False,
     check: Annotated[
-        bool, typer.Option("--check", help="Recompute one row of each table and compare it with FOLDER/evidence.json.")
+        bool, typer.Option("--check", help="Recompute one row of each table in FOLDER/evidence.json, and compare.")
     ] = False,
     page: Annotated[
         bool, typer.Option("--page", help="Only regenerate FOLDER/evidence.md from FOLDER/evidence.json.")

@@ -51,6 +51,11 @@ def default_folder() -> Path:
     return Path("docs/results" if Path("docs/results/evidence.json").is_file() else "docs")
 
 
+def recorded_tables(folder: Path) -> tuple[Table, ...]:
+    names = {table["name"] for table in json.loads((folder / "evidence.json").read_text())["tables"]}
+    return tuple(table for table in TABLES if table.name in names)
+
+
 @exits("evidence", {OSError: 2})
 def run_evidence(options: EvidenceOptions) -> int:
     """Runs `diloco evidence`, and returns its exit status.
@@ -72,7 +77,7 @@ def run_evidence(options: EvidenceOptions) -> int:
         (folder / "evidence.md").write_text(page(report, TABLES))
         return 0
     if options.check:
-        return run_check(tables, folder, workers)
+        return run_check(tables if options.tables else recorded_tables(folder), folder, workers)
     return run_tables(tables, options, folder, workers)
 
 
@@ -85,11 +90,17 @@ def run_check(tables: tuple[Table, ...], folder: Path, workers: int) -> int:
 
 
 def with_tables(recorded: dict[str, Any], report: dict[str, Any]) -> dict[str, Any]:
-    """Returns the recorded report with the new one's tables in it, each of which names its commit."""
+    """Returns the recorded report with the new one's tables in it.
+
+    If older tables remain, the report keeps their description, and each new table names its commit.
+    """
     tables = {table["name"]: table for table in recorded["tables"]}
-    tables |= {table["name"]: {**table, "commit": report["commit"]} for table in report["tables"]}
+    replaces_all = tables.keys() <= {table["name"] for table in report["tables"]}
+    commit = {} if replaces_all else {"commit": report["commit"]}
+    tables |= {table["name"]: table | commit for table in report["tables"]}
     order = [table.name for table in TABLES]
-    return {**recorded, "tables": sorted(tables.values(), key=lambda table: order.index(table["name"]))}
+    described = report if replaces_all else recorded
+    return {**described, "tables": sorted(tables.values(), key=lambda table: order.index(table["name"]))}
 
 
 def run_tables(tables: tuple[Table, ...], options: EvidenceOptions, folder: Path, workers: int) -> int:

@@ -63,6 +63,8 @@ def page(report: dict[str, Any], tables: tuple[Table, ...]) -> str:
         + ".",
         "",
     ]
+    if others := [f"`{name}`" for name in by_name if name not in {values["name"] for values in told}]:
+        lines += [f"`diloco evidence NAME` measures a table that is not on this page: {', '.join(others)}.", ""]
     for values in told:
         if values["name"] not in by_name:  # recorded by another commit
             continue

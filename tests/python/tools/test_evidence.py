@@ -255,6 +255,20 @@ def test_one_table_is_recorded_again_and_the_others_stay(tmp_path: Path, monkeyp
     assert run_evidence(EvidenceOptions(check=True, folder=str(folder), workers=1)) == 0
 
 
+def test_a_page_with_some_tables_is_checked_and_measured_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = written(tmp_path, monkeypatch)
+    monkeypatch.setattr(command, "TABLES", (replace(TINY, name="other"), TINY))
+    assert run_evidence(EvidenceOptions(tables=("tiny",), write=True, seeds=2, folder=str(folder), workers=1)) == 0
+    shown = (folder / "evidence.md").read_text()
+    assert "Each row has 2 seeds" in shown and "at commit" not in shown and "not on this page: `other`." in shown
+    check_all = EvidenceOptions(check=True, folder=str(folder), workers=1)
+    assert run_evidence(check_all) == 0
+    assert run_evidence(replace(check_all, tables=("other",))) == 1
+    monkeypatch.setattr(command, "TABLES", (replace(TINY, name="other"),))
+    assert run_evidence(EvidenceOptions(page=True, folder=str(folder))) == 0
+    assert run_evidence(check_all) == 1
+
+
 def test_check_passes_on_what_was_recorded_and_catches_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = written(tmp_path, monkeypatch)
     options = EvidenceOptions(check=True, folder=str(folder), workers=1)

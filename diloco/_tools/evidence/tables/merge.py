@@ -47,5 +47,5 @@ TABLE = Table(
     ),
     check="rda, M = 4",
     notes="The outer learning rate is the same everywhere, 1. A mean with a larger outer learning rate would close "
-    "part of the gap; see the table of outer optimizers.",
+    "part of the gap; `diloco evidence outer` compares such rates.",
 )
