@@ -351,7 +351,7 @@ std::span<const CodeInfo> codes_table() {
       {"state-moved", kOther, "A shard has been restarted on another disk, because that of `--out` is full.",
        "Make room, stop the run, and launch it again."},
       {"does-not-fit", kOther, "The run is expected to need more memory or disk than this site has.",
-       "Stop it, and launch it with more of that or with fewer learners. docs/guides/sizing.md has the figures."},
+       "Stop it, and launch it with more of that or with fewer learners. [Sizing](sizing.md) has the figures."},
       {"no-room-for-weights", kOther, "No disk takes the newest weights, so the syncer keeps them and waits.",
        "Make room, or copy the weights to another disk with the command in the message."},
       {"weights-lost", kOther, "The syncer ended before its newest weights were known to be stored.",
