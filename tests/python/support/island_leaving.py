@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from typing import Any
 
@@ -17,7 +16,7 @@ def until_sent_home(how: str, syncer: str, workers: int = 0, **options: Any) -> 
     diloco.leave_on_sigterm(20.0)
     model = shard(make_model(how), how)
     opt = wrap(model, how, "fused", syncer, **options)
-    steps = DataLoader(range(10**9), batch_size=None, num_workers=workers, worker_init_fn=lambda _: os.setpgid(0, 0))
+    steps = DataLoader(range(10**9), batch_size=None, num_workers=workers)
     try:
         for step in steps:
             backward(model, step, how)
