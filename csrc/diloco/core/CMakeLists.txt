@@ -28,7 +28,9 @@ diloco_layer(core
     part_core.cpp
     part_link.cpp
     reassembly.cpp
+    rebound.cpp
     retired_rows.cpp
+    sampling.cpp
     saved_run.cpp
     syncer_core.cpp
     syncer/admission.cpp

@@ -6,37 +6,17 @@
 #include <numeric>
 #include <utility>
 
-#include "diloco/merge/segment_merge.h"
+#include "diloco/core/sampling.h"
 
 namespace diloco {
 namespace {
 
 using kernels::kBlock;
 
-// A codec decodes whole blocks, so a sample consists of a few blocks, each with some of its values.
+// A sample consists of a few blocks, each with some of its values.
 constexpr std::uint64_t kSampledBlocks = 16, kValuesOfBlock = 256;
 constexpr std::size_t kSampledMembers = 16;
 constexpr unsigned kRoundsKept = 4;
-
-struct SampledBlock {
-  std::size_t segment;
-  std::uint64_t begin, count;
-};
-
-std::vector<SampledBlock> evenly_spread_blocks(const PayloadLayout& layout, std::span<const std::size_t> segments) {
-  const auto blocks_of = [&](std::size_t segment) { return (layout.segments[segment].numel + kBlock - 1) / kBlock; };
-  const std::uint64_t all = std::transform_reduce(segments.begin(), segments.end(), std::uint64_t{0}, std::plus<>(), blocks_of);
-  const std::uint64_t apart = (all + kSampledBlocks - 1) / kSampledBlocks;
-  std::vector<SampledBlock> blocks;
-  std::uint64_t next = apart / 2;
-  for (const std::size_t segment : segments) {
-    for (; next < blocks_of(segment); next += apart) {
-      blocks.push_back({segment, next * kBlock, std::min(kBlock, layout.segments[segment].numel - next * kBlock)});
-    }
-    next -= blocks_of(segment);
-  }
-  return blocks;
-}
 
 // The values of each block have a mean square of 1, so that neither a learner's speed nor a tensor's learning rate matters.
 std::vector<float> sample_of(const MergeJob& job, const MergeMember& member, std::span<const SampledBlock> blocks) {
@@ -44,10 +24,8 @@ std::vector<float> sample_of(const MergeJob& job, const MergeMember& member, std
   std::vector<float> sample;
   std::array<float, kBlock> decoded{};
   for (const SampledBlock& block : blocks) {
-    const Segment& segment = job.layout_of(member).segments[block.segment];
-    const std::byte* payload = member.payload->data() + (member.parted ? 0 : segment.byte_offset);
     Terms alone;
-    alone.add({.codec = segment.codec, .payload = payload, .parted = member.parted.get(), .segment = block.segment}, 1.0F);
+    alone.add(term_of(job, member, block.segment), 1.0F);
     alone.sum(block.begin, block.count, decoded.data());
     const double rms = std::sqrt(kernels::norm_squared_f32(decoded.data(), block.count) / static_cast<double>(block.count));
     for (std::uint64_t i = 0; i < std::min(block.count, kValuesOfBlock); ++i) {
@@ -116,7 +94,7 @@ std::optional<double> agreement_of(const std::vector<SuccessiveSamples>& members
 std::optional<double> Agreement::next(const MergeJob& job, std::span<const std::size_t> segments) {
   for (auto& [learner, sample] : last_) ++sample.rounds_ago;
   std::erase_if(last_, [](const auto& entry) { return entry.second.rounds_ago > kRoundsKept; });
-  const std::vector<SampledBlock> blocks = evenly_spread_blocks(job.in, segments);
+  const std::vector<SampledBlock> blocks = evenly_spread_blocks(job.in, segments, kSampledBlocks);
   std::vector<SuccessiveSamples> compared;
   for (const MergeMember& member : job.members) {
     if (!has_weight(member) || (last_.size() == kSampledMembers && !last_.contains(member.learner))) continue;

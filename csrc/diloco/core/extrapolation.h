@@ -32,6 +32,7 @@ class Extrapolation {
   // Takes the result of Agreement for that round, which is this share of one sync of the model.
   void observe(double agreement, double share);
   double factor() const;
+  bool can_fall() const { return factor() > bounds_.least; }
   // The factor for the other directions of a matrix, which stays high when only the leading ones swing.
   double bulk_factor() const;
   // A lookahead amplifies a swing, which a small trust region has no room for.

@@ -74,7 +74,10 @@ void ShardInvariants::Impl::check_fit(FragmentId p, const MergeJob& job) {
   };
   expect_used("outer_lr", job.outer.lr);
   expect_used("outer_momentum", job.outer.momentum);
-  expect_used("iso_gain", job.iso.gain, extrapolates(settings) ? 0.5F : 1.0F);  // That rule lowers the gain of narrow matrices.
+  // That rule halves the gain of narrow matrices. It damps an overshoot further, but never below the step of the mean.
+  const bool is_at_least_mean = job.iso.gain * outer_gain(job.outer).long_run > 0.999;
+  const float least_of_rule = is_at_least_mean ? 0.0F : 0.5F;
+  expect_used("iso_gain", job.iso.gain, extrapolates(settings) ? least_of_rule : 1.0F);
 
   if (fitted.contains("outer_momentum") && (job.outer.momentum < 0.25F || job.outer.momentum > 0.75F)) {
     fail("fit", fmt::format("outer_momentum is fitted to {}", job.outer.momentum));

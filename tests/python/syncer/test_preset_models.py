@@ -3,6 +3,7 @@
 import pytest
 import torch
 from byte_task import Network, Run
+from torch import nn
 
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -32,8 +33,19 @@ def pruned_midway(**settings):
     return run
 
 
-def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed():
+def test_the_preset_damps_a_matrix_that_is_pruned_midway():
     run = pruned_midway()
+    assert run.said("keeps overshooting on 'mid.weight'") and not run.said("the outer step diverges")
+    assert run.global_parameters()["mid.weight"][~KEPT].abs().max() < 0.05 and run.final_loss() < 2.7
+
+
+def test_a_run_that_trains_well_keeps_its_gain():
+    run = Run()
+    assert run.final_loss() < 2.4 and not run.said("[outer-step-diverges]")
+
+
+def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed():
+    run = pruned_midway(trust_radius=0)
     (line,) = run.said("the outer step diverges on 'mid.weight'")
     assert "iso_gain" in line and "merge_overrides" in line
     assert run.named() == set() and run.status()["refused"] == {}
@@ -41,7 +53,7 @@ def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed():
 
 @pytest.mark.parametrize("remedy", [{"iso_gain": 1}, {"merge_overrides": "mid=mean"}], ids=str)
 def test_its_remedies_work(remedy):
-    run = pruned_midway(**remedy)
+    run = pruned_midway(trust_radius=0, **remedy)
     assert not run.said("diverges") and run.global_parameters()["mid.weight"][~KEPT].abs().max() < 0.05
 
 
@@ -51,6 +63,58 @@ def test_an_outer_rate_that_is_too_high_is_named(rate, diverges):
     cluster.run_until(400)
     assert any("diverges on 'w'" in line and "Lower outer_lr" in line for line in cluster.log_lines()) == diverges
     assert any("[outer-step-diverges]" in line for line in cluster.log_lines()) == diverges
+
+
+class Regression:
+    """A narrow network that reaches the bottom of its valley within one sync interval."""
+
+    def __init__(self, learners, steps, rate=0.03, **settings):
+        self.rate, self.trainees = rate, {}
+        torch.manual_seed(0)
+        self.teacher, self.held_out = torch.randn(16, 10) / 4, torch.randn(1000, 16)
+        self.cluster = VirtualCluster(
+            [LearnerSpec(f"l{i}", jitter=0.05) for i in range(learners)],
+            model=lambda _: self.model(),
+            step=self.step,
+            **{"preset": "auto"} | settings,
+        )
+        self.cluster.run_until(steps)
+        assert self.cluster.check() == []
+        (trained := self.model()).load_state_dict(self.cluster.global_parameters())
+        self.loss = self.loss_of(trained, self.held_out).item()
+        self.warnings = [line for line in self.cluster.log_lines() if "[outer-step-diverges]" in line]
+
+    def model(self):
+        torch.manual_seed(1)
+        return nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 10))
+
+    def loss_of(self, model, inputs):
+        return nn.functional.mse_loss(model(inputs), (inputs @ self.teacher).tanh())
+
+    def step(self, learner, model):
+        if learner not in self.trainees:
+            self.trainees[learner] = torch.optim.AdamW(model.parameters(), self.rate, fused=True)
+        self.trainees[learner].zero_grad()
+        self.loss_of(model, torch.randn(32, 16)).backward()
+        self.trainees[learner].step()
+        return 32
+
+
+def test_a_narrow_network_at_a_high_rate_is_damped_and_trains_as_well_as_alone():
+    run, released = Regression(2, 400), Regression(2, 400, trust_radius=0)
+    assert run.loss < Regression(1, 800, preset="none").loss < 0.01 and released.loss > 1
+    assert any("'2.weight'" in line for line in run.warnings)
+
+
+def test_the_early_phase_of_many_learners_is_damped_within_the_trust_region_too():
+    run = Regression(8, 200, rate=0.01)
+    assert run.loss < 0.02 and run.warnings
+
+
+def test_the_advice_for_an_overshoot_works_with_many_learners():
+    run = Regression(8, 200)
+    assert run.loss < 0.2 and "iso_gain = 1.5" in run.warnings[0] and "lower the learning rate" in run.warnings[0]
+    assert Regression(8, 200, iso_gain=1.5).loss < 0.02 and Regression(8, 200, rate=0.003).loss < 0.02
 
 
 def test_a_conv1d_weight_is_merged_like_that_of_a_conv2d():

@@ -6,6 +6,7 @@
 #include <cmath>
 #include <limits>
 #include <numeric>
+#include <utility>
 
 #include "diloco/core/fit.h"
 #include "diloco/fragment/merge_kinds.h"
@@ -44,6 +45,12 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   follow_model();
   peak_.observe(members->strides, round.clock, members->steps);
   Track& track = tracks_.at(round.fragment);
+  const bool has_usual_gain = job.iso.gain == static_cast<float>(settings().iso_gain);  // That for Muon is low already.
+  lengthen(job, round, track, *members, learners, of_many);
+  if (has_usual_gain && members->strides.reported > 0.0) damp(job, round, track, members->steps);
+}
+
+void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many) {
   const std::optional<double> trusted = trusted_factor(round.clock);
   const bool may_publish_ahead = of_many && pretrains() && job.shadow && settings().anchor == Anchor::kLearner;
   if (!trusted && of_many && pretrains() && !may_publish_ahead) {
@@ -51,31 +58,49 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   }
   if (!(trusted || may_publish_ahead) || gives_up(round, track, peak_.value())) return;
   const bool early = is_early(round.clock);
-  learners = std::max<std::size_t>(learners, std::lround(members->count));
-  const double lag = lag_steps(members->momentum, std::max(0.0, static_cast<double>(round.clock) - members->steps), learners);
+  learners = std::max<std::size_t>(learners, std::lround(members.count));
+  const double lag = lag_steps(members.momentum, std::max(0.0, static_cast<double>(round.clock) - members.steps), learners);
   if (!trusted) {
-    if (lag > 0.0) publish_ahead(job, members->steps, lag);
+    if (lag > 0.0) publish_ahead(job, members.steps, lag);
     return;
   }
 
   const double least = leading_factor(job);
-  extrapolation_.bound({least, *trusted, learners, members->steps}, early);
+  extrapolation_.bound({least, *trusted, learners, members.steps}, early);
   round.agreement = track.agreement.next(job, track.sampled);
   if (round.agreement) extrapolation_.observe(*round.agreement, 1.0 / static_cast<double>(sampled_fragments_));
-  const double sum = std::min(members->count / job.share, static_cast<double>(learners));
+  const double sum = std::min(members.count / job.share, static_cast<double>(learners));
   const double factor = std::max(least, std::min(extrapolation_.factor(), sum));
   round.extrapolation = factor_ = factor;
 
   if (early) drop_momentum(job, learners);
   extrapolate(job, factor, std::min(extrapolation_.bulk_factor(), sum), width_);
-  const RoundMotion motion{members->steps * job.share, members->strides.reported, job.outer.lr};
-  if (early) make_up_for_first_rounds(job, round, track, motion.steps * members->strides.present(), sum);
+  const RoundMotion motion{members.steps * job.share, members.strides.reported, job.outer.lr};
+  if (early) make_up_for_first_rounds(job, round, track, motion.steps * members.strides.present(), sum);
   // The outer state holds the last round's merged pseudo-gradient, unless that round has failed or the weights were replaced.
   if (early && track.motion && track.version == job.previous->version) {
     look_ahead(job, *track.motion, motion, extrapolation_.share_of_lookahead() * lag);
   }
   track.motion = early ? std::optional(motion) : std::nullopt;
   track.version = job.next_version;
+}
+
+// Halves the gain of a fragment that overshoots although the factor can fall no further. That lasts until the phase ends, because the
+// swing would come back.
+void Extrapolator::damp(MergeJob& job, const Round& round, Track& track, double steps) const {
+  constexpr float kSafe = 2.0F;  // A step of at most twice the distance to the bottom of a valley cannot climb.
+  if (std::exchange(track.is_early, is_early(round.clock)) != is_early(round.clock)) track.damping = {};
+  Damping& damping = track.damping;
+  const auto of_mean = static_cast<float>(1.0 / outer_gain(job.outer).long_run);
+  job.iso.gain = std::max(damping.share * job.iso.gain, std::min(job.iso.gain, of_mean));
+  const std::optional<std::size_t> segment = damping.rebound.next(job, steps * peak_.value());
+  if (!segment || (round.extrapolation && extrapolation_.can_fall()) || job.iso.gain <= kSafe * of_mean) return;
+  damping = {.share = damping.share / 2};
+  job.iso.gain /= 2;
+  log(LogLevel::kWarning, "outer-step-diverges",
+      fmt::format("the outer step keeps overshooting on '{}', so the preset halves its gain. If the loss is still too high, lower "
+                  "the learning rate, or set iso_gain = 1.5 for the whole model",
+                  fragments_.layout()->tensors[job.in.segments[*segment].tensor].name));
 }
 
 // Returns the edge of the trust region, or nothing if the fitted values apply. Those are made for long runs at the rates of pretraining.

@@ -1,5 +1,5 @@
-// Applies the rule of core/extrapolation.h to every round. It owns the factor and what it has seen of each fragment, and calls no
-// component.
+// Applies the rule of core/extrapolation.h to every round, and damps fragments that overshoot. It owns the factor and what it has
+// seen of each fragment, and calls no component.
 #pragma once
 
 #include <cstddef>
@@ -13,6 +13,7 @@
 #include "diloco/core/agreement.h"
 #include "diloco/core/extrapolation.h"
 #include "diloco/core/peak_stride.h"
+#include "diloco/core/rebound.h"
 #include "diloco/core/syncer/component.h"
 
 namespace diloco::syncer_core {
@@ -31,6 +32,10 @@ class Extrapolator : Component {
   std::optional<double> factor() const { return factor_; }
 
  private:
+  struct Damping {
+    float share = 1.0F;    // of the gain
+    Rebound rebound = {};  // since that was set
+  };
   struct Track {
     std::vector<std::size_t> sampled;  // segments
     Agreement agreement;
@@ -39,6 +44,8 @@ class Extrapolator : Component {
     double withheld = 0.0;             // the distance by which its first two rounds fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
     bool given_up = false;
+    Damping damping;
+    bool is_early = false;  // in its last round
   };
   // Weighted means over the members of a round.
   struct Members {
@@ -48,6 +55,8 @@ class Extrapolator : Component {
   };
   std::optional<Members> members_of(const Round& round) const;
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
+  void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
+  void damp(MergeJob& job, const Round& round, Track& track, double steps) const;
   std::optional<double> trusted_factor(Clock clock);
   void say_why_not(const std::string& reason);
   void say_once(const std::string& choice);
