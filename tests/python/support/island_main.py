@@ -15,6 +15,7 @@ from typing import Any
 import island_checkpoints  # noqa: F401  # its programs
 import island_leaving  # noqa: F401
 import island_optimizers  # noqa: F401
+import island_preset  # noqa: F401
 import island_programs  # noqa: F401
 import island_recovery  # noqa: F401
 import island_rejoin  # noqa: F401
