@@ -17,7 +17,8 @@ struct Sample {
 };
 
 Sample sample_of(const MergeJob& job, std::size_t segment) {
-  constexpr std::uint64_t kBlocks = 2;
+  // The values of a row move together, so a wide matrix needs many blocks.
+  constexpr std::uint64_t kBlocks = 16, kValues = 2 * kernels::kBlock;
   double total = 0.0;
   for (const MergeMember& member : job.members) total += has_weight(member) ? member.weight : 0.0;
   Terms mean;
@@ -25,14 +26,22 @@ Sample sample_of(const MergeJob& job, std::size_t segment) {
     if (has_weight(member)) mean.add(term_of(job, member, segment), static_cast<float>(member.weight / total));
   }
   const float* theta = job.previous->theta->f32() + job.in.segments[segment].element_offset;
+  const std::vector<SampledBlock> blocks = evenly_spread_blocks(job.in, std::array{segment}, kBlocks);
+  const std::uint64_t apart = (blocks.size() * kernels::kBlock + kValues - 1) / kValues;
   Sample sample;
-  for (const SampledBlock& block : evenly_spread_blocks(job.in, std::array{segment}, kBlocks)) {
-    const std::size_t at = sample.theta.size();
-    sample.theta.insert(sample.theta.end(), theta + block.begin, theta + block.begin + block.count);
-    sample.pseudo_gradient.resize(sample.theta.size());
-    mean.sum(block.begin, block.count, &sample.pseudo_gradient[at]);
+  std::array<float, kernels::kBlock> decoded{};
+  for (const SampledBlock& block : blocks) {
+    mean.sum(block.begin, block.count, decoded.data());
+    for (std::uint64_t i = 0; i < block.count; i += apart) {
+      sample.theta.push_back(theta[block.begin + i]);
+      sample.pseudo_gradient.push_back(decoded[i]);
+    }
   }
   return sample;
+}
+
+double root_mean_square(std::span<const float> values) {
+  return std::sqrt(kernels::norm_squared_f32(values.data(), values.size()) / static_cast<double>(values.size()));
 }
 
 // Returns the part of the learners' movement that undoes the steps since `before`, as a root mean square and a share of the reach.
@@ -49,21 +58,28 @@ double speed_back(const Sample& now, std::span<const float> before, double reach
 
 }  // namespace
 
-std::optional<std::size_t> Rebound::next(const MergeJob& job, double reach) {
-  // Transformers that train well stay below half of kTooFast, and runs that diverge reach over ten times as much.
+std::optional<std::size_t> Rebound::next(const MergeJob& job, const Reach& reach) {
+  // Small transformers that train well stay below half of kTooFast, and runs that diverge reach over ten times as much.
   constexpr double kTooFast = 0.025, kNoiseOfOneWeight = 0.25, kOfOneRound = 0.25;
   std::optional<std::size_t> overshoots;
   for (const IsoPlan::Tensor& tensor : job.iso.tensors) {
-    if (tensor.table) continue;
+    if (tensor.table || tensor.stack.numel() == 0) continue;
     const Sample now = sample_of(job, tensor.segment);
+    const double limit = std::max(kTooFast, kNoiseOfOneWeight / std::sqrt(static_cast<double>(now.theta.size())));
     Matrix& matrix = matrices_.try_emplace(tensor.segment, Matrix{now.theta}).first->second;
-    matrix.speed = std::lerp(matrix.speed, speed_back(now, matrix.before, reach), kOfOneRound);
+    matrix.own_rate = std::max(matrix.own_rate, root_mean_square(now.pseudo_gradient) / reach.present);
+    // With this cap, one round cannot pass the limit by itself, as after a spike of the loss. A longer wait would let a swing grow.
+    const double speed = std::min(speed_back(now, matrix.before, matrix.own_rate * reach.peak), 3.0 * limit);
+    matrix.speed = std::lerp(matrix.speed, speed, kOfOneRound);
+    if (matrix.speed > limit) overshoots = tensor.segment;
     // With an outer momentum a swing takes several rounds, so the earlier weights are an average too.
     std::ranges::transform(matrix.before, now.theta, matrix.before.begin(), [](float old, float last) { return std::midpoint(old, last); });
-    const double noise = kNoiseOfOneWeight / std::sqrt(static_cast<double>(now.theta.size()));
-    if (matrix.speed > std::max(kTooFast, noise)) overshoots = tensor.segment;
   }
   return overshoots;
+}
+
+void Rebound::begin_again() {
+  for (auto& [segment, matrix] : matrices_) matrix.speed = 0.0;
 }
 
 }  // namespace diloco

@@ -38,7 +38,12 @@ double width_of(const Layout& layout, const Settings& settings) {
 
 void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long, bool of_many) {
   round.extrapolation = round.agreement = factor_ = std::nullopt;
-  if (settings().trust_radius == 0.0 || is_long) return;
+  if (settings().trust_radius == 0.0) return;
+  if (is_long) {
+    const auto track = tracks_.find(round.fragment);
+    if (track != tracks_.end() && extrapolates(settings())) job.iso.gain = damped_gain(job, track->second);
+    return;
+  }
   if (!extrapolates(settings())) return say_why_not("your own settings fix the outer step");
   const std::optional<Members> members = members_of(round);
   if (!members) return say_why_not("the learners of a round have found no torch optimizer");
@@ -47,7 +52,9 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   Track& track = tracks_.at(round.fragment);
   const bool has_usual_gain = job.iso.gain == static_cast<float>(settings().iso_gain);  // That for Muon is low already.
   lengthen(job, round, track, *members, learners, of_many);
-  if (has_usual_gain && members->strides.reported > 0.0) damp(job, round, track, members->steps);
+  if (!has_usual_gain) return;
+  watch_rebound(job, round, track, *members);
+  job.iso.gain = damped_gain(job, track);
 }
 
 void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many) {
@@ -87,20 +94,29 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
 
 // Halves the gain of a fragment that overshoots although the factor can fall no further. That lasts until the phase ends, because the
 // swing would come back.
-void Extrapolator::damp(MergeJob& job, const Round& round, Track& track, double steps) const {
-  constexpr float kSafe = 2.0F;  // A step of at most twice the distance to the bottom of a valley cannot climb.
-  if (std::exchange(track.is_early, is_early(round.clock)) != is_early(round.clock)) track.damping = {};
-  Damping& damping = track.damping;
-  const auto of_mean = static_cast<float>(1.0 / outer_gain(job.outer).long_run);
-  job.iso.gain = std::max(damping.share * job.iso.gain, std::min(job.iso.gain, of_mean));
-  const std::optional<std::size_t> segment = damping.rebound.next(job, steps * peak_.value());
-  if (!segment || (round.extrapolation && extrapolation_.can_fall()) || job.iso.gain <= kSafe * of_mean) return;
-  damping = {.share = damping.share / 2};
-  job.iso.gain /= 2;
+void Extrapolator::watch_rebound(const MergeJob& job, const Round& round, Track& track, const Members& members) const {
+  constexpr double kSafe = 2.0;  // A step of at most twice the distance to the bottom of a valley cannot climb.
+  if (std::exchange(track.is_early, is_early(round.clock)) != is_early(round.clock)) {
+    track.damping = 1.0F;
+    track.rebound.begin_again();
+  }
+  const Rebound::Reach reach{.present = members.steps * members.strides.reported, .peak = members.steps * peak_.value()};
+  if (reach.present <= 0.0) return;
+  const std::optional<std::size_t> segment = track.rebound.next(job, reach);
+  if (!segment || (round.extrapolation && extrapolation_.can_fall())) return;
+  if (outer_gain(job.outer).long_run * damped_gain(job, track) <= kSafe) return;
+  track.damping /= 2;
+  track.rebound.begin_again();
   log(LogLevel::kWarning, "outer-step-diverges",
       fmt::format("the outer step keeps overshooting on '{}', so the preset halves its gain. If the loss is still too high, lower "
                   "the learning rate, or set iso_gain = 1.5 for the whole model",
                   fragments_.layout()->tensors[job.in.segments[*segment].tensor].name));
+}
+
+// Damping leaves at least a gain of 1 together with the outer optimizer, whose rate includes the lookahead of the early phase.
+float Extrapolator::damped_gain(const MergeJob& job, const Track& track) {
+  const auto least = static_cast<float>(1.0 / outer_gain(job.outer).long_run);
+  return std::max(track.damping * job.iso.gain, std::min(job.iso.gain, least));
 }
 
 // Returns the edge of the trust region, or nothing if the fitted values apply. Those are made for long runs at the rates of pretraining.

@@ -32,10 +32,6 @@ class Extrapolator : Component {
   std::optional<double> factor() const { return factor_; }
 
  private:
-  struct Damping {
-    float share = 1.0F;    // of the gain
-    Rebound rebound = {};  // since that was set
-  };
   struct Track {
     std::vector<std::size_t> sampled;  // segments
     Agreement agreement;
@@ -44,7 +40,8 @@ class Extrapolator : Component {
     double withheld = 0.0;             // the distance by which its first two rounds fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
     bool given_up = false;
-    Damping damping;
+    Rebound rebound;
+    float damping = 1.0F;   // the share of its gain that is left
     bool is_early = false;  // in its last round
   };
   // Weighted means over the members of a round.
@@ -56,7 +53,8 @@ class Extrapolator : Component {
   std::optional<Members> members_of(const Round& round) const;
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
-  void damp(MergeJob& job, const Round& round, Track& track, double steps) const;
+  void watch_rebound(const MergeJob& job, const Round& round, Track& track, const Members& members) const;
+  static float damped_gain(const MergeJob& job, const Track& track);
   std::optional<double> trusted_factor(Clock clock);
   void say_why_not(const std::string& reason);
   void say_once(const std::string& choice);
