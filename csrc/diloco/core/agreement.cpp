@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "diloco/core/sampling.h"
+#include "diloco/merge/members.h"
 
 namespace diloco {
 namespace {
@@ -27,7 +28,7 @@ std::vector<float> sample_of(const MergeJob& job, const MergeMember& member, std
     Terms alone;
     alone.add(term_of(job, member, block.segment), 1.0F);
     alone.sum(block.begin, block.count, decoded.data());
-    const double rms = std::sqrt(kernels::norm_squared_f32(decoded.data(), block.count) / static_cast<double>(block.count));
+    const double rms = root_mean_square({decoded.data(), block.count});
     for (std::uint64_t i = 0; i < std::min(block.count, kValuesOfBlock); ++i) {
       sample.push_back(rms > 0.0 ? static_cast<float>(decoded[i * kPrime % block.count] / rms) : 0.0F);
     }

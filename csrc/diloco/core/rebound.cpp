@@ -8,6 +8,7 @@
 #include <span>
 
 #include "diloco/core/sampling.h"
+#include "diloco/merge/members.h"
 
 namespace diloco {
 namespace {
@@ -19,12 +20,7 @@ struct Sample {
 Sample sample_of(const MergeJob& job, std::size_t segment) {
   // The values of a row move together, so a wide matrix needs many blocks.
   constexpr std::uint64_t kBlocks = 16, kValues = 2 * kernels::kBlock;
-  double total = 0.0;
-  for (const MergeMember& member : job.members) total += has_weight(member) ? member.weight : 0.0;
-  Terms mean;
-  for (const MergeMember& member : job.members) {
-    if (has_weight(member)) mean.add(term_of(job, member, segment), static_cast<float>(member.weight / total));
-  }
+  const Terms mean = mean_terms(members_of(job, segment, total_weight(job)));
   const float* theta = job.previous->theta->f32() + job.in.segments[segment].element_offset;
   const std::vector<SampledBlock> blocks = evenly_spread_blocks(job.in, std::array{segment}, kBlocks);
   const std::uint64_t apart = (blocks.size() * kernels::kBlock + kValues - 1) / kValues;
@@ -38,10 +34,6 @@ Sample sample_of(const MergeJob& job, std::size_t segment) {
     }
   }
   return sample;
-}
-
-double root_mean_square(std::span<const float> values) {
-  return std::sqrt(kernels::norm_squared_f32(values.data(), values.size()) / static_cast<double>(values.size()));
 }
 
 // Returns the part of the learners' movement that undoes the steps since `before`, as a root mean square and a share of the reach.

@@ -1,8 +1,11 @@
 #include "diloco/core/sampling.h"
 
 #include <algorithm>
+#include <cmath>
 #include <functional>
 #include <numeric>
+
+#include "diloco/kernels/kernels.h"
 
 namespace diloco {
 
@@ -22,10 +25,8 @@ std::vector<SampledBlock> evenly_spread_blocks(const PayloadLayout& layout, std:
   return blocks;
 }
 
-SegmentMember term_of(const MergeJob& job, const MergeMember& member, std::size_t segment) {
-  const Segment& encoded = job.layout_of(member).segments[segment];
-  const std::byte* payload = member.payload->data() + (member.parted ? 0 : encoded.byte_offset);
-  return {.codec = encoded.codec, .payload = payload, .parted = member.parted.get(), .segment = segment};
+double root_mean_square(std::span<const float> values) {
+  return std::sqrt(kernels::norm_squared_f32(values.data(), values.size()) / static_cast<double>(values.size()));
 }
 
 }  // namespace diloco

@@ -1,4 +1,4 @@
-// Reads a few blocks of the members' pseudo-gradients, for the measurements of preset = auto.
+// Chooses a few blocks of the members' pseudo-gradients, for the measurements of preset = auto.
 #pragma once
 
 #include <cstddef>
@@ -7,7 +7,6 @@
 #include <vector>
 
 #include "diloco/merge/merge.h"
-#include "diloco/merge/segment_merge.h"
 
 namespace diloco {
 
@@ -19,7 +18,6 @@ struct SampledBlock {
 
 // Returns at most so many blocks of these segments.
 std::vector<SampledBlock> evenly_spread_blocks(const PayloadLayout& layout, std::span<const std::size_t> segments, std::uint64_t most);
-// Returns the member's part of a segment, as Terms takes it.
-SegmentMember term_of(const MergeJob& job, const MergeMember& member, std::size_t segment);
+double root_mean_square(std::span<const float> values);
 
 }  // namespace diloco

@@ -1,5 +1,5 @@
 diloco_layer(merge
-  SOURCES arrival_screen.cpp weights.cpp mean_merge.cpp rda_merge.cpp next_state.cpp run_merge.cpp image.cpp init_fragment.cpp
+  SOURCES arrival_screen.cpp weights.cpp mean_merge.cpp members.cpp rda_merge.cpp next_state.cpp run_merge.cpp image.cpp init_fragment.cpp
           merge_job.cpp content_sums.cpp iso.cpp newton_schulz.cpp buffer_merge.cpp
   DEPENDS base kernels fragment codec outer
   LIBS fmt::fmt)

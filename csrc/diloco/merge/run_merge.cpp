@@ -13,6 +13,7 @@
 #include "diloco/codec/codec.h"
 #include "diloco/kernels/kernels.h"
 #include "diloco/merge/iso.h"
+#include "diloco/merge/members.h"
 #include "diloco/merge/merge.h"
 #include "diloco/merge/next_state.h"
 #include "diloco/merge/segment_merge.h"
@@ -23,7 +24,6 @@ namespace {
 using kernels::kBlock;
 using Part = NextState::Part;
 
-constexpr double kUnknown = -1.0;        // a norm
 constexpr std::uint64_t kNormBlocks = 32;  // of a part whose norm a thread takes at a time
 
 // Elements one thread does at a time: enough parts for all threads, each as long as that allows, because two threads that
@@ -94,19 +94,6 @@ std::size_t largest_member(const MergeJob& job) {
 // The members' parts of one tensor.
 using Tensor = std::vector<SegmentMember>;
 
-// As they came.
-Tensor members_of(const MergeJob& job, std::size_t index, double total) {
-  Tensor members;
-  for (const MergeMember& member : job.members) {
-    if (!has_weight(member)) continue;
-    const Segment& segment = job.layout_of(member).segments[index];
-    const double norm = member.norms.empty() ? kUnknown : member.norms[index];
-    const std::byte* payload = member.payload->data() + (member.parted ? 0 : segment.byte_offset);
-    members.push_back({segment.codec, payload, member.weight / total, norm, member.parted.get(), index});
-  }
-  return members;
-}
-
 std::vector<Part> parts_of(const MergeJob& job, std::size_t index) {
   std::vector<Part> parts;
   const std::uint64_t numel = job.in.segments[index].numel;
@@ -158,7 +145,7 @@ class Rda {
   Rda(NextState& next, const MergeJob& job, std::size_t index, Tensor& members)
       : next_(next), segment_(job.in.segments[index]), index_(index), members_(members), parts_(parts_of(job, index)) {
     for (SegmentMember& member : members_) {
-      if (member.norm == kUnknown) unknown_.push_back(&member);
+      if (member.norm == kUnknownNorm) unknown_.push_back(&member);
     }
   }
 
@@ -297,10 +284,9 @@ std::uint64_t state_bytes(const MergeJob& job) {
 
 MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel, const TensorMerger& device) {
   check_job(job);
-  double total = 0.0;
+  double total = total_weight(job);
   bool shifted = false;
   for (const MergeMember& member : job.members) {
-    total += has_weight(member) ? member.weight : 0.0;
     shifted = shifted || (has_weight(member) && member.base_image);
   }
   total /= job.share;  // every merge rule scales with the weights
