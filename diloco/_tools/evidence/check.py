@@ -49,7 +49,8 @@ def check(tables: tuple[Table, ...], folder: Path, workers: int, every: tuple[Ta
     report = json.loads((folder / "evidence.json").read_text())
     recorded = {table["name"]: table for table in report["tables"]}
     found = [f"{table.name}: no such table is recorded" for table in tables if table.name not in recorded]
-    found += [] if tables else ["none of the recorded tables is known"]
+    if not tables:
+        found.append("none of the recorded tables is known")
     chosen = [table for table in tables if table.name in recorded]
     written = (folder / "evidence.md").read_text() if (folder / "evidence.md").exists() else ""
     if page(report, every or tables) != written:

@@ -66,12 +66,11 @@ class Outputs:
 
     def misleading_checkpoints(self) -> list[Path]:
         """Returns the checkpoints in the script's folders that have higher numbers than this learner's last one."""
-        return [
-            folder
-            for own, wanted in self._wanted.items()
-            for step, folder in sorted(_checkpoints_in(wanted).items())
-            if step > max(_checkpoints_in(own), default=step)
-        ]
+        found: list[Path] = []
+        for own, wanted in self._wanted.items():
+            if steps := _checkpoints_in(own):
+                found += [folder for step, folder in sorted(_checkpoints_in(wanted).items()) if step > max(steps)]
+        return found
 
     def _untouched_copies(self) -> set[Path]:
         with suppress(OSError, ValueError):

@@ -1,17 +1,11 @@
 """Islands of FSDP2 ranks take part in the preset's lookahead and in its shared last step."""
 
-import json
-
 import torch
 from island_preset import warmed_up
 from island_task import BATCH, backward, batch, make_model
+from launched import events
 
 import diloco
-
-
-def merges_in(log):
-    whole_lines = log.read_text().split("\n")[:-1]
-    return [event for event in map(json.loads, whole_lines) if event["event"] == "merge"]
 
 
 def final_weights(island):
@@ -29,7 +23,7 @@ def test_an_island_among_eight_learners_looks_ahead_and_ends_with_the_global_wei
     log, models, step = tmp_path / "events.jsonl", [make_model() for _ in range(7)], 0
 
     def with_the_island():
-        ahead = [merge for merge in merges_in(log) if merge.get("lookahead")]
+        ahead = [merge for merge in events(tmp_path, "merge") if merge.get("lookahead")]
         return sum(any(member["learner"] == "island" for member in merge["members"]) for merge in ahead)
 
     # With this radius, the rate counts as one of pretraining for so narrow a model.
@@ -68,4 +62,4 @@ def test_islands_that_finish_one_after_the_other_share_the_last_outer_step(ranks
             island.wait("stepped", where=lambda event: event["step"] == 30)
         _, last = map(final_weights, islands)
         torch.testing.assert_close(last, syncer.weights(), rtol=0, atol=0)
-    assert [(len(merge["members"]), merge["share"]) for merge in merges_in(log)] == [(1, 0.5)] * 2
+    assert [(len(merge["members"]), merge["share"]) for merge in events(tmp_path, "merge")] == [(1, 0.5)] * 2
