@@ -307,6 +307,14 @@ MUTATIONS = [
         seed=125,  # It has nine learners.
     ),
     Mutation(
+        "a gain is damped without a warning",
+        "fit",
+        "track.damping /= 2;",
+        "track.damping /= 2; return;",
+        ("fit",),
+        seed=226,  # Its outer step overshoots.
+    ),
+    Mutation(
         "an integer buffer comes from the last member",
         "buffers",
         "if (member.weight <= heaviest) continue;",

@@ -4,11 +4,16 @@
 #include <algorithm>
 #include <cmath>
 #include <nlohmann/json.hpp>
+#include <utility>
 
 #include "diloco/core/fit.h"
 #include "diloco/sim/invariants_impl.h"
 
 namespace diloco::sim {
+
+void ShardInvariants::logs(const Log& log) {
+  if (log.level == LogLevel::kWarning && log.text.find("halves its gain") != std::string::npos) impl_->announces_halving = true;
+}
 
 void ShardInvariants::Impl::on_fit(const nlohmann::json& line) {
   fitted = line["settings"];
@@ -43,6 +48,7 @@ void ShardInvariants::Impl::check_extrapolation(FragmentId p, const MergeJob& jo
 
 void ShardInvariants::Impl::check_fit(FragmentId p, const MergeJob& job) {
   if (!settings.fit) return;
+  if (std::exchange(announces_halving, false)) ++halvings[p];
   for (const auto& [name, value] : fitted) {
     if (settings.given.contains(name)) fail("fit", fmt::format("the user has set {}, and the preset chooses {}", name, value));
   }
@@ -74,9 +80,9 @@ void ShardInvariants::Impl::check_fit(FragmentId p, const MergeJob& job) {
   };
   expect_used("outer_lr", job.outer.lr);
   expect_used("outer_momentum", job.outer.momentum);
-  // That rule halves the gain of narrow matrices. It damps an overshoot further, but never below the step of the mean.
+  // That rule halves the gain of narrow matrices. Each warning of an overshoot halves it again, but never below the step of the mean.
   const bool is_at_least_mean = job.iso.gain * outer_gain(job.outer).long_run > 0.999;
-  const float least_of_rule = is_at_least_mean ? 0.0F : 0.5F;
+  const float least_of_rule = std::ldexp(0.5F, is_at_least_mean ? -halvings[p] : 0);
   expect_used("iso_gain", job.iso.gain, extrapolates(settings) ? least_of_rule : 1.0F);
 
   if (fitted.contains("outer_momentum") && (job.outer.momentum < 0.25F || job.outer.momentum > 0.75F)) {

@@ -335,6 +335,8 @@ struct ShardInvariants::Impl {
 
   // invariants_fit.cpp
   void check_fit(FragmentId p, const MergeJob& job);
+  bool announces_halving = false;      // for the merge that it starts next
+  std::map<FragmentId, int> halvings;  // that this life of the shard has announced
 
   // invariants_leases.cpp
   LeaseBooks leases, stored_leases;

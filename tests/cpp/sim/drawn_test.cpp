@@ -19,13 +19,14 @@ void note_fit(const nlohmann::json& line, std::set<std::string>& missing) {
 
 TEST(RandomDraws, MoveEveryChoiceOfThePreset) {
   std::set<std::string> missing = {"sync_every = 8",        "outer_momentum = 0.75", "iso_gain = 1.4", "wire_dtype = int2",
-                                   "downlink_dtype = int2", "the user's own rate",   "a narrow merge"};
+                                   "downlink_dtype = int2", "the user's own rate",   "a narrow merge", "a damped gain"};
   for (std::uint64_t seed = 1; seed < 1000 && !missing.empty(); ++seed) {
     const Scenario scenario = random_scenario(seed, false);
     if (!cluster_options(scenario).settings.fit) continue;
     for (const std::string& line : run_scenario(scenario, 10'000, true).lines) {
       if (line.find(R"("event":"fit")") != std::string::npos) note_fit(nlohmann::json::parse(line), missing);
       if (line.find(R"("narrow":true)") != std::string::npos) missing.erase("a narrow merge");
+      if (line.find("halves its gain") != std::string::npos) missing.erase("a damped gain");
     }
   }
   EXPECT_EQ(missing, std::set<std::string>());
