@@ -11,6 +11,8 @@ target_sources(diloco_core_tests PRIVATE
   memory_budget_test.cpp
   part_core_test.cpp
   probe_test.cpp
-  probe_turns_test.cpp reminder_test.cpp
+  probe_turns_test.cpp
+  rebound_test.cpp
+  reminder_test.cpp
   session_test.cpp syncer_ledger_test.cpp
   token_bucket_test.cpp token_ledger_test.cpp usual_norm_test.cpp lengths_test.cpp)

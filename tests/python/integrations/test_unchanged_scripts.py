@@ -189,6 +189,7 @@ def test_a_budget_outlasts_the_scripts_epochs_and_stretches_its_schedule(place, 
     launched.end()
     rates = [row["lr"] for row in launched.batches()]
     assert len(rates) == 150 and rates[70] > 0.005 and rates[-1] < 0.0005
+    assert not re.search(r"(?<!Epoch) \d+/-\d", launched.first_log())  # No progress bar has a negative total.
 
 
 def test_a_loop_takes_zero_from_a_configuration(place):
@@ -219,6 +220,14 @@ def test_a_loop_may_accumulate_by_hand(warm_starts, tmp_path):
     (tmp_path / "loop.py").write_text(BY_HAND)
     done = run_diloco("launch", "--trainer", "--learners", 1, "loop.py", cwd=tmp_path, timeout_s=300)
     assert done.returncode == 0 and "has 8 samples" in done.stdout, done.stdout + done.stderr
+
+
+def test_shards_damp_the_overshoot_of_fsdp2_islands(place):
+    launched, words = place("launched"), ["--trainer", "--learners", 2, "--ranks", 2, "--shards", 2]
+    narrow = [SUPPORT / "unchanged/narrow_network.py", json.dumps({"fsdp2": True})]
+    done = run_diloco("launch", *words, "--out", launched.out, *narrow, cwd=launched.folder, timeout_s=300)
+    assert done.returncode == 0 and "halves its gain" in done.stdout, done.stdout + done.stderr
+    assert float(re.search(r"held-out loss: (\S+)", launched.first_log())[1]) < 0.05  # It is over 1 without damping.
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning", "accelerate"])

@@ -81,17 +81,17 @@ def test_an_outer_rate_that_is_too_high_is_named(rate, diverges):
 class Regression:
     """A narrow network that reaches the bottom of its valley within one sync interval."""
 
-    def __init__(self, learners, steps, rate=0.03, **settings):
-        self.rate, self.trainees = rate, {}
+    def __init__(self, learners, steps, rate=0.03, dtype=torch.float32, step_s=1.0, **settings):
+        self.rate, self.dtype, self.trainees = rate, dtype, {}
         torch.manual_seed(0)
         self.teacher, self.held_out = torch.randn(16, 10) / 4, torch.randn(1000, 16)
         self.cluster = VirtualCluster(
-            [LearnerSpec(f"l{i}", jitter=0.05) for i in range(learners)],
+            [LearnerSpec(f"l{i}", step_s, jitter=0.05) for i in range(learners)],
             model=lambda _: self.model(),
             step=self.step,
             **{"preset": "auto"} | settings,
         )
-        self.cluster.run_until(steps)
+        self.cluster.run_until(steps * step_s)
         assert self.cluster.check() == []
         (trained := self.model()).load_state_dict(self.cluster.global_parameters())
         self.loss = self.loss_of(trained, self.held_out).item()
@@ -99,10 +99,10 @@ class Regression:
 
     def model(self):
         torch.manual_seed(1)
-        return nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 10))
+        return nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 10)).to(self.dtype)
 
     def loss_of(self, model, inputs):
-        return nn.functional.mse_loss(model(inputs), (inputs @ self.teacher).tanh())
+        return nn.functional.mse_loss(model(inputs.to(self.dtype)).float(), (inputs @ self.teacher).tanh())
 
     def step(self, learner, model):
         if learner not in self.trainees:
@@ -113,8 +113,9 @@ class Regression:
         return 32
 
 
-def test_a_narrow_network_at_a_high_rate_is_damped():
-    run, released = Regression(2, 400), Regression(2, 400, trust_radius=0)
+@pytest.mark.parametrize("kind", [{}, {"dtype": torch.bfloat16}, {"step_s": 90.0}], ids=["plain", "bf16", "slow"])
+def test_a_narrow_network_at_a_high_rate_is_damped(kind):
+    run, released = Regression(2, 400, **kind), Regression(2, 400, trust_radius=0, **kind)
     assert run.loss < 0.05 and released.loss > 1
     assert any("'2.weight'" in line for line in run.warnings)
 
