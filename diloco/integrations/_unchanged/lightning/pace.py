@@ -93,6 +93,8 @@ class Pace(DiLoCoCallback):
         if self._plan.budget:
             _lift_limit(trainer, loop, "max_epochs")
             _lift_limit(trainer, loop.epoch_loop, "max_steps")
+            if trainer.progress_bar_callback:  # It would count the steps that are left until max_steps.
+                _pin(trainer.progress_bar_callback, "total_train_batches", trainer.num_training_batches)
         around(loop.epoch_loop.val_loop, "run", self._validate)
         around(trainer, "save_checkpoint", self._on_global_weights)
         around(loop, "on_advance_end", self._end_epoch)
@@ -235,9 +237,14 @@ class _Epochs:
 
 def _lift_limit(trainer: Any, loop: Any, name: str) -> None:
     """Takes a limit from a loop. The Trainer still shows it, because scripts compute their progress from it."""
-    given, usual = getattr(trainer, name), getattr(type(trainer), name).fget
-    setattr(type(trainer), name, property(lambda one: given if one is trainer else usual(one)))
+    _pin(trainer, name, getattr(trainer, name))
     setattr(loop, name, -1)
+
+
+def _pin(owner: Any, name: str, value: Any) -> None:
+    """Fixes the value of a read-only property for one object."""
+    usual = getattr(type(owner), name).fget
+    setattr(type(owner), name, property(lambda one: value if one is owner else usual(one)))
 
 
 def _limit_of(trainer: Any, plain: Any, per_epoch: float) -> int:
