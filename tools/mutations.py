@@ -310,7 +310,7 @@ MUTATIONS = [
         "a gain is damped without a warning",
         "fit",
         "track.damping /= 2;",
-        "track.damping /= 2; return;",
+        "track.damping /= 2; return std::nullopt;",
         ("fit",),
         seed=226,  # Its outer step overshoots.
     ),

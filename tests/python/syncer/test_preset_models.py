@@ -1,6 +1,7 @@
 """`pretrain` on models that are no plain transformers, and outer steps that diverge."""
 
 import json
+import re
 
 import pytest
 import torch
@@ -41,11 +42,6 @@ def test_the_preset_damps_a_matrix_that_is_pruned_midway():
     assert run.global_parameters()["mid.weight"][~KEPT].abs().max() < 0.05 and run.final_loss() < 2.7
 
 
-def test_a_run_that_trains_well_keeps_its_gain():
-    run = Run()
-    assert run.final_loss() < 2.4 and not run.said("[outer-step-diverges]")
-
-
 def test_a_damped_matrix_stays_damped_in_the_long_round_after_an_outage():
     cluster = Regression(2, 400).cluster
     for is_cut, until in ((True, 600), (False, 640)):
@@ -78,11 +74,23 @@ def test_an_outer_rate_that_is_too_high_is_named(rate, diverges):
     assert any("[outer-step-diverges]" in line for line in cluster.log_lines()) == diverges
 
 
+def adamw(model, rate):
+    return torch.optim.AdamW(model.parameters(), rate, fused=True)
+
+
+def sgd(model, rate):
+    return torch.optim.SGD(model.parameters(), rate, momentum=0.9, fused=True)
+
+
+def muon(model, rate):
+    return torch.optim.Muon([one for one in model.parameters() if one.dim() == 2], rate)
+
+
 class Regression:
     """A narrow network that reaches the bottom of its valley within one sync interval."""
 
-    def __init__(self, learners, steps, rate=0.03, dtype=torch.float32, step_s=1.0, **settings):
-        self.rate, self.dtype, self.trainees = rate, dtype, {}
+    def __init__(self, learners, steps, rate=0.03, optimizer=adamw, dtype=torch.float32, step_s=1.0, **settings):
+        self.rate, self.optimizer, self.dtype, self.trainees = rate, optimizer, dtype, {}
         torch.manual_seed(0)
         self.teacher, self.held_out = torch.randn(16, 10) / 4, torch.randn(1000, 16)
         self.cluster = VirtualCluster(
@@ -106,11 +114,17 @@ class Regression:
 
     def step(self, learner, model):
         if learner not in self.trainees:
-            self.trainees[learner] = torch.optim.AdamW(model.parameters(), self.rate, fused=True)
+            self.trainees[learner] = self.optimizer(model, self.rate)
         self.trainees[learner].zero_grad()
         self.loss_of(model, torch.randn(32, 16)).backward()
         self.trainees[learner].step()
         return 32
+
+
+@pytest.mark.parametrize(("optimizer", "rate"), [(adamw, 5e-3), (sgd, 0.1), (muon, 0.02)])
+def test_a_run_that_trains_well_keeps_its_gain(optimizer, rate):
+    run = Run(optimizer=lambda model: optimizer(model, rate))
+    assert run.final_loss() < 2.4 and not run.said("[outer-step-diverges]")
 
 
 @pytest.mark.parametrize("kind", [{}, {"dtype": torch.bfloat16}, {"step_s": 90.0}], ids=["plain", "bf16", "slow"])
@@ -118,6 +132,14 @@ def test_a_narrow_network_at_a_high_rate_is_damped(kind):
     run, released = Regression(2, 400, **kind), Regression(2, 400, trust_radius=0, **kind)
     assert run.loss < 0.05 and released.loss > 1
     assert any("'2.weight'" in line for line in run.warnings)
+
+
+@pytest.mark.parametrize("optimizer", [sgd, muon])
+def test_other_optimizers_are_damped_too_and_the_advice_suits_them(optimizer):
+    run = Regression(2, 400, 0.1, optimizer)
+    assert run.loss < 0.02  # It is 0.18 without damping.
+    advised = re.search(r"iso_gain = (\S+)", run.warnings[0])[1]
+    assert Regression(8, 200, 0.1, optimizer, iso_gain=float(advised)).loss < 0.02
 
 
 def test_the_early_phase_of_many_learners_is_damped_within_the_trust_region_too():

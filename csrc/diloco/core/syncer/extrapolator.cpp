@@ -50,10 +50,14 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   follow_model();
   peak_.observe(members->strides, round.clock, members->steps);
   Track& track = tracks_.at(round.fragment);
-  const bool has_usual_gain = job.iso.gain == static_cast<float>(settings().iso_gain);  // That for Muon is low already.
+  const float fitted_gain = job.iso.gain;
   lengthen(job, round, track, *members, learners, of_many);
-  if (!has_usual_gain) return;
-  watch_rebound(job, round, track, *members);
+  if (const std::optional<std::size_t> segment = damp_rebound(job, round, track, *members)) {
+    log(LogLevel::kWarning, "outer-step-diverges",
+        fmt::format("the outer step keeps overshooting on '{}', so the preset halves its gain. If the loss is still too high, lower "
+                    "the learning rate, or set iso_gain = {:g} for the whole model",
+                    fragments_.layout()->tensors[job.in.segments[*segment].tensor].name, fitted_gain / 2));
+  }
   job.iso.gain = damped_gain(job, track);
 }
 
@@ -93,24 +97,21 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
 }
 
 // Halves the gain of a fragment that overshoots although the factor can fall no further. That lasts until the phase ends, because the
-// swing would come back.
-void Extrapolator::watch_rebound(const MergeJob& job, const Round& round, Track& track, const Members& members) const {
+// swing would come back. Returns the segment that has caused it.
+std::optional<std::size_t> Extrapolator::damp_rebound(const MergeJob& job, const Round& round, Track& track, const Members& members) const {
   constexpr double kSafe = 2.0;  // A step of at most twice the distance to the bottom of a valley cannot climb.
   if (std::exchange(track.is_early, is_early(round.clock)) != is_early(round.clock)) {
     track.damping = 1.0F;
     track.rebound.begin_again();
   }
-  const Rebound::Reach reach{.present = members.steps * members.strides.reported, .peak = members.steps * peak_.value()};
-  if (reach.present <= 0.0) return;
+  const Rebound::Reach reach{.present = members.steps * members.strides.present(), .peak = members.steps * peak_.value()};
+  if (reach.present <= 0.0) return std::nullopt;
   const std::optional<std::size_t> segment = track.rebound.next(job, reach);
-  if (!segment || (round.extrapolation && extrapolation_.can_fall())) return;
-  if (outer_gain(job.outer).long_run * damped_gain(job, track) <= kSafe) return;
+  if (!segment || (round.extrapolation && extrapolation_.can_fall())) return std::nullopt;
+  if (outer_gain(job.outer).long_run * damped_gain(job, track) <= kSafe) return std::nullopt;
   track.damping /= 2;
   track.rebound.begin_again();
-  log(LogLevel::kWarning, "outer-step-diverges",
-      fmt::format("the outer step keeps overshooting on '{}', so the preset halves its gain. If the loss is still too high, lower "
-                  "the learning rate, or set iso_gain = 1.5 for the whole model",
-                  fragments_.layout()->tensors[job.in.segments[*segment].tensor].name));
+  return segment;
 }
 
 // Damping leaves at least a gain of 1 together with the outer optimizer, whose rate includes the lookahead of the early phase.

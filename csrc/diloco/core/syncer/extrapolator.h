@@ -53,7 +53,7 @@ class Extrapolator : Component {
   std::optional<Members> members_of(const Round& round) const;
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
-  void watch_rebound(const MergeJob& job, const Round& round, Track& track, const Members& members) const;
+  std::optional<std::size_t> damp_rebound(const MergeJob& job, const Round& round, Track& track, const Members& members) const;
   static float damped_gain(const MergeJob& job, const Track& track);
   std::optional<double> trusted_factor(Clock clock);
   void say_why_not(const std::string& reason);
