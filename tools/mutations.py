@@ -307,10 +307,10 @@ MUTATIONS = [
         seed=125,  # It has nine learners.
     ),
     Mutation(
-        "a gain is damped without a warning",
+        "a gain is damped, and no warning says so",
         "fit",
-        "track.damping /= 2;",
-        "track.damping /= 2; return std::nullopt;",
+        "so the preset halves its gain",
+        "so the preset keeps its gain",
         ("fit",),
         seed=226,  # Its outer step overshoots.
     ),

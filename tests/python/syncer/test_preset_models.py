@@ -134,6 +134,13 @@ def test_a_narrow_network_at_a_high_rate_is_damped(kind):
     assert any("'2.weight'" in line for line in run.warnings)
 
 
+def test_an_outer_step_that_the_user_has_fixed_is_not_damped_but_gets_a_warning():
+    run = Regression(2, 400, outer_lr=0.7)
+    (warning,) = run.warnings
+    assert run.loss > 1 and "do not let the preset damp it" in warning and "iso_gain = 1.5" in warning
+    assert Regression(2, 400, outer_lr=0.7, iso_gain=1.5).loss < 0.02
+
+
 @pytest.mark.parametrize("optimizer", [sgd, muon])
 def test_other_optimizers_are_damped_too_and_the_advice_suits_them(optimizer):
     run = Regression(2, 400, 0.1, optimizer)

@@ -38,27 +38,30 @@ double width_of(const Layout& layout, const Settings& settings) {
 
 void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long, bool of_many) {
   round.extrapolation = round.agreement = factor_ = std::nullopt;
-  if (settings().trust_radius == 0.0) return;
+  const bool is_fixed = !extrapolates(settings());
   if (is_long) {
     const auto track = tracks_.find(round.fragment);
-    if (track != tracks_.end() && extrapolates(settings())) job.iso.gain = damped_gain(job, track->second);
+    if (track != tracks_.end() && !is_fixed) job.iso.gain = damped_gain(job, track->second);
     return;
   }
-  if (!extrapolates(settings())) return say_why_not("your own settings fix the outer step");
   const std::optional<Members> members = members_of(round);
-  if (!members) return say_why_not("the learners of a round have found no torch optimizer");
+  if (settings().trust_radius > 0.0 && (is_fixed || !members)) {
+    say_why_not(is_fixed ? "your own settings fix the outer step" : "the learners of a round have found no torch optimizer");
+  }
+  if (!members || settings().trigger != Trigger::kDue) return;
   follow_model();
   peak_.observe(members->strides, round.clock, members->steps);
   Track& track = tracks_.at(round.fragment);
-  const float fitted_gain = job.iso.gain;
-  lengthen(job, round, track, *members, learners, of_many);
-  if (const std::optional<std::size_t> segment = damp_rebound(job, round, track, *members)) {
-    log(LogLevel::kWarning, "outer-step-diverges",
-        fmt::format("the outer step keeps overshooting on '{}', so the preset halves its gain. If the loss is still too high, lower "
-                    "the learning rate, or set iso_gain = {:g} for the whole model",
-                    fragments_.layout()->tensors[job.in.segments[*segment].tensor].name, fitted_gain / 2));
+  const std::string advice = fmt::format("lower the learning rate, or set iso_gain = {:g} for the whole model", job.iso.gain / 2);
+  if (!is_fixed) lengthen(job, round, track, *members, learners, of_many);
+  const std::optional<std::string> tensor = overshooting_tensor(job, round, track, *members);
+  if (tensor && !is_fixed) {
+    track.damping /= 2;
+    warn_of_overshoot(*tensor, "so the preset halves its gain. If the loss is still too high, " + advice);
+  } else if (tensor && !std::exchange(warned_of_fixed_step_, true)) {
+    warn_of_overshoot(*tensor, "and the settings do not let the preset damp it. If the loss is too high, " + advice);
   }
-  job.iso.gain = damped_gain(job, track);
+  if (!is_fixed) job.iso.gain = damped_gain(job, track);
 }
 
 void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many) {
@@ -96,9 +99,10 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
   track.version = job.next_version;
 }
 
-// Halves the gain of a fragment that overshoots although the factor can fall no further. That lasts until the phase ends, because the
-// swing would come back. Returns the segment that has caused it.
-std::optional<std::size_t> Extrapolator::damp_rebound(const MergeJob& job, const Round& round, Track& track, const Members& members) const {
+// Names a matrix that overshoots although the factor can fall no further. The damping lasts until the phase ends, because the swing would
+// come back.
+std::optional<std::string> Extrapolator::overshooting_tensor(const MergeJob& job, const Round& round, Track& track,
+                                                             const Members& members) const {
   constexpr double kSafe = 2.0;  // A step of at most twice the distance to the bottom of a valley cannot climb.
   if (std::exchange(track.is_early, is_early(round.clock)) != is_early(round.clock)) {
     track.damping = 1.0F;
@@ -109,9 +113,12 @@ std::optional<std::size_t> Extrapolator::damp_rebound(const MergeJob& job, const
   const std::optional<std::size_t> segment = track.rebound.next(job, reach);
   if (!segment || (round.extrapolation && extrapolation_.can_fall())) return std::nullopt;
   if (outer_gain(job.outer).long_run * damped_gain(job, track) <= kSafe) return std::nullopt;
-  track.damping /= 2;
   track.rebound.begin_again();
-  return segment;
+  return fragments_.layout()->tensors[job.in.segments[*segment].tensor].name;
+}
+
+void Extrapolator::warn_of_overshoot(const std::string& tensor, const std::string& consequence) const {
+  log(LogLevel::kWarning, "outer-step-diverges", fmt::format("the outer step keeps overshooting on '{}', {}", tensor, consequence));
 }
 
 // Damping leaves at least a gain of 1 together with the outer optimizer, whose rate includes the lookahead of the early phase.

@@ -53,7 +53,8 @@ class Extrapolator : Component {
   std::optional<Members> members_of(const Round& round) const;
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
-  std::optional<std::size_t> damp_rebound(const MergeJob& job, const Round& round, Track& track, const Members& members) const;
+  std::optional<std::string> overshooting_tensor(const MergeJob& job, const Round& round, Track& track, const Members& members) const;
+  void warn_of_overshoot(const std::string& tensor, const std::string& consequence) const;
   static float damped_gain(const MergeJob& job, const Track& track);
   std::optional<double> trusted_factor(Clock clock);
   void say_why_not(const std::string& reason);
@@ -68,7 +69,7 @@ class Extrapolator : Component {
   double width_ = 0.0;  // the mean of the matrices' shorter sides
   PeakStride peak_;
   std::size_t sampled_fragments_ = 0;
-  bool left_early_phase_ = false;
+  bool left_early_phase_ = false, warned_of_fixed_step_ = false;
   std::set<std::string> said_;
 };
 
