@@ -92,6 +92,11 @@ void extrapolate(MergeJob& job, double factor, double bulk_factor, double width)
   if (factor > of_averaged) set_rate_of_averaged(job, job.outer.lr * factor / of_averaged);
 }
 
+void damp_averaged(MergeJob& job, double share) {
+  const double rate = job.outer.lr;
+  set_rate_of_averaged(job, std::max(share * rate, std::min(rate, 1.0)));
+}
+
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps) {
   constexpr double kSteepestWarmUp = 2.0;
   // A change of velocity that the schedule has caused says nothing about the gradients.

@@ -50,28 +50,28 @@ double speed_back(const Sample& now, std::span<const float> before, double reach
 
 }  // namespace
 
-std::optional<std::size_t> Rebound::next(const MergeJob& job, const Reach& reach) {
+std::optional<std::size_t> Rebound::next(const MergeJob& job, std::span<const std::size_t> segments, const Reach& reach) {
   // Small transformers that train well stay below half of kTooFast, and runs that diverge reach over ten times as much.
   constexpr double kTooFast = 0.025, kNoiseOfOneWeight = 0.25, kOfOneRound = 0.25;
   std::optional<std::size_t> overshoots;
-  for (const IsoPlan::Tensor& tensor : job.iso.tensors) {
-    if (tensor.table || tensor.stack.numel() == 0) continue;
-    const Sample now = sample_of(job, tensor.segment);
+  for (const std::size_t segment : segments) {
+    if (job.in.segments[segment].numel == 0) continue;
+    const Sample now = sample_of(job, segment);
     const double limit = std::max(kTooFast, kNoiseOfOneWeight / std::sqrt(static_cast<double>(now.theta.size())));
-    Matrix& matrix = matrices_.try_emplace(tensor.segment, Matrix{now.theta}).first->second;
-    matrix.own_rate = std::max(matrix.own_rate, root_mean_square(now.pseudo_gradient) / reach.present);
+    Tensor& tensor = tensors_.try_emplace(segment, Tensor{now.theta}).first->second;
+    tensor.own_rate = std::max(tensor.own_rate, root_mean_square(now.pseudo_gradient) / reach.present);
     // With this cap, one round cannot pass the limit by itself, as after a spike of the loss. A longer wait would let a swing grow.
-    const double speed = std::min(speed_back(now, matrix.before, matrix.own_rate * reach.peak), 3.0 * limit);
-    matrix.speed = std::lerp(matrix.speed, speed, kOfOneRound);
-    if (matrix.speed > limit) overshoots = tensor.segment;
+    const double speed = std::min(speed_back(now, tensor.before, tensor.own_rate * reach.peak), 3.0 * limit);
+    tensor.speed = std::lerp(tensor.speed, speed, kOfOneRound);
+    if (tensor.speed > limit) overshoots = segment;
     // With an outer momentum a swing takes several rounds, so the earlier weights are an average too.
-    std::ranges::transform(matrix.before, now.theta, matrix.before.begin(), [](float old, float last) { return std::midpoint(old, last); });
+    std::ranges::transform(tensor.before, now.theta, tensor.before.begin(), [](float old, float last) { return std::midpoint(old, last); });
   }
   return overshoots;
 }
 
 void Rebound::begin_again() {
-  for (auto& [segment, matrix] : matrices_) matrix.speed = 0.0;
+  for (auto& [segment, tensor] : tensors_) tensor.speed = 0.0;
 }
 
 }  // namespace diloco

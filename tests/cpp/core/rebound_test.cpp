@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include <array>
 #include <cstddef>
 
 #include "merge/jobs.h"
@@ -18,8 +19,7 @@ class SwingingMatrix {
     is_up_ = !is_up_;
     test::JobBuilder builder(Layout{.tensors = {test::tensor("w", {kSide, kSide})}}, test::Floats(kSide * kSide, is_up_ ? 1.0F : 0.0F));
     builder.add(test::Floats(kSide * kSide, is_up_ ? back : -back), 1.0);
-    builder.job.iso.tensors = {{.segment = 0, .stack = {.rows = kSide, .columns = kSide}}};
-    return rebound_.next(builder.job, {.present = 1.0, .peak = 1.0}).has_value();
+    return rebound_.next(builder.job, std::array<std::size_t, 1>{0}, {.present = 1.0, .peak = 1.0}).has_value();
   }
 
   bool ever_overshoots(float back) {

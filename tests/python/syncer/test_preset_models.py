@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import OrderedDict
 
 import pytest
 import torch
@@ -147,6 +148,19 @@ def test_other_optimizers_are_damped_too_and_the_advice_suits_them(optimizer):
     assert run.loss < 0.02  # It is 0.18 without damping.
     advised = re.search(r"iso_gain = (\S+)", run.warnings[0])[1]
     assert Regression(8, 200, 0.1, optimizer, iso_gain=float(advised)).loss < 0.02
+
+
+class LinearProbe(Regression):
+    def model(self):
+        torch.manual_seed(1)
+        return nn.Sequential(OrderedDict(head=nn.Linear(16, 10)))
+
+
+@pytest.mark.parametrize(("learners", "rate"), [(2, 0.1), (8, 0.03)])
+def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate):
+    run = LinearProbe(learners, 126, rate)
+    assert run.loss < 0.05  # The script alone has 0.03 to 0.05, and without damping it is over 1.
+    assert any("shortens the first outer steps" in line for line in run.cluster.log_lines())
 
 
 def test_the_early_phase_of_many_learners_is_damped_within_the_trust_region_too():

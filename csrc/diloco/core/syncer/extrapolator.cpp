@@ -56,7 +56,7 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   if (!is_fixed) lengthen(job, round, track, *members, learners, of_many);
   const std::optional<std::string> tensor = overshooting_tensor(job, round, track, *members);
   if (tensor && !is_fixed) {
-    track.damping /= 2;
+    track.of_matrices.share /= 2;
     warn_of_overshoot(*tensor, "so the preset halves its gain. If the loss is still too high, " + advice);
   } else if (tensor && !std::exchange(warned_of_fixed_step_, true)) {
     warn_of_overshoot(*tensor, "and the settings do not let the preset damp it. If the loss is too high, " + advice);
@@ -89,6 +89,10 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
 
   if (early) drop_momentum(job, learners);
   extrapolate(job, factor, std::min(extrapolation_.bulk_factor(), sum), width_);
+  if (early) {
+    watch_averaged(job, track.of_averaged, members);
+    damp_averaged(job, track.of_averaged.share);
+  }
   const RoundMotion motion{members.steps * job.share, members.strides.reported, job.outer.lr};
   if (early) make_up_for_first_rounds(job, round, track, motion.steps * members.strides.present(), sum);
   // The outer state holds the last round's merged pseudo-gradient, unless that round has failed or the weights were replaced.
@@ -99,21 +103,34 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
   track.version = job.next_version;
 }
 
+Rebound::Reach Extrapolator::reach_of(const Members& members) const {
+  return {.present = members.steps * members.strides.present(), .peak = members.steps * peak_.value()};
+}
+
+// Only the early phase needs this. The outer momentum that follows it is stable even if the learners undo a whole step.
+void Extrapolator::watch_averaged(const MergeJob& job, Damping& damping, const Members& members) {
+  const Rebound::Reach reach = reach_of(members);
+  if (reach.present <= 0.0 || !damping.rebound.next(job, damping.segments, reach)) return;
+  say_once("the preset shortens the first outer steps of some vectors or output layers, because the learners have undone them");
+  damping.share /= 2;
+  damping.rebound.begin_again();
+}
+
 // Names a matrix that overshoots although the factor can fall no further. The damping lasts until the phase ends, because the swing would
 // come back.
 std::optional<std::string> Extrapolator::overshooting_tensor(const MergeJob& job, const Round& round, Track& track,
                                                              const Members& members) const {
   constexpr double kSafe = 2.0;  // A step of at most twice the distance to the bottom of a valley cannot climb.
   if (std::exchange(track.is_early, is_early(round.clock)) != is_early(round.clock)) {
-    track.damping = 1.0F;
-    track.rebound.begin_again();
+    track.of_matrices.share = 1.0F;
+    track.of_matrices.rebound.begin_again();
   }
-  const Rebound::Reach reach{.present = members.steps * members.strides.present(), .peak = members.steps * peak_.value()};
+  const Rebound::Reach reach = reach_of(members);
   if (reach.present <= 0.0) return std::nullopt;
-  const std::optional<std::size_t> segment = track.rebound.next(job, reach);
+  const std::optional<std::size_t> segment = track.of_matrices.rebound.next(job, track.of_matrices.segments, reach);
   if (!segment || (round.extrapolation && extrapolation_.can_fall())) return std::nullopt;
   if (outer_gain(job.outer).long_run * damped_gain(job, track) <= kSafe) return std::nullopt;
-  track.rebound.begin_again();
+  track.of_matrices.rebound.begin_again();
   return fragments_.layout()->tensors[job.in.segments[*segment].tensor].name;
 }
 
@@ -124,7 +141,7 @@ void Extrapolator::warn_of_overshoot(const std::string& tensor, const std::strin
 // Damping leaves at least a gain of 1 together with the outer optimizer, whose rate includes the lookahead of the early phase.
 float Extrapolator::damped_gain(const MergeJob& job, const Track& track) {
   const auto least = static_cast<float>(1.0 / outer_gain(job.outer).long_run);
-  return std::max(track.damping * job.iso.gain, std::min(job.iso.gain, least));
+  return std::max(track.of_matrices.share * job.iso.gain, std::min(job.iso.gain, least));
 }
 
 // Returns the edge of the trust region, or nothing if the fitted values apply. Those are made for long runs at the rates of pretraining.
@@ -214,12 +231,16 @@ void Extrapolator::follow_model() {
   tracks_.clear();
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;
-    std::vector<std::size_t>& sampled = tracks_[p].sampled;
+    Track& track = tracks_[p];
     const std::vector<Segment>& segments = fragments_[p].contribution.segments;
     for (std::size_t i = 0; i < segments.size(); ++i) {
-      if (is_extrapolated(layout.tensors[segments[i].tensor], settings())) sampled.push_back(i);
+      if (is_extrapolated(layout.tensors[segments[i].tensor], settings())) track.sampled.push_back(i);
+      if (!segments[i].buffer && !fragments_[p].iso.has(i)) track.of_averaged.segments.push_back(i);
     }
-    sampled_fragments_ += sampled.empty() ? 0 : 1;
+    for (const IsoPlan::Tensor& tensor : fragments_[p].iso.tensors) {
+      if (!tensor.table) track.of_matrices.segments.push_back(tensor.segment);  // Tables have a gain of their own.
+    }
+    sampled_fragments_ += track.sampled.empty() ? 0 : 1;
   }
 }
 

@@ -32,6 +32,11 @@ class Extrapolator : Component {
   std::optional<double> factor() const { return factor_; }
 
  private:
+  struct Damping {
+    std::vector<std::size_t> segments;
+    Rebound rebound;
+    float share = 1.0F;  // of the gain that is left
+  };
   struct Track {
     std::vector<std::size_t> sampled;  // segments
     Agreement agreement;
@@ -40,8 +45,7 @@ class Extrapolator : Component {
     double withheld = 0.0;             // the distance by which its first two rounds fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
     bool given_up = false;
-    Rebound rebound;
-    float damping = 1.0F;   // the share of its gain that is left
+    Damping of_matrices, of_averaged;
     bool is_early = false;  // in its last round
   };
   // Weighted means over the members of a round.
@@ -53,6 +57,8 @@ class Extrapolator : Component {
   std::optional<Members> members_of(const Round& round) const;
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
+  Rebound::Reach reach_of(const Members& members) const;
+  void watch_averaged(const MergeJob& job, Damping& damping, const Members& members);
   std::optional<std::string> overshooting_tensor(const MergeJob& job, const Round& round, Track& track, const Members& members) const;
   void warn_of_overshoot(const std::string& tensor, const std::string& consequence) const;
   static float damped_gain(const MergeJob& job, const Track& track);
