@@ -6,6 +6,7 @@ import json
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -196,6 +197,24 @@ def test_a_learning_rate_far_from_the_others_is_said(capfd: pytest.CaptureFixtur
 
                 until(told, timeout_s=20)
                 assert "[learning-rates-differ]" in heard
+
+
+def test_rates_that_differ_at_the_end_of_a_decay_need_no_warning(capfd):
+    def after_heartbeats(rates):
+        for step, (model, optimizer, rate) in enumerate(zip(models, optimizers, rates, strict=True)):
+            optimizer.param_groups[0]["lr"] = rate
+            train_step(model, optimizer, step)
+        time.sleep(1.5)
+        return capfd.readouterr().err
+
+    with diloco.Syncer(**QUICK | {"heartbeat_interval_s": 0.05}, shutdown_s=0.5) as syncer, ExitStack() as stack:
+        models = small_model(), small_model()
+        optimizers = [
+            stack.enter_context(diloco.DiLoCoOptimizer(torch.optim.SGD(one.parameters()), one, syncer.endpoint))
+            for one in models
+        ]
+        assert "learning-rates-differ" not in after_heartbeats([3e-3, 3e-3]) + after_heartbeats([4e-6, 6e-5])
+        until(lambda: "[learning-rates-differ]" in after_heartbeats([4e-6, 1e-3]), timeout_s=20)
 
 
 def test_nan_of_one_learner_in_lockstep_stops_nobody(tmp_path: Path) -> None:

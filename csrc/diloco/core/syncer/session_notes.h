@@ -29,6 +29,7 @@ class PresenceNotes {
   std::vector<std::uint64_t> siblings_;
   TimePoint heartbeat_at_ = 0.0;
   double lr_ = 0.0;                // 0 = not known
+  double peak_lr_ = 0.0;           // the highest so far
   unsigned lr_apart_ = 0;          // heartbeats in a row with a learning rate far from everybody else's
   std::uint64_t told_tokens_ = 0;  // of the other learners, in the last heartbeat that it was sent
 };
