@@ -27,7 +27,7 @@ class Unit:
     def cost(self) -> float:
         """A guess of the run's length, for the order and the estimate."""
         if not isinstance(self.config, Config):
-            return 100.0
+            return 1000.0
         return float(self.config.steps * len(self.config.speeds))
 
 
