@@ -37,6 +37,7 @@ def warn_if_starting_over(session: Session, optimizer: torch.optim.Optimizer | N
         session.warn(
             "schedule-restarts",
             f"it had trained on {tokens:,} tokens and starts again at step 0, so a script that counts steps "
-            "repeats its whole schedule on the trained model. Resume from a checkpoint in $DILOCO_LEARNER_DIR, or use "
-            "--max-tokens with diloco.ProgressLR",
+            "repeats its whole schedule on the trained model. Continue from the step that recover() returns, as in "
+            "docs/guides/recovery.md, or from a checkpoint in $DILOCO_LEARNER_DIR, or use --max-tokens with "
+            "diloco.ProgressLR",
         )

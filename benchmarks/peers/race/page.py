@@ -90,7 +90,9 @@ def coverage(results: Record) -> str:
     }
     where = f", measured on {'; '.join(sorted(machines))}" if machines else ""
     planned = len(rules.SEEDS) * sum(map(len, rules.ENTRIES.values()))
-    rest = " The table names the seeds of each row." if len(heats) < planned else ""
+    rest = (
+        " The others are left out to save time. The table names the seeds of each row." if len(heats) < planned else ""
+    )
     return f"This page has {len(heats)} of the {planned} heats{where}.{rest}"
 
 

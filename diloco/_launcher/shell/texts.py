@@ -171,7 +171,9 @@ def last_metrics(status: Status) -> str:
 
 
 def without_model(options: LaunchOptions, sites: list[str], status: int) -> str:
-    advice = "" if status else f" Copy {options.model} there, or repeat this command and theirs."
+    advice = f" Copy {options.model} there, or repeat this command and theirs."
+    if status:
+        advice = " They may still be training. After you repeat this command, diloco stop ends the run at every site."
     return coded(
         "site-without-model", f"These sites have not confirmed that they got this model: {', '.join(sites)}.{advice}"
     )

@@ -48,7 +48,10 @@ def invite(keys: Path, site: str, public_file: Path | None, file: Path) -> None:
         if site == (own := membership.of(keys)).site:
             raise CommandError(f"expected the name of another site, and {site} is this one")
         if site in map(_site_of, lines):
-            raise CommandError(f"the site {site} is invited already; choose another name, or --revoke it first")
+            raise CommandError(
+                f"the site {site} is invited already, and its invitation stays valid. "
+                "Choose another name for another site, or --revoke this one to invite it anew"
+            )
         if file.exists():
             raise CommandError(f"{file} exists already and is not replaced; remove it, or choose another --file")
         public, secret = (read_public(public_file), "") if public_file else new_pair()

@@ -57,16 +57,16 @@ def test_users_keep_their_torch_and_the_guide_names_the_tested_one() -> None:
 
 @pytest.mark.usefixtures("warm_starts")
 def test_the_readme_trains_and_saves_a_model(tmp_path: Path) -> None:
-    launch = blocks(README, "sh")[2].splitlines()[-1]
+    launch = blocks(README, "sh")[1].splitlines()[-1]
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     done = run_diloco(*shlex.split(launch, comments=True)[1:], "--steps", 100, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "tiny")
     assert load_file(tmp_path / "tiny" / "model.safetensors")
 
 
-def test_the_three_lines_of_the_readme_make_a_learner(syncer: Callable[..., Process]) -> None:
+def test_the_four_lines_of_the_readme_make_a_learner(syncer: Callable[..., Process]) -> None:
     (diff,) = blocks(README, "diff")
-    assert sum(line.startswith("+") for line in diff.splitlines()) == 3
+    assert sum(line.startswith("+") for line in diff.splitlines()) == 4
     script = AROUND_THE_README_DIFF + "".join(f"{line[1:]}\n" for line in diff.splitlines())
     script += "optimizer.close(finish=True)\nassert optimizer.stats()['contributions_merged'] > 0"
     done = run_python("-c", script, env={"DILOCO_SYNCER": syncer().endpoint})
