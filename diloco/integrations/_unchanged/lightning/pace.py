@@ -243,8 +243,8 @@ def _lift_limit(trainer: Any, loop: Any, name: str) -> None:
 
 def _pin(owner: Any, name: str, value: Any) -> None:
     """Fixes the value of a read-only property for one object."""
-    usual = getattr(type(owner), name).fget
-    setattr(type(owner), name, property(lambda one: value if one is owner else usual(one)))
+    usual = getattr(type(owner), name)
+    setattr(type(owner), name, property(lambda one: value if one is owner else usual.__get__(one)))
 
 
 def _limit_of(trainer: Any, plain: Any, per_epoch: float) -> int:
