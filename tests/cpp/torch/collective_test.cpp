@@ -224,6 +224,17 @@ TEST(CollectiveLearner, Rank0WarnsOnceOfLearningRatesThatStayFarApart) {
   EXPECT_TRUE(job.ranks[1].log.empty());
 }
 
+TEST(CollectiveLearner, LearningRatesMayDifferAtTheEndOfADecay) {
+  Job job(with(kPlain, {{"sync_every", "1"}, {"overlap_steps", "0"}}));
+  job.start();
+  job.each([&](Job::Rank& rank) {
+    rank.log.clear();
+    rank.learner->boundary({10, 0.1});
+    for (int i = 0; i < 12; ++i) rank.learner->boundary({10, &rank == &job.ranks[0] ? 0.001 : 0.005});
+  });
+  EXPECT_TRUE(job.ranks[0].log.empty());
+}
+
 TEST(CollectiveLearner, Rank0WarnsOnceOfEqualContributions) {
   Job job(with(kPlain, {{"sync_every", "1"}, {"overlap_steps", "0"}}));
   job.start();

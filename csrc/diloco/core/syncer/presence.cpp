@@ -36,7 +36,6 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.presence.siblings_ = heartbeat.siblings.size() == options().shards ? heartbeat.siblings : std::vector<std::uint64_t>();
   session.presence.heartbeat_at_ = now();
   session.presence.lr_ = heartbeat.lr;
-  session.presence.peak_lr_ = std::max<double>(session.presence.peak_lr_, heartbeat.lr);
   session.account->loss = heartbeat.loss;
   session.account->orthogonal = heartbeat.orthogonal;
   session.account->stride = heartbeat.stride;
@@ -84,18 +83,13 @@ TimePoint Presence::next_look() const {
 
 // A learner whose learning rate stays far from all others' follows another schedule: one that was restarted, mostly.
 void Presence::check_lr(Session& session) {
-  constexpr double kFactor = 4.0;
-  constexpr unsigned kSayAt = 10;  // heartbeats in a row: during a warm-up learners that started together differ briefly
   double nearest = 0.0, apart = kNever;
   for (const Session& other : sessions_.live()) {
     if (&other == &session || other.presence.lr_ <= 0.0 || session.presence.lr_ <= 0.0) continue;
     const double ratio = std::max(other.presence.lr_ / session.presence.lr_, session.presence.lr_ / other.presence.lr_);
     if (ratio < apart) apart = ratio, nearest = other.presence.lr_;
   }
-  // At the end of a decay to zero, a few steps make a large ratio of rates that hardly move the weights.
-  const bool matters = std::max(nearest, session.presence.lr_) > session.presence.peak_lr_ / 10.0;
-  session.presence.lr_apart_ = nearest > 0.0 && apart > kFactor && matters ? session.presence.lr_apart_ + 1 : 0;
-  if (session.presence.lr_apart_ != kSayAt) return;
+  if (!session.presence.lr_mismatch_.observe(session.presence.lr_, nearest)) return;
   log(LogLevel::kWarning, "learning-rates-differ",
       fmt::format("learner '{}' trains with learning rate {:.3g}, and the nearest other with {:.3g}. "
                   "With the setting max_tokens, diloco.ProgressLR gives all learners one schedule",

@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "diloco/core/rate_mismatch.h"
 #include "diloco/core/syncer/step_sizes.h"
 #include "diloco/merge/arrival_screen.h"
 #include "diloco/wire/messages.h"
@@ -29,9 +30,8 @@ class PresenceNotes {
   std::vector<std::uint64_t> siblings_;
   TimePoint heartbeat_at_ = 0.0;
   double lr_ = 0.0;                // 0 = not known
-  double peak_lr_ = 0.0;           // the highest so far
-  unsigned lr_apart_ = 0;          // heartbeats in a row with a learning rate far from everybody else's
   std::uint64_t told_tokens_ = 0;  // of the other learners, in the last heartbeat that it was sent
+  RateMismatch lr_mismatch_;
 };
 
 class BudgetNotes {

@@ -11,6 +11,7 @@
 #include "diloco/base/clock.h"
 #include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
+#include "diloco/core/rate_mismatch.h"
 #include "diloco/fragment/schedule.h"
 #include "diloco/merge/merge.h"
 #include "diloco/torch/collective/agreement.h"
@@ -87,7 +88,7 @@ struct CollectiveLearner::Impl {
   std::uint64_t bytes_out = 0;  // and in: every rank's messages are of one size
   std::vector<std::uint64_t> bad_payloads;
   double lr = 0.0;
-  unsigned lr_apart = 0;
+  RateMismatch lr_mismatch;
   bool told_twin = false;
   Seconds waited_s = 0.0;
   std::exception_ptr failure;
@@ -241,8 +242,6 @@ void CollectiveLearner::Impl::count_bad(const std::vector<int>& refused) {
 
 // Ranks that draw the same batches, and ranks whose learning rates stay far apart: what a syncer warns of, too.
 void CollectiveLearner::Impl::warn(const Merged& merged) {
-  constexpr double kFactor = 4.0;
-  constexpr unsigned kSayAt = 10;  // merges in a row
   if (merged.twin && !std::exchange(told_twin, true)) {
     log(LogLevel::kWarning, "same-data",
         rank_text(*merged.twin - 1) + " and " + rank_text(*merged.twin) +
@@ -251,8 +250,7 @@ void CollectiveLearner::Impl::warn(const Merged& merged) {
   if (merged.works.empty()) return;
   const auto less = [](const Work& a, const Work& b) { return a.lr < b.lr; };
   const auto [low, high] = std::minmax_element(merged.works.begin(), merged.works.end(), less);
-  lr_apart = low->lr > 0.0 && high->lr > kFactor * low->lr ? lr_apart + 1 : 0;
-  if (lr_apart != kSayAt) return;
+  if (!lr_mismatch.observe(high->lr, low->lr)) return;
   log(LogLevel::kWarning, "learning-rates-differ",
       rank_text(static_cast<int>(high - merged.works.begin())) + " trains with learning rate " +
           std::to_string(high->lr) + ", " +
