@@ -2,6 +2,7 @@ diloco_layer(core
   SOURCES
     agreement.cpp
     bulk_link.cpp
+    damping.cpp
     extrapolation.cpp
     peak_stride.cpp
     island.cpp

@@ -9,13 +9,6 @@ namespace {
 
 constexpr double kShortestRound = 2.0;  // in steps
 
-// Changes the rate of averaged tensors, and keeps the steps of all others.
-void set_rate_of_averaged(MergeJob& job, double rate) {
-  const auto ratio = static_cast<float>(job.outer.lr / rate);
-  for (float* factor : {&job.iso.gain, &job.iso.floor, &job.iso.table_gain, &job.iso.table_floor}) *factor *= ratio;
-  job.outer.lr = static_cast<float>(rate);
-}
-
 }  // namespace
 
 std::uint32_t early_interval(Clock clock, double busy_steps, std::uint32_t usual) {
@@ -67,6 +60,12 @@ double Extrapolation::most() const { return std::max(bounds_.least, std::min(bou
 
 double leading_factor(const MergeJob& job) { return outer_gain(job.outer).long_run * job.iso.floor; }
 
+void set_rate_of_averaged(MergeJob& job, double rate) {
+  const auto ratio = static_cast<float>(job.outer.lr / rate);
+  for (float* factor : {&job.iso.gain, &job.iso.floor, &job.iso.table_gain, &job.iso.table_floor}) *factor *= ratio;
+  job.outer.lr = static_cast<float>(rate);
+}
+
 void drop_momentum(MergeJob& job, std::size_t learners) {
   constexpr double kOfOneLearner = 0.7, kMostLearners = 8.0, kPower = 0.75;
   constexpr float kTrace = 1e-6F;  // Fitter::has_mask() finds the weights that have never moved by the zeros of the momentum.
@@ -90,11 +89,6 @@ void extrapolate(MergeJob& job, double factor, double bulk_factor, double width)
   // An adapter has few directions, so the isotropic merge hardly shortens its update.
   job.iso.gain *= static_cast<float>(std::clamp(std::sqrt(width / kWide), kOfNarrow, 1.0));
   if (factor > of_averaged) set_rate_of_averaged(job, job.outer.lr * factor / of_averaged);
-}
-
-void damp_averaged(MergeJob& job, double share) {
-  const double rate = job.outer.lr;
-  set_rate_of_averaged(job, std::max(share * rate, std::min(rate, 1.0)));
 }
 
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps) {

@@ -57,11 +57,11 @@ struct RoundMotion {
 
 // The factor that a job gives the leading directions in the long run.
 double leading_factor(const MergeJob& job);
-// Each of these changes a job that has the fitted values of the preset. The early phase calls all four, in this order.
+// Changes the rate of averaged tensors, and keeps the steps of all others.
+void set_rate_of_averaged(MergeJob& job, double rate);
+// Each of these changes a job that has the fitted values of the preset. The early phase calls all three, in this order.
 void drop_momentum(MergeJob& job, std::size_t learners);
 void extrapolate(MergeJob& job, double factor, double bulk_factor, double width);
-// Leaves this share of the rate of averaged tensors, but at least the step of the mean.
-void damp_averaged(MergeJob& job, double share);
 // Adds the change of velocity since the fragment's last round, times the steps by which the inner momentum lags behind the gradients.
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps);
 // The same beside an outer momentum, where the outer state does not hold the last velocity: learners are sent the weights plus a share

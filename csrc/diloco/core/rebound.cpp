@@ -53,6 +53,7 @@ double speed_back(const Sample& now, std::span<const float> before, double reach
 std::optional<std::size_t> Rebound::next(const MergeJob& job, std::span<const std::size_t> segments, const Reach& reach) {
   // Small transformers that train well stay below half of kTooFast, and runs that diverge reach over ten times as much.
   constexpr double kTooFast = 0.025, kNoiseOfOneWeight = 0.25, kOfOneRound = 0.25;
+  if (reach.present <= 0.0) return std::nullopt;
   std::optional<std::size_t> overshoots;
   for (const std::size_t segment : segments) {
     if (job.in.segments[segment].numel == 0) continue;

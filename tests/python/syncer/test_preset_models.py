@@ -57,7 +57,7 @@ def test_a_damped_matrix_stays_damped_in_the_long_round_after_an_outage():
 def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed():
     run = pruned_midway(trust_radius=0)
     (line,) = run.said("the outer step diverges on 'mid.weight'")
-    assert "iso_gain" in line and "merge_overrides" in line
+    assert "iso_gain = 1," in line and "merge_overrides" in line
     assert run.named() == set() and run.status()["refused"] == {}
 
 
@@ -67,11 +67,11 @@ def test_its_remedies_work(remedy):
     assert not run.said("diverges") and run.global_parameters()["mid.weight"][~KEPT].abs().max() < 0.05
 
 
-@pytest.mark.parametrize(("rate", "diverges"), [(2.5, True), (1.9, False)])
+@pytest.mark.parametrize(("rate", "diverges"), [(2.5, True), (1.9, False), (1.25, False)])
 def test_an_outer_rate_that_is_too_high_is_named(rate, diverges):
     cluster = VirtualCluster([LearnerSpec("a")], layout={"w": (8, 8)}, learning_rate=0.5, outer_lr=rate)
     cluster.run_until(400)
-    assert any("diverges on 'w'" in line and "Lower outer_lr" in line for line in cluster.log_lines()) == diverges
+    assert any("diverges on 'w'" in line and "outer_lr to 1.25" in line for line in cluster.log_lines()) == diverges
     assert any("[outer-step-diverges]" in line for line in cluster.log_lines()) == diverges
 
 

@@ -41,7 +41,7 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   const bool is_fixed = !extrapolates(settings());
   if (is_long) {
     const auto track = tracks_.find(round.fragment);
-    if (track != tracks_.end() && !is_fixed) job.iso.gain = damped_gain(job, track->second);
+    if (track != tracks_.end() && !is_fixed) job.iso.gain = track->second.damping.gain(job);
     return;
   }
   const std::optional<Members> members = members_of(round);
@@ -52,16 +52,20 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   follow_model();
   peak_.observe(members->strides, round.clock, members->steps);
   Track& track = tracks_.at(round.fragment);
-  const std::string advice = fmt::format("lower the learning rate, or set iso_gain = {:g} for the whole model", job.iso.gain / 2);
+  const float fitted_gain = job.iso.gain;
   if (!is_fixed) lengthen(job, round, track, *members, learners, of_many);
-  const std::optional<std::string> tensor = overshooting_tensor(job, round, track, *members);
-  if (tensor && !is_fixed) {
-    track.of_matrices.share /= 2;
-    warn_of_overshoot(*tensor, "so the preset halves its gain. If the loss is still too high, " + advice);
-  } else if (tensor && !std::exchange(warned_of_fixed_step_, true)) {
-    warn_of_overshoot(*tensor, "and the settings do not let the preset damp it. If the loss is too high, " + advice);
+  const std::optional<std::size_t> matrix = track.damping.overshooting_matrix(job, reach_of(*members), is_early(round.clock));
+  if (is_fixed) {
+    if (!matrix || std::exchange(warned_of_fixed_step_, true)) return;
+    warn_of_overshoot(job.in.segments[*matrix], "and the settings do not let the preset damp it", fitted_gain);
+    return;
   }
-  if (!is_fixed) job.iso.gain = damped_gain(job, track);
+  const bool factor_can_fall = round.extrapolation && extrapolation_.can_fall();  // That is the milder remedy.
+  if (matrix && !factor_can_fall) {
+    track.damping.halve_gain();
+    warn_of_overshoot(job.in.segments[*matrix], "so the preset halves its gain", fitted_gain);
+  }
+  job.iso.gain = track.damping.gain(job);
 }
 
 void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many) {
@@ -89,9 +93,8 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
 
   if (early) drop_momentum(job, learners);
   extrapolate(job, factor, std::min(extrapolation_.bulk_factor(), sum), width_);
-  if (early) {
-    watch_averaged(job, track.of_averaged, members);
-    damp_averaged(job, track.of_averaged.share);
+  if (early && track.damping.damp_averaged(job, reach_of(members))) {
+    say_once("the preset shortens the first outer steps of some vectors or output layers, because the learners have undone them");
   }
   const RoundMotion motion{members.steps * job.share, members.strides.reported, job.outer.lr};
   if (early) make_up_for_first_rounds(job, round, track, motion.steps * members.strides.present(), sum);
@@ -107,41 +110,11 @@ Rebound::Reach Extrapolator::reach_of(const Members& members) const {
   return {.present = members.steps * members.strides.present(), .peak = members.steps * peak_.value()};
 }
 
-// Only the early phase needs this. The outer momentum that follows it is stable even if the learners undo a whole step.
-void Extrapolator::watch_averaged(const MergeJob& job, Damping& damping, const Members& members) {
-  const Rebound::Reach reach = reach_of(members);
-  if (reach.present <= 0.0 || !damping.rebound.next(job, damping.segments, reach)) return;
-  say_once("the preset shortens the first outer steps of some vectors or output layers, because the learners have undone them");
-  damping.share /= 2;
-  damping.rebound.begin_again();
-}
-
-// Names a matrix that overshoots although the factor can fall no further. The damping lasts until the phase ends, because the swing would
-// come back.
-std::optional<std::string> Extrapolator::overshooting_tensor(const MergeJob& job, const Round& round, Track& track,
-                                                             const Members& members) const {
-  constexpr double kSafe = 2.0;  // A step of at most twice the distance to the bottom of a valley cannot climb.
-  if (std::exchange(track.is_early, is_early(round.clock)) != is_early(round.clock)) {
-    track.of_matrices.share = 1.0F;
-    track.of_matrices.rebound.begin_again();
-  }
-  const Rebound::Reach reach = reach_of(members);
-  if (reach.present <= 0.0) return std::nullopt;
-  const std::optional<std::size_t> segment = track.of_matrices.rebound.next(job, track.of_matrices.segments, reach);
-  if (!segment || (round.extrapolation && extrapolation_.can_fall())) return std::nullopt;
-  if (outer_gain(job.outer).long_run * damped_gain(job, track) <= kSafe) return std::nullopt;
-  track.of_matrices.rebound.begin_again();
-  return fragments_.layout()->tensors[job.in.segments[*segment].tensor].name;
-}
-
-void Extrapolator::warn_of_overshoot(const std::string& tensor, const std::string& consequence) const {
-  log(LogLevel::kWarning, "outer-step-diverges", fmt::format("the outer step keeps overshooting on '{}', {}", tensor, consequence));
-}
-
-// Damping leaves at least a gain of 1 together with the outer optimizer, whose rate includes the lookahead of the early phase.
-float Extrapolator::damped_gain(const MergeJob& job, const Track& track) {
-  const auto least = static_cast<float>(1.0 / outer_gain(job.outer).long_run);
-  return std::max(track.of_matrices.share * job.iso.gain, std::min(job.iso.gain, least));
+void Extrapolator::warn_of_overshoot(const Segment& segment, const char* consequence, float fitted_gain) const {
+  log(LogLevel::kWarning, "outer-step-diverges",
+      fmt::format("the outer step keeps overshooting on '{}', {}. If the loss stays too high, lower the learning rate, or set "
+                  "iso_gain = {:g} for the whole model",
+                  fragments_.layout()->tensors[segment.tensor].name, consequence, fitted_gain / 2));
 }
 
 // Returns the edge of the trust region, or nothing if the fitted values apply. Those are made for long runs at the rates of pretraining.
@@ -157,7 +130,7 @@ std::optional<double> Extrapolator::trusted_factor(Clock clock) {
 }
 
 void Extrapolator::say_why_not(const std::string& reason) {
-  say_once("the preset does not take the longer outer steps that it has for fine-tuning, because " + reason);
+  say_once("the preset keeps its outer steps at their usual length, because " + reason);
 }
 
 void Extrapolator::say_once(const std::string& choice) {
@@ -235,11 +208,8 @@ void Extrapolator::follow_model() {
     const std::vector<Segment>& segments = fragments_[p].contribution.segments;
     for (std::size_t i = 0; i < segments.size(); ++i) {
       if (is_extrapolated(layout.tensors[segments[i].tensor], settings())) track.sampled.push_back(i);
-      if (!segments[i].buffer && !fragments_[p].iso.has(i)) track.of_averaged.segments.push_back(i);
     }
-    for (const IsoPlan::Tensor& tensor : fragments_[p].iso.tensors) {
-      if (!tensor.table) track.of_matrices.segments.push_back(tensor.segment);  // Tables have a gain of their own.
-    }
+    track.damping = Damping(segments, fragments_[p].iso);
     sampled_fragments_ += track.sampled.empty() ? 0 : 1;
   }
 }

@@ -1,5 +1,5 @@
-// Applies the rule of core/extrapolation.h to every round, and damps fragments that overshoot. It owns the factor and what it has
-// seen of each fragment, and calls no component.
+// Applies the rules of core/extrapolation.h and core/damping.h to every round. It owns the factor and what it has seen of each
+// fragment, and calls no component.
 #pragma once
 
 #include <cstddef>
@@ -11,9 +11,9 @@
 #include <vector>
 
 #include "diloco/core/agreement.h"
+#include "diloco/core/damping.h"
 #include "diloco/core/extrapolation.h"
 #include "diloco/core/peak_stride.h"
-#include "diloco/core/rebound.h"
 #include "diloco/core/syncer/component.h"
 
 namespace diloco::syncer_core {
@@ -32,11 +32,6 @@ class Extrapolator : Component {
   std::optional<double> factor() const { return factor_; }
 
  private:
-  struct Damping {
-    std::vector<std::size_t> segments;
-    Rebound rebound;
-    float share = 1.0F;  // of the gain that is left
-  };
   struct Track {
     std::vector<std::size_t> sampled;  // segments
     Agreement agreement;
@@ -45,8 +40,7 @@ class Extrapolator : Component {
     double withheld = 0.0;             // the distance by which its first two rounds fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
     bool given_up = false;
-    Damping of_matrices, of_averaged;
-    bool is_early = false;  // in its last round
+    Damping damping;
   };
   // Weighted means over the members of a round.
   struct Members {
@@ -58,10 +52,7 @@ class Extrapolator : Component {
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
   Rebound::Reach reach_of(const Members& members) const;
-  void watch_averaged(const MergeJob& job, Damping& damping, const Members& members);
-  std::optional<std::string> overshooting_tensor(const MergeJob& job, const Round& round, Track& track, const Members& members) const;
-  void warn_of_overshoot(const std::string& tensor, const std::string& consequence) const;
-  static float damped_gain(const MergeJob& job, const Track& track);
+  void warn_of_overshoot(const Segment& segment, const char* consequence, float fitted_gain) const;
   std::optional<double> trusted_factor(Clock clock);
   void say_why_not(const std::string& reason);
   void say_once(const std::string& choice);

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <string>
 
 namespace diloco::syncer_core {
 
@@ -49,8 +50,9 @@ void Overshoot::warn(FragmentId p, std::size_t segment) {
   const bool averaged = !amplified && settings().outer_optimizer == OuterKind::kSgd && settings().outer_lr <= 1.0;
   if (averaged || now() < quiet_until_) return;  // an average cannot overshoot, so the learners themselves swing
   quiet_until_ = now() + kAgainS;
-  const char* remedy =
-      amplified ? "The isotropic merge amplifies this tensor: lower iso_gain, or average it through merge_overrides" : "Lower outer_lr";
+  const std::string remedy = amplified
+                                 ? "The isotropic merge amplifies this tensor: set iso_gain = 1, or average it through merge_overrides"
+                                 : fmt::format("Lower outer_lr to {:g}", settings().outer_lr / 2);
   log(LogLevel::kWarning, "outer-step-diverges",
       fmt::format("the outer step diverges on '{}': for several rounds it has overshot, and the learners have "
                   "moved the weights back. {}",
