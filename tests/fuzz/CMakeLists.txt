@@ -1,32 +1,7 @@
 # libFuzzer programs for everything that reads bytes from outside. tools/fuzz.sh builds and runs them.
-#
-# They do not link the layers, which would compile both cores and the transports once more: only what the parsers need is
-# built, and each group as one source.
-add_library(fuzzed STATIC)
-set_target_properties(fuzzed PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP)
-target_include_directories(fuzzed PUBLIC ${PROJECT_SOURCE_DIR}/csrc ${PROJECT_SOURCE_DIR}/tests/cpp)
-target_compile_definitions(fuzzed PUBLIC _GLIBCXX_ASSERTIONS)
-target_link_libraries(fuzzed PUBLIC diloco_flags fmt::fmt nlohmann_json::nlohmann_json diloco::xxhash Threads::Threads)
-
-function(fuzzed_sources group folder)
-  list(TRANSFORM ARGN REPLACE "(.+)" "${PROJECT_SOURCE_DIR}/csrc/diloco/${folder}/\\1.cpp" OUTPUT_VARIABLE files)
-  target_sources(fuzzed PRIVATE ${files})
-  set_source_files_properties(${files} PROPERTIES UNITY_GROUP ${group})
-endfunction()
-fuzzed_sources(base base types checksum buffer_pool settings settings_fields settings_validate merge_rules presets suggest typed_text amounts)
-fuzzed_sources(fragment fragment layout natural_order rows merge_kinds balanced plan payload_layout box_runs part buffers)
-fuzzed_sources(kernels kernels/cpu bf16 quantise topk adopt fragment_diff inverse matmul merge merge_step norm stream)
-fuzzed_sources(codec codec codec exponents parts)
-fuzzed_sources(codec outer outer)
-fuzzed_sources(merge merge arrival_screen weights mean_merge rda_merge next_state run_merge image init_fragment merge_job iso newton_schulz buffer_merge)
-fuzzed_sources(frame wire objects header)
-fuzzed_sources(frame transport frame_check)
-fuzzed_sources(frame core reassembly)
-fuzzed_sources(message wire fields handshake round_messages ctl_messages lease_messages figure_messages msgpack)
-fuzzed_sources(storage storage disk regular_file fragment_file manifest)
-fuzzed_sources(replay replay replay)
-fuzzed_sources(replay core saved_run)
-fuzzed_sources(replay syncer event_log workers)
+add_library(fuzzed INTERFACE)
+target_include_directories(fuzzed INTERFACE ${PROJECT_SOURCE_DIR}/tests/cpp)
+target_link_libraries(fuzzed INTERFACE diloco::replay diloco_flags fmt::fmt nlohmann_json::nlohmann_json diloco::xxhash)
 
 add_custom_target(fuzzers)
 foreach(name frame message reassembly manifest fragment_file replay settings)
