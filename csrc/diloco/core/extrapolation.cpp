@@ -66,11 +66,12 @@ void set_rate_of_averaged(MergeJob& job, double rate) {
   job.outer.lr = static_cast<float>(rate);
 }
 
-void drop_momentum(MergeJob& job, std::size_t learners) {
+void drop_momentum(MergeJob& job, std::size_t learners, double stable_share) {
   constexpr double kOfOneLearner = 0.7, kMostLearners = 8.0, kPower = 0.75;
   constexpr float kTrace = 1e-6F;  // Fitter::has_mask() finds the weights that have never moved by the zeros of the momentum.
-  const auto gain = static_cast<float>(kOfOneLearner * std::pow(std::min(static_cast<double>(learners), kMostLearners), kPower));
-  const double of_averaged = std::min(outer_gain(job.outer).long_run, static_cast<double>(learners));
+  const double counted = std::max(1.0, stable_share * std::min(static_cast<double>(learners), kMostLearners));
+  const auto gain = static_cast<float>(kOfOneLearner * std::pow(counted, kPower));
+  const double of_averaged = stable_share < 1.0 ? 1.0 : std::min(outer_gain(job.outer).long_run, counted);
   job.iso.floor = job.iso.table_floor = static_cast<float>(leading_factor(job));
   job.iso.gain *= gain;
   job.iso.table_gain *= gain;

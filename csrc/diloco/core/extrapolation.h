@@ -60,7 +60,8 @@ double leading_factor(const MergeJob& job);
 // Changes the rate of averaged tensors, and keeps the steps of all others.
 void set_rate_of_averaged(MergeJob& job, double rate);
 // Each of these changes a job that has the fitted values of the preset. The early phase calls all three, in this order.
-void drop_momentum(MergeJob& job, std::size_t learners);
+// With a `stable_share` below 1, only that share of the learners raises the gain, and averaged tensors take the step of the mean.
+void drop_momentum(MergeJob& job, std::size_t learners, double stable_share);
 void extrapolate(MergeJob& job, double factor, double bulk_factor, double width);
 // Adds the change of velocity since the fragment's last round, times the steps by which the inner momentum lags behind the gradients.
 void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps);

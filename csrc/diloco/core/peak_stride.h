@@ -21,6 +21,8 @@ class PeakStride {
   // Takes a round of so many steps.
   void observe(const Strides& strides, Clock clock, double steps);
   double value() const { return std::max(longest_, announced_); }
+  // Whether no optimizer has told its stride.
+  bool is_measured() const { return reported_ == 0.0 && announced_ == 0.0; }
   // False during a warm-up whose end no scheduler has announced.
   bool is_known() const;
   // Whether the warm-up has lasted too long for a short run.

@@ -52,7 +52,7 @@ TEST(ExtrapolationRule, AveragedTensorsAndLeadingDirectionsGetTheFactorAndTables
   for (const bool early : {false, true}) {
     MergeJob job = job_of_the_preset();
     const double usual = leading_factor(job);
-    if (early) drop_momentum(job, 4);
+    if (early) drop_momentum(job, 4, 1.0);
     extrapolate(job, 4.0, 4.0, 128.0);
     EXPECT_NEAR(leading_factor(job), 4.0, 1e-4);
     EXPECT_NEAR(outer_gain(job.outer).long_run, 4.0, 1e-4);
@@ -63,7 +63,7 @@ TEST(ExtrapolationRule, AveragedTensorsAndLeadingDirectionsGetTheFactorAndTables
 TEST(ExtrapolationRule, TheEarlyPhaseKeepsTheFittedGainOfAveragedTensorsUpToTheSum) {
   for (const std::size_t learners : {1, 2, 4}) {
     MergeJob job = job_of_the_preset();
-    drop_momentum(job, learners);
+    drop_momentum(job, learners, 1.0);
     extrapolate(job, 0.7, 0.7, 128.0);
     EXPECT_NEAR(outer_gain(job.outer).long_run, learners == 1 ? 1.0 : 1.75, 1e-4);
     EXPECT_NEAR(leading_factor(job), 0.7, 1e-4);

@@ -149,6 +149,12 @@ def test_a_warm_up_to_the_rates_of_pretraining_ends_the_early_phase(inner):
     assert len(logged(cluster, "extrapolation")) <= 4 * 4 and "as in pretraining" in reasons(cluster)[-1]
 
 
+@pytest.mark.parametrize(("rate", "momentum", "is_lengthened"), [(1e-5, 0.9, True), (0.1, 0, True), (0.1, 0.9, False)])
+def test_only_fast_sgd_with_momentum_keeps_the_step_of_the_mean_in_the_early_phase(rate, momentum, is_lengthened):
+    rates = logged(run(40, inner=torch.optim.SGD, options={"lr": rate, "momentum": momentum}), "outer_lr")
+    assert min(rates) > 1.5 if is_lengthened else set(rates) == {1}
+
+
 def test_an_adapter_is_trusted_by_its_rank():
     factors = logged(run(40, options={"lr": 0.1 / 16}, shape=(16, 1024)), "extrapolation")
     assert max(factors) == pytest.approx(2)

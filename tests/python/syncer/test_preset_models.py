@@ -3,15 +3,19 @@
 import json
 import re
 from collections import OrderedDict
+from functools import partial
 
 import pytest
 import torch
-from byte_task import Network, Run
+from byte_task import HELD_OUT, STEPS, Network, Run, Trainee, decay
 from torch import nn
 
 from diloco.sim import LearnerSpec, VirtualCluster
 
 KEPT = torch.rand(48, 48, generator=torch.Generator().manual_seed(0)) < 0.25
+KINDS = pytest.mark.parametrize(
+    "kind", [{}, {"dtype": torch.bfloat16}, {"step_s": 90.0}], ids=["plain", "bf16", "slow"]
+)
 
 
 def sparse():
@@ -80,7 +84,7 @@ def adamw(model, rate):
 
 
 def sgd(model, rate):
-    return torch.optim.SGD(model.parameters(), rate, momentum=0.9, fused=True)
+    return torch.optim.SGD(model.parameters(), rate, momentum=0.9)
 
 
 def muon(model, rate):
@@ -128,7 +132,7 @@ def test_a_run_that_trains_well_keeps_its_gain(optimizer, rate):
     assert run.final_loss() < 2.4 and not run.said("[outer-step-diverges]")
 
 
-@pytest.mark.parametrize("kind", [{}, {"dtype": torch.bfloat16}, {"step_s": 90.0}], ids=["plain", "bf16", "slow"])
+@KINDS
 def test_a_narrow_network_at_a_high_rate_is_damped(kind):
     run, released = Regression(2, 400, **kind), Regression(2, 400, trust_radius=0, **kind)
     assert run.loss < 0.05 and released.loss > 1
@@ -150,15 +154,32 @@ def test_other_optimizers_are_damped_too_and_the_advice_suits_them(optimizer):
     assert Regression(8, 200, 0.1, optimizer, iso_gain=float(advised)).loss < 0.02
 
 
+@pytest.mark.parametrize("learners", [2, 8])
+def test_sgd_with_momentum_at_a_high_rate_reaches_the_loss_of_the_script(learners):
+    """A swing in the early phase would switch off the ReLUs for good, and leave a loss of over 3."""
+    optimizer = partial(sgd, rate=0.3)
+    alone = Trainee(Network(), 32, optimizer)
+    for step in range(learners * STEPS):
+        alone.step(decay(step / learners, step))
+    run = Run(step_s=(1,) * learners, batches=(32,) * learners, optimizer=optimizer)
+    assert run.final_loss() < 1.02 * alone.model(HELD_OUT).item()
+
+
+@KINDS
+def test_sgd_with_momentum_does_not_explode_in_the_early_phase(kind):
+    assert Regression(8, 126, 0.5, sgd, **kind).loss < 0.03
+
+
 class LinearProbe(Regression):
     def model(self):
         torch.manual_seed(1)
-        return nn.Sequential(OrderedDict(head=nn.Linear(16, 10)))
+        return nn.Sequential(OrderedDict(head=nn.Linear(16, 10))).to(self.dtype)
 
 
 @pytest.mark.parametrize(("learners", "rate"), [(2, 0.1), (8, 0.03)])
-def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate):
-    run = LinearProbe(learners, 126, rate)
+@KINDS
+def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate, kind):
+    run = LinearProbe(learners, 126, rate, **kind)
     assert run.loss < 0.05  # The script alone has 0.03 to 0.05, and without damping it is over 1.
     assert any("shortens the first outer steps" in line for line in run.cluster.log_lines())
 

@@ -52,6 +52,7 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   follow_model();
   peak_.observe(members->strides, round.clock, members->steps);
   Track& track = tracks_.at(round.fragment);
+  track.peak_measured = std::max(track.peak_measured, members->strides.measured);
   const float fitted_gain = job.iso.gain;
   if (!is_fixed) lengthen(job, round, track, *members, learners, of_many);
   const std::optional<std::size_t> matrix = track.damping.overshooting_matrix(job, reach_of(*members), is_early(round.clock));
@@ -91,7 +92,8 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
   const double factor = std::max(least, std::min(extrapolation_.factor(), sum));
   round.extrapolation = factor_ = factor;
 
-  if (early) drop_momentum(job, learners);
+  const double stable = stable_share(members);
+  if (early) drop_momentum(job, learners, stable);
   extrapolate(job, factor, std::min(extrapolation_.bulk_factor(), sum), width_);
   if (early && track.damping.damp_averaged(job, reach_of(members))) {
     say_once("the preset shortens the first outer steps of some vectors or output layers, because the learners have undone them");
@@ -99,11 +101,25 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
   const RoundMotion motion{members.steps * job.share, members.strides.reported, job.outer.lr};
   if (early) make_up_for_first_rounds(job, round, track, motion.steps * members.strides.present(), sum);
   // The outer state holds the last round's merged pseudo-gradient, unless that round has failed or the weights were replaced.
-  if (early && track.motion && track.version == job.previous->version) {
+  if (early && stable == 1.0 && track.motion && track.version == job.previous->version) {
     look_ahead(job, *track.motion, motion, extrapolation_.share_of_lookahead() * lag);
   }
   track.motion = early ? std::optional(motion) : std::nullopt;
   track.version = job.next_version;
+}
+
+// Returns the share of the learners for which the early phase may lengthen its steps. The steps of SGD grow with the gradient, so with
+// a momentum, a swing can ruin the model before Damping has measured it. Fragments count by their size, since a lone bias is always fast.
+double Extrapolator::stable_share(const Members& members) const {
+  if (!peak_.is_measured() || members.momentum == 0.0) return 1.0;
+  double elements = 0.0, squares = 0.0;
+  for (const auto& [p, track] : tracks_) {
+    const double size = track.peak_measured > 0.0 ? static_cast<double>(fragments_[p].contribution.numel) : 0.0;
+    elements += size;
+    squares += size * track.peak_measured * track.peak_measured;
+  }
+  const double speed = elements > 0.0 ? width_ * std::sqrt(squares / elements) : 0.0;
+  return speed > settings().trust_radius ? settings().trust_radius / speed : 1.0;
 }
 
 Rebound::Reach Extrapolator::reach_of(const Members& members) const {

@@ -39,6 +39,7 @@ class Extrapolator : Component {
     Version version;
     double withheld = 0.0;             // the distance by which its first two rounds fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
+    double peak_measured = 0.0;        // the longest stride that its updates have shown
     bool given_up = false;
     Damping damping;
   };
@@ -51,6 +52,7 @@ class Extrapolator : Component {
   std::optional<Members> members_of(const Round& round) const;
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
+  double stable_share(const Members& members) const;
   Rebound::Reach reach_of(const Members& members) const;
   void warn_of_overshoot(const Segment& segment, const char* consequence, float fitted_gain) const;
   std::optional<double> trusted_factor(Clock clock);
