@@ -281,7 +281,7 @@ class _Shell:
         if self._about_the_copy:
             say(self._about_the_copy)
         if without := [site for site, has_it in end.sites.items() if not has_it]:
-            say(texts.without_model(options, without, end.status))
+            say(texts.without_model(options, without, may_train=bool(end.status) and not end.is_over))
         how_to_load = self._how_to_load if options.model.exists() else ""
         if best and how_to_load:
             how_to_load = f"The run's own model has the last weights, which need not be the best.\n{how_to_load}"

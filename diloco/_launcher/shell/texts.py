@@ -170,9 +170,9 @@ def last_metrics(status: Status) -> str:
     return f"The scripts last reported {metrics}." if metrics else ""
 
 
-def without_model(options: LaunchOptions, sites: list[str], status: int) -> str:
+def without_model(options: LaunchOptions, sites: list[str], may_train: bool) -> str:
     advice = f" Copy {options.model} there, or repeat this command and theirs."
-    if status:
+    if may_train:
         advice = " They may still be training. After you repeat this command, diloco stop ends the run at every site."
     return coded(
         "site-without-model", f"These sites have not confirmed that they got this model: {', '.join(sites)}.{advice}"

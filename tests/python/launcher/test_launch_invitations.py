@@ -62,7 +62,7 @@ def test_every_changed_or_lost_letter_is_noticed(tmp_path: Path) -> None:
         ("invite run first", "reserved"),
         ("invite run learner-1", "reserved"),
         ("invite run a.b", "expected a site name"),
-        ("invite run lyon", "invited already"),
+        ("invite run lyon", "invited already, and its invitation stays valid"),
         ("invite run oslo --file lyon.invite", "is not replaced"),
         ("invite run oslo --file missing/oslo.invite", "cannot write"),
         ("invite run oslo --public-key run/keys/learner.public", "knows the key"),

@@ -309,9 +309,29 @@ def test_stop_ends_all_sites_with_one_model_and_the_same_commands_continue(progr
     succeeds("stop", here)
     assert lyon.wait() == 0 and first.running
     (tmp_path / "hurry").touch()
-    assert first.wait() == 0 and "lyon, oslo." in says(first, "[site-without-model]")
+    assert first.wait() == 0 and "lyon, oslo. Copy " in says(first, "[site-without-model]")
 
     succeeds("invite", "--revoke", out, "oslo")
     first, lyon = launch(*listen), launch(*join)  # as that message advises
     assert (first.wait(), lyon.wait()) == (0, 0) and "site-without-model" not in first.tail(200)
+    assert_one_model(out, here)
+
+
+def test_the_advice_after_ctrl_c_at_the_first_site_ends_the_other_site_too(program, tmp_path):
+    out, here = tmp_path / "run", tmp_path / "here"
+
+    def launch(*words):
+        return program("launch", "--learners", 1, *words, SCRIPT, "a:9", tmp_path, module="diloco", cwd=tmp_path)
+
+    listen = ["--listen", "127.0.0.1:0", *PRETRAIN, "--max-tokens", "2e7", "--out", out]
+    says(first := launch(*listen), "lets another site join")
+    succeeds("invite", out, "lyon", cwd=tmp_path)
+    lyon = launch("--join", "lyon.invite", "--out", here)
+    merged_again(out, "learner-0", "lyon.learner-0")
+    first.send_signal(signal.SIGINT)
+    assert first.wait() == 130 and "diloco stop ends the run at every site" in says(first, "[site-without-model]")
+
+    says(first := launch(*listen), "The syncer is at")
+    succeeds("stop", out)
+    assert (first.wait(), lyon.wait()) == (0, 0), first.tail() + lyon.tail()
     assert_one_model(out, here)
