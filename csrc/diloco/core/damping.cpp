@@ -21,7 +21,7 @@ bool Damping::damp_averaged(MergeJob& job, const Rebound::Reach& reach) {
   if (overshoots) averaged_.set_share(averaged_.share / 2);
   const double rate = job.outer.lr, of_mean = std::min(rate, 1.0);
   set_rate_of_averaged(job, std::max(averaged_.share * rate, of_mean));
-  return overshoots;
+  return averaged_.share < 1.0F && rate > of_mean;
 }
 
 std::optional<std::size_t> Damping::overshooting_matrix(const MergeJob& job, const Rebound::Reach& reach, bool is_early) {

@@ -16,7 +16,7 @@ class Damping {
   Damping() = default;
   Damping(const std::vector<Segment>& segments, const IsoPlan& iso);
 
-  // Takes a round of the early phase, and damps the rate of its averaged tensors. Returns whether this round has halved it.
+  // Takes a round of the early phase, and damps the rate of its averaged tensors. Returns whether the rate is now lower.
   // The outer momentum that follows that phase is stable even if the learners undo a whole step.
   bool damp_averaged(MergeJob& job, const Rebound::Reach& reach);
 

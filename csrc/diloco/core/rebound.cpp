@@ -53,14 +53,14 @@ double speed_back(const Sample& now, std::span<const float> before, double reach
 std::optional<std::size_t> Rebound::next(const MergeJob& job, std::span<const std::size_t> segments, const Reach& reach) {
   // Small transformers that train well stay below half of kTooFast, and runs that diverge reach over ten times as much.
   constexpr double kTooFast = 0.025, kNoiseOfOneWeight = 0.25, kOfOneRound = 0.25;
-  if (reach.present <= 0.0) return std::nullopt;
+  if (reach.so_far <= 0.0) return std::nullopt;
   std::optional<std::size_t> overshoots;
   for (const std::size_t segment : segments) {
     if (job.in.segments[segment].numel == 0) continue;
     const Sample now = sample_of(job, segment);
     const double limit = std::max(kTooFast, kNoiseOfOneWeight / std::sqrt(static_cast<double>(now.theta.size())));
     Tensor& tensor = tensors_.try_emplace(segment, Tensor{now.theta}).first->second;
-    tensor.own_rate = std::max(tensor.own_rate, root_mean_square(now.pseudo_gradient) / reach.present);
+    tensor.own_rate = std::max(tensor.own_rate, root_mean_square(now.pseudo_gradient) / reach.so_far);
     // With this cap, one round cannot pass the limit by itself, as after a spike of the loss. A longer wait would let a swing grow.
     const double speed = std::min(speed_back(now, tensor.before, tensor.own_rate * reach.peak), 3.0 * limit);
     tensor.speed = std::lerp(tensor.speed, speed, kOfOneRound);

@@ -17,9 +17,10 @@ namespace diloco {
 // Owns a sample of some tensors of one fragment, as they were before the last outer steps.
 class Rebound {
  public:
-  // How far a learner can move a weight in a round, at its present stride and at the peak of its schedule.
+  // How far a learner can move a weight in a round, at its longest stride so far and at the peak of its schedule. The present stride
+  // would not do, because it can be far below that of the round's steps.
   struct Reach {
-    double present = 0.0, peak = 0.0;
+    double so_far = 0.0, peak = 0.0;
   };
   // Takes a round in which a member has weight. Returns one of these segments that keeps overshooting, if there is one.
   std::optional<std::size_t> next(const MergeJob& job, std::span<const std::size_t> segments, const Reach& reach);

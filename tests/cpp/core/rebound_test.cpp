@@ -19,7 +19,7 @@ class SwingingMatrix {
     is_up_ = !is_up_;
     test::JobBuilder builder(Layout{.tensors = {test::tensor("w", {kSide, kSide})}}, test::Floats(kSide * kSide, is_up_ ? 1.0F : 0.0F));
     builder.add(test::Floats(kSide * kSide, is_up_ ? back : -back), 1.0);
-    return rebound_.next(builder.job, std::array<std::size_t, 1>{0}, {.present = 1.0, .peak = 1.0}).has_value();
+    return rebound_.next(builder.job, std::array<std::size_t, 1>{0}, {.so_far = 1.0, .peak = 1.0}).has_value();
   }
 
   bool ever_overshoots(float back) {

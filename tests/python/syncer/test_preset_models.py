@@ -104,7 +104,10 @@ class Regression:
             step=self.step,
             **{"preset": "auto"} | settings,
         )
-        self.cluster.run_until(steps * step_s)
+        self.train_until(steps * step_s)
+
+    def train_until(self, seconds):
+        self.cluster.run_until(seconds)
         assert self.cluster.check() == []
         (trained := self.model()).load_state_dict(self.cluster.global_parameters())
         self.loss = self.loss_of(trained, self.held_out).item()
@@ -170,6 +173,50 @@ def test_sgd_with_momentum_does_not_explode_in_the_early_phase(kind):
     assert Regression(8, 126, 0.5, sgd, **kind).loss < 0.03
 
 
+def test_a_syncer_that_restarts_in_the_early_phase_stays_careful_with_sgd():
+    run = Regression(8, 80, 0.5, sgd)
+    run.cluster.kill_syncer()
+    run.cluster.run_until(81)
+    run.cluster.start_syncer()
+    run.train_until(126)
+    assert run.loss < 0.03
+
+
+def test_a_dip_of_the_learning_rate_does_not_switch_the_damping_off():
+    def dipping(model, rate):
+        optimizer = adamw(model, rate)
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1e-3 if 40 <= step < 48 else 1)
+        optimizer.register_step_post_hook(lambda *_: schedule.step())
+        return optimizer
+
+    assert Regression(2, 600, optimizer=dipping).loss < 0.05
+
+
+class BesideABackbone(Regression):
+    """Most weights descend a noisy slope at a low rate, so their rounds agree and keep the extrapolation high."""
+
+    def model(self):
+        model = super().model()
+        model[1].backbone = nn.ParameterList(torch.zeros(32, 32) for _ in range(6))
+        return model
+
+    def step(self, learner, model):
+        if learner not in self.trainees:
+            groups = [{"params": model[1].parameters(), "lr": 1e-4}, {"params": model[::2].parameters()}]
+            self.trainees[learner] = torch.optim.AdamW(groups, self.rate, fused=True)
+            self.trainees[learner].register_step_pre_hook(lambda *_: self.slope(model[1].backbone))
+        return super().step(learner, model)
+
+    def slope(self, weights):
+        for weight in weights:
+            weight.grad = 1 + torch.randn_like(weight)
+
+
+def test_healthy_fragments_do_not_keep_one_that_overshoots_from_being_damped():
+    run = BesideABackbone(4, 800, 0.01)
+    assert run.loss < 0.1 and "halves its gain" in run.warnings[0]  # It is 0.8 without damping.
+
+
 class LinearProbe(Regression):
     def model(self):
         torch.manual_seed(1)
@@ -182,6 +229,10 @@ def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate, ki
     run = LinearProbe(learners, 126, rate, **kind)
     assert run.loss < 0.05  # The script alone has 0.03 to 0.05, and without damping it is over 1.
     assert any("shortens the first outer steps" in line for line in run.cluster.log_lines())
+
+
+def test_a_lone_learner_has_no_longer_step_that_could_be_shortened():
+    assert not any("shortens" in line for line in LinearProbe(1, 126, 0.1).cluster.log_lines())
 
 
 def test_the_early_phase_of_many_learners_is_damped_within_the_trust_region_too():

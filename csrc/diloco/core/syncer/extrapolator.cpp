@@ -14,6 +14,8 @@
 namespace diloco::syncer_core {
 namespace {
 
+constexpr Clock kFirstSteps = 16;  // By then an inner momentum has built up.
+
 // Tables are not extrapolated, and the drift of their unused rows would always agree with itself.
 bool is_extrapolated(const TensorSpec& tensor, const Settings& settings) { return !tensor.buffer && !is_floored_table(tensor, settings); }
 
@@ -52,21 +54,29 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   follow_model();
   peak_.observe(members->strides, round.clock, members->steps);
   Track& track = tracks_.at(round.fragment);
-  track.peak_measured = std::max(track.peak_measured, members->strides.measured);
+  track.longest_stride = std::max(track.longest_stride, members->strides.present());
+  saw_first_rounds_ = saw_first_rounds_ || round.clock < kFirstSteps;
   const float fitted_gain = job.iso.gain;
   if (!is_fixed) lengthen(job, round, track, *members, learners, of_many);
-  const std::optional<std::size_t> matrix = track.damping.overshooting_matrix(job, reach_of(*members), is_early(round.clock));
+  const std::optional<std::size_t> matrix = track.damping.overshooting_matrix(job, reach_of(track, *members), is_early(round.clock));
   if (is_fixed) {
     if (!matrix || std::exchange(warned_of_fixed_step_, true)) return;
     warn_of_overshoot(job.in.segments[*matrix], "and the settings do not let the preset damp it", fitted_gain);
     return;
   }
-  const bool factor_can_fall = round.extrapolation && extrapolation_.can_fall();  // That is the milder remedy.
-  if (matrix && !factor_can_fall) {
-    track.damping.halve_gain();
-    warn_of_overshoot(job.in.segments[*matrix], "so the preset halves its gain", fitted_gain);
-  }
+  damp(job, round, track, matrix, fitted_gain);
   job.iso.gain = track.damping.gain(job);
+}
+
+// A lower factor is the milder remedy. But the factor follows the whole shard, so healthy fragments can hold it up.
+void Extrapolator::damp(const MergeJob& job, const Round& round, Track& track, std::optional<std::size_t> matrix, float fitted_gain) const {
+  constexpr unsigned kPatience = 6;
+  const bool factor_can_fall = round.extrapolation && extrapolation_.can_fall();
+  track.overshoots = matrix && factor_can_fall ? track.overshoots + 1 : 0;
+  if (!matrix || (factor_can_fall && track.overshoots < kPatience)) return;
+  track.given_up = track.given_up || factor_can_fall;
+  track.damping.halve_gain();
+  warn_of_overshoot(job.in.segments[*matrix], "so the preset halves its gain", fitted_gain);
 }
 
 void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many) {
@@ -95,7 +105,7 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
   const double stable = stable_share(members);
   if (early) drop_momentum(job, learners, stable);
   extrapolate(job, factor, std::min(extrapolation_.bulk_factor(), sum), width_);
-  if (early && track.damping.damp_averaged(job, reach_of(members))) {
+  if (early && track.damping.damp_averaged(job, reach_of(track, members))) {
     say_once("the preset shortens the first outer steps of some vectors or output layers, because the learners have undone them");
   }
   const RoundMotion motion{members.steps * job.share, members.strides.reported, job.outer.lr};
@@ -112,18 +122,19 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
 // a momentum, a swing can ruin the model before Damping has measured it. Fragments count by their size, since a lone bias is always fast.
 double Extrapolator::stable_share(const Members& members) const {
   if (!peak_.is_measured() || members.momentum == 0.0) return 1.0;
+  if (!saw_first_rounds_) return 0.0;  // Later gradients are smaller, although the valley is as narrow.
   double elements = 0.0, squares = 0.0;
   for (const auto& [p, track] : tracks_) {
-    const double size = track.peak_measured > 0.0 ? static_cast<double>(fragments_[p].contribution.numel) : 0.0;
+    const double size = track.longest_stride > 0.0 ? static_cast<double>(fragments_[p].contribution.numel) : 0.0;
     elements += size;
-    squares += size * track.peak_measured * track.peak_measured;
+    squares += size * track.longest_stride * track.longest_stride;
   }
   const double speed = elements > 0.0 ? width_ * std::sqrt(squares / elements) : 0.0;
   return speed > settings().trust_radius ? settings().trust_radius / speed : 1.0;
 }
 
-Rebound::Reach Extrapolator::reach_of(const Members& members) const {
-  return {.present = members.steps * members.strides.present(), .peak = members.steps * peak_.value()};
+Rebound::Reach Extrapolator::reach_of(const Track& track, const Members& members) const {
+  return {.so_far = members.steps * track.longest_stride, .peak = members.steps * peak_.value()};
 }
 
 void Extrapolator::warn_of_overshoot(const Segment& segment, const char* consequence, float fitted_gain) const {
@@ -217,6 +228,7 @@ void Extrapolator::follow_model() {
   const Layout& layout = *fragments_.layout();
   width_ = width_of(layout, settings());
   sampled_fragments_ = 0;
+  saw_first_rounds_ = false;
   tracks_.clear();
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;

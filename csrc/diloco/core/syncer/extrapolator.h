@@ -39,7 +39,8 @@ class Extrapolator : Component {
     Version version;
     double withheld = 0.0;             // the distance by which its first two rounds fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
-    double peak_measured = 0.0;        // the longest stride that its updates have shown
+    double longest_stride = 0.0;       // in its rounds so far
+    unsigned overshoots = 0;           // rounds in a row in which a lower factor was to help
     bool given_up = false;
     Damping damping;
   };
@@ -53,7 +54,8 @@ class Extrapolator : Component {
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
   double stable_share(const Members& members) const;
-  Rebound::Reach reach_of(const Members& members) const;
+  Rebound::Reach reach_of(const Track& track, const Members& members) const;
+  void damp(const MergeJob& job, const Round& round, Track& track, std::optional<std::size_t> matrix, float fitted_gain) const;
   void warn_of_overshoot(const Segment& segment, const char* consequence, float fitted_gain) const;
   std::optional<double> trusted_factor(Clock clock);
   void say_why_not(const std::string& reason);
@@ -68,7 +70,7 @@ class Extrapolator : Component {
   double width_ = 0.0;  // the mean of the matrices' shorter sides
   PeakStride peak_;
   std::size_t sampled_fragments_ = 0;
-  bool left_early_phase_ = false, warned_of_fixed_step_ = false;
+  bool left_early_phase_ = false, saw_first_rounds_ = false, warned_of_fixed_step_ = false;
   std::set<std::string> said_;
 };
 
