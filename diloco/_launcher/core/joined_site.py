@@ -99,7 +99,7 @@ class JoinedSite:
             self._fetch.state = State.DONE if context.seen.succeeded(self._from_copy) else State.STOPPED
         self.merged = self.merged or (self._begun and any(member.merged for member in members))
         self.trained = self.trained or self.merged
-        self._run_trained |= any(context.view.steps.values())
+        self._run_trained |= any(context.view.steps.values()) or context.view.awaits_weights
         for action in context.seen.results:
             if isinstance(action, Command) and action.verb == "confirm" and context.seen.succeeded(action):
                 self._confirmed = action.subject
@@ -304,10 +304,11 @@ class JoinedSite:
         self._fetch.kill()
         if self._fetch.running or self._writes_from_copy or self._learners.running:
             return Phase.CLOSING
+        needs_copy = self._wants_model or self._lost or (self._begun and self._context.view.awaits_weights)
         if self._wants_model:
             text = f"the model was not fetched, so {self._options.model} may lack the last rounds"
             self._context.fail("model-not-fetched", text, FETCH if self._fetch.state is State.FAILED else "")
-        if (self._wants_model or self._lost) and not (self.is_current or at_once):
+        if needs_copy and not (self.is_current or at_once):
             self._context.do(ModelFromCopy())
         return Phase.EXPORTING
 

@@ -25,7 +25,18 @@ from diloco._base.light import light
 from diloco._checkpoint import kept_weights
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
-from diloco._launcher.core.events import LEFT, Command, Observation, Say, Start, Terminate
+from diloco._launcher.core.events import (
+    LEFT,
+    Command,
+    Ending,
+    Exit,
+    ModelFromCopy,
+    Observation,
+    Outcome,
+    Say,
+    Start,
+    Terminate,
+)
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.timeline import follows, gone_back, taken_over
 from diloco._launcher.core.view import View
@@ -422,3 +433,14 @@ def test_a_site_gives_up_a_syncer_to_which_nobody_brings_the_weights():
     seen = Observation(answer=View(timeline="a", awaits_weights=True, max_learners=9))
     ends = [Terminate("lyon.learner-0") in machine.handle(seen, now) for now in (0, 1, 60, options.alone_s + 60)]
     assert ends == [False, False, False, True]
+
+
+def test_a_site_that_has_never_seen_the_lost_weights_in_a_status_fails_and_writes_its_copy():
+    machine = Machine(LaunchOptions([], "", 1, 1, 1, 0, None, 1, join="a:1", site="lyon"), in_pod=False)
+    untrained = View(timeline="a", max_learners=9)
+    stopping = untrained._replace(awaits_weights=True, stopping=True, final=True, confirmed={"lyon": LEFT})
+    actions = machine.handle(Observation(answer=untrained), 0)
+    actions += machine.handle(Observation({"lyon.learner-0": Ending(Outcome.KILLED)}, stopping), 1)
+    actions += [action for now in range(2, 9) for action in machine.handle(Observation(answer=stopping), now)]
+    end = next(action for action in actions if isinstance(action, Exit))
+    assert end.status == 1 and ModelFromCopy() in actions
