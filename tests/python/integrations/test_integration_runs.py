@@ -393,4 +393,4 @@ def test_a_launched_trainer_recovers_unasked_and_keeps_its_steps_and_rates(
     assert {int(state["step"]) for state in again.state.values()} == {adam_steps}
     assert again.param_groups[0]["lr"] == pytest.approx(0.01 * 0.5**5)
     assert "starts again at step 0" in caplog.text and "[schedule-restarts]" in caplog.text
-    assert "the step that recover() returns" in caplog.text
+    assert ("Pass recover=True" in caplog.text) == ("recover" not in options)

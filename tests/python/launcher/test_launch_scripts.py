@@ -93,6 +93,7 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
                 diloco.ProgressLR(optimizer)
             step(optimizer)
     assert ("starts again at step 0" in caplog.text) == (knows in ("nothing", "no donor"))
+    assert ("the step that recover() returns" in caplog.text) == (knows in ("nothing", "no donor"))
 
 
 def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):
