@@ -161,7 +161,8 @@ def short_run(status: Status) -> str:
         return ""
     return (
         f"No learner has made more than about {counted(max(steps), 'step')}. So short a run can end at a higher loss "
-        "than the script alone, as docs/results/quality.md shows. Fewer learners would each make more steps."
+        "than the script alone, as docs/results/quality.md shows. If learners divide the data, fewer of them would "
+        "each make more steps."
     )
 
 
