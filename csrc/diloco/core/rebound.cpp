@@ -4,7 +4,6 @@
 #include <array>
 #include <cmath>
 #include <cstdint>
-#include <numeric>
 #include <span>
 
 #include "diloco/core/sampling.h"
@@ -53,6 +52,11 @@ double speed_back(const Sample& now, std::span<const float> before, double reach
 std::optional<std::size_t> Rebound::next(const MergeJob& job, std::span<const std::size_t> segments, const Reach& reach) {
   // Small transformers that train well stay below half of kTooFast, and runs that diverge reach over ten times as much.
   constexpr double kTooFast = 0.025, kNoiseOfOneWeight = 0.25, kOfOneRound = 0.25;
+  // A momentum stretches a swing over tens of steps, however short the rounds are. So the earlier weights are an average over that time,
+  // and over at least two rounds.
+  constexpr double kRememberedSteps = 32.0;
+  const auto of_last = static_cast<float>(std::min(0.5, reach.steps / kRememberedSteps));
+  const auto remember = [of_last](float earlier, float last) { return std::lerp(earlier, last, of_last); };
   if (reach.so_far <= 0.0) return std::nullopt;
   std::optional<std::size_t> overshoots;
   for (const std::size_t segment : segments) {
@@ -62,11 +66,11 @@ std::optional<std::size_t> Rebound::next(const MergeJob& job, std::span<const st
     Tensor& tensor = tensors_.try_emplace(segment, Tensor{now.theta}).first->second;
     tensor.own_rate = std::max(tensor.own_rate, root_mean_square(now.pseudo_gradient) / reach.so_far);
     // With this cap, one round cannot pass the limit by itself, as after a spike of the loss. A longer wait would let a swing grow.
-    const double speed = std::min(speed_back(now, tensor.before, tensor.own_rate * reach.peak), 3.0 * limit);
+    // It holds in both directions, so that a fast descent does not hide the swing that follows it.
+    const double speed = std::clamp(speed_back(now, tensor.before, tensor.own_rate * reach.peak), -3.0 * limit, 3.0 * limit);
     tensor.speed = std::lerp(tensor.speed, speed, kOfOneRound);
     if (tensor.speed > limit) overshoots = segment;
-    // With an outer momentum a swing takes several rounds, so the earlier weights are an average too.
-    std::ranges::transform(tensor.before, now.theta, tensor.before.begin(), [](float old, float last) { return std::midpoint(old, last); });
+    std::ranges::transform(tensor.before, now.theta, tensor.before.begin(), remember);
   }
   return overshoots;
 }

@@ -21,6 +21,7 @@ class Rebound {
   // would not do, because it can be far below that of the round's steps.
   struct Reach {
     double so_far = 0.0, peak = 0.0;
+    double steps = 0.0;  // of the round
   };
   // Takes a round in which a member has weight. Returns one of these segments that keeps overshooting, if there is one.
   std::optional<std::size_t> next(const MergeJob& job, std::span<const std::size_t> segments, const Reach& reach);

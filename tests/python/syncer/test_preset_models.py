@@ -109,9 +109,17 @@ class Regression:
     def train_until(self, seconds):
         self.cluster.run_until(seconds)
         assert self.cluster.check() == []
-        (trained := self.model()).load_state_dict(self.cluster.global_parameters())
+        with torch.random.fork_rng():  # Making a model sets the seed, so the learners would see their batches again.
+            (trained := self.model()).load_state_dict(self.cluster.global_parameters())
         self.loss = self.loss_of(trained, self.held_out).item()
         self.warnings = [line for line in self.cluster.log_lines() if "[outer-step-diverges]" in line]
+
+    def losses_alone(self, steps):
+        model, losses = self.model(), []
+        for _ in range(steps):
+            self.step("alone", model)
+            losses.append(self.loss_of(model, self.held_out).item())
+        return losses
 
     def model(self):
         torch.manual_seed(1)
@@ -231,13 +239,26 @@ def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate, ki
     assert any("shortens the first outer steps" in line for line in run.cluster.log_lines())
 
 
+@pytest.mark.parametrize(("learners", "rate"), [(2, 0.1), (4, 0.1), (8, 0.03)])
+@KINDS
+def test_an_output_layer_stays_near_the_loss_of_the_script_wherever_the_early_phase_is_cut_short(learners, rate, kind):
+    run, losses = LinearProbe(learners, 40, rate, **kind), []
+    for step in range(48, 129, 8):
+        run.train_until(step * kind.get("step_s", 1))
+        losses.append(run.loss)
+    alone = run.losses_alone(128 * learners)[48 * learners :]
+    assert max(losses) < 1.25 * max(alone)  # A swing that is damped late reaches three to ten times as much.
+
+
 def test_a_lone_learner_has_no_longer_step_that_could_be_shortened():
     assert not any("shortens" in line for line in LinearProbe(1, 126, 0.1).cluster.log_lines())
 
 
 def test_the_early_phase_of_many_learners_is_damped_within_the_trust_region_too():
-    run = Regression(8, 200, rate=0.01)
-    assert run.loss < 0.05 and run.warnings  # It is over 0.1 without damping.
+    run = Regression(8, 96, rate=0.01)
+    assert run.loss < 0.1 and run.warnings  # It is over 0.4 without damping.
+    run.train_until(200)
+    assert run.loss < 0.05
 
 
 def test_the_advice_for_an_overshoot_works_with_many_learners():

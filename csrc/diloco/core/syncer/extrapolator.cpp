@@ -134,7 +134,7 @@ double Extrapolator::stable_share(const Members& members) const {
 }
 
 Rebound::Reach Extrapolator::reach_of(const Track& track, const Members& members) const {
-  return {.so_far = members.steps * track.longest_stride, .peak = members.steps * peak_.value()};
+  return {.so_far = members.steps * track.longest_stride, .peak = members.steps * peak_.value(), .steps = members.steps};
 }
 
 void Extrapolator::warn_of_overshoot(const Segment& segment, const char* consequence, float fitted_gain) const {
