@@ -8,6 +8,7 @@ namespace diloco {
 namespace {
 
 constexpr double kShortestRound = 2.0;  // in steps
+constexpr float kTrace = 1e-6F;         // of a momentum. Fitter::has_mask() finds the weights that have never moved by its zeros.
 
 }  // namespace
 
@@ -66,9 +67,19 @@ void set_rate_of_averaged(MergeJob& job, double rate) {
   job.outer.lr = static_cast<float>(rate);
 }
 
+void take_unchanged(MergeJob& job) {
+  job.share = 1.0;
+  job.outer.lr = job.iso.gain = job.iso.floor = job.iso.table_gain = job.iso.table_floor = 1.0F;
+  job.outer.momentum = kTrace;
+}
+
+float share_for_width(double width, double wide) {
+  constexpr double kOfNarrow = 0.5;
+  return static_cast<float>(std::clamp(std::sqrt(width / wide), kOfNarrow, 1.0));
+}
+
 void drop_momentum(MergeJob& job, std::size_t learners, double stable_share) {
   constexpr double kOfOneLearner = 0.7, kMostLearners = 8.0, kPower = 0.75;
-  constexpr float kTrace = 1e-6F;  // Fitter::has_mask() finds the weights that have never moved by the zeros of the momentum.
   const double counted = std::max(1.0, stable_share * std::min(static_cast<double>(learners), kMostLearners));
   const auto gain = static_cast<float>(kOfOneLearner * std::pow(counted, kPower));
   const double of_averaged = stable_share < 1.0 ? 1.0 : std::min(outer_gain(job.outer).long_run, counted);
@@ -82,13 +93,12 @@ void drop_momentum(MergeJob& job, std::size_t learners, double stable_share) {
 
 void extrapolate(MergeJob& job, double factor, double bulk_factor, double width) {
   constexpr double kGainOfMean = 3.0;  // It makes up for the isotropic merge, which shortens an update.
-  constexpr double kWide = 128.0, kOfNarrow = 0.5;
+  constexpr double kWide = 128.0;
   const double of_averaged = outer_gain(job.outer).long_run;
   job.iso.floor = static_cast<float>(factor / of_averaged);
   job.iso.gain = std::max(job.iso.gain, static_cast<float>(kGainOfMean * bulk_factor / of_averaged));
   job.iso.table_gain = std::max(job.iso.table_gain, job.iso.gain);
-  // An adapter has few directions, so the isotropic merge hardly shortens its update.
-  job.iso.gain *= static_cast<float>(std::clamp(std::sqrt(width / kWide), kOfNarrow, 1.0));
+  job.iso.gain *= share_for_width(width, kWide);
   if (factor > of_averaged) set_rate_of_averaged(job, job.outer.lr * factor / of_averaged);
 }
 

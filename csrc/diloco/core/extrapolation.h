@@ -59,6 +59,11 @@ struct RoundMotion {
 double leading_factor(const MergeJob& job);
 // Changes the rate of averaged tensors, and keeps the steps of all others.
 void set_rate_of_averaged(MergeJob& job, double rate);
+// Makes the outer step equal to the merged pseudo-gradient, in every direction of every tensor.
+void take_unchanged(MergeJob& job);
+// The share of the gain that suits matrices of this width, if the gain was tuned for `wide` ones. The isotropic merge hardly shortens
+// an update that has few directions.
+float share_for_width(double width, double wide);
 // Each of these changes a job that has the fitted values of the preset. The early phase calls all three, in this order.
 // With a `stable_share` below 1, only that share of the learners raises the gain, and averaged tensors take the step of the mean.
 void drop_momentum(MergeJob& job, std::size_t learners, double stable_share);

@@ -151,8 +151,17 @@ def test_a_warm_up_to_the_rates_of_pretraining_ends_the_early_phase(inner):
 
 @pytest.mark.parametrize(("rate", "momentum", "is_lengthened"), [(1e-5, 0.9, True), (0.1, 0, True), (0.1, 0.9, False)])
 def test_only_fast_sgd_with_momentum_keeps_the_step_of_the_mean_in_the_early_phase(rate, momentum, is_lengthened):
-    rates = logged(run(40, inner=torch.optim.SGD, options={"lr": rate, "momentum": momentum}), "outer_lr")
-    assert min(rates) > 1.5 if is_lengthened else set(rates) == {1}
+    cluster = run(40, inner=torch.optim.SGD, options={"lr": rate, "momentum": momentum})
+    rates = logged(cluster, "outer_lr")
+    assert min(rates) > 1.5 if rate < 0.1 else set(rates) == {1}  # That of averaged tensors needs the trust region too.
+    assert (max(logged(cluster, "table_gain")) * max(rates) > 6) == is_lengthened
+
+
+def test_at_the_rates_of_pretraining_only_short_rounds_look_ahead_and_averaged_tensors_take_the_step_of_the_mean():
+    events = map(json.loads, run(120, options={"lr": 1 / WIDTH}).records())
+    merges = [event for event in events if event["event"] == "merge"]
+    assert any("retraction" in merge for merge in merges if merge["clock"] < 64)
+    assert {(merge["outer_lr"], merge.get("retraction")) for merge in merges if merge["clock"] > 80} == {(1, None)}
 
 
 def test_an_adapter_is_trusted_by_its_rank():

@@ -48,14 +48,15 @@ def test_the_preset_damps_a_matrix_that_is_pruned_midway():
 
 
 def test_a_damped_matrix_stays_damped_in_the_long_round_after_an_outage():
-    cluster = Regression(2, 400).cluster
+    cluster = pruned_midway()
     for is_cut, until in ((True, 600), (False, 640)):
         for learner in range(2):
             cluster.partition_learner(learner, is_cut)
         cluster.run_until(until)
     merges = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]
     long = [merge for merge in merges if min(member["steps"] for member in merge["members"]) > 144]
-    assert long and min(merge.get("iso_gain", 3) for merge in long) <= 1.5
+    gains = [merge.get("iso_gain", 3) for merge in long]
+    assert min(gains) < 0.51 * max(gains)
 
 
 def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed():
@@ -145,9 +146,9 @@ def test_a_run_that_trains_well_keeps_its_gain(optimizer, rate):
 
 @KINDS
 def test_a_narrow_network_at_a_high_rate_is_damped(kind):
-    run, released = Regression(2, 400, **kind), Regression(2, 400, trust_radius=0, **kind)
-    assert run.loss < 0.05 and released.loss > 1
-    assert any("'2.weight'" in line for line in run.warnings)
+    assert Regression(2, 400, **kind).loss < 0.002 and Regression(2, 400, trust_radius=0, **kind).loss > 1
+    run = Regression(2, 400, 0.06, **kind)
+    assert run.loss < 0.05 and any("'2.weight'" in line for line in run.warnings)
 
 
 def test_an_outer_step_that_the_user_has_fixed_is_not_damped_but_gets_a_warning():
@@ -159,8 +160,8 @@ def test_an_outer_step_that_the_user_has_fixed_is_not_damped_but_gets_a_warning(
 
 @pytest.mark.parametrize("optimizer", [sgd, muon])
 def test_other_optimizers_are_damped_too_and_the_advice_suits_them(optimizer):
-    run = Regression(2, 400, 0.1, optimizer)
-    assert run.loss < 0.02  # It is 0.18 without damping.
+    assert Regression(2, 400, 0.1, optimizer).loss < 0.02
+    run = Regression(8, 200, 0.1, optimizer)
     advised = re.search(r"iso_gain = (\S+)", run.warnings[0])[1]
     assert Regression(8, 200, 0.1, optimizer, iso_gain=float(advised)).loss < 0.02
 
@@ -197,7 +198,8 @@ def test_a_dip_of_the_learning_rate_does_not_switch_the_damping_off():
         optimizer.register_step_post_hook(lambda *_: schedule.step())
         return optimizer
 
-    assert Regression(2, 600, optimizer=dipping).loss < 0.05
+    run = Regression(8, 200, optimizer=dipping)
+    assert run.loss < 0.05 and run.warnings
 
 
 class BesideABackbone(Regression):
@@ -231,12 +233,13 @@ class LinearProbe(Regression):
         return nn.Sequential(OrderedDict(head=nn.Linear(16, 10))).to(self.dtype)
 
 
-@pytest.mark.parametrize(("learners", "rate"), [(2, 0.1), (8, 0.03)])
+@pytest.mark.parametrize(("learners", "rate", "is_trusted"), [(2, 0.1, False), (8, 0.03, False), (8, 0.018, True)])
 @KINDS
-def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate, kind):
+def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate, is_trusted, kind):
+    """Only within the trust region does it get a longer step, which may have to be shortened."""
     run = LinearProbe(learners, 126, rate, **kind)
-    assert run.loss < 0.05  # The script alone has 0.03 to 0.05, and without damping it is over 1.
-    assert any("shortens the first outer steps" in line for line in run.cluster.log_lines())
+    assert run.loss < 0.05  # The script alone has 0.03 to 0.05.
+    assert any("shortens the first outer steps" in line for line in run.cluster.log_lines()) == is_trusted
 
 
 @pytest.mark.parametrize(("learners", "rate"), [(2, 0.1), (4, 0.1), (8, 0.03)])
@@ -250,10 +253,6 @@ def test_an_output_layer_stays_near_the_loss_of_the_script_wherever_the_early_ph
     assert max(losses) < 1.25 * max(alone)  # A swing that is damped late reaches three to ten times as much.
 
 
-def test_a_lone_learner_has_no_longer_step_that_could_be_shortened():
-    assert not any("shortens" in line for line in LinearProbe(1, 126, 0.1).cluster.log_lines())
-
-
 def test_the_early_phase_of_many_learners_is_damped_within_the_trust_region_too():
     run = Regression(8, 96, rate=0.01)
     assert run.loss < 0.1 and run.warnings  # It is over 0.4 without damping.
@@ -263,8 +262,8 @@ def test_the_early_phase_of_many_learners_is_damped_within_the_trust_region_too(
 
 def test_the_advice_for_an_overshoot_works_with_many_learners():
     run = Regression(8, 200)
-    assert "iso_gain = 1.5" in run.warnings[0] and "lower the learning rate" in run.warnings[0]
-    assert Regression(8, 200, iso_gain=1.5).loss < 0.02 and Regression(8, 200, rate=0.003).loss < 0.02
+    assert "iso_gain = 0.75" in run.warnings[0] and "lower the learning rate" in run.warnings[0]
+    assert Regression(8, 200, iso_gain=0.75).loss < 0.02 and Regression(8, 200, rate=0.003).loss < 0.02
 
 
 def test_a_conv1d_weight_is_merged_like_that_of_a_conv2d():

@@ -14,7 +14,8 @@
 namespace diloco::syncer_core {
 namespace {
 
-constexpr Clock kFirstSteps = 16;  // By then an inner momentum has built up.
+constexpr Clock kFirstSteps = 16;   // By then an inner momentum has built up.
+constexpr double kHalfSwing = 6.0;  // At the rates of pretraining, so many steps can carry a weight across its valley.
 
 // Tables are not extrapolated, and the drift of their unused rows would always agree with itself.
 bool is_extrapolated(const TensorSpec& tensor, const Settings& settings) { return !tensor.buffer && !is_floored_table(tensor, settings); }
@@ -38,15 +39,18 @@ double width_of(const Layout& layout, const Settings& settings) {
 
 }  // namespace
 
-void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long, bool of_many) {
+void Extrapolator::apply_to(MergeJob& job, Round& round, const Situation& situation) {
   round.extrapolation = round.agreement = factor_ = std::nullopt;
   const bool is_fixed = !extrapolates(settings());
-  if (is_long) {
+  const std::optional<Members> members = members_of(round);
+  const bool is_unchanged = situation.is_alone && members && !is_fixed;
+  if (situation.is_long && !is_unchanged) {
     const auto track = tracks_.find(round.fragment);
-    if (track != tracks_.end() && !is_fixed) job.iso.gain = track->second.damping.gain(job);
+    if (track == tracks_.end() || is_fixed) return;
+    job.iso.gain = usual_gain(job, situation);
+    job.iso.gain = track->second.damping.gain(job);
     return;
   }
-  const std::optional<Members> members = members_of(round);
   if (settings().trust_radius > 0.0 && (is_fixed || !members)) {
     say_why_not(is_fixed ? "your own settings fix the outer step" : "the learners of a round have found no torch optimizer");
   }
@@ -56,8 +60,14 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   Track& track = tracks_.at(round.fragment);
   track.longest_stride = std::max(track.longest_stride, members->strides.present());
   saw_first_rounds_ = saw_first_rounds_ || round.clock < kFirstSteps;
-  const float fitted_gain = job.iso.gain;
-  if (!is_fixed) lengthen(job, round, track, *members, learners, of_many);
+  if (is_unchanged) {
+    take_unchanged(job);
+    round.extrapolation = factor_ = 1.0;
+    return;
+  }
+  const float fitted_gain = is_fixed ? job.iso.gain : usual_gain(job, situation);
+  if (!is_fixed) lengthen(job, round, track, *members, situation.learners, situation.of_many && !situation.has_muon);
+  if (!round.extrapolation) job.iso.gain = fitted_gain;
   const std::optional<std::size_t> matrix = track.damping.overshooting_matrix(job, reach_of(track, *members), is_early(round.clock));
   if (is_fixed) {
     if (!matrix || std::exchange(warned_of_fixed_step_, true)) return;
@@ -66,6 +76,12 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
   }
   damp(job, round, track, matrix, fitted_gain);
   job.iso.gain = track.damping.gain(job);
+}
+
+// The gain of a round that is not extrapolated. The fitted one for Muon already allows for a merge that hardly shortens an update.
+float Extrapolator::usual_gain(const MergeJob& job, const Situation& situation) const {
+  constexpr double kNarrowestTuned = 64.0;
+  return job.iso.gain * (situation.has_muon ? 1.0F : share_for_width(width_, kNarrowestTuned));
 }
 
 // A lower factor is the milder remedy. But the factor follows the whole shard, so healthy fragments can hold it up.
@@ -105,13 +121,15 @@ void Extrapolator::lengthen(MergeJob& job, Round& round, Track& track, const Mem
   const double stable = stable_share(members);
   if (early) drop_momentum(job, learners, stable);
   extrapolate(job, factor, std::min(extrapolation_.bulk_factor(), sum), width_);
+  if (early && pretrains()) set_rate_of_averaged(job, 1.0);
   if (early && track.damping.damp_averaged(job, reach_of(track, members))) {
     say_once("the preset shortens the first outer steps of some vectors or output layers, because the learners have undone them");
   }
   const RoundMotion motion{members.steps * job.share, members.strides.reported, job.outer.lr};
   if (early) make_up_for_first_rounds(job, round, track, motion.steps * members.strides.present(), sum);
+  const bool may_look_ahead = early && stable == 1.0 && !(pretrains() && members.steps >= kHalfSwing);
   // The outer state holds the last round's merged pseudo-gradient, unless that round has failed or the weights were replaced.
-  if (early && stable == 1.0 && track.motion && track.version == job.previous->version) {
+  if (may_look_ahead && track.motion && track.version == job.previous->version) {
     look_ahead(job, *track.motion, motion, extrapolation_.share_of_lookahead() * lag);
   }
   track.motion = early ? std::optional(motion) : std::nullopt;
@@ -140,7 +158,7 @@ Rebound::Reach Extrapolator::reach_of(const Track& track, const Members& members
 void Extrapolator::warn_of_overshoot(const Segment& segment, const char* consequence, float fitted_gain) const {
   log(LogLevel::kWarning, "outer-step-diverges",
       fmt::format("the outer step keeps overshooting on '{}', {}. If the loss stays too high, lower the learning rate, or set "
-                  "iso_gain = {:g} for the whole model",
+                  "iso_gain = {:.2g} for the whole model",
                   fragments_.layout()->tensors[segment.tensor].name, consequence, fitted_gain / 2));
 }
 

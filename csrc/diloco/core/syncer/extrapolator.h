@@ -22,9 +22,16 @@ class Extrapolator : Component {
  public:
   explicit Extrapolator(const Component& base) : Component(base) {}
 
-  // Changes a job that has the fitted values, and notes the reasons in the round. `is_long` says that it follows an outage, and
-  // `of_many` that the values are those for many learners without Muon.
-  void apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long, bool of_many);
+  // What the run is like at a round.
+  struct Situation {
+    std::size_t learners = 0;
+    bool is_alone = false;  // The run has one learner, and has not just lost others.
+    bool is_long = false;   // The round follows an outage.
+    bool of_many = false;   // The fitted values are those for many learners.
+    bool has_muon = false;  // Most learners use it or a relative.
+  };
+  // Changes a job that has the fitted values, and notes the reasons in the round.
+  void apply_to(MergeJob& job, Round& round, const Situation& situation);
   // Whether the learning rate is beyond the trust region.
   bool pretrains() const { return width_ * peak_.value() > settings().trust_radius; }
   bool is_early(Clock clock) const { return clock < kEarlySteps && !left_early_phase_; }
@@ -53,6 +60,7 @@ class Extrapolator : Component {
   std::optional<Members> members_of(const Round& round) const;
   static void make_up_for_first_rounds(MergeJob& job, const Round& round, Track& track, double distance, double sum);
   void lengthen(MergeJob& job, Round& round, Track& track, const Members& members, std::size_t learners, bool of_many);
+  float usual_gain(const MergeJob& job, const Situation& situation) const;
   double stable_share(const Members& members) const;
   Rebound::Reach reach_of(const Track& track, const Members& members) const;
   void damp(const MergeJob& job, const Round& round, Track& track, std::optional<std::size_t> matrix, float fitted_gain) const;

@@ -74,7 +74,13 @@ void Fitter::apply_to(MergeJob& job, Round& round) {
   const double shortened = long_round_factor(settings(), run_, steps_as_if_complete(settings(), run_, job, round));
   job.share *= shortened;
   const auto learners = std::ranges::count_if(sessions_.live(), [](const Session& session) { return session.pace.steps() > 0; });
-  extrapolator_.apply_to(job, round, std::max<std::size_t>(learners, sharing), shortened < 1.0, fit_.many && !run_.orthogonal);
+  const bool is_alone = std::max({round.members.size(), sharing, run_.learners}) == 1 && std::ranges::distance(sessions_.live()) <= 1;
+  extrapolator_.apply_to(job, round,
+                         {.learners = std::max<std::size_t>(learners, sharing),
+                          .is_alone = is_alone,
+                          .is_long = shortened < 1.0,
+                          .of_many = fit_.many,
+                          .has_muon = run_.orthogonal});
   if (sharing > 0 && extrapolates(settings())) {  // They also share what the old momentum adds to Nesterov's step.
     job.retraction += static_cast<float>(1.0 - job.share) * job.outer.lr * job.outer.momentum * job.outer.momentum;
   }

@@ -194,7 +194,9 @@ void FragmentTable::say_isotropic() const {
       if (tensor.shape.size() >= 2 && !tensor.buffer && !iso.has(i)) others.push_back(fmt::format("'{}'", tensor.name));
     }
   }
+  if (isotropic == 0) return;
   const std::size_t count = others.size();
+  if (count == 0) others.emplace_back("none");
   if (count > kNamed) others.resize(kNamed), others.push_back("...");
   log(LogLevel::kInfo,
       fmt::format("{} {} the isotropic merge and iso_gain = {} times the outer step{}. Routers and small output "
