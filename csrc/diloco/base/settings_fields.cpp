@@ -136,8 +136,9 @@ std::vector<Field> make_fields() {
           .needs_syncer("the syncer measures the run"),
       number("trust_radius", &S::trust_radius, "", between(0, 1e3),
              "With fit, the syncer lengthens the outer step towards the sum of the learners' updates, as long as the factor times the "
-             "learning rate times the matrices' width stays below this. 0 turns that and the early phase off, and so does a value of "
-             "your own for outer_lr, outer_momentum, iso_gain or iso_floor. A stored run keeps its value unless you set another.")
+             "learning rate times the matrices' width stays below this. 0 turns that off, with the early phase and the lower gains of "
+             "narrow models and single learners. So does a value of your own for outer_lr, outer_momentum, iso_gain or iso_floor. "
+             "A stored run keeps its value unless you set another.")
           .needs_syncer("the syncer measures the run"),
       number("sync_every", &S::sync_every, "steps", at_least(1), "Inner steps between two syncs of one fragment (H)."),
       number("num_fragments", &S::num_fragments, "", between(1, 65536),

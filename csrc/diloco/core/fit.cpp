@@ -50,7 +50,6 @@ double long_round_factor(const Settings& settings, const RunTraits& run, std::ui
 }
 
 RunTraits SteadyTraits::next(RunTraits run, TimePoint now) {
-  constexpr Seconds kRestartS = 600.0;
   if (run.learners >= complete_.learners)
     short_since_.reset();
   else if (!short_since_)

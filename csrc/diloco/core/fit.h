@@ -26,6 +26,8 @@ struct RunTraits {
 // Learners that have gone count for ten more minutes, with their optimizers, because they may only be restarting. Their links do not.
 class SteadyTraits {
  public:
+  static constexpr Seconds kRestartS = 600.0;
+
   RunTraits next(RunTraits run, TimePoint now);
 
  private:

@@ -115,3 +115,19 @@ def test_a_survivor_counts_as_alone_only_when_the_others_have_not_come_back():
     assert len(last_merge(cluster)["members"]) == 1 and not is_unchanged(last_merge(cluster))
     cluster.run_until(900)
     assert is_unchanged(last_merge(cluster))
+
+
+@pytest.mark.parametrize("learners", [1, 2])
+def test_the_first_to_find_a_restarted_syncer_is_alone_only_if_it_was_before(learners):
+    cluster = Classifier(0, 0.03, learners).cluster()
+    cluster.run_until(150)
+    cluster.kill_syncer()
+    for late in range(1, learners):
+        cluster.partition_learner(late)
+    cluster.run_until(170)
+    cluster.start_syncer()
+    cluster.run_until(400)
+    merge = last_merge(cluster)
+    assert merge["clock"] > 300 and len(merge["members"]) == 1 and is_unchanged(merge) == (learners == 1)
+    cluster.run_until(900)
+    assert is_unchanged(last_merge(cluster))

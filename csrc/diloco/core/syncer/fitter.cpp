@@ -74,10 +74,9 @@ void Fitter::apply_to(MergeJob& job, Round& round) {
   const double shortened = long_round_factor(settings(), run_, steps_as_if_complete(settings(), run_, job, round));
   job.share *= shortened;
   const auto learners = std::ranges::count_if(sessions_.live(), [](const Session& session) { return session.pace.steps() > 0; });
-  const bool is_alone = std::max({round.members.size(), sharing, run_.learners}) == 1 && std::ranges::distance(sessions_.live()) <= 1;
   extrapolator_.apply_to(job, round,
                          {.learners = std::max<std::size_t>(learners, sharing),
-                          .is_alone = is_alone,
+                          .is_alone = is_alone(round, sharing),
                           .is_long = shortened < 1.0,
                           .of_many = fit_.many,
                           .has_muon = run_.orthogonal});
@@ -86,6 +85,12 @@ void Fitter::apply_to(MergeJob& job, Round& round) {
   }
   const FragmentSlot& slot = fragments_[round.fragment];
   if (job.shadow) job.change = slot.change_as(slot.narrow_down);
+}
+
+// The first learner to find a restarted syncer is not alone, because the others may be on their way.
+bool Fitter::is_alone(const Round& round, std::size_t sharing) {
+  if (std::max({round.members.size(), sharing, run_.learners}) > 1 || std::ranges::distance(sessions_.live()) > 1) return false;
+  return context().uptime() >= SteadyTraits::kRestartS || !ledger_.knows_other_than(round.members.front().learner);
 }
 
 // Learners that pause before they finish, as for an evaluation, are merged one after the other. Their updates all began at the same

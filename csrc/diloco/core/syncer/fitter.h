@@ -31,6 +31,7 @@ class Fitter : Component {
   RunTraits measure();
   void choose();
   std::size_t learners_of_last_step(const Round& round);
+  bool is_alone(const Round& round, std::size_t sharing);
   bool has_mask(FragmentId p);
 
   Pacer& pacer_;

@@ -17,6 +17,10 @@ const Life* Ledger::life_of(Incarnation incarnation) const {
   return it == past_.end() ? nullptr : &it->second;
 }
 
+bool Ledger::knows_other_than(const std::string& learner) const {
+  return std::ranges::any_of(remembered(), [&](Incarnation one) { return learner_of(one) != learner; });
+}
+
 // The account of an incarnation that is being admitted: new, or as it was left. Those of the learner's other lives are
 // superseded.
 Account& Ledger::account_for(Incarnation incarnation, const Hello& hello) {

@@ -33,6 +33,7 @@ class Ledger : InContext {
     return accounts_.contains(incarnation) || settled_.contains(incarnation) || incarnations() < kMaxIncarnations;
   }
   const Life* life_of(Incarnation incarnation) const;
+  bool knows_other_than(const std::string& learner) const;  // An incarnation without a name counts as another learner's.
   Account& account_for(Incarnation incarnation, const Hello& hello);
   void count_tokens(Life& life, std::uint64_t tokens);
   void settle(Incarnation incarnation, FragmentId p, std::uint64_t to, bool may_be_retired = false);
