@@ -55,6 +55,49 @@ TEST(EndOfRun, WorkThatFinishesWhileTheSyncerRecoversIsMerged) {
   }
 }
 
+// The later ones have not reached a step boundary since the restart, as during an evaluation.
+TEST(EndOfRun, LearnersThatFinishInTurnAfterARestartKeepTheWorkOfTheOutage) {
+  for (const Seconds gap_s : {0.01, 0.1, 1.0, 5.0}) {
+    SCOPED_TRACE(gap_s);
+    ClusterOptions options = with_settings({1.0, 1.0, 1.0}, {{"preset", "pretrain"}});
+    for (LearnerSpec& learner : options.learners) learner.pauses = {{299.5, 1000.0}};
+    Cluster cluster(options);
+    cluster.run_until(100.0);
+    cluster.kill_syncer();
+    cluster.run_until(300.0);
+    cluster.start_syncer();
+    cluster.run_until(330.0);
+    for (std::size_t i = 0; i < 3; ++i) {
+      finish_learner(cluster, i, kStayS, true);
+      cluster.run_until(cluster.now() + gap_s);
+    }
+    cluster.run_until(400.0);
+    expect_sound(cluster);
+    for (std::size_t i = 0; i < 3; ++i) {
+      const LearnerStats stats = cluster.learner(i)->stats();
+      EXPECT_EQ(stats.tokens_merged, stats.tokens * stats.versions.size()) << i;
+    }
+  }
+}
+
+TEST(EndOfRun, ALearnerThatDropsItsLastWorkSaysSo) {
+  for (const bool drops_at_last_step : {false, true}) {
+    SCOPED_TRACE(drops_at_last_step);
+    Cluster cluster(with_settings({1.0, 1.0}, {{"preset", "pretrain"}}));
+    const auto stats = [&] { return cluster.learner(1)->stats(); };
+    cluster.run_until(100.0);
+    cluster.partition_learner(1, true);
+    cluster.run_until(400.0);
+    cluster.partition_learner(1, false);
+    while (drops_at_last_step ? stats().discarded.empty() : stats().state == "away") cluster.run_until(cluster.now() + 0.01);
+    finish_learner(cluster, 1, kStayS, true);
+    cluster.run_until(500.0);
+    expect_sound(cluster);
+    EXPECT_GT(stats().discarded["carry_limit"], 0U);
+    EXPECT_TRUE(said(cluster, "steps of this learner are not in the model"));
+  }
+}
+
 TEST(EndOfRun, ARestartedSyncerKnowsWhatEveryLearnerHasTrainedOn) {
   ClusterOptions options = with_settings({1.0, 1.0}, {});
   options.settings.max_tokens = kBudget;

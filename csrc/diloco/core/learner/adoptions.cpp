@@ -71,10 +71,23 @@ void Adoptions::check_carry() {
     if (image && !fragments_[p].readopt && wants_adoption(p) && adoption_of(p, *image).drop == DiscardReason::kCarryLimit)
       is_exceeded = true;
   }
-  if (!is_exceeded) return;
+  if (is_exceeded) give_up_work();
+  // The syncer reports a drop only when it gets later work.
+  if (!context().finish_by() || !given_up_ || given_up_->to != steps()) return;
+  log(LogLevel::kWarning, "work-dropped",
+      fmt::format("the last {} steps of this learner are not in the model, because they stayed unmerged for too long, as after an outage",
+                  given_up_->to - given_up_->from));
+  given_up_.reset();
+}
+
+void Adoptions::give_up_work() {
+  Steps work{.from = steps(), .to = steps()};
   for (LearnerFragment& fragment : fragments_) {
-    if (!fragment.readopt && !fragment.adopted.none()) fragment.readopt = DiscardReason::kCarryLimit;
+    if (fragment.readopt || fragment.adopted.none()) continue;
+    fragment.readopt = DiscardReason::kCarryLimit;
+    work.from = std::min(work.from, fragment.ledger.from_steps());
   }
+  given_up_ = work;
   if (std::exchange(said_carry_limit_, true)) return;
   log(LogLevel::kInfo, fmt::format("work that stayed unmerged for more than max_carry_steps = {} is dropped. "
                                    "stats()[\"discarded\"] counts this and later cases",
@@ -106,7 +119,9 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   // done on them meanwhile stays, whatever the formula, and is not too old however much it is.
   const bool new_life = image.version.epoch > fragment.adopted.epoch;
   const bool renamed = new_life && image.version.n == fragment.adopted.n && settings().mode == Mode::kDecoupled;
-  const bool in_step = is_in_step(settings(), fragment, image, how);
+  // Work that was fit to keep at the last step does not age while it waits for the syncer to ask for it.
+  const bool awaits_last_pull = context().finish_by() && links_.of(p).in_step_at == steps();
+  const bool in_step = awaits_last_pull || is_in_step(settings(), fragment, image, how);
   if (fragment.readopt) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = fragment.readopt;
@@ -180,9 +195,10 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
   if (how.drop) drop(p, *how.drop, how.reset);
   links_.of(p).merged_to = fragments_.merged_to(links_.of(p));
   // A restarted syncer asks for nothing until it has chosen its weights, so the outage lasts until now.
-  if (image.version.epoch > fragment.adopted.epoch) links_.of(p).back_at_step = steps();
   // A learner that takes part in the rounds of some fragments is catching up on the others, however long that takes.
-  if (is_in_step(settings(), fragment, image, how)) links_.of(p).back_at_step = steps();
+  if (image.version.epoch > fragment.adopted.epoch || is_in_step(settings(), fragment, image, how)) {
+    links_.of(p).in_step_at = links_.of(p).back_at_step = steps();
+  }
   fragment.staged.reset();
   fragment.merged_table = image.merged;
   fragment.adopted = image.version;

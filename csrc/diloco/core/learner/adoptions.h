@@ -29,6 +29,11 @@ class Adoptions : Component {
   std::uint64_t count() const { return count_; }
 
  private:
+  struct Steps {
+    std::uint64_t from = 0, to = 0;
+  };
+
+  void give_up_work();
   bool exceeds_carry(std::uint64_t from_steps, std::uint64_t back_at_step) const;
   void drop(FragmentId p, DiscardReason reason, bool reset);
   AdoptFragment action_of(FragmentId p, const ReadyImage& image, const AdoptPlan& how) const;
@@ -36,6 +41,7 @@ class Adoptions : Component {
   Staging& staging_;
   Uploads& uploads_;
   std::uint64_t count_ = 0;
+  std::optional<Steps> given_up_;  // the last work that was too old
   bool said_carry_limit_ = false;
 };
 

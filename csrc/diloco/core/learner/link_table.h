@@ -27,6 +27,7 @@ struct ShardLink {
   bool ever_joined = false;
   std::uint64_t reconnects = 0;
   std::uint64_t heard_at_step = 0, back_at_step = 0;  // of the last frame, and of the last one that ended an outage
+  std::uint64_t in_step_at = 0;                       // the step of the last adoption that left it level with the run
   std::uint64_t merged_to = 0;                        // in all of the shard's fragments
 
   SessionId session = 0;        // 0: not WELCOMEd since the last loss
