@@ -8,6 +8,7 @@ trainer.save_model()
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable
 from numbers import Real
@@ -197,6 +198,7 @@ class DiLoCoCallback(TrainerCallback):
                 "the Trainer finds no tokens in its batches, so each sample counts as one token. Set the model's "
                 "main_input_name to the entry of a batch that has the tokens",
             )
+            logging.getLogger("transformers.trainer").addFilter(_is_not_about_missing_tokens)
 
     def on_substep_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._count(args, state)
@@ -279,6 +281,11 @@ class DiLoCoCallback(TrainerCallback):
 
     def _finish(self) -> None:
         finish(self.optimizer, self._model, self._finish_s)
+
+
+def _is_not_about_missing_tokens(record: logging.LogRecord) -> bool:
+    """The Trainer would repeat that warning at every batch."""
+    return not str(record.msg).startswith("Tried to track the number of tokens")
 
 
 def _given_by_hand(args: TrainingArguments, optimizer: Optimizer | None) -> DiLoCoOptimizer:
