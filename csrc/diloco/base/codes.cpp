@@ -196,9 +196,8 @@ std::span<const CodeInfo> codes_table() {
       {"weights-not-final", kQuality, "A learner ends without the last global weights.",
        "Take the model from the launcher or from `diloco export`. In collective mode, save the learner's `anchor_state_dict()`."},
       {"never-joined", kQuality, "A script has trained without ever having reached the syncer.",
-       "Wrap the optimizer in `diloco.DiLoCoOptimizer`, or launch [a supported script](trainer.md) with `--trainer`. If you did, see [No "
-       "syncer "
-       "answers](#no-syncer-answers)."},
+       "If the script wraps its optimizer in `diloco.DiLoCoOptimizer`, see [No syncer answers](#no-syncer-answers). Otherwise wrap it, or "
+       "launch [a supported script](trainer.md) with `--trainer`."},
       {"error-at-exit", kOther, "An error occurred while a learner was ending.",
        "Correct the error in that learner's log. If it arose while closing at exit, close the learner yourself before the script ends."},
       // Connections

@@ -96,10 +96,12 @@ void Cluster::Impl::run_until(TimePoint t) {
     if (options.stop_at_violation && !invariants.violations().empty()) return;
     if (options.max_events > 0 && events >= options.max_events) return;
     now = queue.next_time();
+    invariants.advance_to(now);
     Event event = queue.pop();
     handle(event);
   }
   now = std::max(now, t);
+  invariants.advance_to(now);
 }
 
 void Cluster::Impl::set_alarm(Alarm& alarm, TimePoint deadline, EventKind kind, std::uint32_t node, std::uint32_t shard,
@@ -155,7 +157,7 @@ void Cluster::Impl::count(const Event& event) {
   const bool frame = event.kind == EventKind::kFrameUp || event.kind == EventKind::kFrameDown;
   const Header& header = event.frame.header;
   ++counts.at(frame ? static_cast<std::size_t>(header.type) : kFirstKind + static_cast<std::size_t>(event.kind));
-  invariants.begin_event(++events, now);
+  invariants.begin_event(++events);
   std::uint64_t bits = 0;
   std::memcpy(&bits, &now, sizeof bits);
   hash = mix(hash ^ bits ^ mix(std::uint64_t{event.shard} << 40 | static_cast<std::uint64_t>(event.kind) << 32 | event.node));

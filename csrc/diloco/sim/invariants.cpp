@@ -33,10 +33,8 @@ void RunBooks::fail(const char* invariant, std::string text) {
   if (violations.size() < kMostViolations) violations.push_back({invariant, std::move(text), event, now});
 }
 
-void Invariants::begin_event(std::uint64_t number, TimePoint now) {
-  run_->event = number;
-  run_->now = now;
-}
+void Invariants::advance_to(TimePoint now) { run_->now = now; }
+void Invariants::begin_event(std::uint64_t number) { run_->event = number; }
 
 LifeBooks* RunBooks::life(Incarnation incarnation) {
   const auto it = lives.find(incarnation);

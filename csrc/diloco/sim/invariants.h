@@ -70,7 +70,9 @@ class Invariants {
 
   const std::vector<Violation>& violations() const;
   void fail(const char* invariant, std::string text);
-  void begin_event(std::uint64_t number, TimePoint now);
+  // Faults begin and end between events, so the time must also advance while nothing else happens.
+  void advance_to(TimePoint now);
+  void begin_event(std::uint64_t number);
   ShardInvariants& shard(std::uint32_t shard) { return *shards_[shard]; }
 
   void learner_starts(std::size_t learner, Incarnation incarnation);
