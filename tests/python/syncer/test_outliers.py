@@ -3,6 +3,7 @@
 import functools
 import itertools
 import json
+import statistics
 
 import pytest
 import torch
@@ -112,20 +113,27 @@ def test_a_suspect_that_is_left_alone_is_not_merged_into_other_fragments():
     assert "l1" not in merged and run.merges()[-1].members[0].learner == "l1" and run.check() == []
 
 
+def usual_norm(run, tensor):
+    """The median over the last eight rounds of the tensor's fragment."""
+    events = [json.loads(line) for line in run.records()]
+    plan = next(event for event in events if event["event"] == "plan")
+    fragment = [one["tensors"] for one in plan["fragments"]].index([tensor])
+    merges = [event for event in events if event["event"] == "merge" and event["fragment"] == fragment]
+    return statistics.median_high(member["norm"] for merge in merges[-8:] for member in merge["members"])
+
+
 @pytest.mark.parametrize("can_wait", [True, False])
-@pytest.mark.parametrize(
-    ("embed", "head", "settings", "refused"),
-    [(1.0, 0, {}, False), (2.5, 0, {}, True), (1.0, 3.0, {"iso_floor": 0}, True), (1.0, 3.75, {}, True)],
-)
+@pytest.mark.parametrize("settings", [{}, {"iso_floor": 0}], ids=str)
+@pytest.mark.parametrize(("embed", "head", "refused"), [(4.5, 0, False), (8, 0, True), (4.5, 4.5, True)])
 def test_a_burst_is_merged_unless_it_is_gross_or_in_two_fragments(embed, head, settings, refused, can_wait):
-    """The head's burst is nearly four times its usual norm, which is a quarter larger in the run with the floor."""
+    """The bursts are multiples of the usual norm. The limit is three for two fragments, and six for one."""
     run = Run(step_s=(1, 1), **settings)
     run.run_until(FAULT_AT)
     if not can_wait:
         run.kill_learner(0)
     model = run.trainees[1].model
-    model.embed.weight.data[0, 0] += embed  # of a byte that the text lacks
-    model.lm_head.weight.data[0, 0] -= head
+    model.embed.weight.data[0, 0] += embed * usual_norm(run, "embed.weight")  # of a byte that the text lacks
+    model.lm_head.weight.data[0, 0] -= head * usual_norm(run, "lm_head.weight")
     run.final_loss()
     assert ("put_off" in run.fates()) == can_wait and ("refused" in run.fates()) == refused
 
