@@ -51,7 +51,7 @@ void Cluster::Impl::close_connection(PeerId peer, bool tell_syncer, bool tell_le
   if (peer == 0 || !connection(peer).open) return;
   Connection& closed = connection(peer);
   closed.open = false;
-  if (closed.silenced) invariants.silenced_connection_ends(now);
+  if (closed.silenced) invariants.silenced_connection_ends();
   if (reset || tell_syncer) closed.readable = false;
   LearnerNode& node = nodes[closed.learner];
   auto& at_node = node.peers[line_of(closed.shard, closed.channel)];

@@ -80,7 +80,7 @@ class Invariants {
   // Whether a learner runs with a working link, as far as the faults are concerned.
   void set_well(std::size_t learner, bool well);
   // A connection that a fault has silenced is given up, possibly much later. Rounds go on while its learner connects again.
-  void silenced_connection_ends(TimePoint now);
+  void silenced_connection_ends();
   // Huge values that are finite reach the weights, and through them everybody.
   void poisoned(std::size_t learner, bool huge);
   void made_step(std::size_t learner, std::uint64_t tokens);

@@ -16,7 +16,7 @@ constexpr double kNever = std::numeric_limits<double>::infinity();
 
 void Invariants::set_well(std::size_t learner, bool well) { run_->set_well(run_->well_since[learner], well); }
 void ShardInvariants::set_well(bool well) { impl_->run.set_well(impl_->run.shard_well_since[impl_->shard], well); }
-void Invariants::silenced_connection_ends(TimePoint now) { run_->silence_ended_at = now; }
+void Invariants::silenced_connection_ends() { run_->silence_ended_at = run_->now; }
 Seconds Invariants::patience() const { return run_->patience(); }
 
 void RunBooks::set_well(TimePoint& since, bool well) {
