@@ -124,7 +124,7 @@ def usual_norm(run, tensor):
 
 @pytest.mark.parametrize("can_wait", [True, False])
 @pytest.mark.parametrize("settings", [{}, {"iso_floor": 0}], ids=str)
-@pytest.mark.parametrize(("embed", "head", "refused"), [(4.5, 0, False), (8, 0, True), (4.5, 4.5, True)])
+@pytest.mark.parametrize(("embed", "head", "refused"), [(3.75, 0, False), (7.5, 0, True), (3.75, 4, True)])
 def test_a_burst_is_merged_unless_it_is_gross_or_in_two_fragments(embed, head, settings, refused, can_wait):
     """The bursts are multiples of the usual norm. The limit is three for two fragments, and six for one."""
     run = Run(step_s=(1, 1), **settings)
