@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import gc
 import json
+import logging
 import math
 import os
 import signal
@@ -105,6 +106,18 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
         for process in item.stash.get(_processes, []):
             report.sections.append((f"output of {process.name}", process.tail()))
     return report
+
+
+@pytest.fixture(autouse=True)
+def loggers_as_they_were() -> Iterator[None]:
+    """A level or filter that outlived its test would hide lines from whichever tests the worker takes next."""
+    loggers = [one for one in (logging.root, *logging.root.manager.loggerDict.values()) if hasattr(one, "level")]
+    before = [(one, one.level, one.filters.copy(), one.propagate) for one in loggers]
+    yield
+    for logger, level, filters, propagate in before:
+        logger.filters, logger.propagate = filters, propagate
+        if logger.level != level:  # Setting it clears the cache of every logger.
+            logger.setLevel(level)
 
 
 @pytest.fixture
