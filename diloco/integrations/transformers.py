@@ -43,6 +43,7 @@ try:
 except ModuleNotFoundError as error:
     raise missing("transformers", error) from None
 
+_TRAINER_LOG = logging.getLogger("transformers.trainer")
 _PRINTED = ("sync/connected", "sync/contributions_merged", "goodput/fraction")
 _NO_METRIC = re.compile(r"^epoch$|_(runtime|time|per_second|num_tokens|tokens_seen)$|_mem_[cg]pu")
 
@@ -198,7 +199,7 @@ class DiLoCoCallback(TrainerCallback):
                 "the Trainer finds no tokens in its batches, so each sample counts as one token. Set the model's "
                 "main_input_name to the entry of a batch that has the tokens",
             )
-            logging.getLogger("transformers.trainer").addFilter(_is_not_about_missing_tokens)
+        _TRAINER_LOG.addFilter(_is_not_about_missing_tokens)
 
     def on_substep_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._count(args, state)
@@ -270,6 +271,7 @@ class DiLoCoCallback(TrainerCallback):
         return on_log(*arguments, logs={name: logs[name] for name in logs if name not in self._hidden}, **more)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        _TRAINER_LOG.removeFilter(_is_not_about_missing_tokens)
         if args.load_best_model_at_end and state.best_model_checkpoint and not self.optimizer.learner.closed:
             log_warning(
                 "work-dropped",

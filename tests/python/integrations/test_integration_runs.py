@@ -196,9 +196,8 @@ def test_lightning_begins_at_the_users_position_and_does_not_return_to_it() -> N
 
 
 def test_samples_count_where_the_trainer_finds_no_tokens(
-    nobody: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    nobody: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(logging.getLogger("transformers.trainer"), "filters", [])
     model = Model()
     model.main_input_name = "pixels"
     trainer = hf_trainer(model, tmp_path)
@@ -207,6 +206,8 @@ def test_samples_count_where_the_trainer_finds_no_tokens(
     assert learner.optimizer.stats()["tokens"] == 7 * BATCH
     assert caplog.text.count("each sample counts as one token") == 1
     assert caplog.text.count("Tried to track the number of tokens") == 1
+    hf_trainer(model, tmp_path, include_num_input_tokens_seen="all").train()  # This one is not a learner.
+    assert caplog.text.count("Tried to track the number of tokens") == 1 + 7
 
 
 # ---- the end of training ----
