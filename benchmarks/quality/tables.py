@@ -72,6 +72,16 @@ def by_learners(results: Results) -> Table:
         yield [*case, listed(ours), gap(fmean(ours), fmean(baseline)), f"{results.of(run)[0].less_traffic:.0f}"]
 
 
+def by_length(results: Results) -> Table:
+    """The script alone keeps its batch and its rate, and makes the steps of all learners."""
+    counts = (2, 4, 8)
+    yield ["steps of each learner", *(f"{learners} learners" for learners in counts)]
+    for steps in (300, 1200, 4800):
+        runs = [replace(SMALL, learners=learners, steps=steps) for learners in counts]
+        scripts = [replace(run, method=DATA_PARALLEL, learners=1, steps=run.learners * steps) for run in runs]
+        yield [f"{steps:,}", *map(beside, results.losses(*runs), results.losses(*scripts))]
+
+
 def against_muon(results: Results) -> Table:
     yield ["learners", "data-parallel Muon", "its rate", "`auto` with AdamW", "`auto` with Muon"]
     for run in (replace(SMALL, learners=learners) for learners in (2, 8, 16)):
@@ -137,6 +147,7 @@ TABLES: dict[str, Callable[[Results], Table]] = {
         script_conditions,
         by_learners,
         against_muon,
+        by_length,
         by_growth,
         by_traffic,
         by_link,
