@@ -379,6 +379,16 @@ def link_command() -> list[str]:
     return shlex.split(re.sub(r"^: && | && :$", "", command))
 
 
+def build_original() -> None:
+    """The program belongs to the tests, which `make setup` leaves out."""
+    if not (BUILD / "CMakeCache.txt").exists():
+        raise SystemExit(f"mutations: expected a build in {BUILD}, and found none. Run make setup first")
+    for words in (["-S", ROOT, "-B", BUILD, "-DDILOCO_BUILD_TESTS=ON"], ["--build", BUILD, "-t", "diloco-simulate"]):
+        done = subprocess.run(["cmake", *map(str, words)], capture_output=True, text=True)
+        if done.returncode:
+            raise SystemExit(f"mutations: cmake has failed:\n{done.stdout}{done.stderr}")
+
+
 def build(mutation: Mutation, folder: Path) -> Path:
     """The program with the mutated source in place of the original: an object given by name comes before archives."""
     source = CSRC / mutation.source
@@ -434,7 +444,7 @@ def main(argv: list[str]) -> int:
     chosen = [m for m in chosen if not options.name or any(word in m.name for word in options.name)]
     if not chosen:
         parser.error("no mutation has such a name")
-    subprocess.run(["cmake", "--build", str(BUILD), "--target", "diloco-simulate"], check=True, capture_output=True)
+    build_original()
     began = time.monotonic()
     results = []
     with ThreadPoolExecutor(os.cpu_count()) as pool:
