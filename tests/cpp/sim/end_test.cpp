@@ -2,6 +2,7 @@
 #include <algorithm>
 #include <map>
 #include <string>
+#include <utility>
 
 #include "sim/clusters.h"
 
@@ -56,26 +57,33 @@ TEST(EndOfRun, WorkThatFinishesWhileTheSyncerRecoversIsMerged) {
 }
 
 // The later ones have not reached a step boundary since the restart, as during an evaluation.
+void expect_work_of_outage(std::uint32_t restarted, std::uint32_t shards, Seconds step_s, Seconds gap_s) {
+  SCOPED_TRACE(::testing::Message() << restarted << " of " << shards << " shards, steps of " << step_s << " s, gaps of " << gap_s << " s");
+  ClusterOptions options = with_settings({step_s, step_s, step_s}, {{"preset", "pretrain"}});
+  options.shards = shards;
+  for (LearnerSpec& learner : options.learners) learner.pauses = {{299.5 * step_s, 1000 * step_s}};
+  Cluster cluster(options);
+  cluster.run_until(100 * step_s);
+  for (std::uint32_t shard = 0; shard < restarted; ++shard) cluster.kill_syncer(shard);
+  cluster.run_until(300 * step_s);
+  for (std::uint32_t shard = 0; shard < restarted; ++shard) cluster.start_syncer(shard);
+  cluster.run_until(cluster.now() + 30.0);
+  for (std::size_t i = 0; i < 3; ++i) {
+    finish_learner(cluster, i, kStayS, true);
+    cluster.run_until(cluster.now() + gap_s);
+  }
+  cluster.run_until(cluster.now() + 60.0);
+  expect_sound(cluster);
+  for (std::size_t i = 0; i < 3; ++i) {
+    const LearnerStats stats = cluster.learner(i)->stats();
+    EXPECT_EQ(stats.tokens_merged, stats.tokens * stats.versions.size()) << i;
+  }
+}
+
 TEST(EndOfRun, LearnersThatFinishInTurnAfterARestartKeepTheWorkOfTheOutage) {
-  for (const Seconds gap_s : {0.01, 0.1, 1.0, 5.0}) {
-    SCOPED_TRACE(gap_s);
-    ClusterOptions options = with_settings({1.0, 1.0, 1.0}, {{"preset", "pretrain"}});
-    for (LearnerSpec& learner : options.learners) learner.pauses = {{299.5, 1000.0}};
-    Cluster cluster(options);
-    cluster.run_until(100.0);
-    cluster.kill_syncer();
-    cluster.run_until(300.0);
-    cluster.start_syncer();
-    cluster.run_until(330.0);
-    for (std::size_t i = 0; i < 3; ++i) {
-      finish_learner(cluster, i, kStayS, true);
-      cluster.run_until(cluster.now() + gap_s);
-    }
-    cluster.run_until(400.0);
-    expect_sound(cluster);
-    for (std::size_t i = 0; i < 3; ++i) {
-      const LearnerStats stats = cluster.learner(i)->stats();
-      EXPECT_EQ(stats.tokens_merged, stats.tokens * stats.versions.size()) << i;
+  for (const auto& [restarted, shards] : {std::pair{1U, 1U}, {1U, 2U}, {2U, 2U}}) {
+    for (const Seconds step_s : {1.0, 120.0}) {
+      for (const Seconds gap_s : {0.01, 0.1, 1.0, 5.0}) expect_work_of_outage(restarted, shards, step_s, gap_s);
     }
   }
 }
