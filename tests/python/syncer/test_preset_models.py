@@ -162,7 +162,7 @@ def test_an_outer_step_that_the_user_has_fixed_is_not_damped_but_gets_a_warning(
 def test_other_optimizers_are_damped_too_and_the_advice_suits_them(optimizer):
     assert Regression(2, 400, 0.1, optimizer).loss < 0.02
     run = Regression(8, 200, 0.1, optimizer)
-    advised = re.search(r"iso_gain = (\S+)", run.warnings[0])[1]
+    advised = re.search(r"--setting iso_gain=([\d.]+)", run.warnings[0])[1]
     assert Regression(8, 200, 0.1, optimizer, iso_gain=float(advised)).loss < 0.02
 
 

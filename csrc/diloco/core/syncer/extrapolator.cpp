@@ -157,8 +157,8 @@ Rebound::Reach Extrapolator::reach_of(const Track& track, const Members& members
 
 void Extrapolator::warn_of_overshoot(const Segment& segment, const char* consequence, float fitted_gain) const {
   log(LogLevel::kWarning, "outer-step-diverges",
-      fmt::format("the outer step keeps overshooting on '{}', {}. If the loss stays too high, lower the learning rate, or set "
-                  "iso_gain = {:.2g} for the whole model",
+      fmt::format("the outer step keeps overshooting on '{0}', {1}. If the loss stays too high, lower the learning rate, or set "
+                  "iso_gain = {2:.2g} for the whole model (--setting iso_gain={2:.2g})",
                   fragments_.layout()->tensors[segment.tensor].name, consequence, fitted_gain / 2));
 }
 
