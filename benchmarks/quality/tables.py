@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import product
 from statistics import fmean
 
 from benchmarks.quality.growth import GrowingRun
@@ -27,6 +28,8 @@ BY_TRAFFIC = {
     },
 }
 WIDER = Run(AUTO, "gpt2-2k", lr=0.001, steps=400)
+BY_LENGTH = {"the small task": SMALL, "next byte": replace(SMALL, task="next-byte", lr=0.005)}
+LEARNERS, LENGTHS = (2, 4, 8), (300, 1200, 4800)
 
 Table = Iterator[list[str]]  # the header, then the rows
 
@@ -72,14 +75,16 @@ def by_learners(results: Results) -> Table:
         yield [*case, listed(ours), gap(fmean(ours), fmean(baseline)), f"{results.of(run)[0].less_traffic:.0f}"]
 
 
+def script_alone(run: Run) -> Run:
+    """It keeps its batch and its rate, and makes the steps of all learners."""
+    return replace(run, method=DATA_PARALLEL, learners=1, steps=run.learners * run.steps)
+
+
 def by_length(results: Results) -> Table:
-    """The script alone keeps its batch and its rate, and makes the steps of all learners."""
-    counts = (2, 4, 8)
-    yield ["steps of each learner", *(f"{learners} learners" for learners in counts)]
-    for steps in (300, 1200, 4800):
-        runs = [replace(SMALL, learners=learners, steps=steps) for learners in counts]
-        scripts = [replace(run, method=DATA_PARALLEL, learners=1, steps=run.learners * steps) for run in runs]
-        yield [f"{steps:,}", *map(beside, results.losses(*runs), results.losses(*scripts))]
+    yield ["model", "steps of each learner", *(f"{learners} learners" for learners in LEARNERS)]
+    for (name, base), steps in product(BY_LENGTH.items(), LENGTHS):
+        runs = [replace(base, learners=learners, steps=steps) for learners in LEARNERS]
+        yield [name, f"{steps:,}", *map(beside, results.losses(*runs), results.losses(*map(script_alone, runs)))]
 
 
 def against_muon(results: Results) -> Table:

@@ -2,32 +2,18 @@
 
 import json
 import math
-from pydoc_data.topics import topics
+import sys
+from pathlib import Path
 
 import torch
 from torch import nn
 
+sys.path.append(str(Path(__file__).parents[3]))
+
+from benchmarks.quality.next_byte import HELD_OUT, TRAIN, Network
 from diloco.sim import LearnerSpec, VirtualCluster
 
-_TEXT = " ".join(" ".join(topics[key] for key in sorted(topics)).split())
-_WINDOWS = torch.tensor(list(_TEXT.encode("ascii", "ignore"))).unfold(0, 5, 1)
-HELD_OUT, TRAIN = _WINDOWS[::100], _WINDOWS[1::2]
 STEPS = 400
-
-
-class Network(nn.Module):
-    def __init__(self, experts=0):
-        super().__init__()
-        torch.manual_seed(0)
-        self.embed, self.up, self.mid = nn.Embedding(128, 8), nn.Linear(32, 48), nn.Linear(48, 48)
-        self.experts = nn.ModuleList(nn.Linear(48, 48, bias=False) for _ in range(experts))
-        self.lm_head, self.scale = nn.Linear(48, 128), nn.Parameter(torch.ones(()))
-
-    def forward(self, rows):
-        hidden = self.mid(self.up(self.embed(rows[:, :-1]).flatten(1)).relu()).relu()
-        for expert in self.experts:  # each is used about once in a hundred steps, and else has a gradient of zero
-            hidden = hidden + 0.1 * (torch.rand(()) < 0.01) * expert(hidden)
-        return nn.functional.cross_entropy(self.scale * self.lm_head(hidden), rows[:, -1])
 
 
 def adamw(model):
