@@ -87,11 +87,14 @@ def wandb_records(file: Path) -> bytes:
     return out
 
 
-def test_wandb_gets_every_metric(nobody: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_gets_every_metric(
+    nobody: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
     monkeypatch.setenv("WANDB_SILENT", "true")
     import wandb
 
+    request.addfinalizer(wandb.teardown)  # The scripts of later tests would otherwise use this test's service.
     values = metrics.flatten(Pair(nobody, sgd).opt.stats(), loss=2.5)
     with wandb.init(project="diloco", dir=str(tmp_path)) as run:
         metrics.to_wandb(run, values, step=7)
