@@ -19,7 +19,7 @@ from diloco._launcher.shell.display import Row
 from diloco._launcher.shell.shards import Shards
 from diloco._launcher.state.event_logs import EventLog
 
-_SHORT_RUN_STEPS = 256
+_STEPS_PER_FURTHER_LEARNER = 1000  # See "Against the script alone" in docs/results/quality.md.
 _NO_PRESET = (
     "This run has no preset, and the default settings give a worse model (docs/results/quality.md). Begin a run with "
     "--preset auto and another --out."
@@ -157,12 +157,15 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
 def short_run(status: Status) -> str:
     """Says that a run was too short to be sure of the loss that its script reaches alone."""
     steps = [count for count in status.get("counted_steps", {}).values() if count]
-    if len(steps) < 2 or max(steps) >= _SHORT_RUN_STEPS or has_stopped_early(status):
+    if not steps or has_stopped_early(status):
+        return ""
+    further_learners = sum(steps) / max(steps) - 1  # One that made half as many steps counts half.
+    if max(steps) >= _STEPS_PER_FURTHER_LEARNER * further_learners:
         return ""
     return (
-        f"No learner has made more than about {counted(max(steps), 'step')}. So short a run can end at a higher loss "
-        "than the script alone, as docs/results/quality.md shows. If learners divide the data, fewer of them would "
-        "each make more steps."
+        f"No learner has made more than about {counted(max(steps), 'step')}, which is few for {len(steps)} learners. "
+        "So short a run can end at a higher loss than the script alone, as docs/results/quality.md shows. If learners "
+        "divide the data, fewer of them would each make more steps."
     )
 
 

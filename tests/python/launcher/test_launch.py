@@ -280,9 +280,21 @@ def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, 
     assert "64 tokens/s, 100.0 s left" in said
 
 
-@pytest.mark.parametrize(("steps", "is_short"), [((90, 100), True), ((100, 0), False), ((100, 300), False)])
-def test_a_short_run_of_several_learners_is_called_short(steps, is_short):
-    assert ("about 100 steps" in short_run({"counted_steps": dict(zip("ab", steps, strict=True))})) == is_short
+@pytest.mark.parametrize(
+    ("steps", "said"),
+    [
+        ((90, 100), "about 100 steps, which is few for 2 learners"),
+        ((2999,) * 4, "about 2,999 steps, which is few for 4 learners"),
+        ((3000,) * 4, ""),
+        ((1000, 1000), ""),
+        ((500, 10, 10, 10), ""),
+        ((100, 0), ""),
+        ((0, 0), ""),
+    ],
+)
+def test_a_short_run_of_several_learners_is_called_short(steps, said):
+    remark = short_run({"counted_steps": dict(enumerate(steps))})
+    assert said in remark if said else remark == ""
 
 
 def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
