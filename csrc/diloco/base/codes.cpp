@@ -20,7 +20,8 @@ std::span<const CodeInfo> codes_table() {
        "Compare that learner's loss and learning rate with the others', and check its data and hardware. `diloco ctl run1 drain ID` takes "
        "it out of the run."},
       {"outer-step-diverges", kQuality, "The outer step on a tensor keeps overshooting.",
-       "Watch the held-out loss. If it rises, [go back](go-back.md) and launch with the setting that the message names."},
+       "Watch the held-out loss. If it rises, stop the run and continue it with the `--setting` that the message names, from "
+       "[an earlier snapshot](go-back.md) if there is one. Repeat that flag in every later launch."},
       {"outer-settings", kQuality, "The settings of the outer optimizer are known to train badly.",
        "Change the settings that the message names, or begin a new run with `--preset auto`. A stored run cannot change its "
        "`outer_optimizer`."},

@@ -124,7 +124,7 @@ def by_scheduler(parameters, lr):
 
 
 def reasons(cluster):
-    return [line.partition(", because ")[2] for line in cluster.log_lines() if "their usual length" in line]
+    return [line.partition(", because ")[2] for line in cluster.log_lines() if "does not lengthen" in line]
 
 
 def test_through_an_announced_warm_up_the_run_goes_as_far_as_one_process():

@@ -175,7 +175,7 @@ std::optional<double> Extrapolator::trusted_factor(Clock clock) {
 }
 
 void Extrapolator::say_why_not(const std::string& reason) {
-  say_once("the preset keeps its outer steps at their usual length, because " + reason);
+  say_once("the preset does not lengthen the outer steps, because " + reason);
 }
 
 void Extrapolator::say_once(const std::string& choice) {
