@@ -160,12 +160,14 @@ def short_run(status: Status) -> str:
     if not steps or has_stopped_early(status):
         return ""
     further_learners = sum(steps) / max(steps) - 1  # One that made half as many steps counts half.
-    if max(steps) >= _STEPS_PER_FURTHER_LEARNER * further_learners:
+    enough = round(_STEPS_PER_FURTHER_LEARNER * further_learners)
+    if max(steps) >= enough:
         return ""
     return (
-        f"No learner has made more than about {counted(max(steps), 'step')}, which is few for {len(steps)} learners. "
-        "So short a run can end at a higher loss than the script alone, as docs/results/quality.md shows. If learners "
-        "divide the data, fewer of them would each make more steps."
+        f"No learner has made more than about {counted(max(steps), 'step')}. With {len(steps)} learners and fewer than "
+        f"{enough:,} steps each, a run can end at a higher loss than the script reaches alone on the same tokens, "
+        "especially from scratch. If yours does, train longer or use fewer learners. "
+        "See docs/results/quality.md#against-the-script-alone."
     )
 
 

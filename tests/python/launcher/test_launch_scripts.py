@@ -107,4 +107,4 @@ def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):
 def test_a_short_run_of_a_scripts_own_loop_is_called_short(tmp_path):
     script = [Path(__file__).parents[3] / "examples" / "minimal.py", "--steps", 60]
     done = run_diloco("launch", "--learners", 2, "--preset", "auto", *script, cwd=tmp_path)
-    assert done.returncode == 0 and "So short a run can end at a higher loss" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0 and "a run can end at a higher loss" in done.stdout, done.stdout + done.stderr
