@@ -157,11 +157,8 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
 def short_run(status: Status) -> str:
     """Says that a run was too short to be sure of the loss that its script reaches alone."""
     steps = [count for count in status.get("counted_steps", {}).values() if count]
-    if not steps or has_stopped_early(status):
-        return ""
-    further_learners = sum(steps) / max(steps) - 1  # One that made half as many steps counts half.
-    enough = round(_STEPS_PER_FURTHER_LEARNER * further_learners)
-    if max(steps) >= enough:
+    enough = _STEPS_PER_FURTHER_LEARNER * (len(steps) - 1)
+    if max(steps, default=0) >= enough or has_stopped_early(status):
         return ""
     return (
         f"No learner has made more than about {counted(max(steps), 'step')}. With {len(steps)} learners and fewer than "

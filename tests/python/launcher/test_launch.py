@@ -283,11 +283,11 @@ def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, 
 @pytest.mark.parametrize(
     ("steps", "said"),
     [
-        ((90, 100), "about 100 steps. With 2 learners and fewer than 900 steps each"),
+        ((90, 100), "about 100 steps. With 2 learners and fewer than 1,000 steps each"),
+        ((230, 10), "about 230 steps"),
         ((2999,) * 4, "about 2,999 steps. With 4 learners and fewer than 3,000 steps each"),
         ((3000,) * 4, ""),
         ((1000, 1000), ""),
-        ((500, 10, 10, 10), ""),
         ((100, 0), ""),
         ((0, 0), ""),
     ],
