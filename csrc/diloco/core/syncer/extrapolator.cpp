@@ -174,9 +174,7 @@ std::optional<double> Extrapolator::trusted_factor(Clock clock) {
   return std::nullopt;
 }
 
-void Extrapolator::say_why_not(const std::string& reason) {
-  say_once("the preset does not lengthen the outer steps, because " + reason);
-}
+void Extrapolator::say_why_not(const std::string& reason) { say_once("the preset does not lengthen the outer steps, because " + reason); }
 
 void Extrapolator::say_once(const std::string& choice) {
   if (said_.insert(choice).second) log(LogLevel::kInfo, "preset-choice", choice);
