@@ -56,7 +56,6 @@ TEST(EndOfRun, WorkThatFinishesWhileTheSyncerRecoversIsMerged) {
   }
 }
 
-// The later ones have not reached a step boundary since the restart, as during an evaluation.
 void expect_work_of_outage(std::uint32_t restarted, std::uint32_t shards, Seconds step_s, Seconds gap_s) {
   SCOPED_TRACE(::testing::Message() << restarted << " of " << shards << " shards, steps of " << step_s << " s, gaps of " << gap_s << " s");
   ClusterOptions options = with_settings({step_s, step_s, step_s}, {{"preset", "pretrain"}});
@@ -80,6 +79,7 @@ void expect_work_of_outage(std::uint32_t restarted, std::uint32_t shards, Second
   }
 }
 
+// The later ones have not reached a step boundary since the restart, as during an evaluation.
 TEST(EndOfRun, LearnersThatFinishInTurnAfterARestartKeepTheWorkOfTheOutage) {
   for (const auto& [restarted, shards] : {std::pair{1U, 1U}, {1U, 2U}, {2U, 2U}}) {
     for (const Seconds step_s : {1.0, 120.0}) {

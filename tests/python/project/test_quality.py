@@ -50,7 +50,8 @@ def test_a_launch_points_out_every_recorded_run_that_ends_two_percent_above_its_
     for base, learners, steps in product(BY_LENGTH.values(), LEARNERS, LENGTHS):
         run = replace(base, learners=learners, steps=steps)
         ours, alone = results.losses(run, script_alone(run))
-        worse += [run] * (ours > 1.02 * alone)
+        if ours > 1.02 * alone:
+            worse.append(run)
     assert worse
     for run in worse:
         assert short_run({"counted_steps": dict.fromkeys(range(run.learners), run.steps)}), run
