@@ -1,4 +1,4 @@
-"""A narrow network that predicts a byte of Python's manual from the four before it."""
+"""A narrow network that predicts a byte of Python's language reference from the four before it."""
 
 from __future__ import annotations
 
