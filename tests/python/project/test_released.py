@@ -16,7 +16,7 @@ from diloco._launcher.sites.keys import read_public
 from diloco._model.native import _C
 
 RELEASED = Path(__file__).parents[2] / "released"
-COMMITS = ["521c019", "d5b3c54", "7e497f7", "c6fbc99"]
+COMMITS = ["521c019", "d5b3c54", "7e497f7", "c6fbc99", "592b424"]
 
 # The program must stay as it is, and expects a merge within 40 steps of 10 ms. A starved syncer needs longer.
 WITH_LONGER_STEPS = """
@@ -36,6 +36,13 @@ def run_program(*words):
 def test_every_released_name_flag_and_report_key_is_still_offered(commit):
     released = json.loads((RELEASED / f"{commit}-surface.json").read_text())
     assert sorted(set(released) - surface.offered()) == []
+
+
+@pytest.mark.frameworks
+@pytest.mark.usefixtures("warm_starts")
+def test_the_installed_commands_offer_what_the_released_check_asks_for():
+    done = run_python(RELEASED / "surface.py", "check", RELEASED / "592b424-surface.json")
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("commit", COMMITS)
@@ -91,6 +98,17 @@ def test_a_released_site_takes_its_run_over_and_a_released_trainer_gets_a_second
     """It opens a site's copy, learners' states, data positions and a model's form. The commands dial the stored ports,
     which any program may have by now, so they get a host of their own."""
     done = run_python(RELEASED / "folders.py", "read", RELEASED / "c6fbc99", place=host("lyon"), timeout_s=550)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.netns
+@pytest.mark.frameworks
+@pytest.mark.usefixtures("warm_starts")
+def test_released_runs_of_an_unchanged_loop_and_a_lightning_script_get_more_epochs(host):
+    """It opens checkpoints and an export template of format 2, and the scripts' variables and files. The commands dial
+    the stored ports, so they get a host of their own."""
+    done = run_python(RELEASED / "unchanged.py", "read", RELEASED / "592b424", place=host("here"), timeout_s=550)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
