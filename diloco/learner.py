@@ -20,6 +20,7 @@ from diloco._learner.parts.goodput import goodput
 from diloco._learner.recovery.positions import Loader, with_positions
 from diloco._learner.runtime import Drained, Runtime, StepResult
 from diloco._learner.saving import copy_of_state
+from diloco._model.optim.scaling import NEUTRAL
 from diloco._model.overlap import refuse_overlap
 from diloco._model.parameters import Named, collect, repeatable
 from diloco._model.state.state import Recovery, Stateful
@@ -88,6 +89,7 @@ class Learner:
         self._runtime = runtime
         if given is not selection:  # else its optimizer attaches itself
             runtime.replica.weights.attach(None, masters)
+            runtime.find_optimizers()
 
     @property
     def learner_id(self) -> str:
@@ -255,6 +257,7 @@ class Learner:
             "syncer": self._runtime.session.syncer,
             "rank": self.rank,
             "ranks": self.ranks,
+            "inner_scale": self._runtime.inner_step.applied._asdict(),
             **self._runtime.context.stats(),
         }
 
@@ -372,6 +375,7 @@ def disconnected_stats(steps: int, tokens: int) -> dict[str, Any]:
         **texts,
         "state": "disconnected",
         **counts,
+        "inner_scale": NEUTRAL._asdict(),
         "discarded": {},
         "versions": [],
         "total_steps": steps,

@@ -261,6 +261,8 @@ class DiLoCoOptimizer(Optimizer):
         if runtime is not None and closure is None and not self._inner.state:
             initialising = is_initialising_call(self._inner.param_groups, runtime.session.ranks.island)
             runtime.loads.due = initialising  # a checkpoint is about to be loaded
+        if runtime is not None:
+            runtime.before_update()
         self._stepping = True
         return closure, initialising
 

@@ -191,8 +191,12 @@ void bind_cluster(py::module_& m) {
     return [method](PyCluster& self, std::size_t learner, bool on) { (self.get().*method)(self.index(learner), on); };
   };
   const auto report_optimizer = [](PyCluster& self, std::size_t learner, bool orthogonal, double stride, std::optional<double> momentum,
-                                   double peak_stride) {
-    self.get().report_optimizer(self.index(learner), {orthogonal, stride, momentum, peak_stride});
+                                   double peak_stride, bool scalable, double rate_scale) {
+    self.get().report_optimizer(self.index(learner), {orthogonal, stride, momentum, peak_stride, scalable, rate_scale});
+  };
+  const auto inner_scale = [](PyCluster& self, std::size_t learner) {
+    const LearnerCore* core = self.get().learner(self.index(learner));
+    return to_tuple(core ? core->inner_scale() : InnerScale{});
   };
   py::class_<PyCluster>(m, "VirtualCluster")
       .def(py::init(&make_cluster), py::arg("settings"), py::arg("layout"), py::arg("learners"), py::arg("seed"),
@@ -205,7 +209,8 @@ void bind_cluster(py::module_& m) {
       .def("freeze_learner", on_learner_switch(&Cluster::freeze_learner), py::arg("learner"), py::arg("frozen"))
       .def("partition_learner", on_learner_switch(&Cluster::partition_learner), py::arg("learner"), py::arg("cut_off"))
       .def("report_optimizer", report_optimizer, py::arg("learner"), py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"),
-           py::arg("peak_stride"))
+           py::arg("peak_stride"), py::arg("scalable"), py::arg("rate_scale"))
+      .def("inner_scale", inner_scale, py::arg("learner"))
       .def("lease",
            [](PyCluster& self, std::size_t learner, const py::dict& request) {
              return self.get().lease(self.index(learner), lease_in(request));

@@ -272,6 +272,8 @@ py::dict stats_dict(PyLearner& self) {
 
 }  // namespace
 
+std::tuple<double, double, double> to_tuple(const InnerScale& scale) { return {scale.rate, scale.momentum_power, scale.variance_power}; }
+
 py::dict to_dict(const LearnerStats& stats) {
   py::list versions;
   for (const Version& version : stats.versions) versions.append(py::make_tuple(version.epoch, version.n));
@@ -327,10 +329,11 @@ void bind_learner(py::module_& m) {
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("report_optimizer",
-           [](PyLearner& self, bool orthogonal, double stride, std::optional<double> momentum, double peak_stride) {
-             self.get().report_optimizer({orthogonal, stride, momentum, peak_stride});
-           },
-           py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"), py::arg("peak_stride"), GilFree())
+           [](PyLearner& self, bool orthogonal, double stride, std::optional<double> momentum, double peak_stride, bool scalable,
+              double rate_scale) { self.get().report_optimizer({orthogonal, stride, momentum, peak_stride, scalable, rate_scale}); },
+           py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"), py::arg("peak_stride"), py::arg("scalable"),
+           py::arg("rate_scale"), GilFree())
+      .def("inner_scale", [](PyLearner& self) { return to_tuple(self.get().inner_scale()); }, GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("report_script", [](PyLearner& self, std::map<std::string, std::string> script) { self.get().report_script(std::move(script)); },
            py::arg("script"), GilFree())

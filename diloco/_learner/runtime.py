@@ -21,6 +21,7 @@ from diloco._learner import exit
 from diloco._learner.closing import Closing
 from diloco._learner.constants import Constants
 from diloco._learner.data import unattached
+from diloco._learner.inner_step import InnerStep
 from diloco._learner.late_load import LateLoads
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.placement import Placement, RingOptions
@@ -35,7 +36,7 @@ from diloco._learner.starting_over import warn_if_starting_over
 from diloco._learner.template.writer import leave_template
 from diloco._model.claimed import refuse_claimed
 from diloco._model.dtensor import is_sharded
-from diloco._model.optim.traits import Traits
+from diloco._model.optim.scaling import NEUTRAL
 from diloco._model.parameters import Parameter
 from diloco._model.state.state import Recovery, Stateful
 from diloco._model.values.masters import Masters
@@ -96,7 +97,10 @@ class Runtime:
         self.tokens_to_repeat = 0
         self._script, self._constants = Script(session, replica.state), constants
         self._placement = Placement(session, replica, ring)
-        self._traits: Traits | None = None  # from the first step on, if there is a syncer
+        self.inner_step = InnerStep(  # A refusal can replace the native learner.
+            lambda: NEUTRAL if session.closed else session.native.inner_scale(),
+            lambda *traits: None if session.closed else session.native.report_optimizer(*traits),
+        )
         self._views = [parameter for parameter in replica.parameters if parameter.real is not parameter.tensor]
         self.copies = Copies.WITH_THE_MODEL  # in the states that it saves
         self._scheduled_tokens = 0
@@ -111,6 +115,21 @@ class Runtime:
         self.replica.state.optimizer = optimizer
         self.replica.weights.attach(optimizer, masters)
         self._script.attach(optimizer)
+        self.find_optimizers()
+
+    def find_optimizers(self) -> None:
+        """Tells the syncer of the attached optimizer, or else of those in the process that train the model."""
+        if self.session.syncer:
+            tensors = [parameter.in_model for parameter in self.replica.parameters]
+            self.inner_step.find(tensors, self.replica.state.optimizer)
+
+    def before_update(self) -> None:
+        """Lets a scale that has arrived since the last step apply to this one. Call it before an optimizer's step."""
+        steps = self.session.progress.steps
+        if steps == 0:  # A scheduler may have been made since the optimizer was attached.
+            self.inner_step.report()
+        if steps < light.EARLY_STEPS:  # Later, one step's delay does not matter.
+            self.inner_step.prepare()
 
     def scheduled_tokens(self) -> tuple[int, int]:
         """Returns the run's highest count that the schedule has seen, and the budget."""
@@ -161,6 +180,7 @@ class Runtime:
                 self.session.write_log()
             self.context.timing.called(time.perf_counter() - start - device_wait_s)
         self._check_model(adopted)
+        self.inner_step.prepare()
         if leave_within_s > 0.0:
             self._leave_on_request(leave_within_s)
         self._allow_leaving()
@@ -180,13 +200,13 @@ class Runtime:
             exit.after_step()
 
     def _before_first_step(self) -> None:
-        session, tensors = self.session, [parameter.in_model for parameter in self.replica.parameters]
-        refuse_claimed(tensors)
+        session = self.session
+        refuse_claimed(parameter.in_model for parameter in self.replica.parameters)
         report("trains", session)
         if session.syncer and not session.closed:
             if self.may_lack_weights:
                 self._complete_weights()
-            self._traits = Traits(tensors, self.replica.state.optimizer)
+            self.find_optimizers()
             leave_template(session, self.replica, self.context.uploader)
 
     def _complete_weights(self) -> None:
@@ -205,11 +225,10 @@ class Runtime:
     def _report_step(self) -> None:
         """Tells the syncer and the loaders of the step. Steps that are replayed from a checkpoint have no data."""
         session = self.session
+        is_urgent = not self.replica.weights.replays and self.inner_step.count()
         # The early phase needs the rate of every step. Later, once per sync is enough.
-        if (self.completed_sync or session.progress.steps <= light.EARLY_STEPS) and self._traits and not session.closed:
-            if self.completed_sync:
-                self._traits.count_weights()
-            session.native.report_optimizer(*self._traits.report())
+        if is_urgent or self.completed_sync or session.progress.steps <= light.EARLY_STEPS:
+            self.inner_step.report(recount=self.completed_sync)
         self.replica.watch.look()
         if self.replica.weights.replays:
             return

@@ -87,6 +87,11 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
     if factor := effective.get("extrapolation"):
         lines.append(f"extrapolation: the outer step is {factor:.2g} times the mean update, in its leading directions")
+    if set((scale := effective.get("inner_scale", {})).values()) - {1}:
+        lines.append(
+            f"inner step: {scale['rate']:.3g} times the script's learning rate, its momentum to the power "
+            f"{scale['momentum_power']:.3g}, and Adam's beta2 to the power {scale['variance_power']:.3g}"
+        )
     if budget := int(status["settings"].get("max_tokens", 0)):
         lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
     if figures := status.get("figures"):

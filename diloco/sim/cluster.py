@@ -6,14 +6,15 @@ import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from diloco._base.config import SettingValue, setting_texts
+from diloco._learner.inner_step import InnerStep
 from diloco._model.native import _C
-from diloco._model.optim.traits import Traits
 from diloco._model.parameters import collect
 from diloco.sim.types import LearnerSpec, Ledger, Member, Merge
 
@@ -29,6 +30,9 @@ class VirtualCluster:
     `begin` is called at each start of a learner, and `step` for each of its steps. Both get the learner's number and
     its module, or with `layout` its tensors by name. `step` returns the step's tokens, or None for those of the
     LearnerSpec. Without `step`, the parameters move towards the LearnerSpec's `target` at `learning_rate`.
+
+    The optimizers that train a module are found after `begin`, or else after the first `step`. With `scale_inner`,
+    their updates are scaled as those of a real learner are.
 
     A module's parameters may be float32, bfloat16 or float16. Those of 16 bits show an adoption at their learner's next
     step, or when `run_until` returns.
@@ -71,7 +75,8 @@ class VirtualCluster:
         self._held: list[Parameters] = [{} for _ in self.specs]
         # The cluster's arrays are float32, so a 16-bit parameter cannot be a view of its array. These are such pairs.
         self._copied: list[list[tuple[Tensor, Tensor]]] = [[] for _ in self.specs]
-        self._traits: dict[int, Traits] = {}
+        self._inner_steps: dict[int, InnerStep] = {}
+        self._lack_optimizers: set[int] = set()  # the learners whose first step may still make one
         self._past: list[Ledger] = [Ledger() for _ in self.specs]
         self._fragment_count = 0  # as last known while the syncer was alive
         self._merge_lines: list[dict[str, Any]] = []
@@ -312,20 +317,28 @@ class VirtualCluster:
         else:
             held = dict(zip(self._names, views, strict=True))
         self._held[learner] = held
-        self._traits.pop(learner, None)
         if self._begin is not None:
             with self._callback(learner):
                 self._begin(learner, held)
+        if isinstance(held, nn.Module):
+            hear, tell = partial(self.cluster.inner_scale, learner), partial(self.cluster.report_optimizer, learner)
+            self._inner_steps[learner] = InnerStep(hear, tell)
+            if not self._inner_steps[learner].find(list(held.parameters())):
+                self._lack_optimizers.add(learner)
 
     def _train(self, learner: int) -> int | None:
         assert self._step is not None
-        held = self._held[learner]
+        held, inner_step = self._held[learner], self._inner_steps.get(learner)
+        if inner_step:
+            inner_step.prepare()
         with self._callback(learner):
             tokens = self._step(learner, held)
-        if isinstance(held, nn.Module):
-            if learner not in self._traits:
-                self._traits[learner] = Traits(list(held.parameters()))
-            self.cluster.report_optimizer(learner, *self._traits[learner].report())
+        if inner_step and isinstance(held, nn.Module):
+            if learner in self._lack_optimizers:
+                self._lack_optimizers.remove(learner)
+                inner_step.find(list(held.parameters()))
+            inner_step.count()
+            inner_step.report()
         return tokens
 
     def _let_go(self, learner: int) -> None:

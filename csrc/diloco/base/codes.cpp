@@ -31,6 +31,9 @@ std::span<const CodeInfo> codes_table() {
        "Give all sites the same arguments. With `--max-tokens`, `diloco.ProgressLR` gives all learners one schedule."},
       {"preset-choice", kOther, "The preset has fitted a setting to the run.",
        "No action is needed. `--setting fit=false` keeps the preset's fixed values, also in later launches, until you give `fit=true`."},
+      {"inner-scale", kOther, "The preset scales the inner optimizer's step, or has to leave an optimizer alone.",
+       "No action is needed. [Optimizers](../reference/optimizers.md#the-scaled-inner-step) lists those that can be scaled. `--setting "
+       "scale_inner=false` keeps the script's values, also in later launches, until you give `scale_inner=true`."},
       {"syncer-waits", kRoutine, "Something keeps the syncer from making outer steps.",
        "Look the reason up under [Nothing is merged](#nothing-is-merged)."},
       {"slow-merge", kOther, "Merging takes longer than the sync interval.",

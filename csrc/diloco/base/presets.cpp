@@ -9,6 +9,7 @@ const std::vector<PresetInfo>& presets() {
       {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
       {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},     {"outliers", "refuse"},
       {"fit", "true"},             {"iso_floor", "0.35"},          {"trust_radius", "0.2"},
+      {"scale_inner", "true"},
       {"merge_overrides", R"((^|\.)(classifier|router|gate)\.weight$|^fc\.weight$=mean)"}};
   static const std::vector<PresetInfo> all = {
       {"auto",

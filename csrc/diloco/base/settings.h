@@ -36,6 +36,7 @@ struct Settings {
   Preset preset = Preset::kNone;  // defaults of the settings that set() was not called for; presets.h
   bool fit = false;               // the syncer adapts some of those to the run; core/fit.h
   double trust_radius = 0.0;      // within which it lengthens the outer step; core/extrapolation.h
+  bool scale_inner = false;       // it also chooses a scale for the learners' inner steps; inner_scale.h
 
   // Schedule.
   std::uint32_t sync_every = 24;     // H: inner steps between two syncs of one fragment

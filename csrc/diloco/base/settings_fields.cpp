@@ -140,6 +140,10 @@ std::vector<Field> make_fields() {
              "narrow models and single learners. So does a value of your own for outer_lr, outer_momentum, iso_gain or iso_floor. "
              "A stored run keeps its value unless you set another.")
           .needs_syncer("the syncer measures the run"),
+      choice("scale_inner", &S::scale_inner, kSwitch,
+             "With fit, the syncer adapts the inner optimizer's learning rate, momentum and beta2 to the number of learners. The script "
+             "keeps seeing its own values. A stored run keeps this setting unless you set another.")
+          .needs_syncer("the syncer measures the run"),
       number("sync_every", &S::sync_every, "steps", at_least(1), "Inner steps between two syncs of one fragment (H)."),
       number("num_fragments", &S::num_fragments, "", between(1, 65536),
              "Number of fragments (P). It is capped at the number of tensors."),

@@ -86,6 +86,7 @@ void check_used(const Settings& s) {
   } table[] = {
       {"fit", s.has_auto_preset(), "preset = pretrain or auto"},
       {"trust_radius", s.has_auto_preset(), "preset = pretrain or auto"},
+      {"scale_inner", s.has_auto_preset(), "preset = pretrain or auto"},
       {"outer_delay", s.outer_optimizer == OuterKind::kDelayedNesterov, "outer_optimizer = delayed_nesterov"},
       {"outer_beta2", s.outer_optimizer == OuterKind::kAdam, "outer_optimizer = adam"},
       {"outer_epsilon", s.outer_optimizer == OuterKind::kAdam, "outer_optimizer = adam"},

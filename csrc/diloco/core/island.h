@@ -10,6 +10,7 @@
 #include <string>
 #include <vector>
 
+#include "diloco/base/inner_scale.h"
 #include "diloco/base/settings.h"
 #include "diloco/base/types.h"
 #include "diloco/core/adopt_formula.h"
@@ -48,6 +49,7 @@ struct IslandOrders {
   std::uint32_t colour = 0;       // of the newest snapshot: who has not recorded it does, before anything else
   RunProgress progress;           // without the tokens of this exchange
   std::uint64_t max_tokens = 0;
+  InnerScale inner_scale;         // for the steps after this plan
   std::vector<FragmentOrder> fragments;  // empty until every rank knows the plan
 };
 

@@ -38,6 +38,7 @@ const PayloadLayout& LearnerCore::payload(FragmentId fragment, PayloadKind kind)
 }
 LearnerStats LearnerCore::stats() const { return impl_->machine.stats(); }
 RunProgress LearnerCore::progress() const { return impl_->tables.context.progress(); }
+InnerScale LearnerCore::inner_scale() const { return impl_->tables.context.inner_scale(); }
 
 bool LearnerCore::busy() const { return impl_->machine.lead().busy(); }
 IslandOrders LearnerCore::orders(bool plan_known) { return impl_->machine.lead().orders(plan_known); }

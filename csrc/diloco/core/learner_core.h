@@ -68,6 +68,8 @@ struct OptimizerReported {  // as in Heartbeat
   double stride = 0.0;
   std::optional<double> momentum = {};
   double peak_stride = 0.0;
+  bool scalable = false;
+  double rate_scale = 1.0;
   bool operator==(const OptimizerReported&) const = default;
 };
 struct MovedToDevice {};  // between two boundaries: the learner `prepares` from now on
@@ -286,6 +288,7 @@ class LearnerCore {
   const PayloadLayout& payload(FragmentId fragment, PayloadKind kind) const;
   LearnerStats stats() const;
   RunProgress progress() const;  // what the syncer has told of the others, and this learner's own
+  InnerScale inner_scale() const;  // as shard 0 has told it last, also while that is away
 
   bool busy() const;  // leader of an island: something is to be staged or adopted now
   // Leader of an island, after AdoptsDone: what goes into the next exchange. What orders() says is kept as it is until the

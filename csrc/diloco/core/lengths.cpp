@@ -66,8 +66,12 @@ double Length::moved(std::size_t tensor) const { return tensors[tensor].norm / s
 // The noise of a smaller batch lengthens the steps of SGD.
 double Length::scale_to(const Length& other) const {
   const double more = other.steps / steps;
-  return std::max({more, std::sqrt(more), 0.5}) * std::sqrt(std::max(1.0, tokens_per_step() / other.tokens_per_step()));
+  return std::max({more, std::sqrt(more), 0.5}) * std::sqrt(std::max(1.0, tokens_per_step() / other.tokens_per_step())) *
+         speed_up_to(other);
 }
+
+// A lower scale does not count, because the learner may have made most of its steps before it got that scale.
+double Length::speed_up_to(const Length& other) const { return std::max(1.0, other.rate_scale / rate_scale); }
 
 // In a linear warm-up the last norm is up to twice the median. Faster growth does not become usual.
 double Lengths::Track::usual(const Length& like) const {
@@ -220,7 +224,8 @@ double Lengths::beyond_reach(FragmentId p, Incarnation learner) const {
   }
   const double busy = quantile_of(of_all, 0.9);
   // A wrong rate must not excuse itself.
-  const double others_stride = quantile_of(peers_of(p, own), 0.5, [](const Track* peer) { return peer->latest.stride; });
+  const auto stride_of = [&](const Track* peer) { return peer->latest.stride * peer->latest.speed_up_to(length); };
+  const double others_stride = quantile_of(peers_of(p, own), 0.5, stride_of);
   const double stride = length.stride <= 2.0 * others_stride ? length.stride : others_stride;
 
   const std::vector<double> often = movement(tracks, learner, length, 0.25);

@@ -24,12 +24,15 @@ struct Length {
   std::uint64_t from = 0, to = 0;  // its range of its learner's tokens
   double rate = 0.0;               // its learner's learning rate; 0 if that is not known
   double stride = 0.0;             // how far its optimizer moves a weight in a step at full speed; 0 if that is not known
+  double rate_scale = 1.0;         // the preset's factor on its learner's rate, which `stride` contains and `rate` does not
 
   double norm() const;
   double moved(std::size_t tensor) const;  // the root mean square over the tensor's elements
   double tokens_per_step() const { return static_cast<double>(to - from) / steps; }
-  // How many times as long as this one the other may be, for its steps and its batch.
+  // How many times as long as this one the other may be, for its steps, its batch and its scaled rate.
   double scale_to(const Length& other) const;
+  // How many times as high the other's rate is scaled, and at least 1.
+  double speed_up_to(const Length& other) const;
 };
 
 class Lengths {

@@ -74,6 +74,7 @@ std::shared_ptr<const IslandPlan> Learner::Impl::end_exchange(const std::functio
   if (!island_progress.reached(island_budget)) island_progress.tokens = progress.tokens;  // It falls when work is lost.
   island_progress.raise_to(progress);
   island_budget = orders.max_tokens;
+  island_scale = orders.inner_scale;
   if (!result.blob.empty()) {
     if (part) feed_part(PartWelcome{result.blob});
     plan_known = true;

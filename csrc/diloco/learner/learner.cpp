@@ -300,6 +300,12 @@ std::pair<std::uint64_t, std::uint64_t> Learner::budget() const {
   return {impl_->core->progress().tokens, impl_->settings().max_tokens};
 }
 
+InnerScale Learner::inner_scale() const {
+  impl_->check_process("step()");
+  const std::lock_guard lock(impl_->mutex);
+  return impl_->options.island ? impl_->island_scale : impl_->core->inner_scale();
+}
+
 std::uint64_t Learner::tokens_under_way(const std::function<void()>& interrupted) {
   impl_->check_process("tokens_under_way()");
   return impl_->tokens_under_way(interrupted);

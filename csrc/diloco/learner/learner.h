@@ -139,6 +139,8 @@ class Learner {
   LearnerStats stats() const;  // ranks behind a leader count steps, tokens, adoptions and bytes only
   // The run's tokens and its budget (0: none). In an island they are the same on all ranks, and change at boundaries only.
   std::pair<std::uint64_t, std::uint64_t> budget() const;
+  // For the next inner step. In an island it is the same on all ranks, and changes at boundaries only.
+  InnerScale inner_scale() const;
   // Tokens of the island's last step if no boundary has counted them yet. Waits until all ranks have made that step.
   std::uint64_t tokens_under_way(const std::function<void()>& interrupted = {});
   ExchangeWaits exchange_waits() const;

@@ -224,6 +224,7 @@ struct Learner::Impl {
   std::uint64_t io_events = 0, bugs = 0, known_fragments = 0, adopted_count = 0, counted_tokens = 0;
   RunProgress island_progress;   // of the last exchange
   std::uint64_t island_budget = 0;
+  InnerScale island_scale;
   Seconds leave_within_s = 0.0;  // of ask_ranks_to_finish()
   bool refused = false, gave_up = false, core_closed = false, closed = false;
   std::vector<bool> ever_up = std::vector<bool>(shards);

@@ -278,7 +278,10 @@ void Cluster::partition_learner(std::size_t i, bool cut_off) {
 void Cluster::kill_syncer(std::uint32_t shard) { impl_->kill_syncer(shard); }
 void Cluster::start_syncer(std::uint32_t shard) { impl_->start_syncer(shard); }
 void Cluster::freeze_syncer(bool frozen, std::uint32_t shard) { impl_->freeze_syncer(shard, frozen); }
-void Cluster::report_optimizer(std::size_t i, const OptimizerReported& optimizer) { impl_->feed_learner(i, optimizer); }
+void Cluster::report_optimizer(std::size_t i, const OptimizerReported& optimizer) {
+  if (impl_->nodes[i].core) impl_->feed_learner(i, optimizer);
+  else impl_->nodes[i].first_report = optimizer;
+}
 void Cluster::poison(std::size_t i) { impl_->poison(i, LearnerNode::Poison::kNan); }
 void Cluster::poison_huge(std::size_t i) { impl_->poison(i, LearnerNode::Poison::kHuge); }
 void Cluster::stop_syncer(Seconds give_up_after_s, std::uint32_t shard) {

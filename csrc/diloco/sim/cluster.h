@@ -167,7 +167,7 @@ class Cluster {
   void partition_learner(std::size_t learner, bool cut_off);  // frames are held, nobody is told
   void kill_syncer(std::uint32_t shard = 0);
   void start_syncer(std::uint32_t shard = 0);       // without state, unless it keeps some
-  // As Learner's; its step may call this.
+  // As Learner's; its begin and its step may call this.
   void report_optimizer(std::size_t learner, const OptimizerReported& optimizer);
   // Shard 0 answers at once. There is no reply if it cannot be reached, or if the learner has no session.
   std::optional<LeaseGrant> lease(std::size_t learner, const Lease& request);

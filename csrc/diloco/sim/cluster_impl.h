@@ -83,6 +83,7 @@ struct LearnerNode {
   std::uint64_t steps = 0;
   std::uint64_t tokens = 0;  // of all lives
   LeaseRequest lease;        // what it would report now
+  std::optional<OptimizerReported> first_report;  // of Training::begin, which is called before there is a core
   bool leasing = false;      // a request is under way
   std::vector<Event> held;  // while frozen or partitioned
 };

@@ -101,6 +101,7 @@ void Cluster::Impl::start_learner(std::size_t i) {
   feed_learner(i, Tick{});
   if (node.spec.stride > 0.0) feed_learner(i, OptimizerReported{node.spec.orthogonal, node.spec.stride, 0.9});
   else if (node.spec.orthogonal) feed_learner(i, OptimizerReported{.orthogonal = true});
+  if (const auto report = std::exchange(node.first_report, std::nullopt)) feed_learner(i, *report);
   push_step(i);
 }
 

@@ -57,7 +57,9 @@ void store_inherited(const std::string& directory, const InheritedRun& run, cons
 
 std::map<std::string, std::string> chosen_settings(const std::map<std::string, std::string>& all, const std::set<std::string>& fitted) {
   Settings run = Settings::from_map(all);
-  if (!all.contains("trust_radius")) run.trust_radius = 0.0;  // The run is older than this setting, and keeps its rule.
+  // A run that is older than one of these settings keeps its rule.
+  if (!all.contains("trust_radius")) run.trust_radius = 0.0;
+  if (!all.contains("scale_inner")) run.scale_inner = false;
   run.given.clear();
   std::map<std::string, std::string> chosen = {{"preset", run.get("preset")}};
   const Settings of_preset = Settings::from_map(chosen);

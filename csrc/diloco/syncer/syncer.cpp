@@ -86,6 +86,7 @@ SyncerOptions with_stored_rule(SyncerOptions options) {
   if (stored.empty() && !options.from_snapshot.empty()) stored = stored_settings(options.from_snapshot, {});
   if (stored.empty()) return options;
   if (!settings.given.contains("fit")) settings.fit = settings.fit && stored["fit"] == "true";
+  if (!settings.given.contains("scale_inner")) settings.scale_inner = stored["scale_inner"] == "true";
   for (const auto& [name, value] : {std::pair{"iso_floor", &Settings::iso_floor}, std::pair{"trust_radius", &Settings::trust_radius}}) {
     if (!settings.given.contains(name)) settings.*value = stored.contains(name) ? Settings::from_map({{name, stored[name]}}).*value : 0.0;
   }

@@ -187,6 +187,9 @@ json joined_status(const json& answers) {
   combine(out, each, highest,
           {"epoch", "run_tokens", "trained", "counted_tokens", "counted_steps", "merged_tokens", "paused", "sent_away", "stale", "timings",
            "effective", "time"});
+  if (const Values scales = members(members(each, "effective"), "inner_scale"); !scales.empty()) {
+    out["effective"]["inner_scale"] = *scales.front();  // Learners follow that of shard 0.
+  }
   combine(out, each, highest, {"last_refused", "has_16_bits"});
   combine(out, each, lowest, {"uptime_s", "ended"});
   combine(out, each, choices, {"fitted"});

@@ -52,6 +52,17 @@ std::vector<std::uint64_t> read_uints(const Map& map, const char* key) {
   return out;
 }
 
+InnerScale read_inner_scale(const Map& map, const char* key) {
+  const Map fields(map.at(key), map.name(key));
+  const InnerScale scale{fields.number("rate"), fields.number("momentum_power"), fields.number("variance_power")};
+  if (!scale.is_valid()) throw Refused(map.name(key) + " must have numbers above 0 and up to 1000, and a variance_power of at most 1");
+  return scale;
+}
+
+json inner_scale_json(const InnerScale& scale) {
+  return {{"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}};
+}
+
 json version_json(const Version& v) { return json::array({v.epoch, v.n}); }
 
 std::string pack(const json& body) {

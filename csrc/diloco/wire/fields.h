@@ -104,7 +104,9 @@ std::optional<T> decode_map(Bytes bytes, std::string* why, const char* message, 
 
 std::vector<std::uint64_t> read_uints(const Map& map, const char* key);
 std::map<std::string, std::string> read_settings(const Map& map, const char* key);
+InnerScale read_inner_scale(const Map& map, const char* key);
 
+json inner_scale_json(const InnerScale& scale);
 json version_json(const Version& v);
 std::string pack(const json& body);
 

@@ -232,6 +232,7 @@ std::string encode(const Hello& m) {
   if (!m.timeline.empty()) body["timeline"] = m.timeline;
   if (!m.contributors.empty()) body["contributors"] = m.contributors;
   if (m.largest_step != 0) body["largest_step"] = m.largest_step;
+  if (!m.rule_state.empty()) body["rule_state"] = m.rule_state;
   if (m.ranks > 1) {
     body["ranks"] = m.ranks;
     body["parts"] = m.parts;
@@ -280,6 +281,7 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
     if (map.has("timeline")) m.timeline = map.text("timeline", kMaxShort);
     if (map.has("contributors")) m.contributors = read_uints(map, "contributors");
     if (map.has("largest_step")) m.largest_step = map.uint("largest_step", m.tokens);
+    if (map.has("rule_state")) m.rule_state = map.text("rule_state", kMaxRuleStateBytes, true);
     if (!map.has("ranks")) return;
     m.ranks = map.u32("ranks");
     m.parts = map.u32("parts");
@@ -322,6 +324,7 @@ std::string encode(const Welcome& m) {
   add_fixed(body, m.layout);
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
   if (m.card.life != 0) body["card"] = card_json(m.card);
+  if (m.inner_scale != InnerScale{}) body["inner_scale"] = inner_scale_json(m.inner_scale);
   return pack(body);
 }
 
@@ -342,6 +345,7 @@ std::optional<Welcome> decode_welcome(Bytes bytes, std::string* why) {
     m.merged_to = read_uints(map, "merged_to");
     require_same_length("merged_to", m.merged_to.size(), m.plan.fragments.size());
     if (map.has("card")) m.card = read_card(Map(map.at("card"), "card"));
+    if (map.has("inner_scale")) m.inner_scale = read_inner_scale(map, "inner_scale");
     map.each("held", [&](const Value& value, const std::string& what) {
       const auto row = as_tuple(value, what, 2, "[fragment, to]");
       const auto fragment = as_uint(row[0], what, m.plan.fragments.size() - 1);

@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "diloco/base/inner_scale.h"
 #include "diloco/base/types.h"
 #include "diloco/fragment/layout.h"
 #include "diloco/fragment/part.h"
@@ -63,11 +64,12 @@ struct Hello {
   bool can_finish = false;                       // may be sent FINISH; without the key it does not know it
   bool gives_state = false;                      // may be sent DONOR_REQUEST; the same
   Digest own_weights = 0;                        // of the weights that this process started with; not on the wire if 0
-  // These four are on the wire only where they differ from their defaults.
+  // These five are on the wire only where they differ from their defaults.
   Source source = Source::kBare;
   std::string timeline;                          // of a run with sites, when this process started
   std::vector<Incarnation> contributors;         // whose work is in the versions of `adopted`
   std::uint64_t largest_step = 0;                // the most tokens of one step so far
+  std::string rule_state;                        // the last one in a heartbeat of this shard, of any of its lives
   // An island: processes that train one copy of the model together. Its leader says HELLO for all; part 0 is the leader's.
   // Not on the wire for a learner of one process.
   std::uint32_t ranks = 1;                       // processes
@@ -104,6 +106,7 @@ struct Welcome {
   // earlier sessions of this syncer will never be merged.
   std::vector<std::pair<FragmentId, std::uint64_t>> held;
   ShardCard card = {};
+  InnerScale inner_scale = {};  // Only that of shard 0 counts. It is not on the wire if it is the default.
 };
 
 // The refusals that are not final: the learner trains on and tries again.
@@ -142,6 +145,12 @@ struct Heartbeat {
   std::map<std::string, std::string> script = {};  // its optimizer, batch and libraries, once in a session
   std::optional<double> momentum = {};             // of its optimizer, in [0, 1]; none if it has found no optimizer
   double peak_stride = 0.0;                        // at the top of its schedule; 0 = not known
+  bool scalable = false;                           // it can apply an InnerScale to that optimizer
+  double rate_scale = 1.0;                         // the InnerScale::rate of its last step; lr and the strides do not contain it
+  // Syncer -> learner only, each when it has changed.
+  std::optional<InnerScale> inner_scale = {};  // of shard 0
+  std::optional<std::string> rule_state = {};  // at most kMaxRuleStateBytes of text, which the learner gives back in HELLO
+  bool operator==(const Heartbeat&) const = default;
 };
 
 struct Arm {

@@ -137,6 +137,10 @@ std::string pack_heartbeat(const Heartbeat& m) {
   if (m.stride != 0.0) body["stride"] = m.stride;
   if (m.peak_stride != 0.0) body["peak_stride"] = m.peak_stride;
   if (m.momentum) body["momentum"] = *m.momentum;
+  if (m.scalable) body["scalable"] = true;
+  if (m.rate_scale != 1.0) body["rate_scale"] = m.rate_scale;
+  if (m.inner_scale) body["inner_scale"] = inner_scale_json(*m.inner_scale);
+  if (m.rule_state) body["rule_state"] = *m.rule_state;
   if (!m.siblings.empty()) body["siblings"] = m.siblings;
   if (!m.script.empty()) body["script"] = m.script;
   if (m.batches != 0) body["batches"] = m.batches;
@@ -153,11 +157,7 @@ const std::string& plain_heartbeat() {
 
 }  // namespace
 
-std::string encode(const Heartbeat& m) {
-  const bool says =
-      m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss || m.batches != 0 || m.orthogonal || m.stride != 0.0;
-  return says || m.momentum || m.peak_stride != 0.0 || !m.script.empty() ? pack_heartbeat(m) : plain_heartbeat();
-}
+std::string encode(const Heartbeat& m) { return m == Heartbeat{} ? plain_heartbeat() : pack_heartbeat(m); }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
   if (bytes.empty() || std::ranges::equal(bytes, std::as_bytes(std::span(plain_heartbeat())))) return Heartbeat{};
@@ -174,6 +174,11 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
     if (map.has("peak_stride")) m.peak_stride = map.number("peak_stride");
     if (map.has("momentum")) m.momentum = map.number("momentum");
     if (m.momentum && (*m.momentum < 0.0 || *m.momentum > 1.0)) throw Refused("momentum must be between 0 and 1");
+    m.scalable = map.has("scalable") && map.boolean("scalable");
+    if (map.has("rate_scale")) m.rate_scale = map.number("rate_scale");
+    if (!InnerScale{.rate = m.rate_scale}.is_valid()) throw Refused("rate_scale must be above 0 and at most 1000");
+    if (map.has("inner_scale")) m.inner_scale = read_inner_scale(map, "inner_scale");
+    if (map.has("rule_state")) m.rule_state = map.text("rule_state", kMaxRuleStateBytes, true);
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
     if (map.has("script")) m.script = read_settings(map, "script");
     const auto is_unfit = [](const auto& entry) { return entry.second.size() > kMaxShort || !is_clean_text(entry.second, false); };

@@ -93,10 +93,11 @@ class Notices:
     def _pass_on(self, source: str, lines: Iterable[str], now: float, *, scope: str) -> Iterator[str]:
         for found in filter(None, map(_LINE.search, lines)):
             level, text, code = found.group("level", "text", "code")
-            matters = level in ("WARNING", "ERROR") or code == "preset-choice"
+            matters = level in ("WARNING", "ERROR") or code in ("preset-choice", "inner-scale")
+            gist = text if code == "inner-scale" else _gist(text)  # The syncer repeats it only for other figures.
             if code in _OF_A_WAIT:
                 yield f"{source} is {text.removesuffix(f' [{code}]')}."
-            elif matters and _KINDS.get(code) != "routine" and self._is_news(scope + _gist(text), now):
+            elif matters and _KINDS.get(code) != "routine" and self._is_news(scope + gist, now):
                 if _KINDS.get(code) == "quality":
                     self._keep(source, text)
                 yield f"{source} {level.lower()}: {text}"

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._model.nested_optimizers import all_optimizers, tensors_of
+from diloco._model.optim.scaling import StandIn
 
 _ORTHOGONAL = re.compile("muon|dion|scion|gluon|polargrad|shampoo|soap", re.IGNORECASE)
 _NORMALISED = re.compile("adam|ademamix|adabelief|adagrad|adan|adopt|lion|rmsprop|soap|yogi", re.IGNORECASE)
@@ -29,6 +30,10 @@ class Traits:
         self.orthogonal = any(_orthogonalises(one, group) for one in ones for group in one.param_groups)
         self._ones = [weakref.ref(one) for one in ones]
         self.count_weights()
+
+    def optimizers(self) -> list[Optimizer]:
+        """Returns those that still exist. Wrappers and the optimizers inside them are both listed."""
+        return [one for reference in self._ones if (one := reference())]
 
     def count_weights(self) -> None:
         """Notes how many trained weights each group has, which is too slow for every step. A wrapper lists them too."""
@@ -57,7 +62,7 @@ class Traits:
         return self._median_stride(lambda group: group.get("max_lr", group.get("initial_lr")))
 
     def _groups(self) -> list[tuple[Optimizer, dict[str, Any]]]:
-        return [(one, group) for reference in self._ones if (one := reference()) for group in one.param_groups]
+        return [(one, group) for one in self.optimizers() for group in one.param_groups]
 
     def _median_stride(self, rate_of: Callable[[Mapping[str, Any]], object]) -> float:
         strides = [_stride_of(one, group, rate_of(group)) for one, group in self._groups()]
@@ -75,7 +80,8 @@ class Traits:
 def _search(tensors: Sequence[Tensor]) -> list[Optimizer]:
     own = set(tensors)
     found = (one for one in gc.get_referrers(*_classes_from(Optimizer)) if issubclass(type(one), Optimizer))
-    return [one for one in found if "param_groups" in vars(one) and not own.isdisjoint(tensors_of(one))]
+    real = (one for one in found if "param_groups" in vars(one) and not isinstance(one, StandIn))
+    return [one for one in real if not own.isdisjoint(tensors_of(one))]
 
 
 def _classes_from(base: type[object]) -> list[type]:

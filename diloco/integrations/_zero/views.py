@@ -94,6 +94,11 @@ class _OptimizerView(Optimizer):
         groups = zip(self._tensors_by_group, self._partitions.optimizer.param_groups, strict=True)
         return [_Group({"params": tensors}, group) for tensors, group in groups]
 
+    @property
+    def stands_for(self) -> Any:
+        """The optimizer that makes the updates, and so applies the inner scale."""
+        return self._partitions.optimizer
+
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads only the state, which is what recovery brings."""
         partitions = self._partitions

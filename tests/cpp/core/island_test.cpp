@@ -26,6 +26,7 @@ TEST(IslandExchange, GivesTheLeadersOrdersToAll) {
   orders.incarnation = 0xfedcba9876543210;
   orders.sessions = {{0x8000000000000001, 0xffffffffffffffff}};
   orders.more = true;
+  orders.inner_scale = {1.0 / 3.0, 3.0, 0.1};
   orders.fragments.resize(2);
   FragmentOrder& first = orders.fragments[0];
   first.stage = true;
@@ -45,6 +46,7 @@ TEST(IslandExchange, GivesTheLeadersOrdersToAll) {
   const IslandPlan plan = plan_of({leader, other});
   EXPECT_EQ(plan.orders.incarnation, orders.incarnation);
   EXPECT_EQ(plan.orders.sessions, orders.sessions);
+  EXPECT_EQ(plan.orders.inner_scale, orders.inner_scale);
   EXPECT_TRUE(plan.orders.more);
   EXPECT_FALSE(plan.orders.failed);
   ASSERT_EQ(plan.orders.fragments.size(), 2u);

@@ -39,6 +39,24 @@ TEST(Lengths, AJumpOfALearnerAloneIsAnOutlierUnlessItsRateRose) {
   }
 }
 
+TEST(Lengths, AChangeOfTheInnerScaleExplainsAsMuchAsItsFactor) {
+  const auto excess_after = [](double rate_scale_before, double norm, double rate_scale) {
+    Lengths lengths([](Incarnation) { return true; });
+    Length before = length_of(1.0), after = length_of(norm);
+    before.rate_scale = rate_scale_before;
+    after.rate_scale = rate_scale;
+    for (const Incarnation learner : {kGone, kAlone, kGone, kAlone, kGone, kAlone}) {
+      lengths.note(0, learner, before);
+      lengths.accept(0, learner);
+    }
+    return excess_of(lengths, 0, after);
+  };
+  EXPECT_DOUBLE_EQ(excess_after(1.0, 8.0, 1.0), 8.0);
+  EXPECT_DOUBLE_EQ(excess_after(1.0, 8.0, 4.0), 0.0);
+  EXPECT_DOUBLE_EQ(excess_after(1.0, 32.0, 4.0), 8.0);
+  EXPECT_DOUBLE_EQ(excess_after(4.0, 1.0, 1.0), 0.0);  // Its steps were made before the scale fell.
+}
+
 TEST(Lengths, OnlyWorkFromAfterARejectionConfirmsAJump) {
   Lengths lengths = alone_for(50);
   ASSERT_GT(excess_of(lengths, 0, length_of(100.0, kRate, 500)), 0.0);

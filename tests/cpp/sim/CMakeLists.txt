@@ -16,6 +16,7 @@ target_sources(diloco_core_tests PRIVATE
   held_weights_test.cpp
   growth_random_test.cpp
   hostile_test.cpp growth_hostile_test.cpp
+  inner_scale_test.cpp
   joins_test.cpp
   late_reactions_test.cpp
   lives_test.cpp

@@ -54,6 +54,7 @@ TEST(WireRefusal, EveryMissingKeyIsNamed) {
       if (name == "HELLO.source" || name == "HELLO.timeline" || name == "HELLO.contributors" || name == "HELLO.largest_step") continue;
       if (name == "HELLO.ranks" || name == "PULL.step" || name == "PULL.base" || name == "BEGIN.step" || key == "script") continue;
       if (key == "narrow" || name == "HEARTBEAT.orthogonal" || name == "HEARTBEAT.stride" || name == "HEARTBEAT.batches") continue;
+      if (key == "inner_scale" || key == "rule_state" || key == "scalable" || key == "rate_scale") continue;
       json without = whole;
       without.erase(key);
       std::string why;
@@ -241,6 +242,21 @@ TEST(WireRefusal, OtherBodies) {
   expect_refused(decode_heartbeat, pack({{"probe", false}, {"discarded", json::object()}, {"lr", "fast"}}), "lr must be a number");
   expect_refused(decode_heartbeat, pack({{"probe", false}, {"discarded", json::object()}, {"lr", 0.1}, {"loss", "low"}}), "loss must be");
   expect_refused(decode_reject, pack({{"code", "x"}, {"text", std::string(16385, 'x')}}), "text has 16385 bytes");
+}
+
+TEST(WireRefusal, AScaleOutOfRangeAndALongRuleState) {
+  Random random(31);
+  for (const InnerScale& scale : {InnerScale{.rate = 0.0}, InnerScale{.momentum_power = 1001.0}, InnerScale{.variance_power = 1.5}}) {
+    Welcome welcome = any_welcome(random);
+    Heartbeat heartbeat;
+    heartbeat.inner_scale = welcome.inner_scale = scale;
+    expect_refused(decode_welcome, encode(welcome), "inner_scale must have");
+    expect_refused(decode_heartbeat, encode(heartbeat), "inner_scale must have");
+  }
+  expect_refused(decode_heartbeat, with(encode(any_heartbeat(random)), [](json& m) { m["rate_scale"] = 0.0; }), "rate_scale must be");
+  const auto lengthen = [](json& m) { m["rule_state"] = std::string(kMaxRuleStateBytes + 1, 'x'); };
+  expect_refused(decode_heartbeat, with(encode(any_heartbeat(random)), lengthen), "rule_state has 4097 bytes");
+  expect_refused(decode_hello, with(encode(any_hello(random)), lengthen), "rule_state has 4097 bytes");
 }
 
 TEST(WireRefusal, StepCountsThatLie) {

@@ -45,6 +45,7 @@ TEST(WireMessages, HelloKeepsEveryField) {
     EXPECT_EQ(back.clock, m.clock);
     EXPECT_EQ(back.downlink_credit, m.downlink_credit);
     EXPECT_EQ(back.codecs, m.codecs);
+    EXPECT_EQ(back.rule_state, m.rule_state);
     EXPECT_EQ(back.ranks, m.ranks);
     EXPECT_EQ(back.parts, m.parts);
     EXPECT_EQ(back.part, m.part);
@@ -157,8 +158,7 @@ TEST(WireMessages, PullVerdictHeartbeatArmRejectKeepEveryField) {
               std::tie(v.fragment, v.from, v.to, v.reason, v.readopt, v.text));
     const Heartbeat h = any_heartbeat(random);
     const Heartbeat heartbeat = decode_heartbeat(as_bytes(encode(h)), nullptr).value();
-    EXPECT_EQ(std::tie(heartbeat.probe, heartbeat.discarded, heartbeat.lr),
-              std::tie(h.probe, h.discarded, h.lr));
+    EXPECT_TRUE(heartbeat == h);
     const Arm a = any_arm(random);
     EXPECT_EQ(decode_arm(as_bytes(encode(a)), nullptr).value().fragments, a.fragments);
     const Reject r{any_text(random, 20), any_text(random, 90)};

@@ -109,6 +109,7 @@ inline Hello any_hello(Random& random) {
   m.gives_state = m.can_finish;
   m.source = static_cast<Source>(m.pid % 5);
   m.timeline = m.run_id;
+  m.rule_state = m.host;
   m.contributors = m.merged_to;
   m.largest_step = m.tokens / 2;
   m.codecs = below(random, 2) ? "f32 bf16" : "f32 bf16 int4 topk";
@@ -128,6 +129,7 @@ inline Lane any_lane(Random& random) { return {any_part(random, below(random, 6)
 inline Welcome any_welcome(Random& random) {
   Welcome m;
   m.lane_token = random();
+  if (m.lane_token % 2 == 0) m.inner_scale = {2.0, 3.0, 0.125};
   m.layout = any_layout(random);
   m.plan = any_plan(random, m.layout);
   m.settings = any_settings(random);
@@ -162,6 +164,10 @@ inline Heartbeat any_heartbeat(Random& random) {
   m.stride = m.lr / 2;
   m.batches = any_uint(random);
   m.script = {{"optimizer", any_text(random, 20)}};
+  m.scalable = m.orthogonal;
+  m.rate_scale = 1.0 + m.lr;
+  if (m.probe) m.inner_scale = InnerScale{m.rate_scale, 3.0, 0.125};
+  if (m.batches % 2 == 0) m.rule_state = m.script.begin()->second;
   return m;
 }
 

@@ -69,6 +69,13 @@ def test_zero_trains_like_a_plain_process(start, how, ranks):
             assert report["sums"][name] == pytest.approx(values.double().sum().item())
 
 
+@pytest.mark.parametrize("stage", [2, 3])
+def test_zero_is_scaled_like_a_plain_process(start, stage, nobody):
+    (plain,) = start("zero_is_scaled", 1, how="bfloat16", syncer=nobody).finish()
+    for report in start("zero_is_scaled", 2, how={"stage": stage}, syncer=nobody).finish():
+        assert report["losses"] == pytest.approx(plain["losses"], rel=1e-5)
+
+
 def test_moments_pass_between_stages_snapshots_and_plain_processes(start, tmp_path):
     settings = {"sync_every": 4, "num_fragments": 2, "wire_dtype": "f32", "shutdown_s": 0.1}
     chain, seen, donor = [("bfloat16", 1), ({"stage": 2}, 2), ({"stage": 3}, 2), ("bfloat16", 1)], [], None

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import torch
 from framework_learner import BATCH, data
+from inner_scale import BETAS, SCALE, told
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
@@ -98,6 +99,25 @@ def test_the_best_checkpoint_outlives_an_error_but_not_the_end_of_training(synce
 def test_trains_as_a_bare_trainer_does(nobody: str) -> None:
     _, bare = fit(gradient_clip_val=1.0)
     _, joined = fit(DiLoCoCallback(nobody), gradient_clip_val=1.0)
+    assert joined.losses == bare.losses
+
+
+def test_its_update_is_scaled_and_its_training_step_sees_the_scripts_settings(nobody: str) -> None:
+    class WithSettings(Module):
+        def __init__(self, **settings: Any) -> None:
+            super().__init__()
+            self.settings = settings
+
+        def training_step(self, batch: Any, index: int) -> torch.Tensor:
+            assert self.settings.items() <= self.trainer.optimizers[0].param_groups[0].items()
+            return super().training_step(batch, index)
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.AdamW(self.parameters(), **self.settings)
+
+    _, bare = fit(module=WithSettings(lr=0.01 * SCALE.rate, betas=BETAS))
+    with told():
+        _, joined = fit(DiLoCoCallback(nobody), module=WithSettings(lr=0.01, betas=(0.9, 0.999)))
     assert joined.losses == bare.losses
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import torch
 from framework_learner import BATCH, WithLoss, rows
+from inner_scale import BETAS, SCALE, told
 from recovering import while_it_stands
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
@@ -67,6 +68,16 @@ def test_trains_as_a_bare_trainer_does(make: Callable[..., Trainer], nobody: str
         assert [line.get(name) for line in joined.state.log_history] == [
             line.get(name) for line in bare.state.log_history
         ]
+
+
+def test_its_update_is_scaled_and_its_logs_have_the_scripts_rate(make: Callable[..., Trainer], nobody: str) -> None:
+    bare = make(learning_rate=0.05 * SCALE.rate, adam_beta1=BETAS[0], adam_beta2=BETAS[1])
+    bare.train()
+    join(joined := make(), nobody)
+    with told():
+        joined.train()
+    for ours, theirs in zip(joined.state.log_history[:-1], bare.state.log_history[:-1], strict=True):
+        assert (ours["loss"], SCALE.rate * ours["learning_rate"]) == (theirs["loss"], theirs["learning_rate"])
 
 
 def test_our_metrics_are_in_its_logs_and_reports(make: Callable[..., Trainer], nobody: str) -> None:

@@ -394,7 +394,7 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
                 patch.setattr(os, name, crashing(getattr(os, name)))
             take_over()
         options = take_over()
-        kept = {"preset": "pretrain", "max_tokens": "200", "trust_radius": "0"}  # The sample keeps its rule.
+        kept = {"preset": "pretrain", "max_tokens": "200", "trust_radius": "0", "scale_inner": "false"}  # its own rule
         assert (options.site, options.settings) == ("lyon", kept)
         assert light.stored_state(options.state)[:2] == ({0: 8, 1: 7, 2: 7, 3: 7}, 202)
         assert (out / "state/learners/lyon.learner-0").is_dir() and (out / "keys/syncer.secret").exists()

@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from deepspeed_on_cpu import deepspeed, zero_config
+from inner_scale import SCALE, told
 from island_task import Here, program, say
 from torch import nn
 
@@ -121,6 +122,19 @@ def zero_trains(how, data, **options):
     one.optimizer.close(finish=True)
     state = one.optimizer.learner.global_state_dict()
     say("done", losses=[*losses, probe(one.model)], sums={name: t.double().sum().item() for name, t in state.items()})
+
+
+@program
+def zero_is_scaled(how, **options):
+    """The scale arrives after two steps."""
+    one = learner_of(how, **options)
+    losses = [one.step(batch(step)) for step in range(2)]
+    with told():
+        losses += [one.step(batch(step)) for step in range(2, 8)]
+    assert one.optimizer.stats()["inner_scale"] == SCALE._asdict()
+    assert [group["lr"] for group in one.optimizer.param_groups] == [0.01] * 2
+    one.optimizer.close()
+    say("done", losses=losses)
 
 
 @program

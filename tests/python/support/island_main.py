@@ -12,6 +12,7 @@ import traceback
 from datetime import timedelta
 from typing import Any
 
+import inner_scale  # noqa: F401
 import island_checkpoints  # noqa: F401  # its programs
 import island_leaving  # noqa: F401
 import island_optimizers  # noqa: F401

@@ -150,7 +150,7 @@ DAMAGED: dict[str, tuple[Callable[[dict[str, int]], bytes], str]] = {
     ),
     "other_protocol_after_hello": (
         lambda s: frame(header("step", STEP, protocol=1, **s), True) + frame(STEP),
-        "protocol version 1, expected 10",
+        "protocol version 1, expected 11",
     ),
 }
 
@@ -307,13 +307,13 @@ def test_hello_that_cannot_be_read(cluster: Cluster, body: bytes, words: str) ->
     assert cluster.syncer.memory_bytes() < before + 16 * MIB
 
 
-@pytest.mark.parametrize("protocol", [9, 11, 65535], ids=["older", "newer", "newest"])
+@pytest.mark.parametrize("protocol", [10, 12, 65535], ids=["older", "newer", "newest"])
 def test_another_protocol_is_refused_naming_both(cluster: Cluster, protocol: int) -> None:
     with cluster.peer() as peer:
         peer.send("hello", b"whatever that version says", incarnation=5, protocol=protocol)
         refused = refusal(peer.rest())
     assert refused["code"] == "protocol"
-    assert f"this syncer speaks protocol 10, the learner speaks {protocol}" in refused["text"]
+    assert f"this syncer speaks protocol 11, the learner speaks {protocol}" in refused["text"]
     assert "install the same diloco version on both sides" in refused["text"]
     cluster.syncer.wait_line("[refused-protocol]")
 

@@ -97,6 +97,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
       log(LogLevel::kWarning, "shard-untrained", text);
   }
   context().hear_progress(link.shard, header);
+  context().hear_inner_scale(link.shard, welcome->inner_scale);
   context().set_settings(from_syncer);
   fragments_.take_plan(*welcome);
   welcome_body_.assign(reinterpret_cast<const char*>(payload.data()), payload.size());
@@ -112,6 +113,14 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   beat(link);  // the syncer has waited for a sign of life since it sent the WELCOME, and the bulk connection takes its time
   link.attempt_deadline = now() + settings().heartbeat_timeout_s;
   for (std::uint16_t lane = 0; lane < link.lanes; ++lane) emit(ConnectChannel{bulk_channel(lane), link.shard});
+}
+
+void Connections::on_heartbeat(ShardLink& link, const Header& header, const Heartbeat& heartbeat) {
+  if (heartbeat.inner_scale) context().hear_inner_scale(link.shard, *heartbeat.inner_scale);
+  if (heartbeat.rule_state) link.rule_state = *heartbeat.rule_state;
+  if (heartbeat.probe) {
+    links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat, .transfer = header.transfer}, encode(Heartbeat{}));
+  }
 }
 
 // The syncer hears of it with a new HELLO.
@@ -235,6 +244,7 @@ void Connections::say_hello(ShardLink& link) {
   hello.source = options().source;
   hello.timeline = options().timeline;
   hello.largest_step = counters().largest_step;
+  hello.rule_state = link.rule_state;
   if (island()) {
     hello.ranks = options().island->ranks;
     hello.parts = options().island->parts;
@@ -344,6 +354,8 @@ void Connections::beat(ShardLink& link) {
   beat.stride = counters().optimizer.stride;
   beat.peak_stride = counters().optimizer.peak_stride;
   beat.momentum = counters().optimizer.momentum;
+  beat.scalable = counters().optimizer.scalable;
+  beat.rate_scale = counters().optimizer.rate_scale;
   beat.loss = counters().loss;
   beat.batches = counters().batches;
   if (!counters().script.empty() && std::exchange(link.script_told_in, link.session) != link.session) beat.script = counters().script;

@@ -14,6 +14,7 @@ class Connections : Component {
   void on_channel_up(ShardLink& link, Channel channel);
   void on_channel_down(ShardLink& link, const ChannelDown& down);
   void on_welcome(ShardLink& link, const Header& header, Bytes payload);
+  void on_heartbeat(ShardLink& link, const Header& header, const Heartbeat& heartbeat);
   void on_grow(const Grow& grow);
   void keep_up(ShardLink& link);
   bool give_up();

@@ -58,6 +58,11 @@ class Context {
   }
   bool budget_spent() const { return progress().reached(settings_.max_tokens); }
 
+  const InnerScale& inner_scale() const { return inner_scale_; }
+  void hear_inner_scale(std::uint32_t shard, const InnerScale& scale) {
+    if (shard == 0) inner_scale_ = scale;
+  }
+
   // An operator or another rank wants this learner to finish, in so much time; 0: nobody does.
   Seconds asked_to_finish() const { return asked_to_finish_; }
   void ask_to_finish(Seconds within_s) { asked_to_finish_ = within_s; }
@@ -80,6 +85,7 @@ class Context {
   TimePoint now_ = 0.0;
   Counters counters_;
   std::map<std::uint32_t, std::int64_t> told_;  // by shard, its last others_tokens
+  InnerScale inner_scale_;
   Seconds asked_to_finish_ = 0.0;
   std::optional<TimePoint> finish_by_, closing_;
   bool stays_ = false, closed_ = false, out_ = false;

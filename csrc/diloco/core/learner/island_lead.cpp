@@ -11,6 +11,7 @@ IslandOrders IslandLead::orders(bool plan_known) {
   for (const ShardLink& link : links_) out.sessions.push_back({link.session, link.session == 0 ? 0 : link.lane_token});
   out.progress = context().progress();
   out.max_tokens = settings().max_tokens;
+  out.inner_scale = context().inner_scale();
   if (!plan_known || !model_.plan()) return out;
   out.colour = counters().colour_met;
   out.fragments.resize(fragments_.size());

@@ -43,7 +43,8 @@ struct ShardLink {
   std::map<std::string, std::string> settings;  // the same, if there are several shards
   ShardCard card;                               // the same
   TimePoint card_at = 0.0;
-  Liveness liveness;  // of the control connection
+  std::string rule_state;  // the last one that the shard has sent, for its next life
+  Liveness liveness;       // of the control connection
   LaneWatch lane_watch;
   BulkLink bulk;
   std::vector<Adopted> unreported;                 // of the shard's fragments

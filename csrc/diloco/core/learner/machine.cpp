@@ -157,11 +157,7 @@ void Machine::on_message(ShardLink& link, const ChannelFrame& frame) {
   }
   switch (header.type) {
     case MessageType::kHeartbeat:
-      if (const auto beat = decode_heartbeat(frame.payload, &why)) {
-        const Header answer{.type = MessageType::kHeartbeat, .transfer = header.transfer};
-        if (beat->probe) links_.send(link, Channel::kControl, answer, encode(Heartbeat{}));
-        return;
-      }
+      if (const auto beat = decode_heartbeat(frame.payload, &why)) return connections_.on_heartbeat(link, header, *beat);
       break;
     case MessageType::kArm:
       if (const auto arm = decode_arm(frame.payload, &why)) return staging_.on_arm(link, *arm);

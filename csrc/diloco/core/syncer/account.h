@@ -60,6 +60,8 @@ struct Account : Life {
   bool orthogonal = false;                           // likewise
   double stride = 0.0, peak_stride = 0.0;            // likewise
   std::optional<double> momentum;                    // likewise
+  bool scalable = false;                             // likewise
+  double rate_scale = 1.0;                           // likewise; the strides do not contain it
   std::map<std::string, std::string> script;         // as in the last heartbeat that had it
   std::vector<Version> adopted;                      // last known
   unsigned unheard = 0;                              // sessions that ended for silence without a word after the WELCOME
@@ -68,6 +70,7 @@ struct Account : Life {
   bool rereads = false;                              // it reports its batches, so refused ones come once more
   std::uint64_t miscounted_to = 0;                   // the end of its last step whose token count was not believed
 
+  double scaled_stride() const { return stride * rate_scale; }
   // The mailbox has a copy that reaches to the last token that the learner has reported.
   bool has_delivered_all(FragmentId p) const { return mailbox[p] && mailbox[p]->begin.to >= tokens; }
 };

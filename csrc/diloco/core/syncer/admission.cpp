@@ -275,6 +275,7 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
   session.ranks = hello.ranks;
   session.source = hello.source;
   session.contributors = hello.contributors;
+  session.rule_state = hello.rule_state;
   session.can_finish = hello.can_finish;
   session.gives_state = hello.gives_state;
   session.lanes.resize(hello.parts);
@@ -303,6 +304,7 @@ void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
   welcome.lane_token = session.lane_token;
   std::copy_n(account.merged_to.begin(), account.fragments, welcome.merged_to.begin());
   if (options().shards > 1) welcome.card = card();
+  welcome.inner_scale = session.inner_scale = context().inner_scale();
   session.welcomed_at = welcome.versions;
   rounds_.for_each_held([&](const Contribution& held) {
     if (held.incarnation == account.incarnation && session.has(held.begin.fragment)) {

@@ -1,9 +1,11 @@
 #include "diloco/core/syncer/context.h"
 
 #include <algorithm>
+#include <stdexcept>
 
 #include "diloco/base/errors.h"
 #include "diloco/core/syncer/event_line.h"
+#include "diloco/wire/msgpack.h"
 
 namespace diloco::syncer_core {
 
@@ -24,6 +26,24 @@ void Context::leave_epochs(std::uint64_t used) { options_.epoch_floor = std::max
 RunProgress Context::counted() const { return {progress_.tokens - std::min(progress_.tokens, written_off_), progress_.clock}; }
 
 std::uint64_t Context::tokens_of_others(const Session& session) const { return counted().beyond(session.account->tokens); }
+
+void Context::set_inner_scale(const InnerScale& scale) {
+  if (!scale.is_valid()) {
+    throw std::logic_error(fmt::format("expected a valid inner scale, got a rate of {} and powers of {} and {}", scale.rate,
+                                       scale.momentum_power, scale.variance_power));
+  }
+  inner_scale_ = scale;
+}
+
+void Context::set_rule_state(std::string state) {
+  if (state == rule_state_) return;
+  if (state.size() > kMaxRuleStateBytes || !is_clean_text(state, true)) {
+    throw std::logic_error(
+        fmt::format("expected a rule's state of at most {} bytes of plain text, got {} bytes", kMaxRuleStateBytes, state.size()));
+  }
+  rule_state_ = std::move(state);
+  ++rule_state_changes_;
+}
 
 Header& Context::send(PeerId peer, MessageType type, const Session* session, std::string body, FragmentId fragment, std::uint64_t offset) {
   OutFrame frame;

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "diloco/base/codes.h"
+#include "diloco/base/inner_scale.h"
 #include "diloco/core/run_progress.h"
 #include "diloco/core/syncer/session.h"
 #include "diloco/core/syncer_core.h"
@@ -49,6 +50,15 @@ class Context {
   TokenBucket& up_cap() { return up_cap_; }  // bandwidth_cap_bytes_per_s
   TokenBucket& down_cap() { return down_cap_; }
 
+  // The rule sets these two, and an invalid value throws std::logic_error. Learners hear the scale of shard 0 at the end of the tick.
+  const InnerScale& inner_scale() const { return inner_scale_; }
+  void set_inner_scale(const InnerScale& scale);
+  // At most kMaxRuleStateBytes of UTF-8, without control characters other than newline and tab. Learners get it with their next
+  // heartbeat, and bring it to a later life of this shard, as Session::rule_state.
+  const std::string& rule_state() const { return rule_state_; }
+  void set_rule_state(std::string state);
+  std::uint64_t rule_state_changes() const { return rule_state_changes_; }
+
   void emit(SyncerAction&& action) { actions_.push_back(std::move(action)); }
   // The frame is valid until the next action.
   Header& send(PeerId peer, MessageType type, const Session* session, std::string body, FragmentId fragment, std::uint64_t offset);
@@ -64,6 +74,9 @@ class Context {
   RunProgress progress_;
   std::uint64_t written_off_ = 0;
   TokenBucket up_cap_, down_cap_;
+  InnerScale inner_scale_;
+  std::string rule_state_;
+  std::uint64_t rule_state_changes_ = 0;
   std::vector<SyncerAction> actions_;
 };
 

@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <cmath>
 #include <limits>
 #include <utility>
 
@@ -35,6 +36,8 @@ std::uint64_t steps_as_if_complete(const Settings& settings, const RunTraits& ru
 }  // namespace
 
 void Fitter::follow(Clock clock) {
+  const double m = settings().scale_inner && extrapolates(settings()) ? std::max(1.0, static_cast<double>(sessions_.live_count())) : 1.0;
+  context().set_inner_scale({std::cbrt(m), std::sqrt(m), 1.0 / m});
   if (!settings().fit || std::exchange(followed_, clock) == clock) return;
   std::uint32_t interval = fit_.sync_every;
   const auto has_optimizer = [](const Session& session) { return session.account->momentum.has_value(); };

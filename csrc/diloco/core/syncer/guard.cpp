@@ -92,7 +92,8 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
     length.from = held->begin.from;
     length.to = held->begin.to;
     length.rate = rates_.contains(incarnation) ? rates_.at(incarnation) : 0.0;
-    length.stride = account.stride;
+    length.stride = account.scaled_stride();
+    length.rate_scale = account.rate_scale;
     lengths_.note(round.fragment, incarnation, std::move(length));
     candidates.push_back(&*held);
   }

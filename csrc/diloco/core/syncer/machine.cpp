@@ -168,7 +168,10 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
       break;
     case MessageType::kHeartbeat:
       if (own) return;  // a sign of life is all it is
-      if (const auto beat = decode_heartbeat(frame.payload, &why)) return presence_.on_heartbeat(session, *beat);
+      if (const auto beat = decode_heartbeat(frame.payload, &why)) {
+        if (presence_.on_heartbeat(session, *beat)) next_tick_ = now();
+        return;
+      }
       break;
     case MessageType::kCredit:
       return publisher_.on_credit(session, lane, header);
@@ -250,6 +253,8 @@ void Machine::on_tick() {
   finishing_.answer_stays();
   if (sites_.is_final()) finishing_.rest_on_shadows();
   collector_.update_armed(clock, step);
+  presence_.tell_inner_scale();
+  status_.say_inner_scale();
   status_.say_waiting();
   if (context().shutdown_at()) stop_if_done();
 }

@@ -15,7 +15,7 @@ namespace diloco::syncer_core {
 void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
   pacer_.look_again();
   if (context().shutdown_at() || context().paused() || budget_.run_is_ending() || !fragments_.layout()) return;
-  if (clock) fitter_.follow(*clock);
+  if (clock || context().progress().clock == 0) fitter_.follow(clock.value_or(0));  // The first step needs its scale too.
   const double faster = static_cast<double>(settings().sync_every) / fragments_.sync_every();
   // A round takes about a step, and the early phase cannot wait until that has been measured.
   const bool all_at_once = fragments_.sync_every() <= 2 && faster > 1.0 && settings().max_inflight == 0;
@@ -140,7 +140,7 @@ void Merging::on_merge_done(const MergeDone& done) {
     account.merged_tokens += member.begin.to - member.begin.from;
     ledger_.count_tokens(account, member.begin.to);
     // A learner at rest says nothing about how far it can move, so it counts with one stride.
-    const double one_stride = account.stride * std::sqrt(static_cast<double>(fragments_[p].contribution.numel));
+    const double one_stride = account.scaled_stride() * std::sqrt(static_cast<double>(fragments_[p].contribution.numel));
     fragments_[p].usual.merged(std::max(member.norm, one_stride), member.begin.c_steps);
     const auto& held = account.mailbox[p];
     if (held && held->begin.from < account.merged_to[p]) verdicts_.refuse_held(account, p, "part of it has just been merged");

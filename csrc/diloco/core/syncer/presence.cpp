@@ -3,6 +3,8 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <tuple>
+#include <utility>
 
 namespace diloco::syncer_core {
 
@@ -31,7 +33,9 @@ void Presence::on_step(Session& session, const Step& step, std::uint64_t other_s
   }
 }
 
-void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
+bool Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
+  const auto traits = [](const auto& of) { return std::tie(of.orthogonal, of.stride, of.peak_stride, of.momentum, of.scalable); };
+  const bool is_news = session.pace.steps() == 0 && traits(*session.account) != traits(heartbeat);
   session.account->discarded = heartbeat.discarded;
   session.presence.siblings_ = heartbeat.siblings.size() == options().shards ? heartbeat.siblings : std::vector<std::uint64_t>();
   session.presence.heartbeat_at_ = now();
@@ -41,6 +45,8 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->stride = heartbeat.stride;
   session.account->peak_stride = heartbeat.peak_stride;
   session.account->momentum = heartbeat.momentum;
+  session.account->scalable = heartbeat.scalable;
+  session.account->rate_scale = heartbeat.rate_scale;
   if (!heartbeat.script.empty()) {
     session.account->script = heartbeat.script;
     check_constants(*session.account);
@@ -49,6 +55,7 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
   if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, "same-data", same);
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+  return is_news;
 }
 
 void Presence::on_bytes(PeerId peer) {
@@ -67,6 +74,16 @@ void Presence::watch() {
     }
   }
   for (const auto& [id, why] : silent) evictions_.end_session(id, why, true);
+}
+
+void Presence::tell_inner_scale() {
+  if (options().shard != 0) return;
+  for (Session& session : sessions_.live()) {
+    if (session.inner_scale == context().inner_scale()) continue;
+    Heartbeat heartbeat;
+    heartbeat.inner_scale = session.inner_scale = context().inner_scale();
+    send(session.control, MessageType::kHeartbeat, &session, encode(heartbeat));
+  }
 }
 
 TimePoint Presence::next_look() const {
@@ -135,7 +152,10 @@ void Presence::beat(Session& session) {
   if (session.liveness.must_speak(now()) || budget_.progress_is_news(session, session.presence.told_tokens_)) {
     session.liveness.said(now());
     session.presence.told_tokens_ = context().tokens_of_others(session);
-    send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+    Heartbeat heartbeat;
+    const std::uint64_t changes = context().rule_state_changes();
+    if (std::exchange(session.presence.told_rule_state_changes_, changes) != changes) heartbeat.rule_state = context().rule_state();
+    send(session.control, MessageType::kHeartbeat, &session, encode(heartbeat));
     if (BulkLane& first = session.lanes.front(); first.watch.take_turn(now(), settings().heartbeat_timeout_s)) beat_on(first);
   }
   for (std::size_t part = 1; part < session.lanes.size(); ++part) {

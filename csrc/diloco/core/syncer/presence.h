@@ -15,9 +15,11 @@ class Presence : Component {
   Presence(const Component& base, Publisher& publisher, Verdicts& verdicts) : Component(base), publisher_(publisher), verdicts_(verdicts) {}
 
   void on_step(Session& session, const Step& step, std::uint64_t other_shards_lack);
-  void on_heartbeat(Session& session, const Heartbeat& heartbeat);
+  // True if a learner that has not stepped yet tells something new of its optimizer, which may change the scale of its first step.
+  bool on_heartbeat(Session& session, const Heartbeat& heartbeat);
   void on_bytes(PeerId peer);
   void watch();
+  void tell_inner_scale();
   TimePoint next_look() const;
 
  private:

@@ -31,6 +31,7 @@ class PresenceNotes {
   TimePoint heartbeat_at_ = 0.0;
   double lr_ = 0.0;                // 0 = not known
   std::uint64_t told_tokens_ = 0;  // of the other learners, in the last heartbeat that it was sent
+  std::uint64_t told_rule_state_changes_ = 0;
   RateMismatch lr_mismatch_;
 };
 

@@ -19,6 +19,13 @@ nlohmann::json versions_json(const std::vector<Version>& versions) {
   return out;
 }
 
+bool differ_clearly(const InnerScale& one, const InnerScale& other) {
+  constexpr double kClearly = 1.25;
+  const auto differ = [](double a, double b) { return std::max(a / b, b / a) > kClearly; };
+  return differ(one.rate, other.rate) || differ(one.momentum_power, other.momentum_power) ||
+         differ(one.variance_power, other.variance_power);
+}
+
 }  // namespace
 
 std::string Status::json_text() const {
@@ -71,6 +78,9 @@ std::string Status::json_text() const {
                     {"expected_merge_s_per_sync", rate_.expected_merge_s_per_sync()}};
   out["effective"] = {{"sync_every", rate_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
   out["effective"]["extrapolation"] = fitter_.extrapolation().value_or(0.0);
+  const InnerScale& scale = context().inner_scale();
+  out["effective"]["inner_scale"] = {
+      {"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}};
   out["has_16_bits"] = fitter_.has_16_bits();
   out["fitted"] = fitter_.values();
   out["settings"] = settings().to_map();
@@ -86,6 +96,40 @@ void Status::say_waiting() {
   const std::string text = sessions_.live_count() > 0 && !sessions_.somebody_stays() ? waiting_text() : std::string();
   if (!stuck_.due(!text.empty(), now())) return;
   log(LogLevel::kWarning, "syncer-waits", "waiting: " + text);
+}
+
+// Learners come and go one by one, so only a scale that lasts is worth a line. The first one must fit into a short run.
+void Status::say_inner_scale() {
+  constexpr Clock kFirstSteps = 3, kLaterSteps = 32;
+  constexpr Seconds kFirstS = 0.5, kLaterS = 10.0;
+  if (!settings().scale_inner || options().shard != 0) return;
+  say_left_alone();
+  const InnerScale& scale = context().inner_scale();
+  const Clock clock = context().progress().clock;
+  if (differ_clearly(scale, lasting_.scale)) lasting_ = {scale, clock, now()};
+  if (clock < lasting_.from_clock + (said_scale_ ? kLaterSteps : kFirstSteps)) return;
+  if (now() < lasting_.since + (said_scale_ ? kLaterS : kFirstS)) return;
+  if (!differ_clearly(scale, said_scale_.value_or(InnerScale{}))) return;
+  if (std::ranges::none_of(sessions_.live(), [](const Session& session) { return session.account->scalable; })) return;
+  said_scale_ = scale;
+  if (scale == InnerScale{}) return log(LogLevel::kInfo, "inner-scale", "the inner step has the script's own settings again");
+  log(LogLevel::kInfo, "inner-scale",
+      fmt::format(
+          "for {}, the inner step uses {:.3g} times the script's learning rate, its momentum to the power {:.3g}, and Adam's beta2 to "
+          "the power {:.3g}. --setting scale_inner=false turns that off",
+          count_text(sessions_.live_count(), "learner"), scale.rate, scale.momentum_power, scale.variance_power));
+}
+
+void Status::say_left_alone() {
+  if (said_left_alone_ || sessions_.live_count() < 2) return;
+  for (const Session& session : sessions_.live()) {
+    const Account& account = *session.account;
+    if (account.scalable || !account.momentum || account.steps == 0) continue;
+    said_left_alone_ = true;
+    return log(LogLevel::kInfo, "inner-scale",
+               fmt::format("the preset cannot scale the optimizer of learner '{}', so its inner step keeps the script's own settings",
+                           account.learner));
+  }
 }
 
 std::string Status::waiting_text() const {
@@ -162,6 +206,8 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"loss", account.loss && finite ? json(*account.loss) : json()},
                         {"loss_finite", finite},
                         {"script", account.script},
+                        {"scalable", account.scalable},
+                        {"rate_scale", account.rate_scale},
                         {"in_rounds", session ? session->merging.in_rounds() : 0.0},
                         {"upload_s_per_sync", traffic.up_s(cost)},
                         {"download_s_per_sync", traffic.down_s(cost)},

@@ -1,7 +1,8 @@
-// What `diloco status` shows, and the warning when nothing can be merged. docs/reference/status.md explains every key. It owns the timer of
-// that warning, and only reads the components that it is given.
+// What `diloco status` shows, the warning when nothing can be merged, and the lines about the inner step's scale. docs/reference/status.md
+// explains every key. It owns the timers of those lines, and only reads the components that it is given.
 #pragma once
 
+#include <optional>
 #include <string>
 
 #include "diloco/core/reminder.h"
@@ -38,9 +39,11 @@ class Status : Component {
 
   std::string json_text() const;
   void say_waiting();
+  void say_inner_scale();
   TimePoint next_reminder() const { return stuck_.next(); }
 
  private:
+  void say_left_alone();
   std::string waiting_text() const;
   void add_learners(nlohmann::json& out) const;
   nlohmann::json fragments_json() const;
@@ -62,6 +65,13 @@ class Status : Component {
   const Leases& leases_;
   const Figures& figures_;
   Reminder stuck_;  // that nothing can be merged
+  struct Lasting {
+    InnerScale scale;
+    Clock from_clock = 0;
+    TimePoint since = 0.0;
+  } lasting_;  // The scale has stayed near this one.
+  std::optional<InnerScale> said_scale_;
+  bool said_left_alone_ = false;
 };
 
 }  // namespace diloco::syncer_core

@@ -68,7 +68,7 @@ Settings collective_settings(const std::map<std::string, std::string>& given) {
     throw ConfigError("without a syncer all ranks meet at fixed steps, got " + from +
                       ", where no learner waits; use preset = diloco or streaming or pretrain, mode = lockstep, or a syncer");
   }
-  settings.fit = false;
+  settings.fit = settings.scale_inner = false;
   if (settings.sends_changes() && !given.contains("downlink_dtype")) settings.set("downlink_dtype", "param");  // a preset's
   if (settings.sends_changes()) {
     throw ConfigError("downlink_dtype = " + settings.get("downlink_dtype") + " means nothing without a syncer, every rank makes "

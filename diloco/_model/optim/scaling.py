@@ -1,0 +1,228 @@
+"""Makes an optimizer update with a scaled rate and scaled betas, while the script keeps seeing its own.
+
+The optimizer's parameter groups are never changed. A step pre hook replaces the `self` of `step()` with a stand-in,
+which shares the optimizer's state and has scaled copies of its groups. So nothing has to be restored after an
+exception, and no closure, signal handler or thread can see a scaled value.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from diloco._model.nested_optimizers import all_optimizers, groups_with_modes, tensors_of
+
+
+class Scale(NamedTuple):
+    """The factor on the learning rate, and the powers to which the momentum and Adam's beta2 are raised."""
+
+    rate: float = 1.0
+    momentum_power: float = 1.0
+    variance_power: float = 1.0
+
+
+NEUTRAL = Scale()
+
+
+class Kind(NamedTuple):
+    """What an optimizer's settings mean.
+
+    Attributes:
+        has_betas: Whether the momentum is the first of `betas`. Otherwise it is `momentum`.
+        corrects: The moments that it divides by `1 - beta ** step`, where 0 is the mean and 1 the variance. A variance
+            without that correction is not lengthened, because the first steps would grow with its length.
+        sums: Whether the momentum is a sum, so that the speed is the rate over `1 - momentum`.
+    """
+
+    has_betas: bool = True
+    corrects: tuple[int, ...] = ()
+    sums: bool = False
+
+
+ADAM, LION, _SGD = Kind(corrects=(0, 1)), Kind(), Kind(has_betas=False, sums=True)
+# The key is the package and the class that define step(), so a subclass counts only if it inherits that method.
+KINDS = {
+    "torch.Adam": ADAM,
+    "torch.RAdam": ADAM,
+    "torch.SparseAdam": ADAM,
+    "torch.NAdam": Kind(corrects=(1,)),
+    "torch.Adamax": Kind(corrects=(0,)),
+    "torch.SGD": _SGD,
+    "torch.RMSprop": _SGD,
+    "torch.Muon": Kind(has_betas=False),
+    "apex.FusedAdam": ADAM,
+    "lion_pytorch.Lion": LION,
+}
+_OF_BITSANDBYTES = {"adam": ADAM, "lion": LION}
+# The keys of the mean and of the variance in a parameter's state. bitsandbytes keeps 8-bit values relative to absmax.
+_MOMENTS = (("exp_avg", "state1", "absmax1"), ("exp_avg_sq", "max_exp_avg_sq", "state2", "absmax2"))
+_uncompiled: Callable[[Callable[..., Any]], Callable[..., Any]] = torch._disable_dynamo  # type: ignore[attr-defined]
+
+
+def scalable(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
+    """Returns the optimizers that make the updates of these ones, or none if any of that is not understood."""
+    leaves = []
+    for optimizer in optimizers:
+        family = [one for _, one in all_optimizers(getattr(optimizer, "stands_for", optimizer))]
+        own = [one for one in family if len(all_optimizers(one)) == 1]
+        # A wrapper with more weights than the optimizers inside it updates the rest by a rule of its own.
+        if not own or _weights([family[0]]) > _weights(own) or any(map(groups_with_modes, family)):
+            return []
+        leaves += own
+    return list(dict.fromkeys(leaves)) if all(map(_kind_of, leaves)) else []
+
+
+def _weights(optimizers: list[Optimizer]) -> int:
+    return sum(tensor.numel() for one in optimizers for tensor in tensors_of(one) if tensor.requires_grad)
+
+
+def _kind_of(optimizer: Optimizer) -> Kind | None:
+    step = type(optimizer).step
+    name = f"{step.__module__.partition('.')[0]}.{getattr(step, '__qualname__', '').removesuffix('.step')}"
+    if name == "bitsandbytes.Optimizer8bit":
+        return _OF_BITSANDBYTES.get(getattr(optimizer, "optimizer_name", ""))
+    return KINDS.get(name)
+
+
+class StandIn:
+    """Marks an object that takes an optimizer's place in its `step()`."""
+
+    def __del__(self) -> None:
+        """It owns nothing, whereas the optimizer's class may free native state here."""
+
+
+@cache
+def _stand_in_class(kind: type) -> type[Optimizer]:
+    return type(kind.__name__, (StandIn, kind), {})
+
+
+class Scaler:
+    """The step hooks of one optimizer that `scalable()` has returned. They stay as long as it lives.
+
+    Attributes:
+        source: Refers to a method that returns the scale of the next update, and the steps that its learner has made.
+            Once that method's object is gone, the scale is neutral.
+    """
+
+    source: weakref.WeakMethod[Callable[[], tuple[Scale, int]]]
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        kind = _kind_of(optimizer)
+        assert kind is not None
+        self._kind = kind
+        # It is the same object in every step, or torch.compile would compile each step anew.
+        its_class: type = type(optimizer)
+        self._stand_in = stand_in = object.__new__(_stand_in_class(its_class))
+        self._frees_state = weakref.ref(optimizer, lambda _: setattr(stand_in, "__dict__", {}))
+        self._lent: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []  # original, copy, copy as lent
+        self._powers, self._lowest, self._highest = [1.0, 1.0], [1.0, 1.0], [1.0, 1.0]  # by moment
+        self._id = optimizer.register_step_pre_hook(self).id
+        optimizer.register_step_post_hook(self._after_step)
+
+    @classmethod
+    def of(cls, optimizer: Optimizer) -> Scaler:
+        """Returns the optimizer's scaler, and makes it the last pre hook, since the others may change the groups."""
+        hooks = optimizer._optimizer_step_pre_hooks
+        scaler = next((hook for hook in hooks.values() if isinstance(hook, cls)), None) or cls(optimizer)
+        hooks.move_to_end(scaler._id)  # type: ignore[attr-defined]
+        return scaler
+
+    @_uncompiled
+    def __call__(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        self._lent = []
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
+            return None  # The graph would keep this scale for ever.
+        scale = self._next_scale(optimizer)
+        if scale == NEUTRAL:
+            return None
+        self._lend(optimizer, scale)
+        _, *rest = args
+        if rest and rest[0] is not None:
+            rest[0] = partial(self._run_closure, optimizer, rest[0])
+        elif kwargs.get("closure") is not None:
+            kwargs = kwargs | {"closure": partial(self._run_closure, optimizer, kwargs["closure"])}
+        return (self._stand_in, *rest), kwargs
+
+    def _run_closure(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Any:
+        loss = closure()
+        self._after_closure(optimizer)
+        return loss
+
+    @_uncompiled
+    def _after_closure(self, optimizer: Optimizer) -> None:
+        """A closure may have changed the groups, as Lightning's hooks can."""
+        self._after_step(optimizer)
+        self._lend(optimizer, self._next_scale(optimizer))
+
+    @_uncompiled
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        """Passes on what the update has noted in the stand-in and its groups, such as a count of steps."""
+        for original, copy, lent in self._lent:
+            original.update({key: value for key, value in copy.items() if key not in lent or lent[key] is not value})
+        self._lent = []
+        self._stand_in.__dict__ = vars(optimizer)  # Later hooks find it among their arguments.
+
+    def _lend(self, optimizer: Optimizer, scale: Scale) -> None:
+        groups = [group | self._scaled(group, scale) for group in optimizer.param_groups]
+        self._stand_in.__dict__ = attributes = vars(optimizer) | {"param_groups": groups}
+        pairs = zip([vars(optimizer), *optimizer.param_groups], [attributes, *groups], strict=True)
+        self._lent = [(original, copy, dict(copy)) for original, copy in pairs]
+
+    def _scaled(self, group: Mapping[str, Any], scale: Scale) -> dict[str, Any]:
+        """Returns new values. Those that are tensors stay on their device."""
+        rate = group["lr"] * scale.rate
+        if self._kind.has_betas:
+            first, second, *rest = group["betas"]
+            second = second**scale.variance_power if 1 in self._corrected(group) else second
+            return {"lr": rate, "betas": (first**scale.momentum_power, second, *rest)}
+        own = group["momentum"]
+        momentum = own**scale.momentum_power
+        if self._kind.sums and (isinstance(own, Tensor) or own < 1):
+            rate = rate * ((1 - momentum) / (1 - own))
+        return {"lr": rate, "momentum": momentum}
+
+    def _corrected(self, group: Mapping[str, Any]) -> tuple[int, ...]:
+        return self._kind.corrects if group.get("bias_correction", True) else ()
+
+    def _next_scale(self, optimizer: Optimizer) -> Scale:
+        """Returns the scale of this update, and makes the state fit it."""
+        source = self.source()
+        scale, steps = source() if source else (NEUTRAL, 0)
+        for moment, power in enumerate(scale[1:]):
+            if power != self._powers[moment]:
+                self._convert(optimizer, moment, power, steps)
+        return scale
+
+    @torch.no_grad()
+    def _convert(self, optimizer: Optimizer, moment: int, power: float, own_steps: int) -> None:
+        """Rescales a moment so that its bias-corrected value stays the same under the new beta.
+
+        Adam divides by `1 - beta ** step` as if beta had never changed. Without this, a change of beta2 to a power of
+        1/M would make steps up to the root of M too short, or too long on the way back, for thousands of steps.
+
+        State with more steps than the learner has made was loaded, and its betas are unknown. A restarted run returns
+        to its scale as the learners come back, so such state is taken to fit each power beyond those seen so far.
+        """
+        before, lowest, highest = self._powers[moment], self._lowest[moment], self._highest[moment]
+        of_loaded = min(max(power, lowest), highest)
+        self._powers[moment] = power
+        self._lowest[moment], self._highest[moment] = min(lowest, power), max(highest, power)
+        group_of = {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
+        for parameter, state in optimizer.state.items():
+            group = group_of.get(parameter, optimizer.param_groups[0])  # ZeRO shows one group at a time.
+            count = state.get("step", group.get("step"))
+            if count is None or moment not in self._corrected(group):
+                continue
+            steps = torch.as_tensor(count).reshape(()).float()
+            decay = steps.clamp_min(1) * torch.as_tensor(group["betas"][moment]).reshape(()).log().to(steps)
+            after = torch.where(steps > own_steps, of_loaded, power)
+            factor = torch.expm1(after * decay) / torch.expm1(before * decay)
+            for values in map(state.get, _MOMENTS[moment]):
+                if values is not None and (values.is_floating_point() or values.is_complex()):
+                    values.mul_(factor)

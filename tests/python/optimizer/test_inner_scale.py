@@ -1,0 +1,332 @@
+"""An optimizer updates with scaled settings, and nothing else sees them. The scale is the test's own here."""
+
+import copy
+import gc
+import weakref
+from functools import partial
+
+import pytest
+import torch
+from inner_scale import BETAS, SCALE, told
+from torch import optim
+from torch._dynamo.testing import CompileCounter
+from toys import assert_same, loss_of, small_model, train_step
+
+import diloco
+from diloco._learner.inner_step import InnerStep
+from diloco._model.optim import scaling
+from diloco._model.optim.scaling import NEUTRAL, Scale, scalable
+
+RATE, SHORT = 0.01, BETAS[0]
+FAST = RATE * SCALE.rate
+SUMMED = FAST * (1 - SHORT) / (1 - 0.9)  # It keeps the speed of a momentum that is a sum.
+
+
+class Scaled:
+    """A model whose optimizer follows `scale`."""
+
+    def __init__(self, make, scale=SCALE):
+        self.model, self.scale, self.reports, self.steps = small_model(), scale, [], 0
+        self.optimizer = make(self.model.parameters())
+        self.inner_step = InnerStep(lambda: self.scale, lambda *report: self.reports.append(report))
+        self.inner_step.find([], self.optimizer)
+
+    def train(self, steps):
+        for _ in range(steps):
+            self.inner_step.prepare()
+            train_step(self.model, self.optimizer, self.steps)
+            self.inner_step.count()
+            self.steps += 1
+        return self.model
+
+
+def trained(make, steps=5):
+    optimizer = make((model := small_model()).parameters())
+    for step in range(steps):
+        train_step(model, optimizer, step)
+    return model
+
+
+def settings_of(optimizer):
+    return copy.deepcopy(optimizer.state_dict()["param_groups"])
+
+
+def muon(parameters, **options):
+    return optim.Muon([one for one in parameters if one.dim() == 2], **options)
+
+
+ADAMW, ADAMW_BY_HAND = partial(optim.AdamW, lr=RATE), partial(optim.AdamW, lr=FAST, betas=BETAS)
+OF_ADAM, OF_SGD = {"lr": FAST, "betas": BETAS}, {"lr": SUMMED, "momentum": SHORT}
+BY_HAND = {
+    "adam": (optim.Adam, {"amsgrad": True, "weight_decay": 0.1}, OF_ADAM),
+    "adamw": (optim.AdamW, {"weight_decay": 0.5}, OF_ADAM),
+    "foreach": (optim.AdamW, {"foreach": True}, OF_ADAM),
+    "fused": (optim.AdamW, {"fused": True}, OF_ADAM),
+    "subclass": (type("Mine", (optim.AdamW,), {}), {}, OF_ADAM),
+    "nadam": (optim.NAdam, {}, OF_ADAM),
+    "radam": (optim.RAdam, {}, OF_ADAM),
+    "adamax": (optim.Adamax, {}, {"lr": FAST, "betas": (SHORT, 0.999)}),
+    "plain sgd": (optim.SGD, {}, {"lr": FAST}),
+    "nesterov": (optim.SGD, {"momentum": 0.9, "nesterov": True}, OF_SGD),
+    "dampened": (optim.SGD, {"momentum": 0.9, "dampening": 0.5}, OF_SGD),
+    "rmsprop": (optim.RMSprop, {"momentum": 0.9}, OF_SGD),
+    "muon": (muon, {"momentum": 0.9}, {"lr": FAST, "momentum": SHORT}),
+}
+
+
+@pytest.mark.parametrize(("kind", "options", "by_hand"), BY_HAND.values(), ids=BY_HAND)
+def test_an_update_is_that_of_the_scaled_settings_and_the_script_keeps_its_own(kind, options, by_hand):
+    scaled = Scaled(partial(kind, lr=RATE, **options))
+    before = settings_of(scaled.optimizer)
+    assert_same(scaled.train(5), trained(partial(kind, **options | by_hand)), atol=1e-7)
+    assert settings_of(scaled.optimizer) == before
+
+
+@pytest.mark.parametrize("options", [{"nesterov": True}, {"dampening": 0.5}])
+def test_sgd_keeps_its_speed_under_a_shorter_momentum(options):
+    def speed(scale):
+        scaled = Scaled(partial(optim.SGD, lr=RATE, momentum=0.9, **options), scale)
+        weight = next(scaled.model.parameters())
+        weight.grad = torch.ones_like(weight)
+        for _ in range(150):
+            weight.data.zero_()
+            scaled.optimizer.step()
+        return weight.mean().item()
+
+    assert speed(SCALE) == pytest.approx(SCALE.rate * speed(NEUTRAL), rel=1e-4)
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_tensor_settings_are_scaled_and_stay_as_they_are(fused):
+    rate, betas = torch.tensor(RATE), (torch.tensor(0.9), torch.tensor(0.999))
+    scaled = Scaled(partial(optim.AdamW, lr=rate, betas=betas, fused=fused))
+    assert_same(scaled.train(5), trained(ADAMW_BY_HAND), atol=2e-5)
+    assert scaled.optimizer.param_groups[0]["lr"] is rate
+    assert torch.equal(torch.stack([rate, *betas]), torch.tensor([RATE, 0.9, 0.999]))
+
+
+def test_no_setting_and_no_count_of_steps_is_read_from_its_device():
+    """A tensor on the meta device has no value to read."""
+    weight = torch.nn.Parameter(torch.zeros(3, device="meta"))
+    optimizer, number = optim.AdamW([weight]), torch.tensor(0.5, device="meta")
+    optimizer.param_groups[0].update(lr=number, betas=(number, number))
+    optimizer.state[weight].update(step=number, exp_avg=torch.zeros_like(weight), exp_avg_sq=torch.zeros_like(weight))
+    (inner_step := InnerStep(lambda: SCALE, lambda *_: None)).find([], optimizer)
+    (stand_in,), _ = scaling.Scaler.of(optimizer)(optimizer, (optimizer,), {})
+    assert stand_in.param_groups[0]["lr"].is_meta and inner_step.applied == SCALE
+
+
+def test_one_cycle_moves_the_scripts_values_and_the_update_follows():
+    scaled, plain = Scaled(ADAMW), Scaled(ADAMW, NEUTRAL)
+    schedules = [optim.lr_scheduler.OneCycleLR(one.optimizer, RATE, total_steps=8) for one in (scaled, plain)]
+    for _ in range(7):
+        group = plain.optimizer.param_groups[0]
+        own = {"lr": group["lr"], "betas": group["betas"]}
+        group.update(lr=own["lr"] * SCALE.rate, betas=(own["betas"][0] ** SCALE.momentum_power, BETAS[1]))
+        assert_same(scaled.train(1), plain.train(1))
+        group.update(own)
+        for schedule in schedules:
+            schedule.step()
+        assert settings_of(scaled.optimizer) == settings_of(plain.optimizer)
+
+
+def test_hooks_closures_and_signal_handlers_see_the_scripts_values_also_after_an_error(monkeypatch):
+    scaled, seen = Scaled(ADAMW), []
+    optimizer, own = scaled.optimizer, settings_of(scaled.optimizer)
+
+    def look(given=optimizer, *_):
+        seen.append(settings_of(given))
+
+    def interrupted(*_, **__):
+        look()
+        raise KeyboardInterrupt
+
+    optimizer.register_step_pre_hook(lambda _, args, __: look(args[0]))
+    optimizer.register_step_post_hook(lambda _, args, __: look(args[0]))
+    scaled.train(1)
+    optimizer.step(look)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(type(next(iter(optimizer.state))), "addcdiv_", interrupted)
+        optimizer.step()
+    look()
+    assert seen == [own] * 8
+
+
+@pytest.mark.parametrize("how", ["hook", "closure", "keyword"])
+def test_a_rate_that_is_set_within_the_step_is_scaled(how):
+    scaled = Scaled(partial(optim.AdamW, lr=1.0))
+
+    def set_rate(*_):
+        scaled.optimizer.param_groups[0]["lr"] = RATE
+
+    if how == "hook":
+        scaled.optimizer.register_step_pre_hook(set_rate)
+        scaled.inner_step.prepare()
+    loss_of(scaled.model, 0).backward()
+    scaled.optimizer.step(*[set_rate] * (how == "closure"), **{"closure": set_rate} if how == "keyword" else {})
+    assert_same(scaled.model, trained(ADAMW_BY_HAND, 1))
+
+
+def test_what_an_update_notes_reaches_the_optimizer_and_only_that_is_finalised(monkeypatch):
+    """Apex counts steps in its groups, and DeepSpeed frees native state in __del__."""
+    finalised = []
+
+    class Counting(optim.SGD):
+        def step(self):
+            self.param_groups[0]["step"] = self.count = self.param_groups[0].get("step", 0) + 1
+
+        def __del__(self):
+            finalised.append(type(self))
+
+    name = f"{__name__}.{Counting.__qualname__}"
+    monkeypatch.setitem(scaling.KINDS, name, scaling.KINDS["torch.SGD"])
+    (scaled := Scaled(partial(Counting, lr=RATE))).train(3)
+    assert (scaled.optimizer.count, scaled.optimizer.param_groups[0]["step"], scaled.inner_step.applied) == (
+        3,
+        3,
+        SCALE,
+    )
+    del scaled
+    gc.collect()
+    assert finalised == [Counting]
+
+
+def test_the_state_of_a_dropped_optimizer_is_freed_at_once():
+    Scaled(ADAMW).train(1)  # The first optimizer of a process stays in the frames of an import.
+    (scaled := Scaled(ADAMW)).train(1)
+    moment = weakref.ref(next(iter(scaled.optimizer.state.values()))["exp_avg"])
+    del scaled.optimizer
+    assert moment() is None
+
+
+def moves(scaled, scales):
+    """Returns each step on a constant gradient, over the scaled rate. The bias correction makes that 1."""
+    weight, found = next(scaled.model.parameters()), []
+    weight.grad = torch.ones_like(weight)
+    for scaled.scale in scales:
+        weight.data.zero_()
+        scaled.inner_step.prepare()
+        scaled.optimizer.step()
+        scaled.inner_step.count()
+        found.append(-weight.mean().item() / (RATE * scaled.scale.rate))
+    return found
+
+
+@pytest.mark.parametrize("make", [optim.Adam, partial(optim.Adam, fused=True, amsgrad=True), optim.Adamax])
+def test_the_bias_correction_holds_while_the_scale_changes(make):
+    scales = [NEUTRAL] * 2 + [SCALE] * 30 + [Scale(1.5, 2.0, 0.25)] * 5 + [NEUTRAL] * 5
+    assert moves(Scaled(partial(make, lr=RATE)), scales) == pytest.approx([1.0] * len(scales), rel=1e-3)
+
+
+def test_loaded_state_fits_again_once_the_learners_are_back():
+    first, second = (Scaled(partial(optim.Adam, lr=RATE), NEUTRAL) for _ in range(2))
+    moves(first, [SCALE] * 100)
+    second.optimizer.load_state_dict(first.optimizer.state_dict())
+    half = Scale(1.5, 2.0, 0.25)
+    assert moves(second, [half, SCALE, SCALE, half, NEUTRAL])[1:] == pytest.approx([1.0] * 4, rel=0.01)
+
+
+def test_a_neutral_scale_touches_nothing():
+    scaled = Scaled(ADAMW, NEUTRAL)
+    assert_same(scaled.train(5), trained(ADAMW))
+    assert not scaled.optimizer._optimizer_step_pre_hooks and not scaled.optimizer._optimizer_step_post_hooks
+
+
+class Wrapper(optim.Optimizer):
+    def __init__(self, parameters, inner=ADAMW, left_out=0, **defaults):
+        parameters = list(parameters)
+        super().__init__(parameters, defaults)
+        self.base = inner(parameters[left_out:])
+
+    def step(self):
+        self.base.step()
+
+
+class OwnStep(optim.AdamW):
+    def step(self):
+        super().step()
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        optim.LBFGS,
+        optim.Adafactor,
+        OwnStep,
+        partial(Wrapper, inner=optim.Adagrad),
+        partial(Wrapper, left_out=1),
+        partial(type("ScheduleFree", (Wrapper,), {"train": None}), train_mode=True),
+    ],
+)
+def test_an_optimizer_that_is_not_understood_is_left_alone(make):
+    scaled = Scaled(make)
+    assert scaled.reports[-1][-2:] == (False, 1.0) and not scaled.optimizer._optimizer_step_pre_hooks
+    assert scalable([scaled.optimizer, ADAMW(small_model().parameters())]) == []
+
+
+def test_an_optimizer_that_no_longer_steps_is_reported_as_not_scaled():
+    (scaled := Scaled(ADAMW)).train(1)
+    scaled.inner_step.report()
+    urgent = [scaled.inner_step.count() for _ in range(40)]
+    scaled.inner_step.report()
+    assert sum(urgent[:32]) and [report[-2:] for report in scaled.reports] == [
+        (True, 1),
+        (True, SCALE.rate),
+        (False, 1),
+    ]
+
+
+@pytest.mark.parametrize("tensor_rate", [False, True])
+def test_a_compiled_step_follows_the_scale_and_is_compiled_only_for_a_new_one(tensor_rate):
+    torch._dynamo.reset()
+    compiled, eager = (
+        Scaled(partial(optim.AdamW, lr=torch.tensor(RATE) if tensor_rate else RATE), NEUTRAL) for _ in range(2)
+    )
+    compiled.optimizer.step = torch.compile(compiled.optimizer.step, backend=(counter := CompileCounter()))
+    for scale in (NEUTRAL, SCALE, Scale(1.5, 2.0, 0.25)):
+        compiled.scale = eager.scale = scale
+        compiled.train(2)
+        frames = counter.frame_count
+        assert_same(compiled.train(3), eager.train(5), atol=2e-5)
+        assert counter.frame_count == frames > 0
+
+
+def one_optimizer(model, nobody):
+    return diloco.DiLoCoOptimizer(ADAMW(model.parameters()), model, nobody, tokens=lambda: 1)
+
+
+def a_list(model, nobody):
+    return diloco.DiLoCoOptimizer([ADAMW(model[at].parameters()) for at in (0, 2)], model, nobody, tokens=lambda: 1)
+
+
+def a_wrapper(model, nobody):
+    return diloco.DiLoCoOptimizer(Wrapper(model.parameters()), model, nobody, tokens=lambda: 1)
+
+
+@pytest.mark.parametrize("wrap", [one_optimizer, a_list, a_wrapper])
+def test_a_diloco_optimizer_scales_from_its_first_step_on_also_with_a_grad_scaler(wrap, nobody):
+    model, scaler = small_model(), torch.amp.GradScaler("cpu")
+    with wrap(model, nobody) as optimizer, told():
+        for step in range(5):
+            optimizer.zero_grad()
+            scaler.scale(loss_of(model, step)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        assert optimizer.stats()["inner_scale"] == SCALE._asdict()
+    assert_same(model, trained(ADAMW_BY_HAND))
+
+
+def test_a_bare_learner_scales_the_optimizer_that_it_finds_until_it_is_closed(nobody):
+    model = small_model()
+    optimizer, scaler = ADAMW(model.parameters(), fused=True), torch.amp.GradScaler("cpu")
+    with told():
+        with diloco.Learner(model, nobody) as learner:
+            for step in range(5):
+                optimizer.zero_grad()
+                scaler.scale(loss_of(model, step)).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                learner.step()
+        assert_same(model, trained(partial(ADAMW_BY_HAND, fused=True)))
+        train_step(model, optimizer, 5)
+        assert learner.stats()["inner_scale"] == NEUTRAL._asdict()
