@@ -83,8 +83,8 @@ def _weights(optimizers: list[Optimizer]) -> int:
 
 
 def _kind_of(optimizer: Optimizer) -> Kind | None:
-    step = type(optimizer).step
-    name = f"{step.__module__.partition('.')[0]}.{getattr(step, '__qualname__', '').removesuffix('.step')}"
+    module, method = (str(getattr(type(optimizer).step, key, "")) for key in ("__module__", "__qualname__"))
+    name = f"{module.partition('.')[0]}.{method.removesuffix('.step')}"
     if name == "bitsandbytes.Optimizer8bit":
         return _OF_BITSANDBYTES.get(getattr(optimizer, "optimizer_name", ""))
     return KINDS.get(name)
@@ -179,7 +179,7 @@ class Scaler:
         rate = group["lr"] * scale.rate
         if self._kind.has_betas:
             first, second, *rest = group["betas"]
-            second = second**scale.variance_power if 1 in self._corrected(group) else second
+            second = second**scale.variance_power if self._follows(group, 1) else second
             return {"lr": rate, "betas": (first**scale.momentum_power, second, *rest)}
         own = group["momentum"]
         momentum = own**scale.momentum_power
@@ -187,8 +187,15 @@ class Scaler:
             rate = rate * ((1 - momentum) / (1 - own))
         return {"lr": rate, "momentum": momentum}
 
-    def _corrected(self, group: Mapping[str, Any]) -> tuple[int, ...]:
-        return self._kind.corrects if group.get("bias_correction", True) else ()
+    def _follows(self, group: Mapping[str, Any], moment: int) -> bool:
+        """Returns whether that moment is bias-corrected, and has a scaled beta.
+
+        A variance in 16 bits stops growing once a step adds less than its resolution. With a longer beta2 it would
+        stop further below the true one, and the steps would be too long by up to the root of that factor.
+        """
+        if moment == 1 and any(parameter.element_size() < 4 for parameter in group["params"]):
+            return False
+        return moment in self._kind.corrects and bool(group.get("bias_correction", True))
 
     def _next_scale(self, optimizer: Optimizer) -> Scale:
         """Returns the scale of this update, and makes the state fit it."""
@@ -214,10 +221,11 @@ class Scaler:
         self._powers[moment] = power
         self._lowest[moment], self._highest[moment] = min(lowest, power), max(highest, power)
         group_of = {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
+        follows = {id(group): self._follows(group, moment) for group in optimizer.param_groups}
         for parameter, state in optimizer.state.items():
             group = group_of.get(parameter, optimizer.param_groups[0])  # ZeRO shows one group at a time.
             count = state.get("step", group.get("step"))
-            if count is None or moment not in self._corrected(group):
+            if count is None or not follows[id(group)]:
                 continue
             steps = torch.as_tensor(count).reshape(()).float()
             decay = steps.clamp_min(1) * torch.as_tensor(group["betas"][moment]).reshape(()).log().to(steps)

@@ -253,10 +253,14 @@ TEST(WireRefusal, AScaleOutOfRangeAndALongRuleState) {
     expect_refused(decode_welcome, encode(welcome), "inner_scale must have");
     expect_refused(decode_heartbeat, encode(heartbeat), "inner_scale must have");
   }
-  expect_refused(decode_heartbeat, with(encode(any_heartbeat(random)), [](json& m) { m["rate_scale"] = 0.0; }), "rate_scale must be");
-  const auto lengthen = [](json& m) { m["rule_state"] = std::string(kMaxRuleStateBytes + 1, 'x'); };
-  expect_refused(decode_heartbeat, with(encode(any_heartbeat(random)), lengthen), "rule_state has 4097 bytes");
-  expect_refused(decode_hello, with(encode(any_hello(random)), lengthen), "rule_state has 4097 bytes");
+  Heartbeat heartbeat;
+  heartbeat.rate_scale = 0.0;
+  expect_refused(decode_heartbeat, encode(heartbeat), "rate_scale must be");
+  Hello hello = any_hello(random);
+  heartbeat.rate_scale = 1.0;
+  heartbeat.rule_state = hello.rule_state = std::string(kMaxRuleStateBytes + 1, 'x');
+  expect_refused(decode_heartbeat, encode(heartbeat), "rule_state has 4097 bytes");
+  expect_refused(decode_hello, encode(hello), "rule_state has 4097 bytes");
 }
 
 TEST(WireRefusal, StepCountsThatLie) {

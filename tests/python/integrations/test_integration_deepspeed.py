@@ -70,7 +70,7 @@ def test_zero_trains_like_a_plain_process(start, how, ranks):
 
 
 @pytest.mark.parametrize("stage", [2, 3])
-def test_zero_is_scaled_like_a_plain_process(start, stage, nobody):
+def test_zero_is_scaled_as_a_plain_process_is(start, stage, nobody):
     (plain,) = start("zero_is_scaled", 1, how="bfloat16", syncer=nobody).finish()
     for report in start("zero_is_scaled", 2, how={"stage": stage}, syncer=nobody).finish():
         assert report["losses"] == pytest.approx(plain["losses"], rel=1e-5)

@@ -218,6 +218,15 @@ def test_the_bias_correction_holds_while_the_scale_changes(make):
     assert moves(Scaled(partial(make, lr=RATE)), scales) == pytest.approx([1.0] * len(scales), rel=1e-3)
 
 
+def test_a_variance_in_16_bits_keeps_its_beta():
+    def last_move(scale):
+        scaled = Scaled(partial(optim.Adam, lr=RATE))
+        scaled.model.bfloat16()
+        return moves(scaled, [scale] * 600)[-1]
+
+    assert last_move(SCALE) == pytest.approx(last_move(NEUTRAL), rel=0.02)
+
+
 def test_loaded_state_fits_again_once_the_learners_are_back():
     first, second = (Scaled(partial(optim.Adam, lr=RATE), NEUTRAL) for _ in range(2))
     moves(first, [SCALE] * 100)

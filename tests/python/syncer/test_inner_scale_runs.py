@@ -42,7 +42,7 @@ class Simulated:
         return self.cluster.status()["effective"]["inner_scale"]
 
     def lines(self):
-        return [line for line in self.cluster.log_lines() if line.endswith("[inner-scale]")]
+        return [line for line in self.cluster.log_lines() if "inner step" in line]
 
 
 def test_simulated_learners_apply_the_scale_from_their_first_step_on_and_it_is_said_once():
@@ -55,7 +55,7 @@ def test_simulated_learners_apply_the_scale_from_their_first_step_on_and_it_is_s
     for learner in run.cluster.status()["learners"]:
         assert (learner["scalable"], learner["rate_scale"], learner["outliers"]) == (True, scale["rate"], 0)
     (line,) = run.lines()
-    assert "8 learners" in line and "scale_inner=false" in line
+    assert "8 learners" in line and "scale_inner=false" in line and "[inner-scale]" in line
     assert run.optimizers[0].param_groups[0]["lr"] == 1e-4 and run.cluster.check() == []
 
 
@@ -79,7 +79,7 @@ def test_nothing_is_scaled_without_the_setting(settings):
 def test_an_optimizer_that_is_left_alone_is_named_once():
     (run := Simulated(torch.optim.Adagrad)).scale_at(10)
     (line,) = run.lines()
-    assert "cannot scale the optimizer of learner 'l0'" in line
+    assert "cannot scale the optimizer of learner 'l0'" in line and "[inner-scale]" in line
     assert {(one["scalable"], one["rate_scale"]) for one in run.cluster.status()["learners"]} == {(False, 1)}
 
 

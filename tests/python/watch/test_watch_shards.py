@@ -51,6 +51,7 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "timings.step_s": (0.5, 0.25, 0.5),
     "timings.merge_s_per_sync": (1.0, 2.0, 2.0),
     "effective.sync_every": (16.0, 20.0, 20.0),
+    "effective.inner_scale": ({"variance_power": 0.125}, {"variance_power": 1.0}, {"variance_power": 0.125}),
     "fitted.wire_dtype": ("int4", "int2", "int2 or int4"),
     "fitted.outer_lr": ("0.7", "0.7", "0.7"),
     "storage.stored": (1, 2, 3),
@@ -138,7 +139,13 @@ def test_a_new_key_of_the_status_needs_a_rule(real: Status) -> None:
     of_all_shards = {"mode", "quorum", "settings", "release"}
     assert others(real, OF_THE_RUN) == of_all_shards | {"shard", "learners", "rounds", "waiting", "data"}
     identity = {"id", "incarnation", "host", "pid", "ranks", "parts", "script"}
-    assert others(real["learners"][0], OF_A_LEARNER) == identity | {"state", "suspect", "loss_finite"}
+    assert others(real["learners"][0], OF_A_LEARNER) == identity | {
+        "state",
+        "suspect",
+        "loss_finite",
+        "scalable",
+        "rate_scale",
+    }
 
 
 def test_every_key_is_combined_by_its_rule(both: Both, shards: list[Status]) -> None:
