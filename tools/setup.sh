@@ -25,7 +25,7 @@ system_packages() {
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then
     wanted+=(openssh-client libwrap0 libecap3 libltdl7 libnetfilter-conntrack3)
   fi
-  if [ "${1:-}" = quality ]; then wanted+=(python3-doc fortunes); fi
+  if [ "${1:-}" = quality ]; then wanted+=(python3-doc perl-doc fortunes dataset-fashion-mnist); fi
   if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then wanted+=(python3 python3-venv); fi
   if ! "$PYTHON" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null; then
     wanted+=(python3-dev)
@@ -155,8 +155,5 @@ if [ "${1:-}" = test ]; then
     unpack openssh-server usr/sbin/sshd
   fi
 fi
-if [ "${1:-}" = quality ]; then
-  test_packages
-  pip install -q --no-deps bitsandbytes
-fi
+if [ "${1:-}" = quality ]; then test_packages; fi
 say "ready; .venv/bin/diloco --help"

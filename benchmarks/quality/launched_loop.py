@@ -11,10 +11,10 @@ STEP_S = 1.0  # It stands in for an accelerator, which leaves the cores to the s
 
 
 def main() -> None:
-    model, rows, batch_size, lr = torch.load(sys.argv[1], weights_only=False)
+    model, rows, batch_size, make_optimizer, lr = torch.load(sys.argv[1], weights_only=False)
     accelerator = Accelerator(cpu=True)
     loader = torch.utils.data.DataLoader(rows, batch_size // accelerator.num_processes)
-    optimizer = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], lr, weight_decay=0.0)
+    optimizer = make_optimizer([one for one in model.parameters() if one.requires_grad], lr=lr)
     scheduler = get_scheduler("linear", optimizer, 0, len(loader))
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
     for batch in loader:

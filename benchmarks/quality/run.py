@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-import diloco
 from benchmarks.peers.race.rules import Adam, Torchft
 from benchmarks.peers.race.simulation import torchft_loss
 from benchmarks.quality.task import TOKENS
+from benchmarks.quality.traffic import bf16_bytes, less_traffic
 from benchmarks.quality.trainer import Optimizers, Trainer
 from benchmarks.quality.workloads import WORKLOADS
 from diloco.sim import LearnerSpec, VirtualCluster
@@ -84,11 +84,7 @@ def torchft(run: Run) -> Outcome:
 def decoupled(run: Run) -> Outcome:
     workload = WORKLOADS[run.task]
     model = workload.model(run.seed)
-    bf16_bytes = 2 * sum(p.numel() for p in model.parameters() if p.requires_grad)
-    rate = bf16_bytes / run.model_steps if run.model_steps else 0.0
-    specs = [
-        LearnerSpec(f"l{i}", tokens_per_step=TOKENS, jitter=STEP_JITTER, bytes_per_s=rate) for i in range(run.learners)
-    ]
+    specs = [LearnerSpec(f"l{i}", tokens_per_step=TOKENS, jitter=STEP_JITTER) for i in range(run.learners)]
     batches = [workload.batches(1000 * run.seed + i, workload.batch) for i in range(run.learners)]
     trainers: dict[int, Trainer] = {}
     cluster: VirtualCluster = VirtualCluster(
@@ -98,7 +94,7 @@ def decoupled(run: Run) -> Outcome:
         step=lambda i, _: trainers[i].step(batches[i](), cluster.now / run.steps),
         settings=run.settings(),
         seed=run.seed + 1,
-        delay_s=0.1 if run.model_steps else 0.01,
+        **link(model, run.model_steps),
     )
 
     def loss_of(weights: dict[str, Tensor]) -> float:
@@ -111,23 +107,25 @@ def decoupled(run: Run) -> Outcome:
         cluster.run_until(share * run.steps)
         own, loss = loss_of(cluster.parameters(0)), loss_of(cluster.global_parameters())
         trails.append(loss / own - 1)
-    if violations := cluster.check():
-        raise RuntimeError(f"an invariant of the virtual cluster did not hold in {run}: {violations[0]}")
+    merges = checked_merges(cluster, run)
     trainers.clear()
-    merges = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]
     return Outcome(
         loss=loss,
         trails=max(trails),
         complete_rounds=sum(len(merge["members"]) == run.learners for merge in merges) / len(merges),
         merged=min(cluster.merged_fraction(spec.id) for spec in specs),
         steps_between_syncs=run.steps * len(cluster.fragments()) / len(merges),
-        less_traffic=2 * bf16_bytes * run.steps / payload_bytes(run, model, merges),
+        less_traffic=less_traffic(model, run.settings(), merges, run.learners, run.steps),
     )
 
 
-def payload_bytes(run: Run, model: nn.Module, merges: list[dict[str, Any]]) -> float:
-    """What the rounds have moved over a learner's link, in both directions."""
-    narrow = {"wire_dtype": "int2", "downlink_dtype": "int2"}
-    plans = [diloco.explain(model, **run.settings() | codecs).fragments for codecs in ({}, narrow)]
-    up = sum(plans["narrow" in one][merge["fragment"]].up_bytes for merge in merges for one in merge["members"])
-    return up / run.learners + sum(plans["narrow" in merge][merge["fragment"]].down_bytes for merge in merges)
+def link(model: nn.Module, model_steps: float) -> dict[str, Any]:
+    """Returns the cluster's options for links on which the model in bf16 needs that many steps, or for free ones."""
+    return {"bytes_per_s": bf16_bytes(model) / model_steps, "delay_s": 0.1} if model_steps else {}
+
+
+def checked_merges(cluster: VirtualCluster, run: object) -> list[dict[str, Any]]:
+    """Returns the event log's records of merges. Raises RuntimeError if an invariant of the cluster did not hold."""
+    if violations := cluster.check():
+        raise RuntimeError(f"an invariant of the virtual cluster did not hold in {run}: {violations[0]}")
+    return [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]

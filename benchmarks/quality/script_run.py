@@ -1,145 +1,161 @@
-"""One epoch of a fine-tuning script: alone, data-parallel, or divided among learners in simulated time."""
+"""One run of a script: alone, with DDP, or divided among learners in simulated time."""
 
 from __future__ import annotations
 
 import copy
-from dataclasses import dataclass, replace
-from statistics import fmean
+import math
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from benchmarks.quality.run import DATA_PARALLEL, STEP_JITTER, Outcome, settings_in
-from benchmarks.quality.scripts import SCRIPTS, Objective
+from benchmarks.quality.run import DATA_PARALLEL, STEP_JITTER, Outcome, checked_merges, link, settings_in
+from benchmarks.quality.scripts import SCRIPTS, Loss
+from benchmarks.quality.traffic import less_traffic
 from diloco.sim import LearnerSpec, VirtualCluster
 
-LAST_SYNC_STEPS = 28
+LAST_SYNC_STEPS = 40
 
 
 @dataclass(frozen=True)
 class ScriptRun:
-    """Time is counted in steps of the fastest learner."""
+    """Time is counted in steps of the fastest learner. Every learner or rank has the script's batch size."""
 
     method: str  # DATA_PARALLEL, which with one learner is the script alone, or settings such as "preset=auto"
     script: str
     learners: int = 1
-    steps: int = 60  # of the script alone
-    rate: int = 1  # times the script's own
+    length: float = 1.0  # times the script's own number of samples
+    rate: float = 1.0  # times the script's own learning rate
+    ddp_rate: float = 1.0  # a further factor on the rate, which the script alone does not get
     seed: int = 0
     weights: str = "float32"
     slowest: float = 1.0  # The learners' step times rise evenly from 1 to this.
-    late: float = 0.0  # The second half of the learners starts after this share of the epoch.
+    late: float = 0.0  # The second half of the learners starts after this share of the samples.
     model_steps: float = 0.0  # the time that the trained weights need over a link in bf16; 0 is a free link
-    warm_up: float = 0.0  # as a share of the epoch
-    decays: bool = True
+
+    def alone(self, share: float = 1.0) -> ScriptRun:
+        """Returns the script alone on that share of the samples, with a schedule of that length."""
+        length = share * self.length
+        return ScriptRun(DATA_PARALLEL, self.script, 1, length, self.rate, seed=self.seed, weights=self.weights)
 
 
-def baselines(run: ScriptRun) -> tuple[ScriptRun, ScriptRun]:
-    """The model before any training, and the script alone."""
-    before = ScriptRun(DATA_PARALLEL, run.script, steps=0, seed=run.seed, weights=run.weights)
-    return before, replace(before, steps=run.steps, rate=run.rate, warm_up=run.warm_up, decays=run.decays)
+class Objective(nn.Module):
+    """Maps a batch of rows to their mean loss."""
+
+    def __init__(self, net: nn.Module, loss: Loss) -> None:
+        super().__init__()
+        self.net, self._loss = net, loss
+
+    def forward(self, rows: Tensor) -> Tensor:
+        return self._loss(self.net, rows)
 
 
-def share_of_gain(before: float, alone: float, loss: float) -> float:
-    return (before - loss) / (before - alone)
+class Job:
+    """Holds what a run's learners share: the first weights, the schedule, and batches that each go to one of them."""
 
-
-class Epoch:
-    """Hands out each batch once, to whoever asks first."""
-
-    def __init__(self, run: ScriptRun, rows: int, ranks: int = 1) -> None:
-        script = SCRIPTS[run.script]
-        order = torch.randperm(rows - script.held_out_rows, generator=torch.Generator().manual_seed(run.seed))
-        if len(order) < (wanted := run.steps * script.batch):
-            raise ValueError(f"expected {wanted} rows for {run}, and the data have {len(order)}")
-        self._batches, self._taken = (order[:wanted] + script.held_out_rows).split(ranks * script.batch), 0
+    def __init__(self, run: ScriptRun) -> None:
+        self.script = script = SCRIPTS[run.script]
+        self.lr, self.steps = run.rate * run.ddp_rate * script.lr, round(run.length * script.steps)
+        data = script.data()
+        torch.manual_seed(run.seed)
+        self.model = Objective(script.net(data), script.loss)
+        for parameter in self.model.parameters():
+            parameter.data = parameter.data.to(getattr(torch, run.weights))
+        self._held_out, rows = data.rows[: script.held_out_rows], data.rows[script.held_out_rows :]
+        samples = self.steps * script.batch
+        self._rows = rows[torch.cat([torch.randperm(len(rows)) for _ in range(1 + samples // len(rows))])[:samples]]
+        self._taken = 0
 
     @property
-    def progress(self) -> float:
-        return self._taken / len(self._batches)
+    def is_done(self) -> bool:
+        return self._taken >= self.steps
 
-    def take(self) -> Tensor:
-        self._taken += 1
-        return self._batches[self._taken - 1]
+    def take(self, batches: int) -> Tensor:
+        first, self._taken = self._taken * self.script.batch, self._taken + batches
+        return self._rows[first : self._taken * self.script.batch]
+
+    def share_of_rate(self) -> float:
+        progress, warm_up = self._taken / self.steps, self.script.warm_up
+        if progress < warm_up:
+            return (self._taken + 1) / (self.steps * warm_up + 1)
+        return max(0.0, 1 - progress) / (1 - warm_up)
+
+    def replica(self) -> Objective:
+        """Returns a copy of the model that shares its frozen parameters."""
+        return copy.deepcopy(self.model, {id(one): one for one in self.model.parameters() if not one.requires_grad})
+
+    def load(self, weights: dict[str, Tensor]) -> None:
+        for name, parameter in self.model.named_parameters():
+            if parameter.requires_grad:
+                parameter.data.copy_(weights[name])
+
+    @torch.no_grad()
+    def held_out_loss(self) -> float:
+        """The loss of a model that has diverged is infinite."""
+        loss = sum(float(self.model(rows)) * len(rows) for rows in self._held_out.split(64)) / len(self._held_out)
+        return math.inf if math.isnan(loss) else loss
 
 
-class DefaultTrainer:
-    """The defaults of Hugging Face's Trainer: AdamW, clipping, and a linear decay."""
+class Loop:
+    """The training loop of one learner, or of all ranks of DDP together."""
 
-    def __init__(self, run: ScriptRun, model: nn.Module, epoch: Epoch) -> None:
-        self._run, self._model, self._epoch = run, model, epoch
+    def __init__(self, job: Job, model: nn.Module, ranks: int = 1) -> None:
+        self._job, self._model, self._ranks = job, model, ranks
         self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        self._optimizer = torch.optim.AdamW(
-            self._trained, SCRIPTS[run.script].lr * run.rate, weight_decay=0.0, fused=True
-        )
-        self._progress = epoch.progress
-        self._schedule = torch.optim.lr_scheduler.LambdaLR(self._optimizer, self._share_of_rate)
-
-    def _share_of_rate(self, _: int) -> float:
-        if self._progress < self._run.warm_up:
-            return self._progress / self._run.warm_up
-        return (1 - self._progress) / (1 - self._run.warm_up) if self._run.decays else 1.0
+        self._optimizer = job.script.optimizer(self._trained, lr=job.lr)
+        self._scheduler = torch.optim.lr_scheduler.LambdaLR(self._optimizer, lambda _: job.share_of_rate())
 
     def step(self) -> int:
-        """Returns the number of samples, which is 0 after the epoch's end."""
-        if self._epoch.progress == 1:
+        """Returns the number of samples, or 0 if none are left. The optimizer then still shows this step's rate."""
+        if self._job.is_done:
             return 0
-        if self._optimizer.state:  # Until now the optimizer shows the rate of its last step, which the learner reports.
-            self._schedule.step()
-        self._model(batch := self._epoch.take()).backward()
+        if self._optimizer.state:
+            self._scheduler.step()
+        else:  # A scheduler may not step yet, and other learners have moved the schedule since it was made.
+            self._optimizer.param_groups[0]["lr"] = self._job.lr * self._job.share_of_rate()
+        self._model(batch := self._job.take(self._ranks)).backward()
         nn.utils.clip_grad_norm_(self._trained, 1.0, foreach=True)
         self._optimizer.step()
         self._optimizer.zero_grad()
-        self._progress = self._epoch.progress
         return len(batch)
 
 
 def train_script(run: ScriptRun) -> Outcome:
     torch.set_num_threads(1)
-    script = SCRIPTS[run.script]
-    model = script.model(run.seed, run.weights)
+    job = Job(run)
     if run.method != DATA_PARALLEL:
-        for name, values in divided(run, model).global_parameters().items():
-            model.get_parameter(name).data.copy_(values)
-    elif run.steps:
-        trainer = DefaultTrainer(run, model, Epoch(run, len(model.data.rows), run.learners))
-        while trainer.step():
-            pass
-    return Outcome(held_out_loss(run, model))
+        return _divided(run, job)
+    loop = Loop(job, job.model, run.learners)
+    while loop.step():
+        pass
+    return Outcome(job.held_out_loss(), less_traffic=1.0)
 
 
-@torch.no_grad()
-def held_out_loss(run: ScriptRun, model: Objective) -> float:
-    return fmean(float(model(rows)) for rows in torch.arange(SCRIPTS[run.script].held_out_rows).split(32))
-
-
-def divided(run: ScriptRun, model: Objective) -> VirtualCluster:
-    """Returns the cluster once the last step has been merged."""
-    epoch, first_site = Epoch(run, len(model.data.rows)), (run.learners + 1) // 2
-    shared = [model.data, *(parameter for parameter in model.parameters() if not parameter.requires_grad)]
-    bf16_bytes = 2 * sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+def _divided(run: ScriptRun, job: Job) -> Outcome:
+    first_site, settings = (run.learners + 1) // 2, settings_in(run.method)
     specs = [
         LearnerSpec(
             f"l{i}",
             step_s,
-            start_s=i / run.learners + (i >= first_site) * run.late * run.steps / first_site,
+            start_s=i / run.learners + (i >= first_site) * run.late * job.steps / first_site,
             jitter=STEP_JITTER,
         )
         for i, step_s in enumerate(torch.linspace(1, run.slowest, run.learners).tolist())
     ]
-    trainers: dict[int, DefaultTrainer] = {}
+    loops: dict[int, Loop] = {}
     cluster = VirtualCluster(
         specs,
-        model=lambda _: copy.deepcopy(model, {id(one): one for one in shared}),
-        begin=lambda i, own: trainers.update({i: DefaultTrainer(run, own, epoch)}),
-        step=lambda i, _: trainers[i].step(),
-        settings=settings_in(run.method),
+        model=lambda _: job.replica(),
+        begin=lambda i, own: loops.update({i: Loop(job, own)}),
+        step=lambda i, _: loops[i].step(),
+        settings=settings,
         seed=run.seed + 1,
-        bytes_per_s=bf16_bytes / run.model_steps if run.model_steps else 0.0,
+        **link(job.model, run.model_steps),
     )
-    while epoch.progress < 1:
+    while not job.is_done:
         cluster.run_until(cluster.now + 1)
     cluster.run_until(cluster.now + LAST_SYNC_STEPS + 2 * run.model_steps)
-    if violations := cluster.check():
-        raise RuntimeError(f"an invariant of the virtual cluster did not hold in {run}: {violations[0]}")
-    return cluster
+    merges = checked_merges(cluster, run)
+    job.load(cluster.global_parameters())
+    traffic = less_traffic(job.model, settings, merges, run.learners, job.steps / run.learners)
+    return Outcome(job.held_out_loss(), less_traffic=traffic)

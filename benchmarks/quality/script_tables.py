@@ -1,84 +1,134 @@
-"""The tables that compare a fine-tuning script under the preset with the same script alone."""
+"""The tables of the speed-up at equal loss. Each one asks for the runs that it shows."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass
 from statistics import fmean
 
-from benchmarks.quality.results import Results
+from benchmarks.quality.launched import LaunchedRun
+from benchmarks.quality.results import VARIANTS, Results
 from benchmarks.quality.run import DATA_PARALLEL
-from benchmarks.quality.script_run import ScriptRun, baselines, share_of_gain
-from benchmarks.quality.scripts import SCRIPTS
+from benchmarks.quality.script_run import ScriptRun
+from benchmarks.quality.scripts import HELD_OUT, PANEL, SCRIPTS, SHORT
+from benchmarks.quality.speed_up import LEAST_SHARE, MOST_SHARE, equal_share
+
+Table = Iterator[list[str]]  # the header, then the rows
 
 AUTO = "preset=auto"
-GOALS = {2: 95, 4: 90, 8: 80}  # percent of the script's gain, by learners
+LEARNERS, TUNED_RANKS = (2, 8, 16), (8, 16)
+ABLATIONS = f"{AUTO} scale_inner=false", f"{AUTO} trust_radius=0"
 CONDITIONS = {
-    "600 steps": [
-        ScriptRun(AUTO, "lora", 8, steps=600),
-        ScriptRun(AUTO, "full", 8, steps=600),
-        ScriptRun(AUTO, "classifier", 2, steps=600),
-        ScriptRun(AUTO, "classifier", 8, steps=600),
-        ScriptRun(AUTO, "reranker", 8, steps=600),
-        ScriptRun(AUTO, "lora", 2, steps=600, rate=10),
-        ScriptRun(AUTO, "dpo", 4, steps=600, rate=10),
-        ScriptRun(AUTO, "classifier", 4, steps=600, rate=10),
-    ],
-    "warm-up": [
-        ScriptRun(AUTO, "lora", 4, warm_up=0.1),
-        ScriptRun(AUTO, "full", 2, rate=10, warm_up=0.1),
-        ScriptRun(AUTO, "classifier", 4, steps=600, warm_up=0.1),
-    ],
-    "constant rate": [ScriptRun(AUTO, "lora", 2, decays=False), ScriptRun(AUTO, "full", 4, decays=False)],
-    "unequal speeds": [ScriptRun(AUTO, "lora", 4, slowest=2.0), ScriptRun(AUTO, "full", 4, rate=10, slowest=2.0)],
-    "late second site": [ScriptRun(AUTO, "classifier", 4, late=0.25), ScriptRun(AUTO, "full", 2, late=0.25)],
-    "slow links": [ScriptRun(AUTO, "lora", 4, steps=600, model_steps=24.0)],
-    "bf16": [ScriptRun(AUTO, script, 4, weights="bfloat16") for script in ("lora", "full", "classifier")],
-    "QLoRA": [ScriptRun(AUTO, "lora", 4, weights="nf4")],
+    "three times the length": [ScriptRun(AUTO, script, 8, length=3.0) for script in ("short-lora", "lstm", "convnet")],
+    "slow links": [ScriptRun(AUTO, script, 8, model_steps=24.0) for script in ("lstm", "convnet", "denoiser")],
+    "bf16": [ScriptRun(AUTO, script, 8, weights="bfloat16") for script in ("short-lora", "short-full")],
+    "unequal speeds": [ScriptRun(AUTO, script, 8, slowest=2.0) for script in ("bert", "lstm", "convnet")],
+    "a late site": [ScriptRun(AUTO, script, 8, late=0.25) for script in ("bert", "lstm", "convnet")],
 }
 
 
-def percentages(results: Results, run: ScriptRun, seeds: Sequence[int]) -> list[float]:
-    runs = [replace(run, seed=seed) for seed in seeds]
-    return [100 * share_of_gain(*results.losses(*baselines(one), one)) for one in runs]
+@dataclass(frozen=True)
+class SpeedUp:
+    """A value that has met a cap is a bound, whose direction `bound` gives."""
+
+    value: float
+    bound: str = ""
+    less_traffic: float = 1.0
+
+    def __str__(self) -> str:
+        traffic = "" if self.less_traffic == 1 else f" ({self.less_traffic:.0f}x)"
+        return f"{self.bound} {self.value:.1f}{traffic}".strip()
 
 
-def beside_ddp(results: Results, run: ScriptRun, seeds: Sequence[int] = (0,)) -> str:
-    """A result that misses its goal, or trails DDP by more than the spread of its seeds, is bold."""
-    ours = percentages(results, run, seeds)
-    ddp = fmean(percentages(results, replace(run, method=DATA_PARALLEL, slowest=1.0, late=0.0, model_steps=0.0), seeds))
-    mean, spread = fmean(ours), (max(ours) - min(ours)) / 2
-    text = f"{mean:.0f} ± {spread:.0f}" if len(seeds) > 1 else f"{mean:.0f}"
-    mark = "**" if mean < GOALS[run.learners] or mean + spread < ddp else ""
-    return f"{mark}{text}{mark} ({ddp:.0f})"
+def speed_up_of(results: Results, run: ScriptRun, recorded_in: Results | None = None) -> SpeedUp:
+    """The script alone is always that of `results`."""
+    (outcome,) = (recorded_in or results).of(run)
+    share = equal_share(outcome.loss, lambda share: results.losses(run.alone(share))[0])
+    bound = {0.0: "≤", MOST_SHARE: "≥"}.get(share, "")
+    return SpeedUp(run.learners * (share or LEAST_SHARE), bound, outcome.less_traffic)
 
 
-def described(results: Results, run: ScriptRun) -> list[str]:
-    script, (before, alone) = SCRIPTS[run.script], results.losses(*baselines(run))
-    return [script.description, f"{script.lr * run.rate:.0e}".replace("e-0", "e-"), f"{before:.3f} to {alone:.3f}"]
+def mean_of(speed_ups: Sequence[SpeedUp]) -> SpeedUp:
+    """Returns the geometric means. A mean is a bound like its values, or a rough figure if they have both kinds."""
+    value = math.exp(fmean(math.log(one.value) for one in speed_ups))
+    traffic = math.exp(fmean(math.log(one.less_traffic) for one in speed_ups))
+    bounds = {one.bound for one in speed_ups} - {""}
+    return SpeedUp(value, "≈" if len(bounds) > 1 else "".join(bounds), traffic)
 
 
-def by_script(results: Results, scripts: Sequence[str], seeds: Sequence[int]) -> Iterator[list[str]]:
-    yield ["script", "learning rate", "loss alone", *(f"{learners} learners" for learners in GOALS)]
-    for run in (ScriptRun(AUTO, script, rate=rate) for rate in (1, 10) for script in scripts):
-        shares = [beside_ddp(results, replace(run, learners=learners), seeds) for learners in GOALS]
-        yield [*described(results, run), *shares]
+def named(script: str) -> str:
+    return f"`{script}`" + (" (held out)" if script in HELD_OUT else "")
 
 
-def own_scripts(results: Results) -> Iterator[list[str]]:
-    return by_script(results, ("lora", "full", "dpo", "classifier"), (0, 1, 2))
+def at_root_rule(script: str, ranks: int) -> ScriptRun:
+    return ScriptRun(DATA_PARALLEL, script, ranks, ddp_rate=math.sqrt(ranks))
 
 
-def larger_scripts(results: Results) -> Iterator[list[str]]:
-    return by_script(results, ("gpt2-lora", "minilm"), (0,))
+def on_the_panel(method: str, rate: float = 1.0) -> list[ScriptRun]:
+    return [ScriptRun(method, script, 8, rate=rate) for script in PANEL]
 
 
-def held_out_scripts(results: Results) -> Iterator[list[str]]:
-    return by_script(results, ("pythia-70m", "reranker"), (0,))
+def panel_row(results: Results, runs: Sequence[ScriptRun], recorded_in: Results | None = None) -> list[str]:
+    (recorded_in or results).of(*runs)  # They train side by side.
+    speed_ups = [speed_up_of(results, run, recorded_in) for run in runs]
+    return [str(one) for one in (*speed_ups, mean_of(speed_ups))]
 
 
-def script_conditions(results: Results) -> Iterator[list[str]]:
-    yield ["condition", "script", "learning rate", "loss alone", "learners", "share of the gain"]
+def speed_up(results: Results) -> Table:
+    yield [
+        "script",
+        *(f"{learners} learners" for learners in LEARNERS),
+        *(f"DDP {ranks}, root rule" for ranks in LEARNERS),
+        *(f"DDP {ranks}, best rate" for ranks in TUNED_RANKS),
+    ]
+    for group, scripts in {"the panel": PANEL, "the short scripts": SHORT}.items():
+        rows = []
+        for script in scripts:
+            runs = [ScriptRun(AUTO, script, learners) for learners in LEARNERS]
+            runs += [at_root_rule(script, ranks) for ranks in LEARNERS]
+            results.of(*runs)  # They train side by side.
+            runs += [results.at_best(at_root_rule(script, ranks), "ddp_rate") for ranks in TUNED_RANKS]
+            rows.append([speed_up_of(results, run) for run in runs])
+            yield [named(script), *map(str, rows[-1])]
+        yield [f"**mean of {group}**", *(f"**{mean_of(column)}**" for column in zip(*rows, strict=True))]
+
+
+def at_higher_rates(results: Results) -> Table:
+    yield ["rate", *map(named, PANEL), "mean"]
+    for name, rate in {"the script's": 1.0, "three times that": 3.0}.items():
+        yield [name, *panel_row(results, on_the_panel(AUTO, rate))]
+
+
+def conditions(results: Results) -> Table:
+    yield ["condition", "script", "speed-up", "without the condition", "loss", "loss alone"]
+    results.of(*(run for runs in CONDITIONS.values() for run in runs))  # They train side by side.
     for name, runs in CONDITIONS.items():
         for run in runs:
-            yield [name, *described(results, run), str(run.learners), beside_ddp(results, run)]
+            speed_ups = [str(speed_up_of(results, one)) for one in (run, ScriptRun(AUTO, run.script, run.learners))]
+            yield [name, named(run.script), *speed_ups, *(f"{loss:.3f}" for loss in results.losses(run, run.alone()))]
+
+
+def islands(results: Results) -> Table:
+    yield ["script", "simulated", "single processes", "islands of two DDP ranks"]
+    for script in "short-lora", "short-full":
+        runs = ScriptRun(AUTO, script, 2), *(LaunchedRun(AUTO, script, 2, ranks=ranks) for ranks in (1, 2))
+        yield [named(script), *(str(speed_up_of(results, run)) for run in runs)]
+
+
+def ablation(results: Results) -> Table:
+    """Has a row for each method of ABLATIONS, and one for each file in VARIANTS, whose name is the row's label."""
+    yield ["method", *map(named, PANEL), "mean"]
+    for method in AUTO, *ABLATIONS:
+        yield [f"`{method}`", *panel_row(results, on_the_panel(method))]
+    for file in sorted(VARIANTS.glob("*.json")):
+        yield [file.stem.replace("_", " "), *panel_row(results, on_the_panel(AUTO), Results(file))]
+
+
+def scripts(results: Results) -> Table:
+    yield ["script", "what it trains", "rate", "batch", "steps", "warm-up", "loss alone", "with half the steps"]
+    for name, script in SCRIPTS.items():
+        run, rate = ScriptRun(DATA_PARALLEL, name), f"{script.lr:.0e}".replace("e-0", "e-")
+        settings = rate, str(script.batch), f"{script.steps:,}", f"{100 * script.warm_up:.0f} %"
+        losses = results.losses(run, run.alone(0.5))
+        yield [named(name), script.description, *settings, *(f"{loss:.4f}" for loss in losses)]

@@ -1,187 +1,168 @@
-"""Fine-tuning scripts for pretrained models, at their usual settings. Their libraries are imported on first use."""
+"""The training scripts whose speed-up is measured. Each has the settings that suit it alone."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import cache, partial
-from typing import Any
+from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
+from benchmarks.quality import script_data as data
+from benchmarks.quality import script_models as models
 from benchmarks.quality import task
-from benchmarks.quality.subwords import PRETRAINED, Files, python_manual, quotations
+from benchmarks.quality.script_data import Data
+from benchmarks.quality.script_models import classification, next_token, pretrained
+from benchmarks.quality.subwords import PRETRAINED, perl_manual, python_manual, quotations
 
-PYTHIA, TINY_BERT = "EleutherAI/pythia-14m", "google/bert_uncased_L-2_H-128_A-2"
+PYTHIA, PYTHIA_70M = "EleutherAI/pythia-14m", "EleutherAI/pythia-70m"
+TINY_BERT = "google/bert_uncased_L-2_H-128_A-2"
 MINI_LM, RERANKER = "sentence-transformers/all-MiniLM-L6-v2", "cross-encoder/ms-marco-MiniLM-L6-v2"
-LENGTH, PROMPT, COMMON_TOKENS, MOST_BYTES = 16, 3, 2000, 3_000_000
 
-
-@dataclass(frozen=True)
-class Data:
-    """A model keeps only the tokens in `vocabulary`, since its tables would otherwise take most of a run's time."""
-
-    rows: Tensor  # of indices into the vocabulary, in a random order
-    vocabulary: Tensor
-    labels: Tensor | None = None
-
-
-def _shuffled(count: int) -> Tensor:
-    return torch.randperm(count, generator=torch.Generator().manual_seed(0))
-
-
-def _tokenizer(base: str) -> Any:
-    from transformers import AutoTokenizer
-
-    return AutoTokenizer.from_pretrained(base)
-
-
-def _windows(tokenizer: Any, texts: list[bytes], length: int) -> Tensor:
-    text = b" ".join(texts)[:MOST_BYTES].decode(errors="ignore")
-    tokens = tokenizer(text, add_special_tokens=False, verbose=False).input_ids
-    return torch.tensor(tokens).unfold(0, length, length)
-
-
-def _are_common(rows: Tensor) -> Tensor:
-    return torch.isin(rows, rows.flatten().bincount().argsort(stable=True)[-COMMON_TOKENS:])
-
-
-@cache
-def passages(base: str, files: Files) -> Data:
-    rows = _windows(_tokenizer(base), files(), LENGTH + 1)
-    vocabulary, rows = rows[_are_common(rows).all(1)].unique(dim=0).unique(return_inverse=True)
-    return Data(rows[_shuffled(len(rows))], vocabulary)
-
-
-@cache
-def preferences(base: str, files: Files) -> Data:
-    """Two continuations of a prompt. The first has less punctuation, which has the lowest ids, up to some noise."""
-    text = passages(base, files)
-    pairs = text.rows[:, :LENGTH].reshape(-1, 2, LENGTH // 2).clone()
-    pairs[:, 1] = pairs[:, 1].roll(1, 0)
-    pairs[:, 1, :PROMPT] = pairs[:, 0, :PROMPT]
-    noise = torch.randn(len(pairs), 2, generator=torch.Generator().manual_seed(0))
-    order = ((text.vocabulary[pairs] < 64).sum(2) + noise / 2).argsort(1)
-    return Data(pairs.take_along_dim(order[..., None], 1), text.vocabulary)
-
-
-@cache
-def by_source(base: str, *sources: Files) -> Data:
-    """As many passages of each source, with its number as their label."""
-    tokenizer = _tokenizer(base)
-    each = [_windows(tokenizer, files()[::3], LENGTH - 1) for files in sources]
-    count = min(map(len, each))
-    rows = F.pad(torch.cat([one[_shuffled(len(one))[:count]] for one in each]), (1, 0), value=tokenizer.cls_token_id)
-    vocabulary, rows = rows.where(_are_common(rows), tokenizer.unk_token_id).unique(return_inverse=True)
-    order = _shuffled(len(rows))
-    return Data(rows[order], vocabulary, order // count)
-
-
-class Objective(nn.Module):
-    """Maps the numbers of rows to their mean loss, without dropout."""
-
-    AUTO_CLASS = "AutoModelForCausalLM"
-
-    def __init__(self, model: Any, data: Data) -> None:
-        super().__init__()
-        self.model, self.data = model.eval(), data
-
-    def token_losses(self, rows: Tensor) -> Tensor:
-        logits = self.model(rows[:, :-1], use_cache=False).logits.float()
-        return F.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten(), reduction="none").view(len(rows), -1)
-
-
-class Sft(Objective):
-    def forward(self, numbers: Tensor) -> Tensor:
-        return self.token_losses(self.data.rows[numbers]).mean()
-
-
-class Dpo(Objective):
-    """The reference is the model without its adapter."""
-
-    BETA = 0.1
-
-    def forward(self, numbers: Tensor) -> Tensor:
-        with torch.no_grad(), self.model.disable_adapter():
-            reference = self._margins(numbers)
-        return -F.logsigmoid(self.BETA * (self._margins(numbers) - reference)).mean()
-
-    def _margins(self, numbers: Tensor) -> Tensor:
-        return self.token_losses(self.data.rows[numbers].flatten(0, 1)).sum(1).view(-1, 2).diff()
-
-
-class Classification(Objective):
-    AUTO_CLASS = "AutoModelForSequenceClassification"
-
-    def forward(self, numbers: Tensor) -> Tensor:
-        assert self.data.labels is not None
-        return F.cross_entropy(self.model(self.data.rows[numbers]).logits.float(), self.data.labels[numbers])
+Loss = Callable[[nn.Module, Tensor], Tensor]
+Optimizer = Callable[..., torch.optim.Optimizer]  # It takes the parameters and `lr`.
+ADAMW: Optimizer = partial(torch.optim.AdamW, weight_decay=0.01, fused=True)
+ADAM: Optimizer = partial(torch.optim.AdamW, weight_decay=0.0, fused=True)
+SGD: Optimizer = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True)
 
 
 @dataclass(frozen=True)
 class Script:
+    """It clips its gradients, and its rate decays linearly to zero. The defaults are those of the short scripts."""
+
     description: str
-    base: str
-    objective: type[Objective]
-    data: Callable[[str], Data]  # for the tokenizer of that base
+    data: Callable[[], Data]
+    net: Callable[[Data], nn.Module]
+    loss: Loss
     lr: float
-    lora_rank: int = 0
     batch: int = 4
-    held_out_rows: int = 256  # the first ones
-
-    def model(self, seed: int, weights: str) -> Objective:
-        """`weights` is float32, bfloat16, or nf4 for QLoRA, whose adapters are in bfloat16 as TRL has them."""
-        import peft
-        import transformers
-
-        transformers.logging.set_verbosity_error()
-        transformers.logging.disable_progress_bar()
-        data, dtype = self.data(self.base), torch.float32 if weights == "float32" else torch.bfloat16
-        options: dict[str, Any] = {}
-        if data.labels is not None:
-            options = {"num_labels": len(data.labels.unique()), "ignore_mismatched_sizes": True}
-        if weights == "nf4":
-            options["quantization_config"] = transformers.BitsAndBytesConfig(
-                load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=dtype
-            )
-        torch.manual_seed(seed)
-        model = getattr(transformers, self.objective.AUTO_CLASS).from_pretrained(self.base, dtype=dtype, **options)
-        for table in {layer.weight for layer in (model.get_input_embeddings(), model.get_output_embeddings()) if layer}:
-            table.data = table.data[data.vocabulary]
-        if self.lora_rank:
-            config = peft.LoraConfig(r=self.lora_rank, lora_alpha=16, fan_in_fan_out=self.base == PRETRAINED)
-            config.modules_to_save = None if data.labels is None else ["classifier"]
-            model = peft.get_peft_model(model, config)
-        for parameter in model.parameters():
-            if parameter.requires_grad:
-                parameter.data = parameter.data.to(dtype)
-        return self.objective(model, data)
+    steps: int = 60
+    held_out_rows: int = 256  # These are the first rows of the data.
+    warm_up: float = 0.0  # as a share of the steps
+    optimizer: Optimizer = ADAM
 
 
-def _kinds_of_text(base: str) -> Data:
-    return by_source(base, quotations, python_manual, task.torch_docstrings, task.python_sources)
-
-
-def _parts_of_torch(base: str) -> Data:
-    return by_source(base, *_TORCH_PACKAGES)
-
-
-_TORCH_PACKAGES = [partial(task.torch_files, f"{name}/**/*.py") for name in ("nn", "optim", "fx")]
-_MANUAL = partial(passages, files=python_manual)
-SCRIPTS = {
-    "lora": Script("SFT with LoRA", PYTHIA, Sft, _MANUAL, 2e-4, lora_rank=16),
-    "full": Script("SFT of all weights", PYTHIA, Sft, _MANUAL, 2e-5),
-    "dpo": Script("DPO with LoRA", PYTHIA, Dpo, partial(preferences, files=python_manual), 1e-5, lora_rank=16),
-    "classifier": Script("classifier", TINY_BERT, Classification, _kinds_of_text, 5e-5, batch=8, held_out_rows=768),
-    "gpt2-lora": Script(
-        "distilgpt2 with LoRA", PRETRAINED, Sft, partial(passages, files=task.torch_docstrings), 2e-4, 8, 2, 96
+_PERL = partial(data.passages, PYTHIA, perl_manual)
+_FULL = Script(
+    "Pythia-14M, all weights", _PERL, partial(pretrained, PYTHIA), next_token, 5e-5, 4, 160, 192, optimizer=ADAMW
+)
+_BERT = Script(
+    "BERT-Tiny, which tells the eighths of a text apart",
+    partial(data.by_position, TINY_BERT, perl_manual, 8),
+    partial(pretrained, TINY_BERT, labels=8),
+    classification,
+    lr=5e-5,
+    batch=16,
+    steps=320,
+    held_out_rows=1024,
+    optimizer=ADAMW,
+)
+_LLAMA = Script("a new Llama of width 96", _PERL, models.llama, next_token, 6e-4, 4, 1280, 256, 0.05, ADAMW)
+PANEL = {
+    "lora": replace(
+        _FULL,
+        description="Pythia-14M, LoRA on all linear layers",
+        net=partial(pretrained, PYTHIA, r=16, lora_alpha=32, target_modules="all-linear"),
+        lr=2e-4,
     ),
-    "minilm": Script("MiniLM as a classifier", MINI_LM, Classification, _parts_of_torch, 2e-5, batch=8),
-    # These two had no part in choosing the rule or its constants.
-    "pythia-70m": Script(
-        "Pythia-70M with LoRA", "EleutherAI/pythia-70m", Sft, partial(passages, files=quotations), 1e-4, 64, 4, 128
+    "full": _FULL,
+    "bert": _BERT,
+    "bert-hot": replace(_BERT, description="the same at a high rate", lr=5e-4, warm_up=0.1),
+    "llama": _LLAMA,
+    "llama-hot": replace(_LLAMA, description="the same at a high rate", lr=4e-3),
+    "lstm": Script(
+        "a new LSTM on characters",
+        partial(data.characters, perl_manual),
+        models.Lstm,
+        next_token,
+        lr=2e-3,
+        batch=16,
+        steps=1280,
+        held_out_rows=1024,
+        optimizer=ADAMW,
     ),
-    "reranker": Script("a reranker as a classifier, with LoRA", RERANKER, Classification, _kinds_of_text, 3e-4, 16, 8),
+    "convnet": Script(
+        "a new convolutional classifier, with SGD and momentum",
+        data.images,
+        models.convnet,
+        classification,
+        lr=0.02,
+        batch=32,
+        steps=1280,
+        held_out_rows=4096,
+        warm_up=0.05,
+        optimizer=SGD,
+    ),
+    "denoiser": Script(
+        "a new MLP that learns flow matching",
+        data.images,
+        models.denoiser,
+        models.flow_matching,
+        lr=1e-3,
+        batch=32,
+        steps=1280,
+        held_out_rows=4096,
+        optimizer=ADAMW,
+    ),
 }
+
+_PYTHON = partial(data.short_passages, PYTHIA, python_manual)
+_PYTHIA_WITH_LORA = partial(pretrained, PYTHIA, r=16, lora_alpha=16)
+_KINDS_OF_TEXT = quotations, python_manual, task.torch_docstrings, task.python_sources
+_TORCH_PACKAGES = [partial(task.torch_files, f"{name}/**/*.py") for name in ("nn", "optim", "fx")]
+SHORT = {
+    "short-lora": Script("Pythia-14M, LoRA on the attention", _PYTHON, _PYTHIA_WITH_LORA, next_token, 2e-4),
+    "short-full": Script("Pythia-14M, all weights", _PYTHON, partial(pretrained, PYTHIA), next_token, 2e-5),
+    "dpo": Script(
+        "Pythia-14M with LoRA, DPO for less punctuation",
+        partial(data.preferences, PYTHIA, python_manual),
+        _PYTHIA_WITH_LORA,
+        models.dpo,
+        lr=1e-5,
+    ),
+    "classifier": Script(
+        "BERT-Tiny, which tells four kinds of text apart",
+        partial(data.by_source, TINY_BERT, *_KINDS_OF_TEXT),
+        partial(pretrained, TINY_BERT, labels=len(_KINDS_OF_TEXT)),
+        classification,
+        lr=5e-5,
+        batch=8,
+        held_out_rows=768,
+    ),
+    "gpt2-lora": Script(
+        "distilgpt2 with LoRA, on torch's docstrings",
+        partial(data.short_passages, PRETRAINED, task.torch_docstrings),
+        partial(pretrained, PRETRAINED, r=8, lora_alpha=16, fan_in_fan_out=True),
+        next_token,
+        lr=2e-4,
+        batch=2,
+        held_out_rows=96,
+    ),
+    "minilm": Script(
+        "MiniLM, which tells three of torch's packages apart",
+        partial(data.by_source, MINI_LM, *_TORCH_PACKAGES),
+        partial(pretrained, MINI_LM, labels=len(_TORCH_PACKAGES)),
+        classification,
+        lr=2e-5,
+        batch=8,
+    ),
+    "pythia-70m": Script(
+        "Pythia-70M with LoRA of rank 64, on quotations",
+        partial(data.short_passages, PYTHIA_70M, quotations),
+        partial(pretrained, PYTHIA_70M, r=64, lora_alpha=16),
+        next_token,
+        lr=1e-4,
+        held_out_rows=128,
+    ),
+    "reranker": Script(
+        "a MiniLM cross-encoder with LoRA and a new head, for the four kinds of text",
+        partial(data.by_source, RERANKER, *_KINDS_OF_TEXT),
+        partial(pretrained, RERANKER, labels=len(_KINDS_OF_TEXT), r=16, lora_alpha=16, modules_to_save=["classifier"]),
+        classification,
+        lr=3e-4,
+        batch=8,
+    ),
+}
+HELD_OUT = "pythia-70m", "reranker"  # These must have no part in choosing the preset's rule or its constants.
+SCRIPTS = PANEL | SHORT

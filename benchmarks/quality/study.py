@@ -1,9 +1,8 @@
-"""Trains what results.json lacks, then rewrites the tables of docs/results/quality.md and its plot.
+"""Trains what results.json lacks, then rewrites the tables of docs/results/quality.md.
 
-    .venv/bin/python -m benchmarks.quality.study [--fresh] [--workers N] [TABLE ...]
+    .venv/bin/python -m benchmarks.quality.study [--fresh {diloco,all}] [--workers N] [TABLE ...]
 
-All runs take about five hours of one core.
-An interrupted study continues where it was.
+An interrupted study continues where it was. A study of all tables also drops the runs that no table shows.
 """
 
 from __future__ import annotations
@@ -13,21 +12,39 @@ import ctypes
 import multiprocessing
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from pathlib import Path
 
-from benchmarks.quality.plot import draw
-from benchmarks.quality.results import Results
-from benchmarks.quality.tables import TABLES
+import torch
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "results" / "quality.md"
+from benchmarks.quality import pretraining_tables, script_tables
+from benchmarks.quality.results import FILE, PAGE, VARIANTS, Results, every, is_baseline, none, uses_diloco
+
+NOT_MEASURED = "not measured"
+TABLES: dict[str, Callable[[Results], script_tables.Table]] = {
+    table.__name__: table
+    for table in (
+        script_tables.scripts,
+        script_tables.speed_up,
+        script_tables.at_higher_rates,
+        script_tables.conditions,
+        script_tables.islands,
+        script_tables.ablation,
+        pretraining_tables.by_learners,
+        pretraining_tables.usual_recipe,
+        pretraining_tables.wider_model,
+        pretraining_tables.by_traffic,
+        pretraining_tables.by_link,
+        pretraining_tables.by_setting,
+    )
+}
 
 
 def with_tables(page: str, results: Results, names: Iterable[str] = TABLES) -> str:
-    """A table stands below the comment that names it."""
+    """A table stands below the comment that names it. A figure that needs an unmeasured run is NaN."""
     for name in names:
         header, *rows = TABLES[name](results)
+        rows = [[NOT_MEASURED if re.search(r"\bnan\b", cell) else cell for cell in row] for row in rows]
         table = "".join(f"| {' | '.join(row)} |\n" for row in (header, ["---"] * len(header), *rows))
         page, found = re.subn(rf"(<!-- {name} -->\n\n)(\|.*\n)*", rf"\g<1>{table}", page)
         if found != 1:
@@ -35,29 +52,47 @@ def with_tables(page: str, results: Results, names: Iterable[str] = TABLES) -> s
     return page
 
 
-def keep_freed_memory() -> None:
-    """Otherwise malloc maps every large tensor anew, and page faults take much of a step."""
+def prepare_worker() -> None:
+    """Keeps freed memory and flushes denormal numbers, since page faults and those numbers can take much of a step."""
     mmap_max, trim_threshold = -4, -1
     ctypes.CDLL(None).mallopt(mmap_max, 0)
     ctypes.CDLL(None).mallopt(trim_threshold, 2**31 - 1)
+    torch.set_flush_denormal(True)
 
 
-def main() -> None:
+def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("tables", nargs="*", metavar="TABLE", help=f"any of {', '.join(TABLES)}; default: all")
-    parser.add_argument("--workers", type=int, default=len(os.sched_getaffinity(0)))
-    parser.add_argument("--fresh", action="store_true", help="also repeat the runs that another commit has made")
+    parser.add_argument("--workers", type=int, default=len(os.sched_getaffinity(0)), help="processes that train")
+    parser.add_argument("--fresh", choices=("diloco", "all"), help="repeat these runs if another commit has made them")
+    parser.add_argument("--baselines", action="store_true", help="train no run that uses diloco")
+    parser.add_argument(
+        "--variant",
+        metavar="LABEL",
+        help="record this build's changed preset as a row of the ablation, in variants/LABEL.json",
+    )
     given = parser.parse_args()
     if unknown := set(given.tables) - set(TABLES):
         parser.error(f"expected tables among {', '.join(TABLES)}, got {', '.join(sorted(unknown))}")
-    with ProcessPoolExecutor(given.workers, multiprocessing.get_context("spawn"), keep_freed_memory) as executor:
-        results = Results(executor=executor, fresh=given.fresh)
-        names = given.tables or TABLES
+    if given.variant and given.tables:
+        parser.error("expected no table with --variant, which writes the ablation")
+    return given
+
+
+def main() -> None:
+    given = arguments()
+    names = ["ablation"] if given.variant else given.tables or list(TABLES)
+    repeats = {None: none, "diloco": uses_diloco, "all": every}[given.fresh]
+    with ProcessPoolExecutor(given.workers, multiprocessing.get_context("spawn"), prepare_worker) as executor:
+        if given.variant:
+            variant = Results(VARIANTS / f"{given.variant.replace(' ', '_')}.json", executor, repeats=repeats)
+            variant.of(*script_tables.on_the_panel(script_tables.AUTO))
+        results = Results(FILE, executor, is_baseline if given.baselines or given.variant else every, repeats)
         with ThreadPoolExecutor(given.workers) as askers:  # trains; the page may be edited meanwhile
             list(askers.map(lambda name: list(TABLES[name](results)), names))
         PAGE.write_text(with_tables(PAGE.read_text(), results, names))
-        if not given.tables:
-            draw(results, PAGE.with_suffix(".png"))
+        if set(names) == set(TABLES):
+            results.drop_unasked()
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ PRETRAINED = "distilbert/distilgpt2"
 GPT2_VOCABULARY, CONTEXT, LAYERS, HEAD_WIDTH = 50257, 64, 2, 64
 
 
-def _installed(folder: str, pattern: str) -> list[bytes]:
+def installed(folder: str, pattern: str) -> list[bytes]:
     files = sorted(Path(folder).glob(pattern))
     if not files:
         raise FileNotFoundError(f"expected {pattern} in {folder}; run tools/setup.sh quality")
@@ -26,12 +26,17 @@ def _installed(folder: str, pattern: str) -> list[bytes]:
 
 
 def python_manual() -> list[bytes]:
-    return [b" ".join(file.split()) for file in _installed("/usr/share/doc/python3", "html/_sources/**/*.txt")]
+    return [b" ".join(file.split()) for file in installed("/usr/share/doc/python3", "html/_sources/**/*.txt")]
+
+
+def perl_manual() -> list[bytes]:
+    files = installed("/usr/share/perl", "**/perl*.pod")
+    return [" ".join(file.decode(errors="ignore").split()).encode() for file in files]
 
 
 def quotations() -> list[bytes]:
     """General English, from Debian's fortunes."""
-    files = b"\n%\n".join(_installed("/usr/share/games/fortunes", "*.u8"))
+    files = b"\n%\n".join(installed("/usr/share/games/fortunes", "*.u8"))
     return [b" ".join(one.split()) for one in files.split(b"\n%\n")]
 
 

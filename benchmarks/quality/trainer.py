@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import re
 from dataclasses import dataclass
 
@@ -64,11 +63,6 @@ class Trainer:
         self._optimizers: list[torch.optim.Optimizer] = [adamw]
         if hidden:
             self._optimizers.append(Muon(hidden))
-
-    def recover_from(self, donor: Trainer) -> None:
-        self._steps = donor._steps
-        for own, other in zip(self._optimizers, donor._optimizers, strict=True):
-            own.load_state_dict(copy.deepcopy(other.state_dict()))
 
     def step(self, batch: torch.Tensor, progress: float) -> None:
         """Makes one step at this share of the run."""

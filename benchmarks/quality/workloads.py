@@ -9,8 +9,8 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from benchmarks.quality import next_byte, subwords, task
-from benchmarks.quality.subwords import GPT2_VOCABULARY, Files, LanguageModel, python_manual
+from benchmarks.quality import subwords, task
+from benchmarks.quality.subwords import GPT2_VOCABULARY, Files, LanguageModel, perl_manual, python_manual
 from benchmarks.quality.task import BYTES, CONTEXT, Recipe, Task
 
 
@@ -73,16 +73,9 @@ WORKLOADS = {
     "gpt": of_bytes(BYTES),
     "gpt2-2k": from_scratch("gpt2", 2048),
     "llama-4k": from_scratch("llama", 4096, task.python_sources, tied=False),
+    "llama-1k": replace(from_scratch("llama", 1024, perl_manual, width=64, tied=False, batch=2), held_out_rows=96),
     "gpt2-50k": from_scratch("gpt2", GPT2_VOCABULARY, batch=2),
     "llama-50k": from_scratch("llama", GPT2_VOCABULARY, tied=False, batch=2),
     "small": _small(),
-    "next-byte": Workload(
-        lambda seed: next_byte.Network(seed=seed),
-        lambda held_out: next_byte.HELD_OUT if held_out else next_byte.TRAIN,
-        batch=32,
-        held_out_rows=len(next_byte.HELD_OUT),
-        context=1,
-        recipe=Recipe(warmup_steps=1, last_share=0.1),
-    ),
     "gpt2-16k": from_scratch("gpt2", 16384, task.python_sources, width=64, batch=2),  # the least whose table is split
 }

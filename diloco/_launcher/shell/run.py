@@ -272,8 +272,7 @@ class _Shell:
                 summary, model = self._syncer.summary(self._first, self._status, rows, seconds)
             else:
                 summary, model = texts.site_summary(options, self._status, rows, seconds, end)
-            brevity = texts.short_run(self._status) if end.is_over or end.complete else ""
-            remarks = [texts.last_metrics(self._status), brevity, *self._notices.summary()]
+            remarks = [texts.last_metrics(self._status), *self._notices.summary()]
             for line in filter(None, [*saved, summary, *remarks, model]):
                 say(line)
         if self._first and end.has_model and not end.status and (end.is_over or end.complete):

@@ -19,7 +19,6 @@ from diloco._launcher.shell.display import Row
 from diloco._launcher.shell.shards import Shards
 from diloco._launcher.state.event_logs import EventLog
 
-_STEPS_PER_FURTHER_LEARNER = 1000  # See "Against the script alone" in docs/results/quality.md.
 _NO_PRESET = (
     "This run has no preset, and the default settings give a worse model (docs/results/quality.md). Begin a run with "
     "--preset auto and another --out."
@@ -152,20 +151,6 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
     run += f"This launch took {units.duration(seconds)}, with {restarts}."
     which = "The final weights are" if end.is_over else "The run is not over. Its present weights are"
     return run, f"{which} in {options.model} ({units.size(options.model.stat().st_size)})." if end.has_model else ""
-
-
-def short_run(status: Status) -> str:
-    """Says that a run was too short to be sure of the loss that its script reaches alone."""
-    steps = [count for count in status.get("counted_steps", {}).values() if count]
-    enough = _STEPS_PER_FURTHER_LEARNER * (len(steps) - 1)
-    if max(steps, default=0) >= enough or has_stopped_early(status):
-        return ""
-    return (
-        f"No learner has made more than about {counted(max(steps), 'step')}. With {len(steps)} learners and fewer than "
-        f"{enough:,} steps each, a run can end at a higher loss than the script reaches alone on the same tokens, "
-        "especially from scratch. If yours does, train longer or use fewer learners. "
-        "See docs/results/quality.md#against-the-script-alone."
-    )
 
 
 def last_metrics(status: Status) -> str:

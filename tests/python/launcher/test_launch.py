@@ -23,7 +23,7 @@ from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
 from diloco._launcher.shell.display import Display, Row, details_of
-from diloco._launcher.shell.texts import short_run, summary
+from diloco._launcher.shell.texts import summary
 from diloco._launcher.state import presence
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -278,23 +278,6 @@ def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, 
         if "left" in (said := capsys.readouterr().out):
             break
     assert "64 tokens/s, 100.0 s left" in said
-
-
-@pytest.mark.parametrize(
-    ("steps", "said"),
-    [
-        ((90, 100), "about 100 steps. With 2 learners and fewer than 1,000 steps each"),
-        ((230, 10), "about 230 steps"),
-        ((2999,) * 4, "about 2,999 steps. With 4 learners and fewer than 3,000 steps each"),
-        ((3000,) * 4, ""),
-        ((1000, 1000), ""),
-        ((100, 0), ""),
-        ((0, 0), ""),
-    ],
-)
-def test_a_short_run_of_several_learners_is_called_short(steps, said):
-    remark = short_run({"counted_steps": dict(enumerate(steps))})
-    assert said in remark if said else remark == ""
 
 
 def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():

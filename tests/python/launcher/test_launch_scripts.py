@@ -1,7 +1,5 @@
 """A script written for one torchrun job, under `diloco launch`: its faults are named, and the remedies work."""
 
-from pathlib import Path
-
 import pytest
 import torch
 from launch import run_diloco
@@ -102,9 +100,3 @@ def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):
     (tmp_path / "train.py").touch()
     done = run_diloco("launch", "--learners", 1, "train.py", cwd=tmp_path)
     assert "[no-preset]" in done.stdout.splitlines()[1]
-
-
-def test_a_short_run_of_a_scripts_own_loop_is_called_short(tmp_path):
-    script = [Path(__file__).parents[3] / "examples" / "minimal.py", "--steps", 60]
-    done = run_diloco("launch", "--learners", 2, "--preset", "auto", *script, cwd=tmp_path)
-    assert done.returncode == 0 and "a run can end at a higher loss" in done.stdout, done.stdout + done.stderr

@@ -1,8 +1,6 @@
 """Model quality on a slow link, in simulated time, and the results page."""
 
 import sys
-from dataclasses import replace
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -11,13 +9,11 @@ sys.path.append(str(Path(__file__).parents[3]))
 
 
 import diloco
-from benchmarks.quality.results import Results
+from benchmarks.quality.results import PAGE, Results
 from benchmarks.quality.run import DATA_PARALLEL, Run, train
-from benchmarks.quality.study import PAGE, with_tables
-from benchmarks.quality.tables import BY_LENGTH, LEARNERS, LENGTHS, script_alone
+from benchmarks.quality.study import with_tables
 from benchmarks.quality.workloads import WORKLOADS
 from benchmarks.survival import __main__ as survival
-from diloco._launcher.shell.texts import short_run
 
 
 @pytest.mark.timeout(600)
@@ -43,18 +39,6 @@ def test_pretrain_beats_data_parallel_on_subwords_with_a_split_table():
 
 def test_the_page_shows_the_recorded_results():
     assert with_tables(PAGE.read_text(), Results()) == PAGE.read_text()
-
-
-def test_a_launch_points_out_every_recorded_run_that_ends_two_percent_above_its_script():
-    results, worse = Results(), []
-    for base, learners, steps in product(BY_LENGTH.values(), LEARNERS, LENGTHS):
-        run = replace(base, learners=learners, steps=steps)
-        ours, alone = results.losses(run, script_alone(run))
-        if ours > 1.02 * alone:
-            worse.append(run)
-    assert worse
-    for run in worse:
-        assert short_run({"counted_steps": dict.fromkeys(range(run.learners), run.steps)}), run
 
 
 def test_the_survival_benchmark_has_the_tasks_of_its_release():
