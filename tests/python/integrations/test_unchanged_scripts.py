@@ -113,7 +113,7 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
         make_model().save_pretrained(launched.folder / "tuned")
     status = alone.alone(kind, options, batch := 8 if words else 4)
     launched.launch(kind, options, words, MEET=2)
-    assert f"The whole batch of this site has {2 * batch} samples" in (said := launched.end(status))
+    assert f"The whole batch of this site has {2 * batch} samples" in launched.end(status)
     losses, expected = launched.losses(), alone.losses()["alone"]
     record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
     assert launched.files() == alone.files()
