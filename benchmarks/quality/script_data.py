@@ -61,7 +61,7 @@ def _for_a_classifier(base: str, rows: Tensor, labels: Tensor, common_tokens: in
     tokenizer = _tokenizer(base)
     rows = F.pad(rows, (1, 0), value=tokenizer.cls_token_id)
     rows = rows.where(torch.isin(rows, _commonest(rows, common_tokens)), tokenizer.unk_token_id)
-    vocabulary, rows = rows.unique(return_inverse=True)
+    vocabulary, rows = torch.unique(rows, return_inverse=True)
     return Data(_shuffled(_labelled(rows, labels)), vocabulary)
 
 
@@ -79,7 +79,7 @@ def short_passages(base: str, files: Files) -> Data:
     """Returns the distinct short rows of a text that have common tokens only."""
     rows = _short_rows(base, files(), SHORT_LENGTH + 1)
     rows = rows[torch.isin(rows, _commonest(rows, SHORT_VOCABULARY)).all(1)]
-    vocabulary, rows = rows.unique(dim=0).unique(return_inverse=True)
+    vocabulary, rows = torch.unique(torch.unique(rows, dim=0), return_inverse=True)
     return Data(_shuffled(rows), vocabulary)
 
 

@@ -92,7 +92,8 @@ class Job:
     @torch.no_grad()
     def held_out_loss(self) -> float:
         """The loss of a model that has diverged is infinite."""
-        loss = sum(float(self.model(rows)) * len(rows) for rows in self._held_out.split(64)) / len(self._held_out)
+        parts = torch.split(self._held_out, 64)
+        loss = sum(float(self.model(rows)) * len(rows) for rows in parts) / len(self._held_out)
         return math.inf if math.isnan(loss) else loss
 
 

@@ -12,7 +12,7 @@ import ctypes
 import multiprocessing
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 import torch
@@ -40,10 +40,10 @@ TABLES: dict[str, Callable[[Results], script_tables.Table]] = {
 }
 
 
-def with_tables(page: str, results: Results, names: Iterable[str] = TABLES) -> str:
+def with_tables(page: str, results: Results) -> str:
     """A table stands below the comment that names it. A figure that needs an unmeasured run is NaN."""
-    for name in names:
-        header, *rows = TABLES[name](results)
+    for name, table_of in TABLES.items():
+        header, *rows = table_of(results)
         rows = [[NOT_MEASURED if re.search(r"\bnan\b", cell) else cell for cell in row] for row in rows]
         table = "".join(f"| {' | '.join(row)} |\n" for row in (header, ["---"] * len(header), *rows))
         page, found = re.subn(rf"(<!-- {name} -->\n\n)(\|.*\n)*", rf"\g<1>{table}", page)
@@ -62,7 +62,9 @@ def prepare_worker() -> None:
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("tables", nargs="*", metavar="TABLE", help=f"any of {', '.join(TABLES)}; default: all")
+    parser.add_argument(
+        "tables", nargs="*", metavar="TABLE", help=f"train only for these, of {', '.join(TABLES)}; default: all"
+    )
     parser.add_argument("--workers", type=int, default=len(os.sched_getaffinity(0)), help="processes that train")
     parser.add_argument("--fresh", choices=("diloco", "all"), help="repeat these runs if another commit has made them")
     parser.add_argument("--baselines", action="store_true", help="train no run that uses diloco")
@@ -75,7 +77,7 @@ def arguments() -> argparse.Namespace:
     if unknown := set(given.tables) - set(TABLES):
         parser.error(f"expected tables among {', '.join(TABLES)}, got {', '.join(sorted(unknown))}")
     if given.variant and given.tables:
-        parser.error("expected no table with --variant, which writes the ablation")
+        parser.error("expected no table with --variant, which trains for the ablation")
     return given
 
 
@@ -90,9 +92,9 @@ def main() -> None:
         results = Results(FILE, executor, is_baseline if given.baselines or given.variant else every, repeats)
         with ThreadPoolExecutor(given.workers) as askers:  # trains; the page may be edited meanwhile
             list(askers.map(lambda name: list(TABLES[name](results)), names))
-        PAGE.write_text(with_tables(PAGE.read_text(), results, names))
-        if set(names) == set(TABLES):
-            results.drop_unasked()
+    if set(names) == set(TABLES):
+        results.drop_unasked()
+    PAGE.write_text(with_tables(PAGE.read_text(), Results()))  # Tables share runs, so any of them may have changed.
 
 
 if __name__ == "__main__":
