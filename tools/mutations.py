@@ -28,7 +28,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 CSRC = ROOT / "csrc" / "diloco"
-MUTATED = ("kernels/cpu", "merge", "quorum", "core")
+MUTATED = ("kernels/cpu", "merge", "quorum", "rule", "core")
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")
 PROGRAM = "csrc/diloco/sim/diloco-simulate"
 EVENTS = 100_000

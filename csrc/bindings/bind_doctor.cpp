@@ -4,7 +4,7 @@
 #include "bindings.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/syncer/memory_limit.h"
-#include "diloco/core/fit.h"
+#include "diloco/rule/rule.h"
 #include "diloco/core/memory_budget.h"
 #include "diloco/merge/merge_job.h"
 #include "diloco/client/link_probe.h"
@@ -27,7 +27,7 @@ TextMap complete_settings(const TextMap& given) { return settings_of(given).to_m
 
 TextMap fitted_settings(const TextMap& given) {
   const Settings settings = settings_of(given);
-  return Fit::of(settings).to_map(settings);
+  return rule::fitted_values(settings, {}, rule::plan(settings, {}, {}).state);
 }
 
 std::pair<LearnerBudget, SyncerBudget> memory_budget(const std::vector<PySpec>& tensors, const TextMap& given,

@@ -23,9 +23,8 @@
 #include "diloco/base/version.h"
 #include "diloco/client/send_figures.h"
 #include "diloco/client/status_query.h"
-#include "diloco/core/extrapolation.h"
-#include "diloco/core/fit.h"
 #include "diloco/quorum/pacing.h"
+#include "diloco/rule/rule.h"
 #include "diloco/storage/file_lock.h"
 #include "diloco/storage/shard_folders.h"
 #include "diloco/syncer/descriptors.h"
@@ -79,7 +78,7 @@ bool is_narrowed(std::uint32_t sync_every, double steps) {
   Settings settings;
   settings.fit = true;
   settings.sync_every = sync_every;
-  return Fit::of(settings).next(settings, {.down_steps = steps}).narrow_down;
+  return rule::plan(settings, {.down_steps = steps}, {}).state.narrow_down;
 }
 
 // Which links rounds wait for. Each is given as the seconds that one sync takes up and down.
@@ -183,7 +182,7 @@ void bind_light(py::module_& m) {
   m.def("send_figures", &deliver_figures, py::arg("endpoint"), py::arg("incarnation"), py::arg("figures"), py::arg("timeout_s"),
         py::arg("keys"), GilFree());
   m.def("is_narrowed", &is_narrowed, py::arg("sync_every"), py::arg("steps"));
-  m.attr("EARLY_STEPS") = kEarlySteps;
+  m.attr("EARLY_STEPS") = rule::kEarlySteps;
   m.def("links_keep_up", &links_keep_up, py::arg("links"), py::arg("step_s"), py::arg("sync_every"), py::arg("min_quorum"),
         py::arg("fitted"));
   m.def("share_of_plan", &watch::share_of_plan, py::arg("status"));

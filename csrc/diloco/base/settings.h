@@ -34,8 +34,8 @@ enum class WireDtype { kF32, kBf16, kParam, kInt8, kInt4, kInt2, kSign1, kE3m0, 
 
 struct Settings {
   Preset preset = Preset::kNone;  // defaults of the settings that set() was not called for; presets.h
-  bool fit = false;               // the syncer adapts some of those to the run; core/fit.h
-  double trust_radius = 0.0;      // within which it lengthens the outer step; core/extrapolation.h
+  bool fit = false;               // the syncer adapts some of those to the run; rule/rule.h
+  double trust_radius = 0.0;      // within which it lengthens the inner and the outer step
   bool scale_inner = false;       // it also chooses a scale for the learners' inner steps; inner_scale.h
 
   // Schedule.

@@ -135,9 +135,9 @@ std::vector<Field> make_fields() {
              "their links, unless you set them. It needs mode = decoupled and grace = auto. A stored run keeps its value.")
           .needs_syncer("the syncer measures the run"),
       number("trust_radius", &S::trust_radius, "", between(0, 1e3),
-             "With fit, the syncer lengthens the outer step towards the sum of the learners' updates, as long as the factor times the "
-             "learning rate times the matrices' width stays below this. 0 turns that off, with the early phase and the lower gains of "
-             "narrow models and single learners. So does a value of your own for outer_lr, outer_momentum, iso_gain or iso_floor. "
+             "With fit, the syncer raises the inner learning rate as long as that rate times the matrices' width stays below this, and "
+             "lengthens the outer step up to three times as far. 0 keeps the inner step as it is and the outer step at the preset's "
+             "values, without an early phase or damping. So does a value of your own for outer_lr, outer_momentum, iso_gain or iso_floor. "
              "A stored run keeps its value unless you set another.")
           .needs_syncer("the syncer measures the run"),
       choice("scale_inner", &S::scale_inner, kSwitch,

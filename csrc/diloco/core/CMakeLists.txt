@@ -1,10 +1,6 @@
 diloco_layer(core
   SOURCES
-    agreement.cpp
     bulk_link.cpp
-    damping.cpp
-    extrapolation.cpp
-    peak_stride.cpp
     island.cpp
     learner_core.cpp
     learner/adoptions.cpp
@@ -21,7 +17,6 @@ diloco_layer(core
     learner/staging.cpp
     learner/token_ledger.cpp
     learner/uploads.cpp
-    fit.cpp
     lengths.cpp
     memory_budget.cpp
     outbox.cpp
@@ -29,9 +24,7 @@ diloco_layer(core
     part_core.cpp
     part_link.cpp
     reassembly.cpp
-    rebound.cpp
     retired_rows.cpp
-    sampling.cpp
     saved_run.cpp
     syncer_core.cpp
     syncer/admission.cpp
@@ -39,7 +32,6 @@ diloco_layer(core
     syncer/budget.cpp
     syncer/collector.cpp
     syncer/context.cpp
-    syncer/extrapolator.cpp
     syncer/transfers.cpp
     syncer/figures.cpp
     syncer/objects.cpp
@@ -76,5 +68,5 @@ diloco_layer(core
     syncer/read_record.cpp
     syncer/sites.cpp
     syncer/step_sizes.cpp
-  DEPENDS base codec fragment merge outer quorum wire
+  DEPENDS base codec fragment merge outer quorum rule wire
   LIBS fmt::fmt nlohmann_json::nlohmann_json)

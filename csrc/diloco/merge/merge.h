@@ -95,8 +95,8 @@ struct MergeJob {
   std::optional<PayloadLayout> half;  // with a shadow: the next version is a half one, whose image has this layout
   PayloadLayout narrow_in;            // of the members that are narrow
   bool stored = false;                // the next version goes to a state directory
-  float retraction = 0.0f;            // with Nesterov: so many times the previous outer state are added to theta; core/extrapolation.h
-  float lookahead = 0.0f;             // with a shadow: it follows the next theta plus so many times this outer step
+  float retraction = 0.0f;            // with Nesterov: so many times the previous outer state are added to theta
+  float lookahead = 0.0f;             // with a shadow: it follows the next theta plus so many times this outer step; only in replays of 0.4.0
 
   const PayloadLayout& layout_of(const MergeMember& member) const { return member.narrow ? narrow_in : in; }
 };

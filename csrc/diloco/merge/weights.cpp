@@ -4,9 +4,6 @@
 namespace diloco {
 namespace {
 
-// An inner rate that suits the hidden matrices is too low for tables, most of whose rows are rarely used.
-constexpr float kTableFactor = 1.5F;
-
 double undiscounted(Weights kind, double tokens, double steps) {
   switch (kind) {
     case Weights::kTokensPerStep: return tokens * (tokens / steps);
@@ -40,7 +37,7 @@ std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payloa
 
 IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings, IsoVersion version) {
   const auto gain = static_cast<float>(settings.iso_gain), floor = static_cast<float>(settings.iso_floor);
-  IsoPlan plan{{}, gain, kTableFactor * gain, floor, floor, version};
+  IsoPlan plan{{}, gain, kTableGainFactor * gain, floor, floor, version};
   const std::vector<MergeKind> kinds = kinds_by_segment(layout, payload, settings, version);
   for (std::size_t i = 0; i < kinds.size(); ++i) {
     const Segment& segment = payload.segments[i];

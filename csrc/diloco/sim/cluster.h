@@ -59,6 +59,10 @@ struct LearnerSpec {
   std::optional<Layout> layout = {};  // its own; else that of the cluster
   bool orthogonal = false;            // it reports an optimizer like Muon, which the preset is fitted to
   double stride = 0.0;                // over 0: it reports an optimizer with this stride and a momentum of 0.9
+  bool is_sgd = false;                // that optimizer does not know its stride
+  bool announces_peak = false;        // it tells the top of its schedule, as with a scheduler
+  Seconds warm_up_s = 0.0;            // its rate rises until this time,
+  Seconds decay_s = 0.0;              // and then falls to a tenth within this time; 0: it stays
 };
 
 using Tensors = std::vector<std::vector<float>>;  // by tensor of the layout

@@ -70,6 +70,7 @@ struct LearnerNode {
   LineFault line;
   bool frozen = false, cut_off = false, rejected = false;
   bool copying = false;  // since the last boundary
+  double rate = 1.0;  // the factor of its schedule and of the inner scale on the learning rate
   bool finishing = false;  // makes no more steps
   TimePoint frozen_at = 0.0;
   enum class Poison { kNone, kNan, kHuge } poison = Poison::kNone;
@@ -159,6 +160,7 @@ struct Cluster::Impl {
   void push_pause(std::size_t i, std::size_t pause);
   void step(std::size_t i);
   std::uint64_t train(std::size_t i);
+  void report_optimizer(std::size_t i);
   void walk(std::size_t i);
   void finish_boundary(std::size_t i);
   void feed_learner(std::size_t i, const LearnerEvent& event);

@@ -99,7 +99,7 @@ void Cluster::Impl::start_learner(std::size_t i) {
   invariants.learner_starts(i, node.incarnation);
   update_well(i);
   feed_learner(i, Tick{});
-  if (node.spec.stride > 0.0) feed_learner(i, OptimizerReported{node.spec.orthogonal, node.spec.stride, 0.9});
+  if (node.spec.stride > 0.0) report_optimizer(i);
   else if (node.spec.orthogonal) feed_learner(i, OptimizerReported{.orthogonal = true});
   if (const auto report = std::exchange(node.first_report, std::nullopt)) feed_learner(i, *report);
   push_step(i);
@@ -180,6 +180,7 @@ std::uint64_t Cluster::Impl::train(std::size_t i) {
   if (node.spec.token_jitter > 0) {
     tokens += draw(options.seed, Purpose::kTokens, i, node.life, node.steps) % (node.spec.token_jitter + 1);
   }
+  if (node.spec.stride > 0.0) report_optimizer(i);
   if (options.training.step) tokens = options.training.step(i, node.local);
   else walk(i);
   if (node.poison != LearnerNode::Poison::kNone) {
@@ -191,11 +192,22 @@ std::uint64_t Cluster::Impl::train(std::size_t i) {
   return tokens;
 }
 
+// The schedule changes in stairs, because each change sends a heartbeat, and some links are very slow.
+void Cluster::Impl::report_optimizer(std::size_t i) {
+  LearnerNode& node = nodes[i];
+  const LearnerSpec& spec = node.spec;
+  const double decayed = spec.decay_s > 0.0 ? std::max(0.1, 1.0 - (now - spec.warm_up_s) / spec.decay_s) : 1.0;
+  const double share = std::max(1.0, std::floor(10.0 * (now < spec.warm_up_s ? now / spec.warm_up_s : decayed))) / 10.0;
+  const double peak = spec.is_sgd ? 0.0 : spec.stride, scale = node.core->inner_scale().rate;
+  node.rate = share * scale;
+  feed_learner(i, OptimizerReported{spec.orthogonal, share * peak, 0.9, spec.announces_peak ? peak : 0.0, true, scale});
+}
+
 void Cluster::Impl::walk(std::size_t i) {
   LearnerNode& node = nodes[i];
   Stream random(draw(options.seed, Purpose::kWalk, i, node.life, node.steps));
   const auto move = [&](float& value) {
-    value -= static_cast<float>(options.learning_rate * (value - node.spec.target + random.uniform(-0.5, 0.5)));
+    value -= static_cast<float>(node.rate * options.learning_rate * (value - node.spec.target + random.uniform(-0.5, 0.5)));
   };
   for (auto& tensor : node.local) {
     if (!options.light) std::for_each(tensor.begin(), tensor.end(), move);

@@ -125,7 +125,6 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
     run_later(shard, options.persist_s, EventKind::kPersist, Persisted{persist->fragment, persist->state->version});
   } else if (auto* text = std::get_if<Log>(&action)) {
     hash_text(text->text);
-    watch.logs(*text);
     if (options.keep_lines) {
       logs.push_back(options.shards > 1 ? fmt::format("shard {}: {}", shard, text->text) : std::move(text->text));
     }

@@ -44,7 +44,6 @@ class ShardInvariants {
   void runs_init(const InitJob& job, const InitResult& result);
   void runs_merge(const RunMerge& merge, const MergeResult& result, const SyncerCore& syncer);
   void persists(const Persist& persist);
-  void logs(const Log& log);
   void record(const nlohmann::json& line, const MergeRecord* merge);
   void after_syncer(const SyncerCore& syncer);
 

@@ -1,97 +1,113 @@
-// fit: what the preset may choose, and that a merge uses what the event log says. It does not judge what the core has measured.
+// fit: the bounds of the preset's choices in every phase of a run, and that a merge uses what the event log says. It does not judge what
+// the core has measured.
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <cmath>
+#include <limits>
 #include <nlohmann/json.hpp>
-#include <utility>
 
-#include "diloco/core/fit.h"
+#include "diloco/fragment/merge_kinds.h"
+#include "diloco/rule/scope.h"
 #include "diloco/sim/invariants_impl.h"
 
 namespace diloco::sim {
+namespace {
 
-void ShardInvariants::logs(const Log& log) {
-  if (log.level == LogLevel::kWarning && log.text.find("halves its gain") != std::string::npos) impl_->announces_halving = true;
+constexpr double kRoundings = 1.001;
+
+// It is at most the width that the rule uses, and 0 for a model without matrices.
+double least_width(const Layout& layout) {
+  std::optional<std::size_t> least;
+  for (const TensorSpec& tensor : layout.tensors) {
+    if (tensor.shape.size() < 2) continue;
+    const MatrixStack stack = MatrixStack::of(tensor.shape);
+    least = std::min({least.value_or(stack.rows), stack.rows, stack.columns});
+  }
+  return static_cast<double>(least.value_or(0));
 }
 
-void ShardInvariants::Impl::on_fit(const nlohmann::json& line) {
-  fitted = line["settings"];
-  if (early_interval == fitted_sync_every()) early_interval.reset();
-}
+}  // namespace
 
 void ShardInvariants::Impl::on_interval(const nlohmann::json& line) {
-  const std::uint32_t interval = line["sync_every"];
-  if (settings.given.contains("sync_every") || interval == 0 || interval > fitted_sync_every()) {
-    fail("fit", fmt::format("sync_every is {}, and the early phase chooses {}", fitted_sync_every(), interval));
+  fit.interval = line["sync_every"];
+  const std::uint32_t longest = fit.values.contains("sync_every") ? std::stoul(fit.values.at("sync_every")) : 0;
+  if (sync_every() == 0 || sync_every() > longest || (sync_every() < longest && !rule::adapts(settings))) {
+    fail("fit", fmt::format("sync_every is fitted to {}, and the interval becomes {}", longest, sync_every()));
   }
-  early_interval = interval == fitted_sync_every() ? std::nullopt : std::optional(interval);
+  if (longest != settings.sync_every && longest != settings.sync_every / 2) {
+    fail("fit", fmt::format("sync_every = {} is fitted to {}", settings.sync_every, longest));
+  }
   for (const FragmentId p : own) fragments[p].due = std::min<Clock>(fragments[p].due, line["due_by"]);
+}
+
+void ShardInvariants::Impl::on_optimizer(const SessionBooks& session, const Heartbeat& heartbeat) {
+  if (!heartbeat.momentum) return;
+  Heartbeat& told = fit.optimizers[session.life->incarnation];
+  if (heartbeat.peak_stride != told.peak_stride) fit.peak_stride = 0.0;  // A new schedule has a top of its own.
+  told = heartbeat;
+  const double most = rule::scales_inner(settings) ? std::sqrt(static_cast<double>(options.learners.size())) : 1.0;
+  if (heartbeat.rate_scale < 1.0 || heartbeat.rate_scale > most) {
+    fail("fit", fmt::format("{} has {} times its inner rate, and may have {}", session.life->id, heartbeat.rate_scale, most));
+  }
 }
 
 bool ShardInvariants::Impl::all_members_finished(FragmentId p) const {
   return std::ranges::all_of(fragments[p].closing->members, [this](const auto& member) { return finished_lives.contains(member.first); });
 }
 
-void ShardInvariants::Impl::check_extrapolation(FragmentId p, const MergeJob& job) {
-  for (const char* name : {"outer_lr", "outer_momentum", "iso_gain", "iso_floor"}) {
-    if (settings.given.contains(name)) fail("fit", fmt::format("the user has set {}, and a merge is extrapolated", name));
-  }
-  if (job.outer.momentum < 0.01F) return;  // The rate of the early phase includes the lookahead.
-  const bool may_share_last_step = all_members_finished(p) && job.share < 1.0;
-  if (job.retraction != 0.0F && !may_share_last_step) fail("fit", "a merge looks ahead, and has an outer momentum too");
-  const double times_mean = job.share * job.iso.floor * job.outer.lr / (1.0 - job.outer.momentum);
-  if (times_mean > 1.001 * static_cast<double>(job.members.size())) {
-    fail("fit", fmt::format("the mean of {} members is multiplied by {}, which is more than their sum", job.members.size(), times_mean));
-  }
-}
-
 void ShardInvariants::Impl::check_fit(FragmentId p, const MergeJob& job) {
   if (!settings.fit) return;
-  if (std::exchange(announces_halving, false)) ++halvings[p];
-  for (const auto& [name, value] : fitted) {
+  for (const auto& [name, value] : fit.values) {
     if (settings.given.contains(name)) fail("fit", fmt::format("the user has set {}, and the preset chooses {}", name, value));
   }
-  if (fitted_sync_every() != settings.sync_every && fitted_sync_every() != settings.sync_every / 2) {
-    fail("fit", fmt::format("sync_every = {} is fitted to {}", settings.sync_every, fitted_sync_every()));
+  if (job.lookahead != 0.0F || (job.retraction != 0.0F && !all_members_finished(p))) fail("fit", "a merge looks ahead");
+  if (rule::is_fitted(settings, "outer_momentum") && job.outer.momentum > 0.75F) {
+    fail("fit", fmt::format("outer_momentum is fitted to {}", job.outer.momentum));
   }
-  if (job.lookahead != 0.0F) {
-    if (!extrapolates(settings) || !job.shadow) return fail("fit", "a merge is published ahead, although the settings rule that out");
-    const double gain = outer_gain(job.outer).long_run;
-    const double logged = std::stod(fitted.at("outer_lr")) / (1.0 - std::stod(fitted.at("outer_momentum")));
-    if (job.lookahead > 0.75F || std::abs(gain - logged) > 1e-3) {
-      fail("fit", fmt::format("a merge is published {} steps ahead with a gain of {}, and the log says {}", job.lookahead, gain, logged));
-    }
-    return;
-  }
-  const bool has_more_gain = extrapolates(settings) && fitted.contains("iso_gain") && job.iso.gain > std::stof(fitted.at("iso_gain"));
-  if (has_more_gain && job.outer.momentum >= 0.01F) {
-    const double gain = job.share * job.iso.gain * outer_gain(job.outer).long_run;
-    if (gain > 3.001 * static_cast<double>(job.members.size())) {
-      fail("fit", fmt::format("a merge of {} members has a gain of {}, which is more than three for each", job.members.size(), gain));
-    }
-  }
-  const bool is_extrapolated = has_more_gain || job.iso.floor != static_cast<float>(settings.iso_floor) || job.retraction != 0.0F;
-  if (is_extrapolated) return check_extrapolation(p, job);
-  const auto expect_used = [this](const char* name, float used, float least_share = 1.0F) {
-    const std::string logged = fitted.contains(name) ? fitted.at(name) : settings.get(name);
-    if (const auto value = static_cast<float>(std::stod(logged)); used > value || used < least_share * value)
+  const auto has_optimizer = [this](const auto& member) { return fit.optimizers.contains(member.first->incarnation); };
+  if (rule::adapts(settings) && std::ranges::any_of(fragments[p].closing->members, has_optimizer)) return check_adapted_step(p, job);
+
+  // The log has the values of an adapted step if other learners have an optimizer.
+  const bool is_logged = !rule::adapts(settings) || fit.optimizers.empty();
+  const auto expect_used = [&](const char* name, float used) {
+    if (fit.values.contains(name) && !is_logged) return;
+    const std::string logged = fit.values.contains(name) ? fit.values.at(name) : settings.get(name);
+    if (used != static_cast<float>(std::stod(logged)))
       fail("fit", fmt::format("a merge uses {} = {}, and the log says {}", name, used, logged));
   };
   expect_used("outer_lr", job.outer.lr);
   expect_used("outer_momentum", job.outer.momentum);
-  // That rule halves the gain of narrow matrices. Each warning of an overshoot halves it again, but never below the step of the mean.
-  const bool is_at_least_mean = job.iso.gain * outer_gain(job.outer).long_run > 0.999;
-  const float least_of_rule = std::ldexp(0.5F, is_at_least_mean ? -halvings[p] : 0);
-  expect_used("iso_gain", job.iso.gain, extrapolates(settings) ? least_of_rule : 1.0F);
-
-  if (fitted.contains("outer_momentum") && (job.outer.momentum < 0.25F || job.outer.momentum > 0.75F)) {
-    fail("fit", fmt::format("outer_momentum is fitted to {}", job.outer.momentum));
-  }
+  expect_used("iso_gain", job.iso.gain);
+  expect_used("iso_floor", job.iso.floor);
   const double length = job.outer.lr * (1.0 + job.outer.momentum), tuned = settings.outer_lr * (1.0 + settings.outer_momentum);
-  if (fitted.contains("outer_lr") && std::abs(length - tuned) > 0.01) {  // The rate is rounded to hundredths.
+  if (fit.values.contains("outer_lr") && std::abs(length - tuned) > 0.01) {  // The rate is rounded to hundredths.
     fail("fit", fmt::format("an outer step is {} times a new update, and the preset was tuned for {}", length, tuned));
   }
+}
+
+// All gains are those of the long run, which no single step exceeds.
+void ShardInvariants::Impl::check_adapted_step(FragmentId p, const MergeJob& job) {
+  std::set<Incarnation> live;
+  for (const auto& [id, session] : sessions) live.insert(session.life->incarnation);
+  double rate_scale = std::numeric_limits<double>::infinity();
+  for (const auto& [life, copy] : fragments[p].closing->members) {
+    const auto told = fit.optimizers.find(life->incarnation);
+    rate_scale = std::min(rate_scale, told == fit.optimizers.end() ? 1.0 : told->second.rate_scale);
+    if (told != fit.optimizers.end() && live.contains(life->incarnation)) fit.peak_stride = std::max(fit.peak_stride, told->second.stride);
+  }
+  const double vectors = outer_gain(job.outer).long_run, leading = vectors * job.iso.floor, matrices = vectors * job.iso.gain;
+  const auto members = static_cast<double>(job.members.size()), learners = static_cast<double>(options.learners.size());
+  const auto expect_at_most = [this](const char* what, double value, double most) {
+    if (!(value <= kRoundings * most)) fail("fit", fmt::format("{} is {}, and may be {}", what, value, most));
+  };
+  expect_at_most("the gain of averaged tensors", job.share * vectors, members);
+  expect_at_most("the gain of matrices over that of their leading directions", matrices / leading, 2.75 * std::sqrt(learners));
+  expect_at_most("the gain of tables", vectors * job.iso.table_gain, 3.3 * std::sqrt(learners));
+  expect_at_most("the shortfall against the plain mean", 1.0 / std::min(vectors, matrices), 1.0);
+  if (leading <= kRoundings) return;
+  expect_at_most("the inner and the outer gain together", job.share * leading * rate_scale, members);
+  expect_at_most("the reach of a step", leading * rate_scale * fit.peak_stride * least_width(options.layout), 3.0 * settings.trust_radius);
 }
 
 }  // namespace diloco::sim

@@ -232,16 +232,16 @@ struct ShardInvariants::Impl {
   const std::uint32_t shard;
   const ClusterOptions& options = run.options;
   const Settings& settings = run.settings;
-  std::map<std::string, std::string> fitted;  // as the last "fit" event said
-  std::optional<std::uint32_t> early_interval;  // as the last "interval" event said, while it is not the fitted one
+  struct FitBooks {  // of this life of the shard
+    std::map<std::string, std::string> values;    // as the last "fit" event said
+    std::optional<std::uint32_t> interval;        // as the last "interval" event said
+    std::map<Incarnation, Heartbeat> optimizers;  // the last heartbeat of each learner that has one
+    double peak_stride = 0.0;                     // of the members of its rounds
+  } fit;
   void on_interval(const nlohmann::json& line);
-  void on_fit(const nlohmann::json& line);
-  void check_extrapolation(FragmentId p, const MergeJob& job);
-  std::uint32_t sync_every() const { return early_interval.value_or(fitted_sync_every()); }
-  std::uint32_t fitted_sync_every() const {
-    const auto found = fitted.find("sync_every");
-    return found == fitted.end() ? settings.sync_every : static_cast<std::uint32_t>(std::stoul(found->second));
-  }
+  void on_optimizer(const SessionBooks& session, const Heartbeat& heartbeat);
+  void check_adapted_step(FragmentId p, const MergeJob& job);
+  std::uint32_t sync_every() const { return fit.interval.value_or(settings.sync_every); }
   const TimePoint& now = run.now;
   TimePoint syncer_now = 0.0;  // the shard's own
 
@@ -335,8 +335,6 @@ struct ShardInvariants::Impl {
 
   // invariants_fit.cpp
   void check_fit(FragmentId p, const MergeJob& job);
-  bool announces_halving = false;      // for the merge that it starts next
-  std::map<FragmentId, int> halvings;  // that this life of the shard has announced
 
   // invariants_leases.cpp
   LeaseBooks leases, stored_leases;

@@ -4,7 +4,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "diloco/core/fit.h"
+#include "diloco/rule/scope.h"
 #include "diloco/sim/invariants_impl.h"
 
 namespace diloco::sim {
@@ -29,14 +29,19 @@ bool rounds_can_be_complete(const ClusterOptions& options) {
 
 // Whether every member of some weight brings so many steps that a round of these few may take a shorter outer step.
 bool is_long(const std::vector<std::pair<LifeBooks*, Copy>>& members, const MergeJob& job, std::size_t learners, const Settings& settings) {
-  double heaviest = 0.0;
-  for (const auto& member : job.members) heaviest = std::max(heaviest, member.weight);
+  double heaviest = 0.0, sum = 0.0, squares = 0.0;
+  for (const auto& member : job.members) {
+    heaviest = std::max(heaviest, member.weight);
+    sum += member.weight;
+    squares += member.weight * member.weight;
+  }
+  const double noisier = std::max(1.0, static_cast<double>(learners) * squares / (sum * sum));
   std::vector<std::uint64_t> steps;
   for (std::size_t i = 0; i < std::min(members.size(), job.members.size()); ++i) {
     if (job.members[i].weight >= 0.05 * heaviest) steps.push_back(members[i].second.steps);
   }
   return std::ranges::all_of(steps, [&](std::uint64_t own) {
-    return own > 2ULL * settings.sync_every && long_round_factor(settings, {}, std::max(own, own * learners / steps.size())) < 1.0;
+    return own > 2ULL * settings.sync_every && rule::has_tuned_step(settings) && noisier * static_cast<double>(own) > 143.99;
   });
 }
 

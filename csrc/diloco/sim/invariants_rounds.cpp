@@ -519,8 +519,8 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   else if (event == "init") at.on_init(line);
   else if (event == "epoch") at.on_epoch(line);
   else if (event == "leave") at.close_session(incarnation_of(line), line["why"]);
-  else if (event == "start") at.fitted.clear(), at.early_interval.reset(), at.halvings.clear();
-  else if (event == "fit") at.on_fit(line);
+  else if (event == "start") at.fit = {};
+  else if (event == "fit") at.fit.values = line["settings"];
   else if (event == "interval") at.on_interval(line);
   else if (event == "plan") at.on_plan(line);
   else if (event == "ctl") at.on_order(line["order"]);

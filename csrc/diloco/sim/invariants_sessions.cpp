@@ -130,6 +130,9 @@ void ShardInvariants::at_syncer(PeerId peer, const Header& header, Bytes payload
     case MessageType::kStep:
       if (const auto step = decode_step(payload, &why)) at.on_step(*session, *step);
       break;
+    case MessageType::kHeartbeat:
+      if (const auto beat = decode_heartbeat(payload, &why); beat && peer == session->control) at.on_optimizer(*session, *beat);
+      break;
     case MessageType::kCredit:
       session->down.granted = std::max(session->down.granted, header.offset);
       session->down.acknowledged = std::max(session->down.acknowledged, std::min(header.total, session->down.sent));

@@ -12,7 +12,7 @@
 #include "diloco/codec/codec.h"
 #include "diloco/kernels/element.h"
 #include "diloco/kernels/precision.h"
-#include "diloco/core/fit.h"
+#include "diloco/rule/scope.h"
 #include "diloco/sim/invariants_impl.h"
 
 namespace diloco::sim {
@@ -139,7 +139,7 @@ struct Stepped {
 
 Stepped outer_step(const Settings& settings, const MergeJob& job, std::uint64_t at, double g, double size) {
   const auto state = [&](std::size_t k) { return static_cast<double>(job.previous->outer_state->f32()[k * job.in.numel + at]); };
-  const double mu = is_fitted(settings, "outer_momentum") ? job.outer.momentum : settings.outer_momentum;
+  const double mu = rule::is_fitted(settings, "outer_momentum") ? job.outer.momentum : settings.outer_momentum;
   const double t = static_cast<double>(job.previous->outer_steps) + 1.0;
   switch (settings.outer_optimizer) {
     case OuterKind::kSgd: return {g, size, 0.0, {}};
@@ -189,7 +189,7 @@ void ShardInvariants::Impl::check_merge(const MergeJob& job, const MergeResult& 
   if (job.shadow) check_shadow(job, result, p);
   const std::vector<double>& weights = fragments[p].closing->weights;
   const double total = std::accumulate(weights.begin(), weights.end(), 0.0);
-  const double lr = is_fitted(settings, "outer_lr") ? job.outer.lr : settings.outer_lr;
+  const double lr = rule::is_fitted(settings, "outer_lr") ? job.outer.lr : settings.outer_lr;
   if (total == 0.0 || weights.size() != job.members.size()) return;
   for (std::size_t s = 0; s < job.in.segments.size(); ++s) {
     const Segment& segment = job.in.segments[s];

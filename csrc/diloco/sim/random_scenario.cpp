@@ -13,7 +13,7 @@ namespace diloco::sim {
 
 namespace {
 
-enum Part : std::uint64_t { kShape, kSettings, kLearners, kFaults, kShards, kMemory, kCopies, kPacing, kSilence, kFit, kData };
+enum Part : std::uint64_t { kShape, kSettings, kLearners, kFaults, kShards, kMemory, kCopies, kPacing, kSilence, kFit, kData, kOptimizer };
 
 // Tests and mutations rely on the scenarios of the seeds below this one, so those draw no fit, buffers or leases.
 constexpr std::uint64_t kPinnedSeeds = 100;
@@ -164,6 +164,21 @@ void choose_pacing(Scenario& s) {
   }
 }
 
+// No optimizer, one with room in the trust region, or one without. Each may be SGD, and may have a warm-up and a decay.
+void choose_optimizer(Scenario& s) {
+  Stream random = stream(s.seed, kOptimizer);
+  const bool is_sgd = random.chance(0.3), announces_peak = random.chance(0.5);
+  const Seconds warm_up_s = random.chance(0.5) ? rounded(s.script_s * random.uniform(0.02, 0.3)) : 0.0;
+  const Seconds decay_s = random.chance(0.6) ? rounded(s.script_s * random.uniform(0.2, 1.0)) : 0.0;
+  for (LearnerSpec& learner : s.learners) {
+    learner.stride = std::array{0.0, 0.001, 0.03}[s.seed % 3];
+    learner.is_sgd = is_sgd;
+    learner.announces_peak = announces_peak;
+    learner.warm_up_s = warm_up_s;
+    learner.decay_s = decay_s;
+  }
+}
+
 // The preset, with a few of the user's own values, in runs that move its choices: many learners, Muon, or a slow link.
 void choose_fit(Scenario& s) {
   Stream random = stream(s.seed, kFit);
@@ -182,7 +197,7 @@ void choose_fit(Scenario& s) {
     s.learners.back().id = fmt::format("learner-{}", s.learners.size() - 1);
   }
   for (LearnerSpec& learner : s.learners) learner.orthogonal = orthogonal && random.chance(0.8);
-  for (LearnerSpec& learner : s.learners) learner.stride = std::array{0.0, 0.001, 0.03}[s.seed % 3];
+  choose_optimizer(s);
   s.matrices = 4;
   s.settings["num_fragments"] = "8";  // With few fragments, the preset's long interval would leave little but steps to check.
   if (!slow) return;

@@ -43,7 +43,8 @@ std::string plain(const json::exception& error) {
 json learner_json(const LearnerSpec& spec) {
   json out = {{"id", spec.id}, {"step_s", spec.step_s}, {"start_s", spec.start_s}, {"tokens_per_step", spec.tokens_per_step},
               {"target", spec.target}, {"jitter", spec.jitter}, {"token_jitter", spec.token_jitter},
-              {"late_copies", spec.late_copies}, {"orthogonal", spec.orthogonal}, {"stride", spec.stride}};
+              {"late_copies", spec.late_copies}, {"orthogonal", spec.orthogonal}, {"stride", spec.stride},
+              {"is_sgd", spec.is_sgd}, {"announces_peak", spec.announces_peak}, {"warm_up_s", spec.warm_up_s}, {"decay_s", spec.decay_s}};
   out["link"] = spec.link.value_or(Link{});
   return out;
 }
@@ -60,6 +61,10 @@ LearnerSpec learner_from(const json& value) {
   spec.late_copies = value.value("late_copies", false);  // scenarios that were written without it had none
   spec.orthogonal = value.value("orthogonal", false);
   spec.stride = value.value("stride", 0.0);
+  spec.is_sgd = value.value("is_sgd", false);
+  spec.announces_peak = value.value("announces_peak", false);
+  spec.warm_up_s = value.value("warm_up_s", 0.0);
+  spec.decay_s = value.value("decay_s", 0.0);
   spec.link = value.at("link").get<Link>();
   return spec;
 }

@@ -5,9 +5,9 @@
 #include <utility>
 
 #include "diloco/base/errors.h"
-#include "diloco/core/fit.h"
 #include "diloco/core/retired_rows.h"
 #include "diloco/outer/outer.h"
+#include "diloco/rule/scope.h"
 #include "diloco/storage/state_directory.h"
 
 namespace diloco {
@@ -64,7 +64,7 @@ std::map<std::string, std::string> chosen_settings(const std::map<std::string, s
   std::map<std::string, std::string> chosen = {{"preset", run.get("preset")}};
   const Settings of_preset = Settings::from_map(chosen);
   for (const auto& [name, value] : run.to_map()) {
-    if (is_fitted(run, name) ? !fitted.contains(name) : value != of_preset.get(name)) chosen[name] = value;
+    if (rule::is_fitted(run, name) ? !fitted.contains(name) : value != of_preset.get(name)) chosen[name] = value;
   }
   return chosen;
 }

@@ -193,6 +193,7 @@ json joined_status(const json& answers) {
   combine(out, each, highest, {"last_refused", "has_16_bits"});
   combine(out, each, lowest, {"uptime_s", "ended"});
   combine(out, each, choices, {"fitted"});
+  if (out.contains("rule") && !out["rule"].empty()) combine(out["rule"], members(each, "rule"), lowest, {"factors"});
   const Values snapshots = members(each, "snapshot");
   combine(out["snapshot"], snapshots, lowest, {"began_from"});
   combine(out["snapshot"], snapshots, highest, {"held"});

@@ -28,7 +28,7 @@ def record_of(status: Status) -> Metadata:
         "tokens": max(0, status["run_tokens"] - under_way),
         "trained": status["merged_tokens"],
         "clock": max((row["clock"] for row in status["learners"]), default=0),
-        "data": {"format": 1, "datasets": status.get("data", [])},
+        "data": {"format": 1, "datasets": status.get("data", []), "rule": status.get("rule", {})},
         "outer_steps": [one["version"][1] for one in status["fragments"]],
         "as_of": time.time(),
     }

@@ -28,6 +28,8 @@ class Scale(NamedTuple):
 
 
 NEUTRAL = Scale()
+# A variance over a thousand steps has hardly any noise left, and a longer one would only follow the gradients later.
+LONGEST_BETA2 = 0.999
 
 
 class Kind(NamedTuple):
@@ -88,6 +90,20 @@ def _kind_of(optimizer: Optimizer) -> Kind | None:
     if name == "bitsandbytes.Optimizer8bit":
         return _OF_BITSANDBYTES.get(getattr(optimizer, "optimizer_name", ""))
     return KINDS.get(name)
+
+
+def _scaled_beta2(beta: Any, power: float) -> Any:
+    """Lengthens a number or a tensor up to `LONGEST_BETA2`, and leaves a longer one as it is."""
+    if isinstance(beta, Tensor):
+        return torch.maximum(beta, (beta**power).clamp_max(LONGEST_BETA2))
+    return max(beta, min(beta**power, LONGEST_BETA2))
+
+
+def _correction(beta: Any, moment: int, power: float, steps: Tensor) -> Tensor:
+    """Returns Adam's `1 - beta ** step` for a moment whose beta is scaled with that power."""
+    beta = torch.as_tensor(beta, dtype=torch.float64).reshape(())
+    scaled = _scaled_beta2(beta, power) if moment == 1 else beta**power
+    return -torch.expm1(steps.clamp_min(1) * scaled.log().to(steps))
 
 
 class StandIn:
@@ -179,7 +195,7 @@ class Scaler:
         rate = group["lr"] * scale.rate
         if self._kind.has_betas:
             first, second, *rest = group["betas"]
-            second = second**scale.variance_power if self._follows(group, 1) else second
+            second = _scaled_beta2(second, scale.variance_power) if self._follows(group, 1) else second
             return {"lr": rate, "betas": (first**scale.momentum_power, second, *rest)}
         own = group["momentum"]
         momentum = own**scale.momentum_power
@@ -228,9 +244,10 @@ class Scaler:
             if count is None or not follows[id(group)]:
                 continue
             steps = torch.as_tensor(count).reshape(()).float()
-            decay = steps.clamp_min(1) * torch.as_tensor(group["betas"][moment]).reshape(()).log().to(steps)
-            after = torch.where(steps > own_steps, of_loaded, power)
-            factor = torch.expm1(after * decay) / torch.expm1(before * decay)
+            old, new, if_loaded = (
+                _correction(group["betas"][moment], moment, one, steps) for one in (before, power, of_loaded)
+            )
+            factor = torch.where(steps > own_steps, if_loaded, new) / old
             for values in map(state.get, _MOMENTS[moment]):
                 if values is not None and (values.is_floating_point() or values.is_complex()):
                     values.mul_(factor)

@@ -1,6 +1,4 @@
 target_sources(diloco_core_tests PRIVATE
-  extrapolation_test.cpp
-  fit_test.cpp
   island_test.cpp
   lanes_test.cpp
   leases_test.cpp
@@ -12,7 +10,6 @@ target_sources(diloco_core_tests PRIVATE
   part_core_test.cpp
   probe_test.cpp
   probe_turns_test.cpp
-  rebound_test.cpp
   reminder_test.cpp
   session_test.cpp syncer_ledger_test.cpp
   token_bucket_test.cpp token_ledger_test.cpp usual_norm_test.cpp lengths_test.cpp)

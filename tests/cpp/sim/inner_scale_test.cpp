@@ -69,11 +69,10 @@ struct RuleByHand : ::testing::Test {
     }
     return found;
   }
-  Welcome join(const std::string& rule_state) {
+  Welcome join() {
     Hello hello;
     hello.learner_id = "a";
     hello.layout = small_layout();
-    hello.rule_state = rule_state;
     const std::string body = encode(hello);
     const FrameEvent frame{1, {.type = MessageType::kHello, .incarnation = 7}, bytes_in(body)};
     return decode_welcome(bytes_in(bodies(MessageType::kWelcome, frame, 0.0).at(0)), nullptr).value();
@@ -92,16 +91,15 @@ struct RuleByHand : ::testing::Test {
 TEST_F(RuleByHand, TheScaleComesWithTheWelcomeAndAtOnceWhenItChanges) {
   const InnerScale first{2.0, 3.0, 0.125}, second{1.5, 2.0, 0.25};
   tables.context.set_inner_scale(first);
-  EXPECT_EQ(join("").inner_scale, first);
+  EXPECT_EQ(join().inner_scale, first);
   EXPECT_TRUE(heartbeats_at(0.1).empty());
   tables.context.set_inner_scale(second);
   EXPECT_EQ(heartbeats_at(0.2).at(0).inner_scale, second);
   EXPECT_TRUE(heartbeats_at(0.3).empty());
 }
 
-TEST_F(RuleByHand, TheRulesStateComesFromTheHelloAndLeavesOnceWithAnOrdinaryHeartbeat) {
-  join("of an earlier life");
-  EXPECT_EQ(tables.sessions.live().front().rule_state, "of an earlier life");
+TEST_F(RuleByHand, TheRulesStateLeavesOnceWithAnOrdinaryHeartbeat) {
+  join();
   EXPECT_EQ(heartbeats_at(1.0).at(0).rule_state, std::nullopt);
   tables.context.set_rule_state("new");
   EXPECT_TRUE(heartbeats_at(1.5).empty());

@@ -85,7 +85,7 @@ def test_heavy_libraries_stay_out_of_headers_that_other_layers_see() -> None:
     assert not sorted(name for name in seen if heavy.match(name))
 
 
-@pytest.mark.parametrize("layer", ["fragment", "codec", "outer", "wire", "merge", "quorum", "core"])
+@pytest.mark.parametrize("layer", ["fragment", "codec", "outer", "wire", "merge", "quorum", "rule", "core"])
 def test_pure_layers_have_no_clock_thread_socket_file(layer: str) -> None:
     impure = re.compile(
         r"^(thread|mutex|condition_variable|future|chrono|random|fstream|filesystem|zmq.*|sys/.*|unistd\.h)$"

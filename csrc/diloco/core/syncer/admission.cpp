@@ -275,7 +275,7 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
   session.ranks = hello.ranks;
   session.source = hello.source;
   session.contributors = hello.contributors;
-  session.rule_state = hello.rule_state;
+  fitter_.recall(hello.rule_state);
   session.can_finish = hello.can_finish;
   session.gives_state = hello.gives_state;
   session.lanes.resize(hello.parts);

@@ -1,11 +1,12 @@
 // From HELLO to a session with all its connections: who may join, under which name, and with which model. It owns the HELLOs that wait for
-// a taken learner id, and calls Sites, Lineage, Bootstrap, Growth, Orders, the Publisher, Verdicts and PayloadMemory.
+// a taken learner id, and calls Sites, Lineage, Bootstrap, Growth, Orders, the Publisher, the Fitter, Verdicts and PayloadMemory.
 #pragma once
 
 #include <cstdint>
 #include <map>
 
 #include "diloco/core/syncer/bootstrap.h"
+#include "diloco/core/syncer/fitter.h"
 #include "diloco/core/syncer/growth.h"
 #include "diloco/core/syncer/orders.h"
 
@@ -14,7 +15,7 @@ namespace diloco::syncer_core {
 class Admission : Component {
  public:
   Admission(const Component& base, const Sites& sites, Lineage& lineage, Bootstrap& bootstrap, Growth& growth, Orders& orders,
-            Publisher& publisher, Verdicts& verdicts, PayloadMemory& memory)
+            Publisher& publisher, Fitter& fitter, Verdicts& verdicts, PayloadMemory& memory)
       : Component(base),
         sites_(sites),
         lineage_(lineage),
@@ -22,6 +23,7 @@ class Admission : Component {
         growth_(growth),
         orders_(orders),
         publisher_(publisher),
+        fitter_(fitter),
         verdicts_(verdicts),
         memory_(memory) {}
 
@@ -59,6 +61,7 @@ class Admission : Component {
   Growth& growth_;
   Orders& orders_;
   Publisher& publisher_;
+  Fitter& fitter_;
   Verdicts& verdicts_;
   PayloadMemory& memory_;
   std::map<SessionId, PendingHello> pending_hellos_;  // by the holder of the id

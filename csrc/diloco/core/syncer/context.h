@@ -54,7 +54,7 @@ class Context {
   const InnerScale& inner_scale() const { return inner_scale_; }
   void set_inner_scale(const InnerScale& scale);
   // At most kMaxRuleStateBytes of UTF-8, without control characters other than newline and tab. Learners get it with their next
-  // heartbeat, and bring it to a later life of this shard, as Session::rule_state.
+  // heartbeat, and bring it to a later life of this shard.
   const std::string& rule_state() const { return rule_state_; }
   void set_rule_state(std::string state);
   std::uint64_t rule_state_changes() const { return rule_state_changes_; }

@@ -6,94 +6,245 @@
 #include <algorithm>
 #include <cmath>
 #include <limits>
+#include <numeric>
 #include <utility>
+#include <vector>
 
 #include "diloco/base/amounts.h"
 #include "diloco/codec/codec.h"
 #include "diloco/core/syncer/event_line.h"
+#include "diloco/fragment/merge_kinds.h"
 
 namespace diloco::syncer_core {
 namespace {
 
-// The steps of a round of all learners that is as noisy as this one. After an outage, the few who are back first bring long updates,
-// and nobody averages their noise away. A member with hardly any weight does not change that.
-std::uint64_t steps_as_if_complete(const Settings& settings, const RunTraits& run, const MergeJob& job, const Round& round) {
-  constexpr double kNegligible = 0.05;  // of the largest weight
-  const double least = kNegligible * std::ranges::max(round.weights);
-  std::uint64_t steps = std::numeric_limits<std::uint64_t>::max();
-  double members = 0.0;
-  for (std::size_t i = 0; i < round.members.size(); ++i) {
-    if (round.weights[i] < least) continue;
-    steps = std::min(steps, round.members[i].begin.c_steps);
-    ++members;
+// Returns the mean of the matrices' shorter sides, weighted by size. That of an adapter is its rank. Tables do not count, and vectors count
+// only in a model without matrices.
+double width_of(const Layout& layout, const Settings& settings) {
+  for (const std::size_t dimensions : {2, 0}) {
+    double elements = 0.0, sum = 0.0;
+    for (const TensorSpec& tensor : layout.tensors) {
+      if (tensor.shape.size() < dimensions || tensor.buffer || is_floored_table(tensor, settings)) continue;
+      const MatrixStack stack = MatrixStack::of(tensor.shape);
+      const auto size = static_cast<double>(tensor.numel());
+      elements += size;
+      sum += size * (dimensions == 0 ? std::sqrt(size) : static_cast<double>(std::min(stack.rows, stack.columns)));
+    }
+    if (elements > 0.0) return sum / elements;
   }
-  const double scheduled = std::max({static_cast<double>(settings.sync_every), run.up_steps, run.down_steps, run.merge_steps});
-  const double noisier = job.share * job.share * static_cast<double>(run.learners) / members;
-  if (static_cast<double>(steps) <= 2.0 * scheduled || noisier <= 1.0) return steps;
-  return static_cast<std::uint64_t>(std::min(noisier * static_cast<double>(steps), 0x1p63));
+  return 0.0;
 }
 
 }  // namespace
 
-void Fitter::follow(Clock clock) {
-  const double m = settings().scale_inner && extrapolates(settings()) ? std::max(1.0, static_cast<double>(sessions_.live_count())) : 1.0;
-  context().set_inner_scale({std::cbrt(m), std::sqrt(m), 1.0 / m});
-  if (!settings().fit || std::exchange(followed_, clock) == clock) return;
-  std::uint32_t interval = fit_.sync_every;
-  const auto has_optimizer = [](const Session& session) { return session.account->momentum.has_value(); };
-  if (extrapolator_.is_early(clock) && extrapolates(settings()) && is_fitted(settings(), "sync_every") &&
-      std::ranges::any_of(sessions_.live(), has_optimizer)) {
-    const RunTraits run = measure();
-    interval = early_interval(clock, std::max({run.up_steps, run.down_steps, run.merge_steps}), interval);
+void Fitter::take_up(const SavedRun& run) {
+  const auto records = nlohmann::json::parse(run.data, nullptr, false);
+  if (records.contains("rule")) recall(records["rule"].dump());
+}
+
+void Fitter::recall(const std::string& text) {
+  std::optional<rule::StoredState> other = settings().fit ? rule::decode(text) : std::nullopt;
+  if (!other) return;
+  // A syncer without a disk may have begun a state of its own, which has not seen the top of the schedule.
+  rule::State state = other->revision > stored_.revision ? other->state : stored_.state;
+  state.peak_speed = std::max(stored_.state.peak_speed, other->state.peak_speed);
+  if (stored_.state.announced_stride == other->state.announced_stride) {
+    state.peak_stride = std::max(stored_.state.peak_stride, other->state.peak_stride);
   }
-  if (interval == fragments_.sync_every()) return;
-  fragments_.set_sync_every(interval);
-  const Clock due_by = clock + interval - 1;
-  for (FragmentSlot& slot : fragments_) slot.due = std::min(slot.due, due_by);
-  record(nlohmann::json{{"event", "interval"}, {"sync_every", interval}, {"due_by", due_by}});
+  if (!rule::scales_inner(settings())) state.inner = {};
+  stored_.revision = std::max(stored_.revision, other->revision);
+  keep(std::move(state));
+}
+
+void Fitter::follow(std::optional<Clock> clock) {
+  if (!settings().fit || (clock == run_.clock && clock != 0)) return;
+  if (clock) return plan(*clock);
+  Clock latest = context().progress().clock;
+  for (const Session& session : sessions_.live()) latest = std::max(latest, session.pace.clock());
+  if (latest == 0) plan(0);  // The first step needs its scale too.
 }
 
 void Fitter::before_round(FragmentId p) {
-  if (!settings().fit) return;
-  if (rounds_left_ == 0) {
-    rounds_left_ = fragments_.owned();
-    run_ = steady_.next(measure(), now());
-  }
-  --rounds_left_;
-  choose();
-  const bool may_narrow = (fit_.narrow_up || fit_.narrow_down) && !has_mask(p);
-  fragments_[p].narrow_up = may_narrow && fit_.narrow_up;
-  fragments_[p].narrow_down = may_narrow && fit_.narrow_down;
+  const rule::State& state = stored_.state;
+  const bool may_narrow = (state.narrow_up || state.narrow_down) && !has_mask(p);
+  fragments_[p].narrow_up = may_narrow && state.narrow_up;
+  fragments_[p].narrow_down = may_narrow && state.narrow_down;
 }
 
 void Fitter::apply_to(MergeJob& job, Round& round) {
   if (!settings().fit) return;
-  choose();  // an order may have set a value since the round opened
-  job.outer.lr = static_cast<float>(fit_.outer_lr);
-  job.outer.momentum = static_cast<float>(fit_.outer_momentum);
-  job.iso.gain = static_cast<float>(fit_.iso_gain);
-  const std::size_t sharing = learners_of_last_step(round);
-  if (sharing > 0) job.share = std::min(job.share, static_cast<double>(round.members.size()) / static_cast<double>(sharing));
-  const double shortened = long_round_factor(settings(), run_, steps_as_if_complete(settings(), run_, job, round));
-  job.share *= shortened;
-  const auto learners = std::ranges::count_if(sessions_.live(), [](const Session& session) { return session.pace.steps() > 0; });
-  extrapolator_.apply_to(job, round,
-                         {.learners = std::max<std::size_t>(learners, sharing),
-                          .is_alone = is_alone(round, sharing),
-                          .is_long = shortened < 1.0,
-                          .of_many = fit_.many,
-                          .has_muon = run_.orthogonal});
-  if (sharing > 0 && extrapolates(settings())) {  // They also share what the old momentum adds to Nesterov's step.
-    job.retraction += static_cast<float>(1.0 - job.share) * job.outer.lr * job.outer.momentum * job.outer.momentum;
-  }
+  plan(std::max(run_.clock, round.clock));  // An order may have set a value since the round opened.
+  rule::Run run = run_;
+  // The members may have left by now.
+  run.has_optimizer =
+      std::ranges::any_of(round.members, [this](const auto& one) { return ledger_.account(one.incarnation).momentum.has_value(); });
+  auto [outer, state] = rule::step(settings(), run, measure_round(job, round), stored_.state);
+  keep(std::move(state));
+  job.share = outer.share;
+  job.outer.lr = static_cast<float>(outer.lr);
+  job.outer.momentum = static_cast<float>(outer.momentum);
+  job.retraction = static_cast<float>(outer.retraction);
+  job.iso.gain = static_cast<float>(outer.gain);
+  job.iso.floor = static_cast<float>(outer.floor);
+  job.iso.table_gain = static_cast<float>(outer.table_gain);
+  job.iso.table_floor = static_cast<float>(outer.table_floor);
   const FragmentSlot& slot = fragments_[round.fragment];
   if (job.shadow) job.change = slot.change_as(slot.narrow_down);
+
+  round.extrapolation = extrapolation_ = outer.extrapolation;
+  if (extrapolation_ || settings().trust_radius == 0.0 || std::exchange(said_fixed_, true)) return;
+  log(LogLevel::kInfo, "preset-choice",
+      fmt::format("the preset adapts neither the inner nor the outer step to the learners, because {}",
+                  rule::adapts(settings()) ? "those of a round have found no torch optimizer" : "your own settings fix the outer step"));
+}
+
+void Fitter::describe(const Round& round, nlohmann::json& line) const {
+  const auto add = [&line](const char* name, float used, float usual) {
+    if (used != usual) line[name] = used;
+  };
+  const IsoPlan& iso = fragments_[round.fragment].iso;
+  add("outer_momentum", round.outer.momentum, outer_options(settings()).momentum);
+  add("iso_gain", round.iso.gain, iso.gain);
+  add("iso_floor", round.iso.floor, iso.floor);
+  add("table_gain", round.iso.table_gain, iso.table_gain);
+  add("table_floor", round.iso.table_floor, iso.table_floor);
+  add("retraction", round.retraction, 0.0F);
+  if (round.extrapolation) line["extrapolation"] = *round.extrapolation;
+  if (round.agreement) line["agreement"] = *round.agreement;
+}
+
+bool Fitter::has_16_bits() const {
+  const auto is_short = [](const TensorSpec& tensor) { return !tensor.buffer && precision_of(tensor.dtype) != kernels::Precision::kF32; };
+  return fragments_.layout() && std::ranges::any_of(fragments_.layout()->tensors, is_short);
+}
+
+std::map<std::string, std::string> Fitter::values() const {
+  return settings().fit ? rule::fitted_values(settings(), run_, stored_.state) : std::map<std::string, std::string>();
+}
+
+void Fitter::plan(Clock clock) {
+  measure_model();
+  run_ = measure_run(clock);
+  auto [interval, state] = rule::plan(settings(), run_, stored_.state);
+  keep(std::move(state));
+  record_values();
+  if (interval == fragments_.sync_every()) return;
+  fragments_.set_sync_every(interval);
+  const Clock due_by = std::max<Clock>(clock, 1) + interval - 1;
+  for (FragmentSlot& slot : fragments_) slot.due = std::min(slot.due, due_by);
+  record(nlohmann::json{{"event", "interval"}, {"sync_every", interval}, {"due_by", due_by}});
+}
+
+void Fitter::keep(rule::State state) {
+  if (state == stored_.state) return;
+  stored_ = {std::move(state), stored_.revision + 1};
+  context().set_inner_scale(stored_.state.inner);
+  context().set_rule_state(rule::encode(stored_));
+}
+
+// The outer step follows every learner that joins, so only the event log has its changes.
+void Fitter::record_values() {
+  const auto before = std::exchange(recorded_, values());
+  if (before == recorded_) return;
+  const rule::State& state = stored_.state;
+  record(nlohmann::json{{"event", "fit"},
+                        {"settings", recorded_},
+                        {"learners", state.learners},
+                        {"orthogonal", state.orthogonal},
+                        {"up_steps", run_.up_steps},
+                        {"down_steps", run_.down_steps},
+                        {"merge_steps", run_.merge_steps},
+                        {"interval", state.round_steps}});
+  std::vector<std::string> changes;
+  for (const char* name : {"sync_every", "wire_dtype", "downlink_dtype"}) {
+    const auto value = recorded_.find(name);
+    if (value == recorded_.end() || value->second == (before.contains(name) ? before.at(name) : settings().get(name))) continue;
+    changes.push_back(fmt::format("{} = {}", name, value->second));
+  }
+  if (changes.empty()) return;
+  log(LogLevel::kInfo, "preset-choice",
+      fmt::format("the preset now uses {}, for {}{}", fmt::join(changes, ", "),
+                  state.learners > 0 ? count_text(state.learners, "learner") : "learners that are starting",
+                  state.orthogonal ? " with Muon or a relative" : ""));
+}
+
+// A model only grows, and its tensors are too many to look at in every step.
+void Fitter::measure_model() {
+  const Layout& layout = *fragments_.layout();
+  if (std::exchange(measured_tensors_, layout.tensors.size()) == layout.tensors.size()) return;
+  run_.width = width_of(layout, settings());
+  run_.has_16_bits = has_16_bits();
+}
+
+rule::Run Fitter::measure_run(Clock clock) {
+  constexpr Seconds kShortestS = 0.5;  // A shorter time says more about the scheduler than about the link.
+  const Seconds step = pacer_.step_s();
+  const auto in_steps = [step](Seconds time) { return step > 0.0 && time >= kShortestS ? time / step : 0.0; };
+  rule::Run run{.clock = clock, .now = now(), .width = run_.width, .has_16_bits = run_.has_16_bits};
+  run.merge_steps = in_steps(rate_.merge_s_per_sync());
+
+  Traffic model;
+  double elements = 0.0, squares = 0.0;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!fragments_.owns(p)) continue;
+    model.up += fragments_[p].contribution.bytes;
+    model.down += fragments_[p].change_layout.bytes;
+    elements += static_cast<double>(fragments_[p].contribution.numel);
+    if (speeds_.contains(p)) squares += speeds_[p] * speeds_[p];
+  }
+  if (elements > 0.0 && speeds_.size() >= fragments_.owned()) run.speed = std::sqrt(squares / elements);
+
+  std::size_t orthogonal = 0;
+  for (const Session& session : sessions_.live()) {
+    const Account& account = *session.account;
+    if (session.pace.steps() == 0 && !account.momentum) continue;
+    ++run.learners;
+    orthogonal += account.orthogonal;
+    run.has_optimizer = run.has_optimizer || account.momentum.has_value();
+    run.stride = std::max(run.stride, std::min(account.stride, 1.0));
+    run.announced_stride = std::max(run.announced_stride, std::min(account.peak_stride, 1.0));
+    if (session.pace.steps() == 0 || !pacer_.sets_pace(session)) continue;
+    run.up_steps = std::max(run.up_steps, in_steps(model.up_s(session.link.cost())));
+    run.down_steps = std::max(run.down_steps, in_steps(model.down_s(session.link.cost())));
+  }
+  run.orthogonal = orthogonal > 0 && 2 * orthogonal >= run.learners;
+  return run;
+}
+
+rule::Round Fitter::measure_round(const MergeJob& job, const Round& round) {
+  constexpr double kNegligible = 0.05;  // of the largest weight
+  const std::size_t sharing = learners_of_last_step(round);
+  rule::Round facts{.fragment = round.fragment,
+                    .share = job.share,
+                    .is_alone = is_alone(round, sharing),
+                    .shares_last_step = sharing > 0,
+                    .agreement = round.agreement};
+  if (sharing > 0) facts.share = std::min(job.share, static_cast<double>(round.members.size()) / static_cast<double>(sharing));
+  const double total = std::accumulate(round.weights.begin(), round.weights.end(), 0.0), largest = std::ranges::max(round.weights);
+  if (total <= 0.0) return facts;
+
+  double squares = 0.0, speed = 0.0;
+  facts.rate_scale = 0.0;
+  facts.steps = std::numeric_limits<double>::infinity();
+  for (std::size_t i = 0; i < round.members.size(); ++i) {
+    if (round.weights[i] <= 0.0) continue;
+    const Contribution& member = round.members[i];
+    const double weight = round.weights[i] / total, steps = static_cast<double>(member.begin.c_steps);
+    const double rate_scale = ledger_.account(member.incarnation).rate_scale;
+    squares += weight * weight;
+    speed += weight * member.norm / (steps * rate_scale);
+    facts.rate_scale += weight * rate_scale;
+    if (round.weights[i] >= kNegligible * largest) facts.steps = std::min(facts.steps, steps);
+  }
+  facts.members = 1.0 / squares;
+  if (std::isfinite(speed * speed)) speeds_[round.fragment] = speed;
+  return facts;
 }
 
 // The first learner to find a restarted syncer is not alone, because the others may be on their way.
-bool Fitter::is_alone(const Round& round, std::size_t sharing) {
-  if (std::max({round.members.size(), sharing, run_.learners}) > 1 || std::ranges::distance(sessions_.live()) > 1) return false;
-  return context().uptime() >= SteadyTraits::kRestartS || !ledger_.knows_other_than(round.members.front().learner);
+bool Fitter::is_alone(const Round& round, std::size_t sharing) const {
+  if (std::max({round.members.size(), sharing, stored_.state.learners}) > 1 || std::ranges::distance(sessions_.live()) > 1) return false;
+  return context().uptime() >= rule::kRestartS || !ledger_.knows_other_than(round.members.front().learner);
 }
 
 // Learners that pause before they finish, as for an evaluation, are merged one after the other. Their updates all began at the same
@@ -108,80 +259,6 @@ std::size_t Fitter::learners_of_last_step(const Round& round) {
   });
   if (to_come == 0) return std::exchange(sharing, 0);
   return sharing = std::max(sharing, round.members.size() + to_come);
-}
-
-void Fitter::describe(const Round& round, nlohmann::json& line) const {
-  const auto add = [&line](const char* name, float used, float usual) {
-    if (used != usual) line[name] = used;
-  };
-  const IsoPlan& iso = fragments_[round.fragment].iso;
-  add("outer_momentum", round.outer.momentum, outer_options(settings()).momentum);
-  add("iso_gain", round.iso.gain, iso.gain);
-  add("iso_floor", round.iso.floor, iso.floor);
-  add("table_gain", round.iso.table_gain, iso.table_gain);
-  add("table_floor", round.iso.table_floor, iso.table_floor);
-  add("lookahead", round.lookahead, 0.0F);
-  add("retraction", round.retraction, 0.0F);
-  if (round.extrapolation) line["extrapolation"] = *round.extrapolation;
-  if (round.agreement) line["agreement"] = *round.agreement;
-}
-
-bool Fitter::has_16_bits() const {
-  const auto is_short = [](const TensorSpec& tensor) { return !tensor.buffer && precision_of(tensor.dtype) != kernels::Precision::kF32; };
-  return fragments_.layout() && std::ranges::any_of(fragments_.layout()->tensors, is_short);
-}
-
-RunTraits Fitter::measure() {
-  constexpr Seconds kShortestS = 0.5;  // a shorter time says more about the scheduler than about the link
-  const Seconds step = pacer_.step_s();
-  const auto in_steps = [step](Seconds time) { return step > 0.0 && time >= kShortestS ? time / step : 0.0; };
-  Traffic model;
-  for (FragmentId p = 0; p < fragments_.size(); ++p) {
-    if (!fragments_.owns(p)) continue;
-    model.up += fragments_[p].contribution.bytes;
-    model.down += fragments_[p].change_layout.bytes;
-  }
-  RunTraits run{.merge_steps = in_steps(rate_.merge_s_per_sync()), .interval = rate_.effective_sync_every()};
-  run.pretrains = extrapolates(settings()) && extrapolator_.pretrains();
-  run.has_16_bits = has_16_bits();
-  std::size_t orthogonal = 0;
-  for (const Session& session : sessions_.live()) {
-    if (session.pace.steps() == 0) continue;
-    ++run.learners;
-    orthogonal += session.account->orthogonal;
-    if (!pacer_.sets_pace(session)) continue;
-    run.up_steps = std::max(run.up_steps, in_steps(model.up_s(session.link.cost())));
-    run.down_steps = std::max(run.down_steps, in_steps(model.down_s(session.link.cost())));
-  }
-  run.orthogonal = orthogonal > 0 && 2 * orthogonal >= run.learners;
-  return run;
-}
-
-void Fitter::choose() {
-  const Fit before = std::exchange(fit_, fit_.next(settings(), run_));
-  if (fit_.sync_every != before.sync_every) {
-    if (fragments_.sync_every() == before.sync_every) fragments_.set_sync_every(fit_.sync_every);  // or the early phase has a shorter one
-    run_.interval = fit_.sync_every;  // what was measured was the other schedule
-  }
-  if (values() == recorded_) return;
-  recorded_ = values();
-  record(nlohmann::json{{"event", "fit"},
-                        {"settings", recorded_},
-                        {"learners", run_.learners},
-                        {"orthogonal", run_.orthogonal},
-                        {"up_steps", run_.up_steps},
-                        {"down_steps", run_.down_steps},
-                        {"merge_steps", run_.merge_steps},
-                        {"interval", fit_.interval}});
-  std::vector<std::string> changes;
-  for (const auto& [name, value] : before.to_map(settings())) {
-    if (recorded_.at(name) != value) changes.push_back(fmt::format("{} = {}", name, recorded_.at(name)));
-  }
-  if (changes.empty()) return;
-  log(LogLevel::kInfo, "preset-choice",
-      fmt::format("the preset now uses {}, for {}{} and a sync every {:.0f} steps", fmt::join(changes, ", "),
-                  run_.learners > 0 ? count_text(run_.learners, "learner") : "learners that are starting",
-                  run_.orthogonal ? " with Muon or a relative" : "", fit_.interval));
 }
 
 // The narrow codec cannot send a zero beside other values, so it would move weights that the learners hold fixed. Those have no momentum,

@@ -1,15 +1,16 @@
-// Measures the run, applies the rule of core/fit.h about once per sync, and records every change. It owns the values in force, writes the
-// interval and the codecs into the FragmentTable, and reads the Pacer and the SyncRate. Its Extrapolator adapts each round.
+// Connects the syncer to rule/rule.h. It gathers the facts, asks the rule, and puts the answers into force: the interval and the codecs
+// in the FragmentTable, the inner scale in the Context, and the outer step in the job. It owns the rule's state, and reads the Pacer and
+// the SyncRate.
 #pragma once
 
+#include <cstddef>
 #include <map>
 #include <nlohmann/json_fwd.hpp>
 #include <optional>
 #include <string>
 
-#include "diloco/core/fit.h"
-#include "diloco/core/syncer/extrapolator.h"
 #include "diloco/core/syncer/pacer.h"
+#include "diloco/rule/rule.h"
 
 namespace diloco::syncer_core {
 
@@ -17,34 +18,43 @@ class Fitter : Component {
  public:
   Fitter(const Component& base, Pacer& pacer, const SyncRate& rate) : Component(base), pacer_(pacer), rate_(rate) {}
 
-  // Sets the interval of the early phase, before any round opens at this clock.
-  void follow(Clock clock);
+  // These take up the state of an earlier life, from the disk or from a learner. The newest copy wins.
+  void take_up(const SavedRun& run);
+  void recall(const std::string& text);
+
+  // Plans before any round opens. There is no clock while the run lacks a quorum.
+  void follow(std::optional<Clock> clock);
   void before_round(FragmentId p);
   void apply_to(MergeJob& job, Round& round);
   // Adds to the event of a merge where it differed from the settings, so that it can be replayed.
   void describe(const Round& round, nlohmann::json& line) const;
-  std::optional<double> extrapolation() const { return extrapolator_.factor(); }
+
+  // That of the last round, if the rule has adapted it.
+  std::optional<double> extrapolation() const { return extrapolation_; }
   bool has_16_bits() const;
-  std::map<std::string, std::string> values() const { return fit_.to_map(settings()); }
+  std::map<std::string, std::string> values() const;
 
  private:
-  RunTraits measure();
-  void choose();
+  void plan(Clock clock);
+  void keep(rule::State state);
+  void record_values();
+  void measure_model();
+  rule::Run measure_run(Clock clock);
+  rule::Round measure_round(const MergeJob& job, const Round& round);
   std::size_t learners_of_last_step(const Round& round);
-  bool is_alone(const Round& round, std::size_t sharing);
+  bool is_alone(const Round& round, std::size_t sharing) const;
   bool has_mask(FragmentId p);
 
   Pacer& pacer_;
   const SyncRate& rate_;
-  Extrapolator extrapolator_{*this};
-  Clock followed_ = 0;
-  SteadyTraits steady_;
-  RunTraits run_;
-  Fit fit_ = Fit::of(settings());
-  std::map<std::string, std::string> recorded_;
-  std::size_t rounds_left_ = 0;  // until the run is measured again
+  rule::StoredState stored_;
+  rule::Run run_;  // of the last plan
+  std::size_t measured_tensors_ = 0;
+  std::map<FragmentId, double> speeds_;  // the norm of each fragment's last updates per step, at the script's own rate
   std::map<FragmentId, std::size_t> sharing_last_step_;
-  bool said_mask_ = false;
+  std::optional<double> extrapolation_;
+  std::map<std::string, std::string> recorded_;
+  bool said_mask_ = false, said_fixed_ = false;
 };
 
 }  // namespace diloco::syncer_core

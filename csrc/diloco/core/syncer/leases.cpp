@@ -68,6 +68,7 @@ void Leases::on_request(const FrameEvent& frame) {
 std::string Leases::stored() const {
   auto all = nlohmann::json::object();
   write_offs_.store_in(all, budget_.ended() || context().shutdown_at());
+  if (!context().rule_state().empty()) all["rule"] = nlohmann::json::parse(context().rule_state());
   if (all.empty() && begun().empty()) return {};
   all["format"] = kDataFormat;
   all["datasets"] = nlohmann::json::array();

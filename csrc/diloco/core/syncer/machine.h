@@ -24,6 +24,7 @@ class Machine final : Evictions, public Component {
     if (const auto saved = context().take_saved()) {
       bootstrap_.take_up(*saved);
       leases_.take_up(*saved);
+      fitter_.take_up(*saved);
     }
   }
 
@@ -71,7 +72,7 @@ class Machine final : Evictions, public Component {
   Uploads uploads_{*this, bootstrap_, buffers_, verdicts_};
   Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, fitter_, rate_, memory_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
-  Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
+  Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, orders_, publisher_, fitter_, verdicts_, memory_};
   Status status_{*this,  sites_, lineage_, merging_, bootstrap_, snapshots_, publisher_, verdicts_,
                  pacer_, rate_,  memory_,  uploads_, guard_,     fitter_,    leases_,    figures_};
 

@@ -15,7 +15,7 @@ namespace diloco::syncer_core {
 void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
   pacer_.look_again();
   if (context().shutdown_at() || context().paused() || budget_.run_is_ending() || !fragments_.layout()) return;
-  if (clock || context().progress().clock == 0) fitter_.follow(clock.value_or(0));  // The first step needs its scale too.
+  fitter_.follow(clock);
   const double faster = static_cast<double>(settings().sync_every) / fragments_.sync_every();
   // A round takes about a step, and the early phase cannot wait until that has been measured.
   const bool all_at_once = fragments_.sync_every() <= 2 && faster > 1.0 && settings().max_inflight == 0;
@@ -126,7 +126,6 @@ void Merging::on_merge_done(const MergeDone& done) {
     verdicts_.refuse(worst, DiscardReason::kNonfinite, "merging it would make the global weights infinite");
     return;
   }
-  overshoot_.watch(p, *done.result.next);
   round.result = done.result;
   round.phase = RoundPhase::kPersisting;
   nlohmann::json members = nlohmann::json::array();
@@ -245,7 +244,9 @@ void Merging::close_round(Round& round, const std::string& reason) {
     ledger_.account(member.incarnation).merged_in[p] = job.next_version;  // not pulled again before it has adopted this
   }
   if (pacer_.active()) job.share = pacer_.share_of(round, std::accumulate(round.weights.begin(), round.weights.end(), 0.0));
+  const std::optional<std::size_t> diverging = overshoot_.measure(job, round);
   fitter_.apply_to(job, round);
+  if (diverging) overshoot_.report(job, round, *diverging);
   round.share = job.share;
   round.as_sent = job.as_sent = image_apart(job) && budget_.spent_with(round.members);
   if (!job.as_sent && pacer_.wants_half(p)) job.half = slot.half_layout;
@@ -253,7 +254,6 @@ void Merging::close_round(Round& round, const std::string& reason) {
   say_same_data(round);
   round.outer = job.outer;
   round.iso = job.iso;
-  round.lookahead = job.lookahead;
   round.retraction = job.retraction;
   round.narrow = slot.narrow_down;
   emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job), round.fragment});

@@ -1,5 +1,6 @@
 // The life of a round: due, open, quorum and grace, close, merge, persist, publish. It owns the MergingNotes and the statistics of rounds,
-// and calls the Collector, the Publisher, the Guard, Overshoot, Verdicts, the Pacer, the SyncRate and PayloadMemory.
+// and calls the Collector, the Publisher, the Guard, Overshoot, Verdicts, the Pacer, the SyncRate and PayloadMemory. The Fitter chooses
+// each outer step.
 #pragma once
 
 #include <cstdint>

@@ -6,9 +6,9 @@
 #include <algorithm>
 
 #include "diloco/base/errors.h"
-#include "diloco/core/fit.h"
 #include "diloco/core/syncer/event_line.h"
 #include "diloco/core/syncer/permissions.h"
+#include "diloco/rule/scope.h"
 
 namespace diloco::syncer_core {
 
@@ -89,7 +89,7 @@ std::string Orders::settings_difference(const std::map<std::string, std::string>
 void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
   Settings next = settings();
   for (const auto& [name, value] : wanted) {
-    if (is_fitted(next, name) || name == "iso_floor") next.given.insert(name);
+    if (rule::is_fitted(next, name) || name == "iso_floor") next.given.insert(name);
   }
   context().exchange_settings(std::move(next));
 }
@@ -196,7 +196,7 @@ std::string Orders::change_settings(const std::map<std::string, std::string>& wa
   std::vector<std::string> changes;
   for (const SettingInfo& info : settings_table()) {
     const std::string old = before.get(info.name), now_is = settings().get(info.name);
-    const bool ends_fit = wanted.contains(info.name) && is_fitted(before, info.name);
+    const bool ends_fit = wanted.contains(info.name) && rule::is_fitted(before, info.name);
     if (old == now_is && !ends_fit) continue;
     if (ends_fit) ended_fit_.insert(info.name);
     began_with_.try_emplace(info.name, old);

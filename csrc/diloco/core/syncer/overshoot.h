@@ -1,12 +1,12 @@
-// Warns when outer steps diverge: each one reverses the one before, and they do not shrink. It owns a sample of every tensor's last
-// outer step, and calls no component.
+// Takes the reading of rule/agreement.h in every round, and says when outer steps diverge. It owns the samples, and calls no component.
 #pragma once
 
-#include <cstdint>
+#include <cstddef>
 #include <map>
-#include <vector>
+#include <optional>
 
 #include "diloco/core/syncer/component.h"
+#include "diloco/rule/agreement.h"
 
 namespace diloco::syncer_core {
 
@@ -14,25 +14,15 @@ class Overshoot : Component {
  public:
   explicit Overshoot(const Component& base) : Component(base) {}
 
-  // Before `next` replaces the fragment's state.
-  void watch(FragmentId p, const FragmentState& next);
+  // Sets the round's agreement from the job's members. Returns the segment whose outer steps diverge, if there is one.
+  std::optional<std::size_t> measure(const MergeJob& job, Round& round);
+  // Call it once the job has the numbers of its outer step.
+  void report(const MergeJob& job, const Round& round, std::size_t segment);
 
  private:
-  class Swing {
-   public:
-    // Takes the step between two versions of a tensor. Returns whether its steps have been diverging for some rounds.
-    bool diverges(const float* before, const float* after, std::uint64_t numel);
-
-   private:
-    std::vector<float> step_;
-    double squares_ = 0.0, first_squares_ = 0.0;  // of the last step, and of the one that was reversed first
-    unsigned reversals_ = 0;                      // in a row
-  };
-
-  void warn(FragmentId p, std::size_t segment);
-
-  std::map<FragmentId, std::vector<Swing>> swings_;  // by segment
+  std::map<FragmentId, rule::Agreement> agreements_;
   TimePoint quiet_until_ = 0.0;
+  bool said_damping_ = false;
 };
 
 }  // namespace diloco::syncer_core

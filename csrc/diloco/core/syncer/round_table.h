@@ -41,8 +41,8 @@ struct Round {
   // What it is merged with. An order or the Fitter may change these meanwhile.
   OuterOptions outer;
   IsoPlan iso;
-  float retraction = 0.0F, lookahead = 0.0F;
-  std::optional<double> extrapolation, agreement;  // what the Extrapolator has chosen and measured
+  float retraction = 0.0F;
+  std::optional<double> extrapolation, agreement;  // as in rule/rule.h
   bool narrow = false;                             // its change
   MergeResult result;
 };

@@ -61,7 +61,6 @@ struct Session {
   bool can_finish = false, gives_state = false;  // as in HELLO
   Source source = Source::kBare;                 // likewise
   std::vector<Incarnation> contributors;         // likewise
-  std::string rule_state;                        // likewise
   bool whole = false;                            // every lane is there: the learner can contribute and be sent to
   std::vector<std::uint32_t> tensors;            // by tensor of HELLO's layout: its index in the run's
   std::vector<TensorSpec> beyond;                // what it has added next, and the run does not have; by name

@@ -83,6 +83,7 @@ std::string Status::json_text() const {
       {"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}};
   out["has_16_bits"] = fitter_.has_16_bits();
   out["fitted"] = fitter_.values();
+  out["rule"] = context().rule_state().empty() ? json::object() : json::parse(context().rule_state());
   out["settings"] = settings().to_map();
   sites_.add_to(out);
   leases_.add_to(out);

@@ -1,0 +1,38 @@
+// Every tuned number of the rule of preset = auto. docs/design/rule.md shows where each one enters, and what each part is worth.
+#pragma once
+
+namespace diloco::rule {
+
+// The interval
+constexpr double kSyncsPerDoubling = 8.0;  // A young run doubles its interval after so many syncs.
+constexpr double kManyLearners = 8.0;      // From so many learners on, the interval of a long run is halved.
+constexpr double kNarrowBeyond = 2.0;      // A link that needs so many intervals for one sync gets the narrow codec.
+constexpr double kMargin = 1.25;           // A measurement must pass a limit by this factor to undo a choice.
+
+// The inner step
+constexpr double kMostLearners = 16.0;        // No setting grows beyond this number of learners, the largest that it was tuned for.
+constexpr double kMomentumPowerSteps = 32.0;  // The inner momentum's power times the steps of a round is about this.
+constexpr double kStridePerSpeed = 4.0;       // On noisy gradients, Adam moves a weight by about a quarter of its stride.
+
+// The outer step. A gain is the factor on a constant mean pseudo-gradient, once the momentum has built up.
+constexpr double kMatrixGain = 2.2;       // for the isotropic merge, times the root of the number of learners
+constexpr double kLeadingGain = 0.8;      // for the largest singular directions of a matrix
+constexpr double kVectorGain = 1.75;      // for the tensors that are averaged
+constexpr double kFlatUpdateShare = 0.5;  // of the matrix gain, for updates that the isotropic merge hardly shortens
+constexpr double kFullWidth = 64.0;       // Narrower matrices have such updates.
+constexpr double kMomentumFrom = 32.0;    // The outer momentum begins at this step.
+constexpr double kMomentumSteps = 24.0;   // It remembers about so many inner steps.
+constexpr double kMostMomentum = 0.75;
+constexpr double kOutageSteps = 72.0;  // A round of over twice so many steps, and twice the usual ones, is shortened.
+
+// The feedback
+constexpr double kAgreementSteps = 32.0;  // The agreement looks back over about so many inner steps.
+constexpr double kClearAgreement = 0.2;   // A weaker agreement or disagreement does not move a factor away from 1.
+constexpr double kResponse = 4.0;         // The logarithm of a factor changes by this much per unit of agreement.
+constexpr double kOuterRadii = 3.0;       // The inner and the outer step together may reach so many trust radii.
+
+// The warning
+constexpr unsigned kDivergingRounds = 4;  // An outer step diverges if so many in a row are undone,
+constexpr double kDivergingGrowth = 2.0;  // and their swing has grown by this factor.
+
+}  // namespace diloco::rule

@@ -1,0 +1,87 @@
+#include <algorithm>
+#include <bit>
+#include <cmath>
+#include <utility>
+
+#include "diloco/rule/constants.h"
+#include "diloco/rule/rule.h"
+
+namespace diloco::rule {
+namespace {
+
+void count_learners(const Run& run, State& state) {
+  if (run.learners < state.learners) {
+    state.missing_since = state.missing_since.value_or(run.now);
+    if (run.now < *state.missing_since + kRestartS) return;
+  }
+  state.missing_since.reset();
+  state.learners = run.learners;
+  state.orthogonal = run.orthogonal;
+}
+
+// The rule must neither undo a decay nor hurry through a warm-up, so it judges a schedule by its top.
+void follow_schedule(const Run& run, State& state) {
+  constexpr double kRounding = 1.0 + 1e-6;  // of a rate in 32 bits
+  if (run.announced_stride > 0.0 && run.announced_stride != state.announced_stride) {
+    state.peak_stride = state.announced_stride = run.announced_stride;
+  }
+  // Learners may report their stride only once in a round.
+  if (run.stride > kRounding * state.peak_stride && state.peak_stride > 0.0) {
+    state.rises_until = run.clock + static_cast<Clock>(std::min(2.0 * state.round_steps, 0x1p32));
+  }
+  state.peak_stride = std::max(state.peak_stride, run.stride);
+  if (state.peak_stride == 0.0) state.peak_speed = std::max(state.peak_speed, run.speed);
+}
+
+void choose_codecs(const Settings& settings, const Run& run, State& state) {
+  const auto is_slow = [&](double steps, bool was) { return steps * (was ? kMargin : 1.0) > kNarrowBeyond * settings.sync_every; };
+  state.narrow_up = is_fitted(settings, "wire_dtype") && !run.has_16_bits && is_slow(run.up_steps, state.narrow_up);
+  state.narrow_down = is_fitted(settings, "downlink_dtype") && is_slow(run.down_steps, state.narrow_down);
+}
+
+// A run may be short, so its interval grows with its age. It leaves the links and the merger room.
+std::uint32_t choose_interval(const Settings& settings, const Run& run, State& state) {
+  const bool wants_half = static_cast<double>(state.learners) >= kManyLearners || state.orthogonal;
+  const bool has_room = 2.0 * run.busy_steps() * (state.halved ? 1.0 : kMargin) <= settings.sync_every;
+  state.halved = is_fitted(settings, "sync_every") && wants_half && has_room;
+  const std::uint32_t longest = sync_every(settings, state);
+  if (!is_fitted(settings, "sync_every") || !adapts(settings) || !run.has_optimizer) return longest;
+  const Clock by_age = std::bit_floor(static_cast<Clock>(static_cast<double>(run.clock) / kSyncsPerDoubling));
+  const double wanted = std::max({1.0, static_cast<double>(by_age), std::ceil(kMargin * run.busy_steps())});
+  return static_cast<std::uint32_t>(std::min<double>(wanted, longest));
+}
+
+// One step of M learners stands for M steps of the script. Each new value may recompile an optimizer, so the values are coarse.
+InnerScale scale_inner(const Settings& settings, const Run& run, const State& state) {
+  const double learners = std::clamp(static_cast<double>(state.learners), 1.0, kMostLearners), root = std::sqrt(learners);
+  return {.rate = std::floor(10.0 * std::clamp(room(settings, run, state), 1.0, root)) / 10.0,
+          .momentum_power = std::clamp(std::floor(kMomentumPowerSteps / state.round_steps), root, learners),
+          .variance_power = 1.0 / learners};
+}
+
+}  // namespace
+
+Plan plan(const Settings& settings, const Run& run, State state) {
+  count_learners(run, state);
+  choose_codecs(settings, run, state);
+  const std::uint32_t interval = choose_interval(settings, run, state);
+  const double steps = std::max({2.0, static_cast<double>(interval), run.busy_steps()});  // An answer needs a step to come back.
+  const bool is_new = steps > kMargin * state.round_steps || state.round_steps > kMargin * steps;
+  if (is_new || steps == interval) state.round_steps = steps;
+  follow_schedule(run, state);
+  if (!scales_inner(settings)) state.inner = {};
+  if (scales_inner(settings) && run.has_optimizer) state.inner = scale_inner(settings, run, state);
+  return {interval, std::move(state)};
+}
+
+std::uint32_t sync_every(const Settings& settings, const State& state) {
+  return state.halved && is_fitted(settings, "sync_every") ? settings.sync_every / 2 : settings.sync_every;
+}
+
+// Stride times width is about how much one inner step can change the outputs of a layer.
+double room(const Settings& settings, const Run& run, const State& state) {
+  const double change = run.width * (state.peak_stride > 0.0 ? state.peak_stride : kStridePerSpeed * state.peak_speed);
+  return change > 0.0 && run.clock >= state.rises_until ? settings.trust_radius / change : 0.0;
+}
+
+}  // namespace diloco::rule

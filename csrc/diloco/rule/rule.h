@@ -1,0 +1,84 @@
+// The rule of preset = auto: how often learners sync, how they scale their inner step, and how long the outer step is.
+//
+// plan() and step() are pure functions from the settings, the facts and the state to numbers and the next state. To try another rule,
+// change these two. docs/design/rule.md has them as pseudocode, and constants.h has their constants.
+#pragma once
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <string>
+
+#include "diloco/base/settings.h"
+#include "diloco/rule/scope.h"
+#include "diloco/rule/state.h"
+
+namespace diloco::rule {
+
+// Until this clock, the interval may be shorter than that of a long run.
+constexpr Clock kEarlySteps = 128;
+
+// What one shard knows of the run. A stride is how far an inner step can move a weight at the script's own rate, and is 0 if unknown.
+struct Run {
+  Clock clock = 0;
+  TimePoint now = 0.0;
+  std::size_t learners = 0;       // that are connected
+  bool has_optimizer = false;     // Some learner has found a torch optimizer.
+  bool orthogonal = false;        // At least half of the learners use Muon or a relative.
+  double stride = 0.0;            // the longest of any learner at present
+  double announced_stride = 0.0;  // at the top of the schedule, as a scheduler announces it
+  double speed = 0.0;             // how far the weights have really moved per step, as a root mean square
+  double width = 0.0;             // the mean of the matrices' shorter sides
+  bool has_16_bits = false;       // Such parameters cannot keep what the narrow codec leaves out.
+  // The steps that one sync of the model takes in the codecs of the settings, on the slowest link that rounds wait for, and to merge.
+  double up_steps = 0.0, down_steps = 0.0, merge_steps = 0.0;
+
+  double busy_steps() const { return std::max({up_steps, down_steps, merge_steps}); }
+};
+
+// What a round of one fragment holds.
+struct Round {
+  FragmentId fragment = 0;
+  double members = 1.0;             // as many equal ones as average the noise equally well
+  double share = 1.0;               // the members' part of the weight of a complete round
+  double steps = 0.0;               // the fewest that a member has made, leaving out members with hardly any weight
+  double rate_scale = 1.0;          // the factor that the members apply to their inner rate
+  bool is_alone = false;            // The run has one learner, and expects no other.
+  bool shares_last_step = false;    // Its members have finished, and others have updates from the same weights to come.
+  std::optional<double> agreement;  // See agreement.h.
+};
+
+// The numbers of one outer step, which the event log records. The gains and floors are those of the isotropic merge, and `lr` multiplies
+// them. With Nesterov's momentum, theta <- theta - lr * (g + momentum * m) + retraction * (the previous m), where g includes `share`.
+struct OuterStep {
+  double share = 1.0;
+  double lr = 1.0, momentum = 0.0, retraction = 0.0;
+  double gain = 1.0, floor = 1.0, table_gain = 1.0, table_floor = 1.0;
+  std::optional<double> extrapolation;  // the gain of the leading directions, if the rule has adapted this step
+};
+
+struct Plan {
+  std::uint32_t interval = 0;  // in steps, from now on
+  State state;                 // It has the codecs and the inner scale too.
+};
+
+struct Step {
+  OuterStep outer;
+  State state;
+};
+
+// Call it whenever the run's clock has advanced, and before the first step.
+Plan plan(const Settings& settings, const Run& run, State state);
+// Call it for every round, with the facts of the last plan.
+Step step(const Settings& settings, const Run& run, const Round& round, State state);
+
+// The interval of a long run.
+std::uint32_t sync_every(const Settings& settings, const State& state);
+// The present values of the settings that is_fitted(). Those of the outer step are for a complete round whose factor is 1.
+std::map<std::string, std::string> fitted_values(const Settings& settings, const Run& run, const State& state);
+// How many times the script's stride fits into the trust region. It is 0 while the top of the schedule is not known.
+double room(const Settings& settings, const Run& run, const State& state);
+
+}  // namespace diloco::rule

@@ -1,0 +1,29 @@
+#include "diloco/rule/scope.h"
+
+namespace diloco::rule {
+namespace {
+
+bool measures_run(const Settings& settings) { return settings.fit && settings.mode == Mode::kDecoupled && settings.grace == Grace::kAuto; }
+
+}  // namespace
+
+bool is_fitted(const Settings& settings, const std::string& name) {
+  if (!measures_run(settings) || settings.given.contains(name)) return false;
+  if (name == "wire_dtype") return settings.adopt == Adopt::kRebase || settings.error_feedback;
+  if (name == "downlink_dtype") return true;
+  return has_tuned_step(settings) && (name == "sync_every" || name == "outer_lr" || name == "outer_momentum" || name == "iso_gain");
+}
+
+bool has_tuned_step(const Settings& settings) {
+  return measures_run(settings) && settings.merge == MergeKind::kIso && settings.outer_optimizer == OuterKind::kNesterov;
+}
+
+bool adapts(const Settings& settings) {
+  return settings.trust_radius > 0.0 && settings.trigger == Trigger::kDue && settings.iso_floor > 0.0 &&
+         !settings.given.contains("iso_floor") && is_fitted(settings, "outer_lr") && is_fitted(settings, "outer_momentum") &&
+         is_fitted(settings, "iso_gain");
+}
+
+bool scales_inner(const Settings& settings) { return settings.scale_inner && adapts(settings); }
+
+}  // namespace diloco::rule

@@ -1,0 +1,80 @@
+#include "diloco/rule/state.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <functional>
+#include <nlohmann/json.hpp>
+#include <utility>
+#include <vector>
+
+namespace diloco::rule {
+namespace {
+
+using nlohmann::json;
+
+constexpr std::size_t kMostFactors = 128;
+
+json factors_json(const std::map<FragmentId, float>& factors) {
+  std::vector<std::pair<FragmentId, float>> kept(factors.begin(), factors.end());
+  std::ranges::stable_sort(kept, std::greater(), [](const auto& entry) { return std::abs(std::log(entry.second)); });
+  kept.resize(std::min(kept.size(), kMostFactors));
+  json out = json::object();
+  // The shortest digits of a float give the same float again, and are half as many as those of its double.
+  for (const auto& [fragment, factor] : kept) out[std::to_string(fragment)] = json::parse(fmt::to_string(factor));
+  return out;
+}
+
+bool is_valid(const State& state) {
+  const auto is_positive = [](const auto& entry) { return entry.second > 0.0F && std::isfinite(entry.second); };
+  return std::min({state.peak_stride, state.announced_stride, state.peak_speed, state.round_steps}) >= 0.0 && state.inner.is_valid() &&
+         std::ranges::all_of(state.factors, is_positive);
+}
+
+}  // namespace
+
+std::string encode(const StoredState& stored) {
+  const State& state = stored.state;
+  return json{{"revision", stored.revision},
+              {"learners", state.learners},
+              {"orthogonal", state.orthogonal},
+              {"peak_stride", state.peak_stride},
+              {"announced_stride", state.announced_stride},
+              {"peak_speed", state.peak_speed},
+              {"rises_until", state.rises_until},
+              {"halved", state.halved},
+              {"narrow_up", state.narrow_up},
+              {"narrow_down", state.narrow_down},
+              {"round_steps", state.round_steps},
+              {"inner", {state.inner.rate, state.inner.momentum_power, state.inner.variance_power}},
+              {"factors", factors_json(state.factors)}}
+      .dump();
+}
+
+std::optional<StoredState> decode(const std::string& text) {
+  try {
+    const json from = json::parse(text);
+    const json& inner = from.at("inner");
+    State state{.learners = from.at("learners"),
+                .orthogonal = from.at("orthogonal"),
+                .missing_since = std::nullopt,
+                .peak_stride = from.at("peak_stride"),
+                .announced_stride = from.at("announced_stride"),
+                .peak_speed = from.at("peak_speed"),
+                .rises_until = from.at("rises_until"),
+                .halved = from.at("halved"),
+                .narrow_up = from.at("narrow_up"),
+                .narrow_down = from.at("narrow_down"),
+                .round_steps = from.at("round_steps"),
+                .inner = {inner.at(0), inner.at(1), inner.at(2)},
+                .factors = {}};
+    for (const auto& [fragment, factor] : from.at("factors").items()) state.factors[json::parse(fragment).get<FragmentId>()] = factor;
+    if (!is_valid(state)) return std::nullopt;
+    return StoredState{std::move(state), from.at("revision")};
+  } catch (const json::exception&) {
+    return std::nullopt;
+  }
+}
+
+}  // namespace diloco::rule

@@ -1,0 +1,50 @@
+// All that the rule remembers. A shard stores it with its weights and leaves a copy with its learners, so it outlives the syncer.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <string>
+
+#include "diloco/base/inner_scale.h"
+#include "diloco/base/types.h"
+#include "diloco/fragment/plan.h"
+#include "diloco/fragment/schedule.h"
+
+namespace diloco::rule {
+
+// Learners that have gone count for so long, because they may only be restarting.
+constexpr Seconds kRestartS = 600.0;
+
+struct State {
+  // The learners
+  std::size_t learners = 0;
+  bool orthogonal = false;
+  std::optional<TimePoint> missing_since;  // It is not stored, so the wait begins again after a restart.
+
+  // Their schedule
+  double peak_stride = 0.0, announced_stride = 0.0, peak_speed = 0.0;
+  Clock rises_until = 0;  // Until then, the rate is taken to be in a warm-up whose end nobody has announced.
+
+  // The choices in force
+  bool halved = false;  // the interval of a long run
+  bool narrow_up = false, narrow_down = false;
+  double round_steps = 0.0;  // that the momenta are made for
+  InnerScale inner;
+  std::map<FragmentId, float> factors;  // on the outer step. A fragment that is not listed has 1.
+
+  bool operator==(const State&) const = default;
+};
+
+struct StoredState {
+  State state;
+  std::uint64_t revision = 0;  // Of two copies, the one with the higher revision is newer.
+};
+
+// Returns JSON of at most kMaxRuleStateBytes. If the factors of all fragments do not fit, those nearest to 1 are left out.
+std::string encode(const StoredState& stored);
+// Returns nothing for a text that encode() cannot have made.
+std::optional<StoredState> decode(const std::string& text);
+
+}  // namespace diloco::rule

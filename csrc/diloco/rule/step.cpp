@@ -1,0 +1,126 @@
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <numbers>
+#include <utility>
+
+#include "diloco/fragment/merge_kinds.h"
+#include "diloco/rule/constants.h"
+#include "diloco/rule/rule.h"
+
+namespace diloco::rule {
+namespace {
+
+// Stands for no momentum. A trace stays in the outer state, because the syncer recognises a sparsity mask by that state's zeros.
+constexpr double kNoMomentum = 1e-6;
+
+double momentum_for(const State& state) { return std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps)); }
+
+// The step of the settings, with the values that are open to fitting made for the interval and the optimizer.
+OuterStep fixed_step(const Settings& settings, const State& state) {
+  const auto to_hundredths = [](double value) { return std::max(1.0, std::round(100.0 * value)) / 100.0; };
+  OuterStep step;
+  step.lr = settings.outer_lr;
+  step.momentum = settings.outer_momentum;
+  step.gain = settings.iso_gain * (state.orthogonal && is_fitted(settings, "iso_gain") ? kFlatUpdateShare : 1.0);
+  step.table_gain = kTableGainFactor * settings.iso_gain;
+  step.floor = step.table_floor = settings.iso_floor;
+  if (is_fitted(settings, "outer_momentum")) {
+    const bool has_many = static_cast<double>(state.learners) >= kManyLearners;
+    step.momentum = to_hundredths(std::min(momentum_for(state), has_many ? 1.0 : settings.outer_momentum));
+  }
+  // Nesterov moves by lr * (1 + momentum) times a new update at once. That length decides whether it overshoots, so it is kept.
+  if (is_fitted(settings, "outer_lr")) step.lr = to_hundredths(step.lr * (1.0 + settings.outer_momentum) / (1.0 + step.momentum));
+  return step;
+}
+
+// The mean of more learners has less noise, so it bears a longer step.
+double table_gain_for(double learners) { return kMatrixGain * std::sqrt(std::min(learners, kMostLearners)); }
+
+double matrix_gain_for(double learners, const Run& run, const State& state) {
+  const double share = state.orthogonal ? kFlatUpdateShare : std::clamp(std::sqrt(run.width / kFullWidth), kFlatUpdateShare, 1.0);
+  return share * table_gain_for(learners);
+}
+
+// A factor below 1 shortens the step down to that of the plain mean. Tables have no factor, so their row ranges stay consistent.
+OuterStep adapted_step(const Run& run, const State& state, double learners, double factor) {
+  const double leading = kLeadingGain * std::max(1.0, factor);
+  const double vectors = std::max({1.0, leading, std::min(kVectorGain, learners) * std::min(1.0, factor)});
+  OuterStep step;
+  step.momentum = static_cast<double>(run.clock) < kMomentumFrom ? kNoMomentum : momentum_for(state);
+  step.lr = vectors * (1.0 - step.momentum);
+  step.gain = std::max(leading, factor * matrix_gain_for(learners, run, state)) / vectors;
+  step.floor = leading / vectors;
+  step.table_gain = kTableGainFactor * table_gain_for(learners) / vectors;
+  step.table_floor = kLeadingGain / vectors;
+  step.extrapolation = leading;
+  return step;
+}
+
+// A factor rises while the learners clearly continue the last outer steps, and falls while they clearly undo them. In between, one above 1
+// returns to 1, and one below 1 stays, because the swing would come back.
+double follow(double factor, double agreement) {
+  const auto moved = [factor](double by) { return factor * std::exp(std::clamp(kResponse * by, -std::numbers::ln2, std::numbers::ln2)); };
+  if (agreement > kClearAgreement) return moved(agreement - kClearAgreement);
+  if (factor > 1.0) return std::max(1.0, moved(agreement - kClearAgreement));
+  return moved(std::min(0.0, agreement + kClearAgreement));
+}
+
+// One process would have made the learners' steps one after the other, so the inner and the outer step together stop at their sum.
+double highest_factor(const Settings& settings, const Run& run, const State& state, double learners, double rate_scale) {
+  return std::max(1.0, std::min(learners, kOuterRadii * room(settings, run, state)) / (rate_scale * kLeadingGain));
+}
+
+// Updates grow with the root of their steps, so the usual gains would overshoot after an outage. If only a few learners are back, nobody
+// averages their noise away, and their round counts as longer still.
+double shortening(const Settings& settings, const Run& run, const State& state, const Round& round) {
+  const double usual = std::max(static_cast<double>(settings.sync_every), run.busy_steps());
+  const double noisier = round.share * round.share * static_cast<double>(state.learners) / round.members;
+  const double times = round.steps * (round.steps > 2.0 * usual ? std::max(1.0, noisier) : 1.0) / std::max(kOutageSteps, usual);
+  return times > 2.0 && has_tuned_step(settings) ? 1.0 / std::sqrt(times) : 1.0;
+}
+
+}  // namespace
+
+Step step(const Settings& settings, const Run& run, const Round& round, State state) {
+  const bool is_adapted = adapts(settings) && run.has_optimizer;
+  if (is_adapted && round.is_alone) return {{.momentum = kNoMomentum, .extrapolation = 1.0}, std::move(state)};
+
+  OuterStep outer = fixed_step(settings, state);
+  if (is_adapted) {
+    const double learners = std::clamp(round.members / round.share, 1.0, std::max(round.members, static_cast<double>(state.learners)));
+    double factor = state.factors.contains(round.fragment) ? state.factors[round.fragment] : 1.0;
+    if (round.agreement) factor = follow(factor, *round.agreement);
+    factor =
+        std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, learners, round.rate_scale));
+    state.factors[round.fragment] = static_cast<float>(factor);
+    if (factor == 1.0) state.factors.erase(round.fragment);
+    outer = adapted_step(run, state, learners, factor);
+  }
+  outer.share = round.share * shortening(settings, run, state, round);
+  // Rounds that share one step also share what the old momentum adds to it.
+  if (round.shares_last_step && adapts(settings)) outer.retraction = (1.0 - outer.share) * outer.lr * outer.momentum * outer.momentum;
+  return {outer, std::move(state)};
+}
+
+std::map<std::string, std::string> fitted_values(const Settings& settings, const Run& run, const State& state) {
+  const Round usual{.members = std::max(1.0, static_cast<double>(state.learners)), .is_alone = state.learners == 1, .agreement = {}};
+  State without_factors = state;
+  without_factors.factors.clear();
+  const OuterStep outer = step(settings, run, usual, std::move(without_factors)).outer;
+  const auto text = [](double value) { return fmt::to_string(std::round(100.0 * value) / 100.0); };
+  const std::string& narrow = codec_names()[static_cast<std::size_t>(kNarrowCodec)];
+  std::map<std::string, std::string> values = {
+      {"sync_every", fmt::to_string(sync_every(settings, state))},
+      {"wire_dtype", state.narrow_up ? narrow : settings.get("wire_dtype")},
+      {"downlink_dtype", state.narrow_down ? narrow : settings.get("downlink_dtype")},
+      {"outer_lr", text(outer.lr)},
+      {"outer_momentum", text(outer.momentum)},
+      {"iso_gain", text(outer.gain)},
+  };
+  std::erase_if(values, [&](const auto& entry) { return !is_fitted(settings, entry.first); });
+  return values;
+}
+
+}  // namespace diloco::rule

@@ -1,0 +1,2 @@
+target_sources(diloco_core_tests PRIVATE
+  rule_test.cpp)

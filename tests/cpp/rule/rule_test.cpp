@@ -1,0 +1,224 @@
+#include "diloco/rule/rule.h"
+
+#include <gtest/gtest.h>
+
+#include <cmath>
+#include <map>
+#include <string>
+#include <vector>
+
+#include "diloco/rule/agreement.h"
+
+namespace diloco::rule {
+namespace {
+
+using Facts = Run;  // A test has a method of that name.
+
+Settings auto_with(std::map<std::string, std::string> given = {}) {
+  given["preset"] = "auto";
+  return Settings::from_map(given);
+}
+
+// Learners whose stride fits so many times into the trust region.
+Facts learners_with_room(std::size_t learners, double room, Clock clock = 0) {
+  return {.clock = clock, .learners = learners, .has_optimizer = true, .stride = 0.2 / 128 / room, .width = 128.0};
+}
+
+State planned(const Facts& run, State state = {}, const Settings& settings = auto_with()) {
+  return plan(settings, run, std::move(state)).state;
+}
+
+Round complete_round(const Facts& run, const State& state, std::optional<double> agreement = {}) {
+  return {.members = static_cast<double>(run.learners), .steps = 2.0, .rate_scale = state.inner.rate, .agreement = agreement};
+}
+
+// Makes twenty complete rounds with this agreement.
+OuterStep settled(const Facts& run, State& state, double agreement) {
+  Step last{{}, planned(run, state)};
+  for (int i = 0; i < 20; ++i) last = step(auto_with(), run, complete_round(run, last.state, agreement), last.state);
+  state = last.state;
+  return last.outer;
+}
+
+double of_vectors(const OuterStep& step) { return step.lr / (1.0 - step.momentum); }
+double of_matrices(const OuterStep& step) { return of_vectors(step) * step.gain; }
+double of_leading(const OuterStep& step) { return of_vectors(step) * step.floor; }
+
+TEST(RulePlan, TheIntervalGrowsWithTheRunAndLeavesLinksRoom) {
+  const auto interval = [](std::size_t learners, Clock clock, double busy = 0.0) {
+    Facts run = learners_with_room(learners, 1.0, clock);
+    run.up_steps = busy;
+    return plan(auto_with(), run, {}).interval;
+  };
+  EXPECT_EQ((std::vector{interval(4, 0), interval(4, 16), interval(4, 63), interval(4, kEarlySteps - 1), interval(4, kEarlySteps)}),
+            (std::vector<std::uint32_t>{1, 2, 4, 8, 16}));
+  EXPECT_EQ((std::vector{interval(4, 9, 4.0), interval(4, 9, 99.0)}), (std::vector<std::uint32_t>{5, 16}));
+  EXPECT_EQ((std::vector{interval(7, 999), interval(8, 999), interval(8, 999, 7.0)}), (std::vector<std::uint32_t>{16, 8, 16}));
+  EXPECT_EQ(plan(auto_with({{"sync_every", "24"}}), learners_with_room(8, 1.0), {}).interval, 24U);
+}
+
+TEST(RulePlan, EachDirectionNarrowsAloneAndNoiseDoesNotUndoIt) {
+  State state = planned({.learners = 2, .up_steps = 33.0, .down_steps = 31.0});
+  EXPECT_TRUE(state.narrow_up && !state.narrow_down);
+  EXPECT_TRUE(planned({.learners = 2, .up_steps = 28.0}, state).narrow_up);
+  EXPECT_FALSE(planned({.learners = 2, .up_steps = 25.0}, state).narrow_up);
+  state = planned({.learners = 2, .has_16_bits = true, .up_steps = 99.0, .down_steps = 99.0});
+  EXPECT_TRUE(!state.narrow_up && state.narrow_down);
+}
+
+TEST(RulePlan, TheInnerRateRisesOnlyWhereThereIsRoom) {
+  EXPECT_EQ(planned(learners_with_room(16, 50.0)).inner, (InnerScale{4.0, 16.0, 1.0 / 16}));
+  EXPECT_EQ(planned(learners_with_room(16, 2.05)).inner.rate, 2.0);
+  EXPECT_EQ(planned(learners_with_room(16, 0.5, 999)).inner, (InnerScale{1.0, 4.0, 1.0 / 16}));
+  EXPECT_EQ(planned(learners_with_room(64, 50.0)).inner, planned(learners_with_room(16, 50.0)).inner);
+}
+
+TEST(RulePlan, TheInnerStepIsLeftAloneForOneLearnerAndWhereTheSettingsSaySo) {
+  EXPECT_EQ(planned(learners_with_room(1, 50.0)).inner, InnerScale{});
+  const Facts run = learners_with_room(8, 50.0);
+  for (const auto& [name, value] : std::map<std::string, std::string>{
+           {"scale_inner", "false"}, {"fit", "false"}, {"trust_radius", "0"}, {"outer_lr", "0.7"}, {"iso_floor", "0.35"}}) {
+    EXPECT_EQ(planned(run, planned(run), auto_with({{name, value}})).inner, InnerScale{}) << name;
+  }
+}
+
+TEST(RulePlan, AScheduleIsJudgedByItsTop) {
+  State state = planned(learners_with_room(4, 50.0, 1));
+  state = planned(learners_with_room(4, 25.0, 2), state);
+  EXPECT_EQ(state.inner.rate, 1.0);  // Nobody knows how far it will rise.
+  state = planned(learners_with_room(4, 25.0, 9), state);
+  EXPECT_EQ(state.inner.rate, 2.0);
+  state = planned(learners_with_room(4, 25.0, 99), planned(learners_with_room(4, 0.5, 10), state));
+  EXPECT_EQ(state.inner.rate, 1.0);  // The decay stays.
+
+  Facts announced = learners_with_room(4, 50.0, 100);
+  announced.announced_stride = learners_with_room(4, 1.55).stride;
+  EXPECT_EQ(planned(announced, state).inner.rate, 1.5);  // A new schedule has a top of its own.
+}
+
+TEST(RulePlan, ALearnerThatHasGoneCountsForTenMinutes) {
+  Facts alone = learners_with_room(1, 50.0);
+  const State of_four = planned(learners_with_room(4, 50.0));
+  alone.now = 1000.0;
+  const State waiting = planned(alone, of_four);
+  alone.now = 1599.0;
+  EXPECT_EQ(planned(alone, waiting).inner, of_four.inner);
+  alone.now = 1600.0;
+  EXPECT_EQ(planned(alone, waiting).inner, InnerScale{});
+}
+
+TEST(RuleStep, AgreementLeadsToTheSumOrToTheEdgeOfTheTrustRegion) {
+  for (const auto& [room, total] : {std::pair{50.0, 8.0}, {1.5, 4.5}, {0.1, 0.8}}) {
+    State state;
+    const double leading = of_leading(settled(learners_with_room(8, room), state, 0.9));
+    EXPECT_NEAR(leading * state.inner.rate, total, 1e-6) << room;
+  }
+}
+
+TEST(RuleStep, NoiseLeadsBackToTheUsualStepButDoesNotUndoADamping) {
+  const Facts run = learners_with_room(4, 50.0, 999);
+  State state;
+  const OuterStep usual = settled(run, state, 0.1);
+  EXPECT_GT(of_matrices(settled(run, state, 0.5)), 2 * of_matrices(usual));
+  EXPECT_EQ(of_matrices(settled(run, state, -0.1)), of_matrices(usual));
+  const OuterStep damped = settled(run, state, -0.5);
+  EXPECT_NEAR(of_matrices(damped), 1.0, 1e-6);
+  EXPECT_NEAR(of_vectors(damped), 1.0, 1e-6);
+  EXPECT_NEAR(of_vectors(damped) * damped.table_floor, of_vectors(usual) * usual.table_floor, 1e-6);
+  EXPECT_NEAR(of_matrices(settled(run, state, 0.1)), 1.0, 1e-6);
+  EXPECT_GT(of_matrices(settled(run, state, 0.3)), of_matrices(usual));
+}
+
+TEST(RuleStep, AFactorAtMostDoublesInARoundAndBelongsToOneFragment) {
+  const Facts run = learners_with_room(16, 50.0);
+  const State state = planned(run);
+  EXPECT_EQ(step(auto_with(), run, complete_round(run, state, 1.0), state).state.factors, (std::map<FragmentId, float>{{0, 2.0F}}));
+}
+
+TEST(RuleStep, AdaptersAndMuonGetHalfTheGain) {
+  Facts run = learners_with_room(4, 1.0);
+  const auto gain = [&run] {
+    State state;
+    return of_matrices(settled(run, state, 0.0));
+  };
+  const double usual = gain();
+  run.orthogonal = true;
+  EXPECT_DOUBLE_EQ(gain(), usual / 2);
+  run.orthogonal = false;
+  run.width = 16.0;
+  EXPECT_DOUBLE_EQ(gain(), usual / 2);
+}
+
+TEST(RuleStep, ALongRoundIsShortenedWhicheverGainsAreSet) {
+  const Facts run = learners_with_room(4, 1.0, 999);
+  const auto share = [&run](const Settings& settings, double steps) {
+    return step(settings, run, {.members = 4.0, .steps = steps, .agreement = {}}, planned(run)).outer.share;
+  };
+  EXPECT_EQ(share(auto_with(), 144), 1.0);
+  EXPECT_EQ(share(auto_with(), 288), 0.5);
+  EXPECT_EQ(share(auto_with({{"outer_lr", "0.5"}}), 288), 0.5);
+  EXPECT_EQ(share(auto_with({{"merge", "mean"}}), 288), 1.0);
+}
+
+TEST(RuleScope, OtherAlgorithmsAreLeftAlone) {
+  const auto fitted = [](const Settings& settings) { return fitted_values(settings, {}, {}).size(); };
+  EXPECT_EQ(fitted(auto_with()), 6U);
+  EXPECT_EQ(fitted(auto_with({{"merge", "mean"}})), 2U);
+  EXPECT_EQ(fitted(auto_with({{"mode", "lockstep"}})), 0U);
+  EXPECT_FALSE(is_fitted(auto_with({{"adopt", "overwrite"}}), "wire_dtype"));  // The error of int2 would be lost.
+}
+
+TEST(RuleState, ComesBackFromItsTextToTheBit) {
+  StoredState stored{{}, 7};
+  Facts run = learners_with_room(8, 3.3, 999);
+  run.down_steps = 41.3;
+  settled(run, stored.state, 0.21);
+  ASSERT_FALSE(stored.state.factors.empty());
+  const StoredState back = decode(encode(stored)).value_or(StoredState{});
+  EXPECT_EQ(back.state, stored.state);
+  EXPECT_EQ(back.revision, 7U);
+}
+
+TEST(RuleState, TheStrongestFactorsOfVeryManyFragmentsFit) {
+  StoredState stored{planned(learners_with_room(8, 3.3)), ~std::uint64_t{0}};
+  for (FragmentId p = 0; p < 65536; ++p) stored.state.factors[p] = p == 60000 ? 0.1F : 1.0F / 3;
+  EXPECT_LE(encode(stored).size(), kMaxRuleStateBytes);
+  EXPECT_EQ(decode(encode(stored)).value_or(StoredState{}).state.factors[60000], 0.1F);
+}
+
+TEST(RuleState, OtherTextsAreRefused) {
+  for (const char* text : {"", "[]", "{}", "no JSON"}) EXPECT_FALSE(decode(text)) << text;
+  StoredState stored;
+  stored.state.inner.rate = -1.0;
+  EXPECT_FALSE(decode(encode(stored)));
+}
+
+// The learners reach the bottom of a valley in every round, and the outer step is so many times their movement.
+Reading in_a_valley(float gain) {
+  Agreement agreement;
+  std::vector<float> theta = {0.0F, 1.0F};
+  Reading last;
+  for (int round = 0; round < 8; ++round) {
+    last = agreement.next(theta, theta, 16.0).value_or(Reading{});
+    theta[1] -= gain * theta[1];
+  }
+  return last;
+}
+
+TEST(RuleAgreement, OnlyAGrowingSwingDiverges) {
+  EXPECT_NEAR(in_a_valley(0.1F).agreement, 1.0, 1e-6);
+  EXPECT_NEAR(in_a_valley(1.9F).agreement, -1.0, 1e-6);
+  EXPECT_FALSE(in_a_valley(1.9F).diverges);
+  EXPECT_TRUE(in_a_valley(2.5F).diverges);
+  EXPECT_EQ(in_a_valley(2.5F).most_undone, 1U);
+}
+
+TEST(RuleAgreement, WeightsThatHaveNotMovedGiveNoReading) {
+  Agreement agreement;
+  const std::vector<float> values = {1.0F, 2.0F};
+  EXPECT_FALSE(agreement.next(values, values, 2.0));
+  EXPECT_FALSE(agreement.next(values, values, 2.0));
+}
+
+}  // namespace
+}  // namespace diloco::rule
