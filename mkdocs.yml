@@ -92,6 +92,7 @@ nav:
       - CHANGELOG.md
   - Design:
       - docs/design/algorithm.md
+      - docs/design/rule.md
       - docs/design/failures.md
       - docs/design/ledger.md
       - docs/design/compression.md

@@ -301,16 +301,16 @@ MUTATIONS = [
     Mutation(
         "the fitted momentum is logged and not used",
         "fit",
-        "job.outer.momentum = static_cast<float>(fit_.outer_momentum);",
+        "job.outer.momentum = static_cast<float>(outer.momentum);",
         "",
         ("fit",),
         seed=125,  # It has nine learners.
     ),
     Mutation(
-        "a gain is damped, and no warning says so",
+        "the outer step forgets that the inner one is scaled",
         "fit",
-        "so the preset halves its gain",
-        "so the preset keeps its gain",
+        "/ (rate_scale * kLeadingGain));",
+        "/ (0.0 * rate_scale + kLeadingGain));",
         ("fit",),
         seed=226,  # Its outer step overshoots.
     ),

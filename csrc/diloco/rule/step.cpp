@@ -44,9 +44,9 @@ double matrix_gain_for(double learners, const Run& run, const State& state) {
 }
 
 // A factor below 1 shortens the step down to that of the plain mean. Tables have no factor, so their row ranges stay consistent.
-OuterStep adapted_step(const Run& run, const State& state, double learners, double factor) {
+OuterStep adapted_step(const Run& run, const State& state, double learners, double rate_scale, double factor) {
   const double leading = kLeadingGain * std::max(1.0, factor);
-  const double vectors = std::max({1.0, leading, std::min(kVectorGain, learners) * std::min(1.0, factor)});
+  const double vectors = std::max({1.0, leading, std::min(kVectorGain, learners / rate_scale) * std::min(1.0, factor)});
   OuterStep step;
   step.momentum = static_cast<double>(run.clock) < kMomentumFrom ? kNoMomentum : momentum_for(state);
   step.lr = vectors * (1.0 - step.momentum);
@@ -96,7 +96,7 @@ Step step(const Settings& settings, const Run& run, const Round& round, State st
         std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, learners, round.rate_scale));
     state.factors[round.fragment] = static_cast<float>(factor);
     if (factor == 1.0) state.factors.erase(round.fragment);
-    outer = adapted_step(run, state, learners, factor);
+    outer = adapted_step(run, state, learners, round.rate_scale, factor);
   }
   outer.share = round.share * shortening(settings, run, state, round);
   // Rounds that share one step also share what the old momentum adds to it.
@@ -105,7 +105,10 @@ Step step(const Settings& settings, const Run& run, const Round& round, State st
 }
 
 std::map<std::string, std::string> fitted_values(const Settings& settings, const Run& run, const State& state) {
-  const Round usual{.members = std::max(1.0, static_cast<double>(state.learners)), .is_alone = state.learners == 1, .agreement = {}};
+  const Round usual{.members = std::max(1.0, static_cast<double>(state.learners)),
+                    .rate_scale = state.inner.rate,
+                    .is_alone = state.learners == 1,
+                    .agreement = {}};
   State without_factors = state;
   without_factors.factors.clear();
   const OuterStep outer = step(settings, run, usual, std::move(without_factors)).outer;

@@ -19,12 +19,12 @@ def loss_of(weights):
     return torch.nn.functional.mse_loss(model(inputs), targets).item()
 
 
-def test_an_island_among_eight_learners_looks_ahead_and_ends_with_the_global_weights(ranks, tmp_path):
+def test_an_island_among_eight_learners_has_an_outer_momentum_and_ends_with_the_global_weights(ranks, tmp_path):
     log, models, step = tmp_path / "events.jsonl", [make_model() for _ in range(7)], 0
 
     def with_the_island():
-        ahead = [merge for merge in events(tmp_path, "merge") if merge.get("lookahead")]
-        return sum(any(member["learner"] == "island" for member in merge["members"]) for merge in ahead)
+        later = [merge for merge in events(tmp_path, "merge") if merge.get("outer_momentum", 0.6) > 0.1]
+        return sum(any(member["learner"] == "island" for member in merge["members"]) for merge in later)
 
     # With this radius, the rate counts as one of pretraining for so narrow a model.
     with diloco.Syncer(preset="auto", trust_radius=0.02, num_fragments=2, event_log=log, shutdown_s=0.1) as syncer:

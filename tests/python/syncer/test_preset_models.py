@@ -1,7 +1,6 @@
 """`pretrain` on models that are no plain transformers, and outer steps that diverge."""
 
 import json
-import re
 from collections import OrderedDict
 from functools import partial
 
@@ -32,8 +31,8 @@ def test_elements_that_no_learner_moves_stay_where_they_are():
         assert weights["mid.weight"].ne(0).equal(KEPT)
 
 
-def pruned_midway(**settings):
-    run = Run(step_s=(1, 1), **settings)
+def pruned_midway(learners=2, **settings):
+    run = Run(step_s=(1,) * learners, batches=(32,) * learners, **settings)
     run.run_until(50)
     for trainee in run.trainees.values():
         trainee.optimizer.register_step_post_hook(lambda *_, own=trainee.model.mid.weight: own.data.mul_(KEPT))
@@ -41,28 +40,30 @@ def pruned_midway(**settings):
     return run
 
 
-def test_the_preset_damps_a_matrix_that_is_pruned_midway():
-    run = pruned_midway()
-    assert run.said("keeps overshooting on 'mid.weight'")
+@pytest.mark.parametrize("learners", [2, 8])
+def test_the_preset_damps_a_matrix_that_is_pruned_midway(learners):
+    run = pruned_midway(learners)
+    assert not run.said("[outer-step-diverges]")
     assert run.global_parameters()["mid.weight"][~KEPT].abs().max() < 0.05 and run.final_loss() < 2.7
 
 
 def test_a_damped_matrix_stays_damped_in_the_long_round_after_an_outage():
-    cluster = pruned_midway()
+    cluster = pruned_midway(8)
+    damped, factor = min(cluster.status()["rule"]["factors"].items(), key=lambda entry: entry[1])
     for is_cut, until in ((True, 600), (False, 640)):
-        for learner in range(2):
+        for learner in range(8):
             cluster.partition_learner(learner, is_cut)
         cluster.run_until(until)
     merges = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]
     long = [merge for merge in merges if min(member["steps"] for member in merge["members"]) > 144]
-    gains = [merge.get("iso_gain", 3) for merge in long]
-    assert min(gains) < 0.51 * max(gains)
+    gains = {str(merge["fragment"]): merge["iso_gain"] * merge["outer_lr"] for merge in long}
+    assert factor < 0.6 and gains[damped] == min(gains.values()) < 0.51 * max(gains.values())
 
 
 def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed():
     run = pruned_midway(trust_radius=0)
     (line,) = run.said("the outer step diverges on 'mid.weight'")
-    assert "iso_gain = 1," in line and "merge_overrides" in line
+    assert "--setting iso_gain=1)" in line and "merge_overrides" in line
     assert run.named() == set() and run.status()["refused"] == {}
 
 
@@ -148,22 +149,19 @@ def test_a_run_that_trains_well_keeps_its_gain(optimizer, rate):
 def test_a_narrow_network_at_a_high_rate_is_damped(kind):
     assert Regression(2, 400, **kind).loss < 0.002 and Regression(2, 400, trust_radius=0, **kind).loss > 1
     run = Regression(2, 400, 0.06, **kind)
-    assert run.loss < 0.05 and any("'2.weight'" in line for line in run.warnings)
+    assert run.loss < 0.05 and not run.warnings
 
 
 def test_an_outer_step_that_the_user_has_fixed_is_not_damped_but_gets_a_warning():
     run = Regression(2, 400, outer_lr=0.7)
     (warning,) = run.warnings
-    assert run.loss > 1 and "do not let the preset damp it" in warning and "iso_gain = 1.5" in warning
-    assert Regression(2, 400, outer_lr=0.7, iso_gain=1.5).loss < 0.02
+    assert run.loss > 1 and "--setting iso_gain=1)" in warning
+    assert Regression(2, 400, outer_lr=0.7, iso_gain=1).loss < 0.02
 
 
 @pytest.mark.parametrize("optimizer", [sgd, muon])
-def test_other_optimizers_are_damped_too_and_the_advice_suits_them(optimizer):
-    assert Regression(2, 400, 0.1, optimizer).loss < 0.02
-    run = Regression(8, 200, 0.1, optimizer)
-    advised = re.search(r"--setting iso_gain=([\d.]+)", run.warnings[0])[1]
-    assert Regression(8, 200, 0.1, optimizer, iso_gain=float(advised)).loss < 0.02
+def test_other_optimizers_are_damped_too(optimizer):
+    assert Regression(2, 400, 0.1, optimizer).loss < 0.02 and Regression(8, 200, 0.1, optimizer).loss < 0.02
 
 
 @pytest.mark.parametrize("learners", [2, 8])
@@ -198,8 +196,7 @@ def test_a_dip_of_the_learning_rate_does_not_switch_the_damping_off():
         optimizer.register_step_post_hook(lambda *_: schedule.step())
         return optimizer
 
-    run = Regression(8, 200, optimizer=dipping)
-    assert run.loss < 0.05 and run.warnings
+    assert Regression(8, 200, optimizer=dipping).loss < 0.05
 
 
 class BesideABackbone(Regression):
@@ -223,8 +220,7 @@ class BesideABackbone(Regression):
 
 
 def test_healthy_fragments_do_not_keep_one_that_overshoots_from_being_damped():
-    run = BesideABackbone(4, 800, 0.01)
-    assert run.loss < 0.1 and "halves its gain" in run.warnings[0]  # It is 0.8 without damping.
+    assert BesideABackbone(4, 800, 0.01).loss < 0.1
 
 
 class LinearProbe(Regression):
@@ -233,13 +229,10 @@ class LinearProbe(Regression):
         return nn.Sequential(OrderedDict(head=nn.Linear(16, 10))).to(self.dtype)
 
 
-@pytest.mark.parametrize(("learners", "rate", "is_trusted"), [(2, 0.1, False), (8, 0.03, False), (8, 0.018, True)])
+@pytest.mark.parametrize(("learners", "rate"), [(2, 0.1), (8, 0.03), (8, 0.018)])
 @KINDS
-def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate, is_trusted, kind):
-    """Only within the trust region does it get a longer step, which may have to be shortened."""
-    run = LinearProbe(learners, 126, rate, **kind)
-    assert run.loss < 0.05  # The script alone has 0.03 to 0.05.
-    assert any("shortens the first outer steps" in line for line in run.cluster.log_lines()) == is_trusted
+def test_an_output_layer_does_not_swing_up_in_the_early_phase(learners, rate, kind):
+    assert LinearProbe(learners, 126, rate, **kind).loss < 0.05  # The script alone has 0.03 to 0.05.
 
 
 @pytest.mark.parametrize(("learners", "rate"), [(2, 0.1), (4, 0.1), (8, 0.03)])
@@ -255,15 +248,14 @@ def test_an_output_layer_stays_near_the_loss_of_the_script_wherever_the_early_ph
 
 def test_the_early_phase_of_many_learners_is_damped_within_the_trust_region_too():
     run = Regression(8, 96, rate=0.01)
-    assert run.loss < 0.1 and run.warnings  # It is over 0.4 without damping.
+    assert run.loss < 0.1
     run.train_until(200)
     assert run.loss < 0.05
 
 
 def test_the_advice_for_an_overshoot_works_with_many_learners():
-    run = Regression(8, 200)
-    assert "iso_gain = 0.75" in run.warnings[0] and "lower the learning rate" in run.warnings[0]
-    assert Regression(8, 200, iso_gain=0.75).loss < 0.02 and Regression(8, 200, rate=0.003).loss < 0.02
+    assert "--setting iso_gain=1)" in Regression(8, 200, trust_radius=0).warnings[0]
+    assert Regression(8, 200, iso_gain=1).loss < 0.02
 
 
 def test_a_conv1d_weight_is_merged_like_that_of_a_conv2d():

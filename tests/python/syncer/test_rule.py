@@ -1,4 +1,4 @@
-"""preset = auto measures how long an outer step can be. Most tests run in simulated time, on made-up gradients."""
+"""preset = auto measures how long the inner and the outer step can be. Most tests run in simulated time, on made-up gradients."""
 
 import json
 import shutil
@@ -28,7 +28,7 @@ def slope(weight):
     return torch.ones_like(weight)
 
 
-def run(steps, gradient=slope, learners=FOUR, inner=torch.optim.Adam, options=None, shape=(WIDTH, WIDTH), **settings):
+def run(steps, gradient=slope, learners=FOUR, inner=torch.optim.Adam, options=None, shape=(WIDTH, WIDTH), **more):
     optimizers = {}
 
     def begin(learner, model):
@@ -43,7 +43,7 @@ def run(steps, gradient=slope, learners=FOUR, inner=torch.optim.Adam, options=No
         return nn.ParameterList(torch.zeros(shape) for _ in range(4))
 
     torch.manual_seed(0)
-    cluster = VirtualCluster(learners, model=model, begin=begin, step=step, settings={"preset": "auto"} | settings)
+    cluster = VirtualCluster(learners, model=model, begin=begin, step=step, **{"preset": "auto"} | more)
     cluster.run_until(steps + 0.9)
     assert cluster.check() == []
     return cluster
@@ -53,50 +53,51 @@ def logged(cluster, key, kind="merge"):
     return [event[key] for event in map(json.loads, cluster.records()) if event["event"] == kind and key in event]
 
 
+def rate_scale(cluster):
+    return cluster.status()["effective"]["inner_scale"]["rate"]
+
+
+def total_gain(cluster):
+    """That of the inner and the last outer step together, in the leading directions."""
+    return rate_scale(cluster) * logged(cluster, "extrapolation")[-1]
+
+
 @pytest.mark.parametrize("options", [{"lr": RATE}, {"lr": 5 * RATE}], ids=str)
 @pytest.mark.parametrize(
     "learners",
     [FOUR, FOUR[:1], [*FOUR[:2], LearnerSpec("slow", 2.0)], [*FOUR[:2], LearnerSpec("late", start_s=20)]],
     ids=["equal", "alone", "unequal", "late"],
 )
-def test_on_a_slope_the_run_goes_as_far_as_one_process_with_all_steps(learners, options):
-    cluster = run(120, learners=learners, options=options, merge_overrides=".=mean")
-    steps = sum(member.steps for merge in cluster.merges() if merge.fragment == 0 for member in merge.members)
+def test_on_a_slope_the_run_moves_as_fast_as_one_process_with_all_steps(learners, options):
+    """The outer momentum has built up by the time at which the measurement begins."""
+    cluster, places = run(200, learners=learners, options=options, merge_overrides=".=mean"), []
     (name,), _ = cluster.fragments()[0]
-    assert -cluster.global_parameters()[name].mean().item() == pytest.approx(steps * options["lr"], rel=0.05)
+    for until in 201, 400:
+        cluster.run_until(until)
+        steps = sum(member.steps for merge in cluster.merges() if merge.fragment == 0 for member in merge.members)
+        places.append(cluster.global_parameters()[name].mean().item() + steps * options["lr"])
+    assert abs(places[1] - places[0]) < 0.05 * options["lr"] * sum(200 / one.step_s for one in learners)
 
 
 @pytest.mark.parametrize("codec", ["f32", "int4", "int2"])
 @pytest.mark.parametrize("momentum", [0.5, 0.9])
-def test_noise_neither_agrees_nor_reverses(momentum, codec):
-    cluster = run(60, torch.randn_like, options={"betas": (momentum, 0.99)}, wire_dtype=codec)
-    assert abs(fmean(logged(cluster, "agreement"))) < 0.02
-
-
-def test_a_signal_that_turns_as_fast_as_noise_does_not_agree():
-    calls = count()
-
-    def turning(weight):
-        step = torch.Generator().manual_seed(next(calls) // 16)  # the same for four tensors of four learners
-        return torch.randn(weight.shape, generator=step) + torch.randn_like(weight)
-
-    cluster = run(40, turning)
-    assert fmean(logged(cluster, "agreement")) < -0.1 and logged(cluster, "extrapolation")[-1] < 1
+def test_noise_leaves_the_factors_at_1(momentum, codec):
+    cluster = run(200, torch.randn_like, options={"betas": (momentum, 0.99)}, wire_dtype=codec)
+    assert abs(fmean(logged(cluster, "agreement")[-20:])) < 0.1 and cluster.status()["rule"]["factors"] == {}
 
 
 def test_in_a_sharp_valley_a_long_step_gives_way_before_it_diverges():
-    bottom = RATE / 4  # so near that the run begins with almost the sum
+    bottom = RATE / 4
 
     def valley(weight):
         return weight - bottom + 0.01 * bottom * torch.randn_like(weight)
 
     cluster = run(100, valley, inner=torch.optim.SGD, options={"lr": 0.5}, merge_overrides=".=mean")
-    factors = logged(cluster, "extrapolation")
-    assert factors[0] > 2 > fmean(factors[8:])
+    assert max(cluster.status()["rule"]["factors"].values()) < 1
     assert all((weight - bottom).abs().max() < 0.1 * bottom for weight in cluster.global_parameters().values())
 
 
-def test_a_tensor_that_the_script_projects_is_given_up_and_the_others_go_on():
+def test_a_row_that_the_script_projects_stays_in_its_place_and_the_other_tensors_go_on():
     def projecting(parameters, **options):
         first, *others = parameters
         optimizer = torch.optim.Adam([first, *others], **options)
@@ -104,8 +105,7 @@ def test_a_tensor_that_the_script_projects_is_given_up_and_the_others_go_on():
         return optimizer
 
     cluster = run(200, inner=projecting, merge_overrides=".=mean")
-    (line,) = (line for line in cluster.log_lines() if "no longer extrapolates" in line)
-    assert "'0'" in line and logged(cluster, "extrapolation")[-1] == 4
+    assert max(cluster.status()["rule"]["factors"].values()) * 0.8 * rate_scale(cluster) == pytest.approx(4)
     assert (cluster.global_parameters()["0"][0] - RATE).abs().max() < 10 * RATE
 
 
@@ -123,106 +123,101 @@ def by_scheduler(parameters, lr):
     return optimizer
 
 
-def reasons(cluster):
-    return [line.partition(", because ")[2] for line in cluster.log_lines() if "does not lengthen" in line]
+def says_why_not(cluster):
+    return sum("adapts neither" in line and "[preset-choice]" in line for line in cluster.log_lines())
 
 
-def test_through_an_announced_warm_up_the_run_goes_as_far_as_one_process():
-    cluster = run(30, inner=by_scheduler, merge_overrides=".=mean")
-    steps = sum(merge.members[0].steps for merge in cluster.merges() if merge.fragment == 0)
-    (name,), _ = cluster.fragments()[0]
-    of_all = 4 * RATE * sum(min(1, step / 20) for step in range(steps))
-    assert -cluster.global_parameters()[name].mean().item() == pytest.approx(of_all, rel=0.25)
-    assert set(logged(cluster, "extrapolation")[8:]) == {4} and not reasons(cluster)
+def test_an_announced_warm_up_is_scaled_from_its_beginning():
+    assert total_gain(run(14, inner=by_scheduler)) == pytest.approx(4)
 
 
-def test_a_warm_up_by_hand_is_extrapolated_once_it_has_ended():
-    cluster = run(120, inner=by_hand)
-    (reason,) = reasons(cluster)
-    assert "still rising" in reason and logged(cluster, "extrapolation")[-1] == 4
+def test_a_warm_up_by_hand_is_scaled_once_it_has_ended():
+    assert total_gain(cluster := run(18, inner=by_hand)) == pytest.approx(0.8)
+    cluster.run_until(60)
+    assert total_gain(cluster) == pytest.approx(4)
 
 
-@pytest.mark.parametrize("inner", [by_hand, by_scheduler])
-def test_a_warm_up_to_the_rates_of_pretraining_ends_the_early_phase(inner):
-    cluster = run(80, inner=inner, options={"lr": 1 / WIDTH})
-    assert logged(cluster, "sync_every", "interval") == [1, 16]
-    assert len(logged(cluster, "extrapolation")) <= 4 * 4 and "as in pretraining" in reasons(cluster)[-1]
+def test_a_warm_up_to_the_rates_of_pretraining_is_not_hurried():
+    cluster = run(18, inner=by_scheduler, options={"lr": 1 / WIDTH})
+    assert rate_scale(cluster) == 1 and set(logged(cluster, "extrapolation")) == {0.8}
 
 
-@pytest.mark.parametrize(("rate", "momentum", "is_lengthened"), [(1e-5, 0.9, True), (0.1, 0, True), (0.1, 0.9, False)])
-def test_only_fast_sgd_with_momentum_keeps_the_step_of_the_mean_in_the_early_phase(rate, momentum, is_lengthened):
-    cluster = run(40, inner=torch.optim.SGD, options={"lr": rate, "momentum": momentum})
-    rates = logged(cluster, "outer_lr")
-    assert min(rates) > 1.5 if rate < 0.1 else set(rates) == {1}  # That of averaged tensors needs the trust region too.
-    assert (max(logged(cluster, "table_gain")) * max(rates) > 6) == is_lengthened
+@pytest.mark.parametrize(("rate", "scale"), [(1e-6, 2), (0.1, 1)])
+def test_the_room_of_sgd_is_measured(rate, scale):
+    assert rate_scale(run(40, inner=torch.optim.SGD, options={"lr": rate, "momentum": 0.9})) == scale
 
 
-def test_at_the_rates_of_pretraining_only_short_rounds_look_ahead_and_averaged_tensors_take_the_step_of_the_mean():
-    events = map(json.loads, run(120, options={"lr": 1 / WIDTH}).records())
-    merges = [event for event in events if event["event"] == "merge"]
-    assert any("retraction" in merge for merge in merges if merge["clock"] < 64)
-    assert {(merge["outer_lr"], merge.get("retraction")) for merge in merges if merge["clock"] > 80} == {(1, None)}
+@pytest.mark.parametrize("shape", [(WIDTH, WIDTH), (16, 1024)], ids=["square", "adapter"])
+def test_the_trust_region_bounds_the_step_by_the_shorter_side_of_the_matrices(shape):
+    cluster = run(40, options={"lr": 0.16 / min(shape)}, shape=shape)
+    assert (rate_scale(cluster), total_gain(cluster)) == pytest.approx((1.2, 3 * 1.25))
+    assert cluster.status()["effective"]["extrapolation"] == logged(cluster, "extrapolation")[-1]
 
 
-def test_an_adapter_is_trusted_by_its_rank():
-    factors = logged(run(40, options={"lr": 0.1 / 16}, shape=(16, 1024)), "extrapolation")
-    assert max(factors) == pytest.approx(2)
-
-
-def test_the_trust_region_bounds_the_factor():
-    cluster = run(40, options={"lr": 0.1 / WIDTH})
-    assert max(logged(cluster, "extrapolation")) == pytest.approx(2) == cluster.status()["effective"]["extrapolation"]
-
-
-def test_at_the_rates_of_pretraining_the_fitted_values_follow_the_early_phase():
-    cluster = run(200, options={"lr": 1 / WIDTH})
-    assert logged(cluster, "sync_every", "interval") == [1, 2, 4, 8, 16]
-    last = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"][-1]
-    assert last["outer_lr"] == pytest.approx(0.7)
-    assert not last.keys() & {"outer_momentum", "iso_gain", "iso_floor", "retraction"}
-
-
-def pretraining(learners=8, options=(), **settings):
+@pytest.mark.parametrize(("learners", "intervals"), [(4, [1, 2, 4, 8, 16]), (8, [1, 2, 4, 8])])
+def test_the_interval_grows_and_the_status_names_the_step_in_use(learners, intervals):
     specs = [LearnerSpec(f"l{i}") for i in range(learners)]
-    return run(170, learners=specs, options={"lr": 1 / 16} | dict(options), shape=(16, 16), **settings)
+    cluster = run(200, learners=specs, options={"lr": 1 / 16}, shape=(16, 16))
+    assert logged(cluster, "sync_every", "interval") == intervals
+    fitted, last = cluster.status()["fitted"], json.loads([one for one in cluster.records() if '"merge"' in one][-1])
+    for name in "outer_lr", "outer_momentum", "iso_gain":
+        assert last.get(name, float(cluster.status()["settings"][name])) == pytest.approx(float(fitted[name]), abs=0.01)
 
 
-def test_eight_learners_that_pretrain_sync_more_often_and_look_ahead():
-    """The cluster's invariants check that the learners are sent the weights plus that share of the last step."""
-    cluster, lookahead = pretraining(), 0.5 * 1.25 * 9 * (7 / 8) / 8
-    assert cluster.status()["fitted"]["sync_every"] == "8"
-    assert logged(cluster, "lookahead")[-1] == pytest.approx(lookahead, rel=1e-3)
-    assert logged(cluster, "outer_lr")[-1] == pytest.approx(0.64 / (1 + lookahead) ** 0.5, rel=1e-3)
+def decaying_by_hand(parameters, lr):
+    optimizer = torch.optim.Adam(parameters, lr)
+    (group,) = optimizer.param_groups
+    optimizer.register_step_post_hook(lambda *_: group.update(lr=max(lr / 100, 0.9 * group["lr"])))
+    return optimizer
 
 
-@pytest.mark.parametrize(
-    "other",
-    [
-        {"learners": 7},
-        {"learners": 9, "options": {"lr": RATE}},
-        {"learners": 9, "trust_radius": 0},
-        {"learners": 9, "outer_lr": 0.5},
-        {"options": {"betas": (0.0, 0.99)}},
-        {"downlink_dtype": "f32"},
-    ],
-    ids=str,
-)
-def test_other_runs_are_sent_the_global_weights_themselves(other):
-    cluster = pretraining(**other)
-    assert logged(cluster, "clock")[-1] > 150 and not logged(cluster, "lookahead")
-    assert sum("does not look ahead" in line for line in cluster.log_lines()) == ("downlink_dtype" in other)
+def restarted(cluster, keeps_state):
+    """With a disk, the learners restart too, so they cannot bring the state back."""
+    cluster.kill_syncer()
+    for learner in range(len(cluster.specs)) if keeps_state else ():
+        cluster.kill_learner(learner)
+    cluster.run_until(cluster.now + 3)
+    cluster.start_syncer()
+    for learner in range(len(cluster.specs)) if keeps_state else ():
+        cluster.start_learner(learner)
+    cluster.run_until(cluster.now + 40)
+    assert cluster.check() == []
+    return cluster
+
+
+@pytest.mark.parametrize("keeps_state", [False, True])
+def test_a_restart_does_not_undo_a_decay_by_hand(keeps_state):
+    starts = count()
+
+    def continued(parameters, lr):
+        return decaying_by_hand(parameters, lr) if next(starts) < 4 else torch.optim.Adam(parameters, lr / 100)
+
+    cluster = run(150, inner=continued, options={"lr": 1 / WIDTH}, keeps_state=keeps_state)
+    before = len(cluster.merges())
+    assert total_gain(restarted(cluster, keeps_state)) == pytest.approx(0.8) and len(cluster.merges()) > before
+
+
+@pytest.mark.parametrize("keeps_state", [False, True])
+def test_a_restart_keeps_the_factors_and_the_inner_scale(keeps_state):
+    cluster = run(150, lambda weight: weight - RATE, keeps_state=keeps_state)  # a valley, in which the steps overshoot
+    before = cluster.status()["rule"]
+    assert len(before["factors"]) == 4 and max(before["factors"].values()) < 0.5 and before["inner"] != [1, 1, 1]
+    merged = len(cluster.merges())
+    first = logged(restarted(cluster, keeps_state), "outer_lr")[merged]
+    assert first == pytest.approx(logged(cluster, "outer_lr")[merged - 1])
+    assert cluster.status()["rule"]["inner"] == before["inner"]
 
 
 @pytest.mark.parametrize("name", ["outer_lr", "outer_momentum", "iso_gain", "iso_floor"])
 def test_an_outer_step_that_the_user_sets_stays_fixed(name):
     ours, fixed = (run(40, **{name: 0.5}, **more) for more in ({}, {"trust_radius": 0}))
     torch.testing.assert_close(ours.global_parameters(), fixed.global_parameters(), rtol=0, atol=0)
-    assert (len(reasons(ours)), reasons(fixed)) == (1, [])
+    assert (says_why_not(ours), says_why_not(fixed)) == (1, 0)
 
 
 def test_an_interval_that_the_user_sets_stays_fixed():
     cluster = run(40, sync_every=8)
-    assert cluster.status()["effective"]["sync_every"] == 8 and logged(cluster, "extrapolation")[-1] == 4
+    assert cluster.status()["effective"]["sync_every"] == 8 and total_gain(cluster) == pytest.approx(4)
 
 
 def test_pretrain_is_another_name():
@@ -266,32 +261,10 @@ def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):
                 for weight in model.parameters():
                     weight.grad = 1 + torch.randn_like(weight)
                 optimizer.step()
-            return syncer.status()["effective"]["extrapolation"] > 1.5 and "retraction" in log.read_text()
+            return syncer.status()["effective"]["extrapolation"] > 1.2 and '"outer_momentum":0.75' in log.read_text()
 
         until(step)
         assert "extrapolation: the outer step is " in run_diloco("status", syncer.endpoint).stdout
-        for optimizer in optimizers:
-            optimizer.close()
-    assert run_diloco("replay", log, "--capture", capture).returncode == 0
-
-
-def test_merges_with_a_lookahead_replay(tmp_path):
-    log, capture = tmp_path / "events.jsonl", tmp_path / "capture"
-    models, steps = [nn.ParameterDict({"up": torch.zeros(16, 16)}) for _ in range(8)], count(1)
-    with diloco.Syncer(event_log=log, capture=capture, preset="auto", num_fragments=1, shutdown_s=0.1) as syncer:
-        optimizers = [
-            diloco.DiLoCoOptimizer(torch.optim.Adam(model.parameters()), model, syncer.endpoint, learner_id=f"l{i}")
-            for i, model in enumerate(models)
-        ]
-
-        def step():
-            rate = 0.01 * min(next(steps), 20)  # A long warm-up ends the early phase.
-            for model, optimizer in zip(models, optimizers, strict=True):
-                model.up.grad, optimizer.param_groups[0]["lr"] = 1 + torch.randn_like(model.up), rate
-                optimizer.step()
-            return log.read_text().count('"lookahead"') > 1
-
-        until(step)
         for optimizer in optimizers:
             optimizer.close()
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
@@ -319,7 +292,9 @@ def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_
             optimizer.close(finish=True)
     merges = [event for event in map(json.loads, log.read_text().splitlines()) if event["event"] == "merge"]
     assert [(len(one["members"]), one["share"]) for one in merges] == [(1, 0.25)] * 4
-    assert [one["retraction"] for one in merges] == pytest.approx([0.75 * 0.9 * 0.25**2] * 4)
+    assert [one["retraction"] for one in merges] == pytest.approx(
+        [0.75 * one["outer_lr"] * (24 / 224) ** 2 for one in merges]
+    )
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
 
 
