@@ -11,7 +11,7 @@ sys.path.append(str(Path(__file__).parents[3]))
 import diloco
 from benchmarks.quality.results import PAGE, Results
 from benchmarks.quality.run import DATA_PARALLEL, Run, train
-from benchmarks.quality.study import with_tables
+from benchmarks.quality.study import NOT_MEASURED, with_tables
 from benchmarks.quality.workloads import WORKLOADS
 from benchmarks.survival import __main__ as survival
 
@@ -39,6 +39,7 @@ def test_pretrain_beats_data_parallel_on_subwords_with_a_split_table():
 
 def test_the_page_shows_the_recorded_results():
     assert with_tables(PAGE.read_text(), Results()) == PAGE.read_text()
+    assert NOT_MEASURED not in PAGE.read_text()
 
 
 def test_the_survival_benchmark_has_the_tasks_of_its_release():
