@@ -312,7 +312,7 @@ MUTATIONS = [
         "/ (rate_scale * kLeadingGain));",
         "/ (0.0 * rate_scale + kLeadingGain));",
         ("fit",),
-        seed=226,  # Its outer step overshoots.
+        seed=226,
     ),
     Mutation(
         "an integer buffer comes from the last member",

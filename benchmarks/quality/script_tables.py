@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from benchmarks.quality.launched import LaunchedRun
-from benchmarks.quality.results import VARIANTS, Results
+from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL
 from benchmarks.quality.script_run import ScriptRun
 from benchmarks.quality.scripts import HELD_OUT, PANEL, SCRIPTS, SHORT
@@ -18,7 +18,6 @@ Table = Iterator[list[str]]  # the header, then the rows
 
 AUTO = "preset=auto"
 LEARNERS, TUNED_RANKS = (2, 8, 16), (8, 16)
-ABLATIONS = f"{AUTO} scale_inner=false", f"{AUTO} trust_radius=0"
 CONDITIONS = {
     "three times the length": [ScriptRun(AUTO, script, 8, length=3.0) for script in ("short-lora", "lstm", "convnet")],
     "slow links": [ScriptRun(AUTO, script, 8, model_steps=24.0) for script in ("lstm", "convnet", "denoiser")],
@@ -69,9 +68,9 @@ def on_the_panel(method: str, rate: float = 1.0) -> list[ScriptRun]:
     return [ScriptRun(method, script, 8, rate=rate) for script in PANEL]
 
 
-def panel_row(results: Results, runs: Sequence[ScriptRun], recorded_in: Results | None = None) -> list[str]:
-    (recorded_in or results).of(*runs)  # They train side by side.
-    speed_ups = [speed_up_of(results, run, recorded_in) for run in runs]
+def panel_row(results: Results, runs: Sequence[ScriptRun]) -> list[str]:
+    results.of(*runs)  # They train side by side.
+    speed_ups = [speed_up_of(results, run) for run in runs]
     return [str(one) for one in (*speed_ups, mean_of(speed_ups))]
 
 
@@ -114,15 +113,6 @@ def islands(results: Results) -> Table:
     for script in "short-lora", "short-full":
         runs = ScriptRun(AUTO, script, 2), *(LaunchedRun(AUTO, script, 2, ranks=ranks) for ranks in (1, 2))
         yield [named(script), *(str(speed_up_of(results, run)) for run in runs)]
-
-
-def ablation(results: Results) -> Table:
-    """Has a row for each method of ABLATIONS, and one for each file in VARIANTS, whose name is the row's label."""
-    yield ["method", *map(named, PANEL), "mean"]
-    for method in AUTO, *ABLATIONS:
-        yield [f"`{method}`", *panel_row(results, on_the_panel(method))]
-    for file in sorted(VARIANTS.glob("*.json")):
-        yield [file.stem.replace("_", " "), *panel_row(results, on_the_panel(AUTO), Results(file))]
 
 
 def scripts(results: Results) -> Table:

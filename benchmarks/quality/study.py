@@ -17,7 +17,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 import torch
 
-from benchmarks.quality import pretraining_tables, script_tables
+from benchmarks.quality import ablation, pretraining_tables, script_tables
 from benchmarks.quality.results import FILE, PAGE, VARIANTS, Results, every, is_baseline, none, uses_diloco
 
 NOT_MEASURED = "not measured"
@@ -29,7 +29,7 @@ TABLES: dict[str, Callable[[Results], script_tables.Table]] = {
         script_tables.at_higher_rates,
         script_tables.conditions,
         script_tables.islands,
-        script_tables.ablation,
+        ablation.ablation,
         pretraining_tables.by_learners,
         pretraining_tables.usual_recipe,
         pretraining_tables.wider_model,
@@ -88,7 +88,7 @@ def main() -> None:
     with ProcessPoolExecutor(given.workers, multiprocessing.get_context("spawn"), prepare_worker) as executor:
         if given.variant:
             variant = Results(VARIANTS / f"{given.variant.replace(' ', '_')}.json", executor, repeats=repeats)
-            variant.of(*script_tables.on_the_panel(script_tables.AUTO))
+            variant.of(*ablation.runs_of(script_tables.AUTO))
         results = Results(FILE, executor, is_baseline if given.baselines or given.variant else every, repeats)
         with ThreadPoolExecutor(given.workers) as askers:  # trains; the page may be edited meanwhile
             list(askers.map(lambda name: list(TABLES[name](results)), names))

@@ -90,7 +90,7 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     if set((scale := effective.get("inner_scale", {})).values()) - {1}:
         lines.append(
             f"inner step: {scale['rate']:.3g} times the script's learning rate, its momentum to the power "
-            f"{scale['momentum_power']:.3g}, and Adam's beta2 to the power {scale['variance_power']:.3g}"
+            f"{scale['momentum_power']:.3g}, and Adam's beta2 to the power {scale['variance_power']:.3g}, up to 0.999"
         )
     if budget := int(status["settings"].get("max_tokens", 0)):
         lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")

@@ -179,6 +179,17 @@ TEST(RuleState, ComesBackFromItsTextToTheBit) {
   EXPECT_EQ(back.revision, 7U);
 }
 
+// Stored runs have texts like this one, so it must never be edited.
+TEST(RuleState, TheFirstFormOpens) {
+  const StoredState stored = decode(R"({"announced_stride":0.0002,"factors":{"3":0.25},"halved":true,"inner":[2.8,4.0,0.125],)"
+                                    R"("learners":8,"narrow_down":true,"narrow_up":false,"orthogonal":false,"peak_speed":0.0,)"
+                                    R"("peak_stride":0.0002,"revision":41,"rises_until":0,"round_steps":8.0})")
+                                 .value_or(StoredState{});
+  EXPECT_EQ(stored.revision, 41U);
+  EXPECT_EQ(stored.state.inner, (InnerScale{2.8, 4.0, 0.125}));
+  EXPECT_EQ(stored.state.factors, (std::map<FragmentId, float>{{3, 0.25F}}));
+}
+
 TEST(RuleState, TheStrongestFactorsOfVeryManyFragmentsFit) {
   StoredState stored{planned(learners_with_room(8, 3.3)), ~std::uint64_t{0}};
   for (FragmentId p = 0; p < 65536; ++p) stored.state.factors[p] = p == 60000 ? 0.1F : 1.0F / 3;

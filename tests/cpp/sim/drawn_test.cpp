@@ -17,16 +17,22 @@ void note_fit(const nlohmann::json& line, std::set<std::string>& missing) {
   if (!chosen.contains("outer_lr")) missing.erase("the user's own rate");
 }
 
+void note_adapted(const nlohmann::json& merge, std::set<std::string>& missing) {
+  if (merge["extrapolation"] > 1.0) missing.erase("a lengthened step");
+  if (merge["members"].size() > 2 && merge.value("iso_gain", 3.0) < 1.01) missing.erase("a damped gain");
+}
+
 TEST(RandomDraws, MoveEveryChoiceOfThePreset) {
-  std::set<std::string> missing = {"sync_every = 8",        "outer_momentum = 0.75", "iso_gain = 1.4", "wire_dtype = int2",
-                                   "downlink_dtype = int2", "the user's own rate",   "a narrow merge", "a damped gain"};
+  std::set<std::string> missing = {"sync_every = 8",    "outer_momentum = 0.75", "iso_gain = 1.5",
+                                   "wire_dtype = int2", "downlink_dtype = int2", "the user's own rate",
+                                   "a narrow merge",    "a damped gain",         "a lengthened step"};
   for (std::uint64_t seed = 1; seed < 1000 && !missing.empty(); ++seed) {
     const Scenario scenario = random_scenario(seed, false);
     if (!cluster_options(scenario).settings.fit) continue;
     for (const std::string& line : run_scenario(scenario, 10'000, true).lines) {
       if (line.find(R"("event":"fit")") != std::string::npos) note_fit(nlohmann::json::parse(line), missing);
       if (line.find(R"("narrow":true)") != std::string::npos) missing.erase("a narrow merge");
-      if (line.find("halves its gain") != std::string::npos) missing.erase("a damped gain");
+      if (line.find(R"("extrapolation":)") != std::string::npos) note_adapted(nlohmann::json::parse(line), missing);
     }
   }
   EXPECT_EQ(missing, std::set<std::string>());

@@ -193,6 +193,7 @@ def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_l
     sites.do("export", "lyon/state", "moved")
     assert (tmp_path / "moved").read_bytes() == (tmp_path / "paris/model.safetensors").read_bytes()
     status = sites.status("lyon")
+    assert status["rule"]["peak_stride"] > 0  # No learner has connected, so it comes from the site's copy.
     edges = status["data"][0]["read"]
     assert abs(sum(edges[1::2]) - sum(edges[::2]) - status["run_tokens"]) <= 2 * 16 * 4
     assert says(paris, f"has trained on {status['run_tokens']:,} tokens")

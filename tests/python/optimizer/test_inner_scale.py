@@ -82,6 +82,16 @@ def test_an_update_is_that_of_the_scaled_settings_and_the_script_keeps_its_own(k
     assert settings_of(scaled.optimizer) == before
 
 
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+@pytest.mark.parametrize(("own", "used"), [(0.5, 0.5**SCALE.variance_power), (0.995, 0.999), (0.9999, 0.9999)])
+def test_beta2_is_lengthened_up_to_a_thousand_steps(own, used, kind):
+    def adam(beta1, beta2, rate):
+        return partial(optim.Adam, lr=rate, betas=(kind(beta1), kind(beta2)))
+
+    ours = Scaled(adam(0.9, own, RATE)).train(30)
+    assert_same(ours, trained(adam(SHORT, used, FAST), 30), atol=2e-6)
+
+
 @pytest.mark.parametrize("options", [{"nesterov": True}, {"dampening": 0.5}])
 def test_sgd_keeps_its_speed_under_a_shorter_momentum(options):
     def speed(scale):
@@ -215,12 +225,14 @@ def moves(scaled, scales):
 @pytest.mark.parametrize("make", [optim.Adam, partial(optim.Adam, fused=True, amsgrad=True), optim.Adamax])
 def test_the_bias_correction_holds_while_the_scale_changes(make):
     scales = [NEUTRAL] * 2 + [SCALE] * 30 + [Scale(1.5, 2.0, 0.25)] * 5 + [NEUTRAL] * 5
-    assert moves(Scaled(partial(make, lr=RATE)), scales) == pytest.approx([1.0] * len(scales), rel=1e-3)
+    assert moves(Scaled(partial(make, lr=RATE, betas=(0.9, 0.99))), scales) == pytest.approx(
+        [1.0] * len(scales), rel=1e-3
+    )
 
 
 def test_a_variance_in_16_bits_keeps_its_beta():
     def last_move(scale):
-        scaled = Scaled(partial(optim.Adam, lr=RATE))
+        scaled = Scaled(partial(optim.Adam, lr=RATE, betas=(0.9, 0.99)))
         scaled.model.bfloat16()
         return moves(scaled, [scale] * 600)[-1]
 
@@ -228,7 +240,7 @@ def test_a_variance_in_16_bits_keeps_its_beta():
 
 
 def test_loaded_state_fits_again_once_the_learners_are_back():
-    first, second = (Scaled(partial(optim.Adam, lr=RATE), NEUTRAL) for _ in range(2))
+    first, second = (Scaled(partial(optim.Adam, lr=RATE, betas=(0.9, 0.99)), NEUTRAL) for _ in range(2))
     moves(first, [SCALE] * 100)
     second.optimizer.load_state_dict(first.optimizer.state_dict())
     half = Scale(1.5, 2.0, 0.25)

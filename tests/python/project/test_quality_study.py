@@ -11,11 +11,11 @@ import pytest
 
 sys.path.append(str(Path(__file__).parents[3]))
 
-from benchmarks.quality import results, script_tables
+from benchmarks.quality import ablation, results
 from benchmarks.quality.results import Results, is_baseline, uses_diloco
 from benchmarks.quality.run import DATA_PARALLEL, Outcome
 from benchmarks.quality.script_run import ScriptRun
-from benchmarks.quality.script_tables import AUTO, SpeedUp, mean_of, on_the_panel
+from benchmarks.quality.script_tables import AUTO, SpeedUp, mean_of
 from benchmarks.quality.speed_up import equal_share
 
 OURS = ScriptRun(AUTO, "lstm", 8)
@@ -89,8 +89,8 @@ def test_runs_that_nobody_asks_for_are_dropped(tmp_path, trained, executor):
 
 
 def test_a_variants_file_is_a_row_of_the_ablation(tmp_path, monkeypatch, trained, executor):
-    monkeypatch.setattr(script_tables, "VARIANTS", tmp_path / "variants")
-    Results(tmp_path / "variants" / "without_a_part.json", executor).of(*on_the_panel(AUTO))
-    _, unchanged, *_, variant = script_tables.ablation(Results(tmp_path / "results.json", executor, is_baseline))
-    assert variant == ["without a part", *["6.0 (20x)"] * 10]
+    monkeypatch.setattr(ablation, "VARIANTS", tmp_path / "variants")
+    Results(tmp_path / "variants" / "without_a_part.json", executor).of(*ablation.runs_of(AUTO))
+    _, unchanged, *_, variant = ablation.ablation(Results(tmp_path / "results.json", executor, is_baseline))
+    assert variant[:3] == ["without a part", "6.0 (20x)", "6.0 (20x), `lora`"]
     assert all("nan" in cell for cell in unchanged[1:])

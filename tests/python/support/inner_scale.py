@@ -10,7 +10,7 @@ from diloco._model.native import _C
 from diloco._model.optim.scaling import Scale
 
 SCALE = Scale(rate=2.0, momentum_power=3.0, variance_power=0.125)
-BETAS = (0.9**SCALE.momentum_power, 0.999**SCALE.variance_power)  # Adam's default ones under that scale
+BETAS = (0.9**SCALE.momentum_power, 0.999)  # Adam's default ones under that scale
 
 
 @contextmanager

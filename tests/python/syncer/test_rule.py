@@ -1,4 +1,4 @@
-"""preset = auto measures how long the inner and the outer step can be. Most tests run in simulated time, on made-up gradients."""
+"""The rule of preset = auto in a whole syncer. Most tests run in simulated time, on made-up gradients."""
 
 import json
 import shutil
@@ -72,8 +72,8 @@ def test_on_a_slope_the_run_moves_as_fast_as_one_process_with_all_steps(learners
     """The outer momentum has built up by the time at which the measurement begins."""
     cluster, places = run(200, learners=learners, options=options, merge_overrides=".=mean"), []
     (name,), _ = cluster.fragments()[0]
-    for until in 201, 400:
-        cluster.run_until(until)
+    for seconds in 201, 400:
+        cluster.run_until(seconds)
         steps = sum(member.steps for merge in cluster.merges() if merge.fragment == 0 for member in merge.members)
         places.append(cluster.global_parameters()[name].mean().item() + steps * options["lr"])
     assert abs(places[1] - places[0]) < 0.05 * options["lr"] * sum(200 / one.step_s for one in learners)
@@ -132,7 +132,8 @@ def test_an_announced_warm_up_is_scaled_from_its_beginning():
 
 
 def test_a_warm_up_by_hand_is_scaled_once_it_has_ended():
-    assert total_gain(cluster := run(18, inner=by_hand)) == pytest.approx(0.8)
+    cluster = run(18, inner=by_hand)
+    assert total_gain(cluster) == pytest.approx(0.8)
     cluster.run_until(60)
     assert total_gain(cluster) == pytest.approx(4)
 
@@ -296,6 +297,24 @@ def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_
         [0.75 * one["outer_lr"] * (24 / 224) ** 2 for one in merges]
     )
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
+
+
+def test_a_snapshot_and_a_state_directory_have_the_state(tmp_path):
+    model, settings = nn.Linear(16, 16), {"preset": "auto", "num_fragments": 1, "shutdown_s": 0.1}
+    with diloco.Syncer(state_dir=tmp_path / "state", **settings) as syncer:
+        optimizer = diloco.DiLoCoOptimizer(torch.optim.Adam(model.parameters(), 0.25), model, syncer.endpoint)
+
+        def step():
+            model(torch.randn(16)).sum().backward()
+            optimizer.step()
+            return syncer.status()["rounds_merged"] > 2
+
+        until(step)
+        optimizer.close(finish=True)
+        assert run_diloco("snapshot", syncer.endpoint, tmp_path / "snapshot").returncode == 0
+    for source in {"state_dir": tmp_path / "state"}, {"from_snapshot": tmp_path / "snapshot"}:
+        with diloco.Syncer(**source, **settings) as syncer:
+            assert syncer.status()["rule"]["peak_stride"] == 0.25
 
 
 def test_a_released_run_keeps_its_rule_until_the_radius_is_given(tmp_path):

@@ -52,6 +52,7 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "timings.merge_s_per_sync": (1.0, 2.0, 2.0),
     "effective.sync_every": (16.0, 20.0, 20.0),
     "effective.inner_scale": ({"variance_power": 0.125}, {"variance_power": 1.0}, {"variance_power": 0.125}),
+    "rule": ({"factors": {"0": 2}}, {"factors": {"1": 0.5}}, {"factors": {"0": 2, "1": 0.5}}),
     "fitted.wire_dtype": ("int4", "int2", "int2 or int4"),
     "fitted.outer_lr": ("0.7", "0.7", "0.7"),
     "storage.stored": (1, 2, 3),

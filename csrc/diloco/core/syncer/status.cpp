@@ -117,7 +117,7 @@ void Status::say_inner_scale() {
   log(LogLevel::kInfo, "inner-scale",
       fmt::format(
           "for {}, the inner step uses {:.3g} times the script's learning rate, its momentum to the power {:.3g}, and Adam's beta2 to "
-          "the power {:.3g}. --setting scale_inner=false turns that off",
+          "the power {:.3g}, up to 0.999. --setting scale_inner=false turns that off",
           count_text(sessions_.live_count(), "learner"), scale.rate, scale.momentum_power, scale.variance_power));
 }
 
