@@ -33,7 +33,7 @@ def trained(monkeypatch):
     def outcome_of(run):
         runs.append(run)
         if uses_diloco(run):
-            return Outcome(alone(0.75 * run.length), less_traffic=20.0)
+            return Outcome(alone(0.75 * getattr(run, "length", 1)), less_traffic=20.0)
         return Outcome(alone(run.length) + (run.learners > 1) * abs(math.log2(run.ddp_rate / 8)), less_traffic=1.0)
 
     monkeypatch.setattr(results, "outcome_of", outcome_of)
