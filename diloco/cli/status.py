@@ -11,6 +11,7 @@ from rich.table import Column, Table
 import diloco
 from diloco._base.display import units
 from diloco._base.display.command import exits
+from diloco._base.display.inner_scale import inner_scale_text
 from diloco._base.display.metrics import metrics_text
 from diloco._base.display.terminal import LiteralConsole
 from diloco._base.errors import counted
@@ -87,11 +88,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
     if factor := effective.get("extrapolation"):
         lines.append(f"extrapolation: the outer step is {factor:.2g} times the mean update, in its leading directions")
-    if set((scale := effective.get("inner_scale", {})).values()) - {1}:
-        lines.append(
-            f"inner step: {scale['rate']:.3g} times the script's learning rate, its momentum to the power "
-            f"{scale['momentum_power']:.3g}, and Adam's beta2 to the power {scale['variance_power']:.3g}, up to 0.999"
-        )
+    if scale := inner_scale_text(status):
+        lines.append(f"inner step: it uses {scale}")
     if budget := int(status["settings"].get("max_tokens", 0)):
         lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
     if figures := status.get("figures"):

@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 
 from diloco._base.display.forecast import Forecast, forecast_of
+from diloco._base.display.inner_scale import inner_scale_text
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
@@ -25,7 +26,7 @@ _LASTS_S = 20.0
 class Notices:
     def __init__(self) -> None:
         self._stated: Forecast | None = None
-        self._has_stated_batch = False
+        self._has_stated_batch = self._has_stated_scale = False
         self._held_at = 0.0  # when the stated forecast last held
         self._warned_at: dict[str, float] = {}
         self._kept: dict[str, tuple[str, list[str]]] = {}  # by gist, the first text and all who gave one
@@ -51,6 +52,15 @@ class Notices:
                 rest = ", before any gradient accumulation" if size[2] and not accumulated else ""
                 whole = counted(each * len(names), "sample" if size[2] else "token")
                 yield f"The whole batch of this site has {whole}, {each:,} in each learner{rest}."
+
+    def inner_scale(self, status: Status, own: Collection[str]) -> Iterator[str]:
+        """Reports the inner scale once all learners of a joined site train. That site does not see the syncer's log."""
+        scaled = [row for row in status["learners"] if row["id"] in own and row["scalable"] and row["step"]]
+        if own and len(scaled) == len(own) and not self._has_stated_scale and (scale := inner_scale_text(status)):
+            self._has_stated_scale = True
+            yield coded(
+                "inner-scale", f"The inner step uses {scale}. The first site's setting scale_inner controls that."
+            )
 
     def storage(self, status: Status, now: float) -> Iterator[str]:
         """Reports storage errors from the status, because the syncer's log may be on the full disk."""

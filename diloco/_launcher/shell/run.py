@@ -229,7 +229,7 @@ class _Shell:
         trains = self._machine.phase is Phase.TRAINING and not view.spent
         own = self._options.names if self._options.join else ()
         lines = [*(notices.interval(status, now, own) if trains else ()), *notices.storage(status, now)]
-        lines += notices.batch(status, self._options.names)
+        lines += [*notices.batch(status, self._options.names), *notices.inner_scale(status, own)]
         if trains and not self._has_checked_room and status["fragments"]:
             self._has_checked_room = True
             lines += room.shortages(self._options, status, on_cluster=self._placement.on_cluster)

@@ -64,7 +64,7 @@ def test_the_scale_follows_the_learners_and_a_lasting_change_is_said():
     of_eight = run.scale_at(10)
     for at in range(2, 8):
         run.cluster.kill_learner(at)
-    scale = run.scale_at(400.5)
+    scale = run.scale_at(650.5)  # For ten minutes they may only be restarting.
     assert scale != of_eight and run.cluster.status()["learners"][0]["outliers"] == 0
     assert "2 learners" in run.lines()[-1]
 
@@ -86,6 +86,17 @@ def test_an_optimizer_that_is_left_alone_is_named_once():
 def test_the_launcher_passes_on_each_new_scale():
     lines = [f"12:00:00 diloco INFO [syncer] for {count} learners, the step [inner-scale]" for count in (8, 8, 2)]
     assert len(list(Notices().warnings("syncer", lines, 0.0))) == 2
+
+
+def test_a_joined_site_states_the_scale_once_when_its_learners_train():
+    run, notices, own = Simulated(), Notices(), ["l0", "l1"]
+    said = []
+    for seconds in 0.9, 5, 10:
+        run.cluster.run_until(seconds)
+        said.append(list(notices.inner_scale(run.cluster.status(), own)))
+    assert [len(lines) for lines in said] == [0, 1, 0] and said[1][0].endswith("[inner-scale]")
+    assert f"{run.scale_at(10.5)['rate']:g} times" in said[1][0]
+    assert not list(Notices().inner_scale(run.cluster.status(), ()))
 
 
 def test_other_presets_refuse_the_setting():

@@ -124,7 +124,7 @@ def test_an_fsdp2_island_and_two_shards_move_split_tables_as_one_process_does(tm
     script.write_text(ONE_STEP)
     words = ["--learners", 1, "--ranks", 2, "--gpus", 0, "--shards", 2, "--preset", "pretrain", "--out", out]
     done = run_diloco("launch", *words, script)
-    assert done.returncode == 0 and "(4.5 for embeddings and heads)" in logs(out), done.stderr + logs(out)
+    assert done.returncode == 0 and "(1.5 times that for embeddings and heads)" in logs(out), done.stderr + logs(out)
     with diloco.Syncer(preset="pretrain", shutdown_s=0.1) as syncer:
         first, model = runpy.run_path(str(script))["train"](sharded=False, syncer=syncer.endpoint)
     for name in ("embed.weight", "lm_head.weight"):

@@ -247,7 +247,7 @@ def test_islands_of_every_kind_end_with_the_exported_model(ranks, tmp_path, sett
     assert status["ended"] and all(row["merged_fraction"] > 0 for row in status["learners"])
 
 
-def test_eight_learners_in_bf16_look_ahead_through_a_restart_and_end_with_the_exported_model(tmp_path):
+def test_eight_learners_in_bf16_keep_their_momentum_through_a_restart_and_end_with_the_exported_model(tmp_path):
     def learn_until(condition):
         while not condition():
             for model, optimizer in zip(models, optimizers, strict=True):
@@ -260,8 +260,8 @@ def test_eight_learners_in_bf16_look_ahead_through_a_restart_and_end_with_the_ex
         inputs = torch.randn(rows, 16, dtype=torch.bfloat16)
         return (model(inputs) - inputs).square().mean()
 
-    def looked_ahead():
-        return (tmp_path / "events-1.jsonl").read_text().count('"lookahead"')
+    def with_momentum():
+        return (tmp_path / "events-1.jsonl").read_text().count('"outer_momentum":0.75')
 
     torch.manual_seed(0)
     models = [nn.Sequential(nn.Linear(16, 16), nn.BatchNorm1d(16), nn.Linear(16, 16)).bfloat16() for _ in range(8)]
@@ -271,11 +271,11 @@ def test_eight_learners_in_bf16_look_ahead_through_a_restart_and_end_with_the_ex
             diloco.DiLoCoOptimizer(torch.optim.Adam(one.parameters()), one, shards.endpoint, learner_id=f"l{at}")
             for at, one in enumerate(models)
         ]
-        learn_until(lambda: looked_ahead() > 16)  # A restart before step 128 would bring the early phase back.
+        learn_until(lambda: with_momentum() > 16)
         shards.syncers[1].stop(0)
-        before, again = looked_ahead(), shards.start(1, shards.syncers[1].endpoint)
+        before, again = with_momentum(), shards.start(1, shards.syncers[1].endpoint)
         train_until(lambda: sum(row["state"] != "gone" for row in again.status()["learners"]) == 8)
-        learn_until(lambda: looked_ahead() > before + 8)
+        learn_until(lambda: with_momentum() > before + 8)
         for one in optimizers:
             one.close(finish=True)
         final = exported(shards.endpoint, tmp_path / "model.safetensors")

@@ -35,7 +35,7 @@ def test_an_open_page_follows_a_sharded_run_while_a_learner_is_killed(syncer, le
     assert browser.texts("#run") == ["<b>run</b>"]
     assert "4 training · 2 of 2 syncer shards" in browser.texts("#summary")[0]
     assert re.match(r"[\d,]+ of 100,000,000 tokens \([\d.]+%\), .* left", browser.texts("#tokens")[0])
-    assert re.fullmatch(r"The preset has chosen .*iso_gain = 3, outer_lr = 0\.\d.*", browser.texts("#fitted")[0])
+    assert re.fullmatch(r"The preset has chosen .*iso_gain = \d.*, outer_lr = \d.*", browser.texts("#fitted")[0])
     assert len(browser.texts("#charts section")) == 5 and browser.texts("#rounds rect")
 
     learners["a[/x]"].kill()

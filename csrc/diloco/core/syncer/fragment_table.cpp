@@ -186,7 +186,7 @@ void FragmentTable::say_isotropic() const {
     const PayloadLayout payload = payload_layout(*layout_, plan_, p, PayloadKind::kContribution, settings());
     const IsoPlan iso = iso_plan(*layout_, payload, settings());
     if (std::ranges::any_of(iso.tensors, &IsoPlan::Tensor::table))
-      of_tables = fmt::format(" ({} for embeddings and heads)", iso.table_gain);
+      of_tables = fmt::format(" ({} times that for embeddings and heads)", kTableGainFactor);
     for (std::size_t i = 0; i < payload.segments.size(); ++i) {
       if (payload.segments[i].first > 0) continue;  // a split tensor counts once
       isotropic += iso.has(i) ? 1 : 0;
@@ -199,10 +199,9 @@ void FragmentTable::say_isotropic() const {
   if (count == 0) others.emplace_back("none");
   if (count > kNamed) others.resize(kNamed), others.push_back("...");
   log(LogLevel::kInfo,
-      fmt::format("{} {} the isotropic merge and iso_gain = {} times the outer step{}. Routers and small output "
+      fmt::format("{} {} the isotropic merge and iso_gain times the outer step{}. Routers and small output "
                   "layers should not get it; name them in merge_overrides if this list lacks them. Matrices without it ({}): {}",
-                  isotropic, isotropic == 1 ? "tensor gets" : "tensors get", settings().iso_gain, of_tables, count,
-                  fmt::join(others, ", ")));
+                  isotropic, isotropic == 1 ? "tensor gets" : "tensors get", of_tables, count, fmt::join(others, ", ")));
 }
 
 // Those of fragments that have none yet.

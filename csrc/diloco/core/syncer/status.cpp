@@ -101,24 +101,23 @@ void Status::say_waiting() {
 
 // Learners come and go one by one, so only a scale that lasts is worth a line. The first one must fit into a short run.
 void Status::say_inner_scale() {
-  constexpr Clock kFirstSteps = 3, kLaterSteps = 32;
+  constexpr Clock kSteps = 3;
   constexpr Seconds kFirstS = 0.5, kLaterS = 10.0;
   if (!settings().scale_inner || options().shard != 0) return;
   say_left_alone();
   const InnerScale& scale = context().inner_scale();
   const Clock clock = context().progress().clock;
   if (differ_clearly(scale, lasting_.scale)) lasting_ = {scale, clock, now()};
-  if (clock < lasting_.from_clock + (said_scale_ ? kLaterSteps : kFirstSteps)) return;
+  if (clock < lasting_.from_clock + kSteps) return;
   if (now() < lasting_.since + (said_scale_ ? kLaterS : kFirstS)) return;
   if (!differ_clearly(scale, said_scale_.value_or(InnerScale{}))) return;
   if (std::ranges::none_of(sessions_.live(), [](const Session& session) { return session.account->scalable; })) return;
   said_scale_ = scale;
   if (scale == InnerScale{}) return log(LogLevel::kInfo, "inner-scale", "the inner step has the script's own settings again");
   log(LogLevel::kInfo, "inner-scale",
-      fmt::format(
-          "for {}, the inner step uses {:.3g} times the script's learning rate, its momentum to the power {:.3g}, and Adam's beta2 to "
-          "the power {:.3g}, up to 0.999. --setting scale_inner=false turns that off",
-          count_text(sessions_.live_count(), "learner"), scale.rate, scale.momentum_power, scale.variance_power));
+      fmt::format("for {}, the inner step uses {:.3g} times the script's learning rate and its momentum to the power {:.3g}, and raises an "
+                  "Adam beta2 below 0.999 to the power {:.3g}. --setting scale_inner=false turns that off",
+                  count_text(sessions_.live_count(), "learner"), scale.rate, scale.momentum_power, scale.variance_power));
 }
 
 void Status::say_left_alone() {
