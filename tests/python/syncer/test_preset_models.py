@@ -248,8 +248,8 @@ def test_a_damped_matrix_stays_damped_in_the_long_round_after_an_outage():
             cluster.partition_learner(learner, is_cut)
         cluster.run_until(until)
     merges = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]
-    (long,) = (one for one in merges if one["members"][0]["steps"] > 144 and str(one["fragment"]) == damped)
-    assert factor < 0.7 and long["iso_gain"] * long["outer_lr"] / (1 - 0.6) < 1.1
+    long = [one for one in merges if one["members"][0]["steps"] > 144 and str(one["fragment"]) == damped]
+    assert factor < 0.7 and max(one["iso_gain"] * one["outer_lr"] / (1 - 0.6) for one in long) < 1.1
 
 
 def test_the_advice_for_an_overshoot_works_with_many_learners():
