@@ -309,8 +309,8 @@ MUTATIONS = [
     Mutation(
         "the outer step forgets that the inner one is scaled",
         "fit",
-        "/ (rate_scale * kLeadingGain));",
-        "/ (0.0 * rate_scale + kLeadingGain));",
+        "/ (round.rate_scale * kLeadingGain);",
+        "/ kLeadingGain;",
         ("fit",),
         seed=226,
     ),

@@ -30,6 +30,7 @@ constexpr double kAgreementSteps = 32.0;  // The agreement looks back over about
 constexpr double kClearAgreement = 0.2;   // A weaker agreement or disagreement does not move a factor away from 1.
 constexpr double kResponse = 4.0;         // The logarithm of a factor changes by this much per unit of agreement.
 constexpr double kOuterRadii = 3.0;       // The inner and the outer step together may reach so many trust radii.
+constexpr double kLaggingFactor = 2.0;    // A factor stops here if the inner momentum cannot be shortened.
 
 // The warning
 constexpr unsigned kDivergingRounds = 4;  // An outer step diverges if so many in a row are undone,

@@ -68,8 +68,10 @@ double follow(double factor, double agreement) {
 }
 
 // One process would have made the learners' steps one after the other, so the inner and the outer step together stop at their sum.
-double highest_factor(const Settings& settings, const Run& run, const State& state, double learners, double rate_scale) {
-  return std::max(1.0, std::min(learners, kOuterRadii * room(settings, run, state)) / (rate_scale * kLeadingGain));
+// A long inner momentum agrees with the last steps by itself, and shows an overshoot only when it is too late.
+double highest_factor(const Settings& settings, const Run& run, const State& state, const Round& round, double learners) {
+  const double factor = std::min(learners, kOuterRadii * room(settings, run, state)) / (round.rate_scale * kLeadingGain);
+  return std::max(1.0, round.momentum_lags ? std::min(factor, kLaggingFactor) : factor);
 }
 
 // Updates grow with the root of their steps, so the usual gains would overshoot after an outage. If only a few learners are back, nobody
@@ -92,8 +94,7 @@ Step step(const Settings& settings, const Run& run, const Round& round, State st
     const double learners = std::clamp(round.members / round.share, 1.0, std::max(round.members, static_cast<double>(state.learners)));
     double factor = state.factors.contains(round.fragment) ? state.factors[round.fragment] : 1.0;
     if (round.agreement) factor = follow(factor, *round.agreement);
-    factor =
-        std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, learners, round.rate_scale));
+    factor = std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, round, learners));
     state.factors[round.fragment] = static_cast<float>(factor);
     if (factor == 1.0) state.factors.erase(round.fragment);
     outer = adapted_step(run, state, learners, round.rate_scale, factor);

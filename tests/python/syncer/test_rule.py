@@ -216,6 +216,11 @@ def test_an_outer_step_that_the_user_sets_stays_fixed(name):
     assert (says_why_not(ours), says_why_not(fixed)) == (1, 0)
 
 
+@pytest.mark.parametrize(("momentum", "gain"), [(0.9, 1.6), (0.0, 4)])
+def test_the_factor_stops_at_2_while_an_inner_momentum_keeps_its_length(momentum, gain):
+    assert total_gain(run(40, options={"betas": (momentum, 0.999)}, scale_inner=False)) == pytest.approx(gain)
+
+
 def test_an_interval_that_the_user_sets_stays_fixed():
     cluster = run(40, sync_every=8)
     assert cluster.status()["effective"]["sync_every"] == 8 and total_gain(cluster) == pytest.approx(4)

@@ -230,7 +230,9 @@ rule::Round Fitter::measure_round(const MergeJob& job, const Round& round) {
     if (round.weights[i] <= 0.0) continue;
     const Contribution& member = round.members[i];
     const double weight = round.weights[i] / total, steps = static_cast<double>(member.begin.c_steps);
-    const double rate_scale = ledger_.account(member.incarnation).rate_scale;
+    const Account& account = ledger_.account(member.incarnation);
+    const double rate_scale = account.rate_scale;
+    facts.momentum_lags = facts.momentum_lags || (account.momentum > 0.0 && !(account.scalable && rule::scales_inner(settings())));
     squares += weight * weight;
     speed += weight * member.norm / (steps * rate_scale);
     facts.rate_scale += weight * rate_scale;
