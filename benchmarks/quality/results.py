@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import subprocess
 import threading
 import time
@@ -65,7 +66,8 @@ def present_commit() -> str:
     def git(*words: str) -> str:
         return subprocess.check_output(["git", *words], cwd=FILE.parent, text=True).strip()
 
-    changes = git("diff", "--name-only", "HEAD", "--", ":/", *(f":!{path}" for path in (FILE, VARIANTS, PAGE)))
+    written = (f":!{os.path.relpath(path, FILE.parent)}" for path in (FILE, VARIANTS, PAGE))
+    changes = git("diff", "--name-only", "HEAD", "--", ":/", *written)
     return git("rev-parse", "--short", "HEAD") + ("-dirty" if changes else "")
 
 
