@@ -17,7 +17,7 @@ from typing import Any
 import typer.main
 
 from diloco._base.light import light
-from diloco._tools.lab.config import FIELDS
+from diloco._lab.simulate.config import FIELDS
 from diloco.cli import app
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -184,7 +184,8 @@ def fenced(text: str) -> list[str]:
 
 def verbs(group: Any) -> Iterator[tuple[str, Any]]:
     """Every command with its words; groups are only their commands."""
-    for name, command in group.commands.items():
+    for name in group.list_commands(None):
+        command = group.get_command(None, name)
         if hasattr(command, "commands"):
             yield from ((f"{name} {inner}", found) for inner, found in verbs(command))
         else:

@@ -31,9 +31,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from diloco._tools.chaos.invariants import LOSS_TOLERANCE
-from diloco._tools.chaos.report import text as chaos_text
-from diloco._tools.evidence.command import recorded_tables
+from diloco._lab.chaos.invariants import LOSS_TOLERANCE
+from diloco._lab.chaos.report import text as chaos_text
+from diloco._lab.evidence.command import recorded_tables
 from diloco._tools.report import machine, software
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -7,8 +7,8 @@ whose fragments are due all the time. Measured once the first weights are there:
 down, which fills the link; bf16 up), beside as many raw TCP connections over the same link, and the training thread's
 longest call into the package. Exit status 1 if in any cell that was above LONGEST_CALL_S, or merges stopped.
 
-Delay comes from a forwarder process on this machine (diloco/testing/tun_forwarder.py) that shares the cores with the
-run and bounds what 1 Gbit/s can give.
+Delay comes from a forwarder process on this machine (diloco/_lab/testing/tun_forwarder.py) that shares the cores with
+the run and bounds what 1 Gbit/s can give.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from typing import Any
 
 import diloco
 from diloco import audit
-from diloco._tools.bench.fleet_cell import fleet_program
+from diloco._lab.bench.fleet_cell import fleet_program
 from diloco.testing import Host, Process, SyncerProcess, connect
 
 FRAGMENTS, LEARNERS, SHARDS = 24, 2, 4

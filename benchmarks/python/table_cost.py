@@ -10,9 +10,9 @@ import statistics
 import time
 from collections.abc import Callable
 
+from diloco._lab.bench.pretrain import LLAMA_LAYER, MEMBERS
+from diloco._lab.bench.timing import in_turn
 from diloco._model.native import _C
-from diloco._tools.bench.pretrain import LLAMA_LAYER, MEMBERS
-from diloco._tools.bench.timing import in_turn
 
 LAYERS, RANGES, RANGE = 16, 4, (32064, 2048)
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from diloco._tools.workload.transformer import Block, Shape, Transformer
+from diloco._lab.workload.transformer import Block, Shape, Transformer
 
 VOCABULARY, CONTEXT, HEADS = 128, 48, 2
 BATCH = 8  # sequences in one step of one learner

@@ -16,7 +16,7 @@ from benchmarks.quality import task
 from benchmarks.quality.subwords import GPT2_VOCABULARY, PRETRAINED, Files, LanguageModel
 from benchmarks.quality.task import BYTES, CONTEXT, Task
 from benchmarks.quality.workloads import WORKLOADS, Workload, of_bytes, subword_rows, windows
-from diloco._tools.workload.transformer import Block
+from diloco._lab.workload.transformer import Block
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")  # by Zalando Research
 

@@ -23,3 +23,13 @@ def keep_released_paths() -> None:
         parent, _, name = f"diloco.{released}".rpartition(".")
         sys.modules[f"diloco.{released}"] = module = sys.modules[f"diloco.{current}"]
         setattr(sys.modules[parent], name, module)
+
+
+def keep_submodule_paths(public: str, package: str) -> None:
+    """Makes `public.x` import the submodule `x` of `package`. Those that are loaded already are not loaded twice."""
+    names = vars(sys.modules[public])
+    names["__path__"] = sys.modules[package].__path__
+    for path, module in list(sys.modules.items()):
+        parent, _, name = path.rpartition(".")
+        if parent == package:
+            sys.modules[f"{public}.{name}"] = names[name] = module

@@ -1,1 +1,1 @@
-"""The tools behind the command line. The library never imports them."""
+"""The tools with which a user examines a machine or a finished run: `diloco doctor` and `diloco replay`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -11,8 +11,6 @@ from diloco import audit
 from diloco._base.display.command import CommandError, ends_the_process, exits
 from diloco._base.installed import torch_versions
 from diloco._base.light import light
-from diloco.cli.bench import app as bench_app
-from diloco.cli.chaos import chaos
 from diloco.cli.counts import CountsGroup
 from diloco.cli.ctl import give
 from diloco.cli.doctor import doctor
@@ -20,10 +18,27 @@ from diloco.cli.export import run_export
 from diloco.cli.invite import invite
 from diloco.cli.launch import launch
 from diloco.cli.replay import run_replay
-from diloco.cli.simulate import app as simulate_app
 from diloco.cli.snapshot import run_snapshot
 from diloco.cli.status import show_status
 from diloco.cli.stop import stop
+
+
+class _AllCommands(CountsGroup):
+    """Adds the laboratory's commands on demand, so that a launch or a syncer never imports the laboratory."""
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        if cmd_name not in self.commands:
+            self._add_lab()
+        return super().get_command(ctx, cmd_name)
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        self._add_lab()
+        return super().list_commands(ctx)
+
+    def _add_lab(self) -> None:
+        from diloco.cli import lab
+
+        self.commands.update(typer.main.get_group(lab.app).commands)
 
 
 def _exit_with(status: int, **_: object) -> None:
@@ -33,14 +48,12 @@ def _exit_with(status: int, **_: object) -> None:
 
 app = typer.Typer(
     result_callback=_exit_with,
-    cls=CountsGroup,
+    cls=_AllCommands,
     add_completion=False,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     help="Decoupled DiLoCo for PyTorch: learners that never wait, merged by a small native syncer.",
 )
-app.add_typer(simulate_app, name="simulate")
-app.add_typer(bench_app, name="bench")
 _UNPARSED = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
 
@@ -95,92 +108,6 @@ app.command("snapshot")(run_snapshot)
 app.command("ctl")(give)
 app.command("doctor")(doctor)
 app.command("replay")(run_replay)
-
-
-@app.command("demo")
-def _demo(
-    json_file: Annotated[str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON.")] = None,
-    picture: Annotated[
-        str | None, typer.Option("--picture", metavar="FILE", help="Plot the loss curves and the timeline.")
-    ] = None,
-    seed: Annotated[int, typer.Option(help="Seed of the model and the data order.")] = 0,
-    steps: Annotated[
-        int | None, typer.Option(metavar="N", help="Steps of the fastest learner; default as needed for the checks.")
-    ] = None,
-    quick: Annotated[bool, typer.Option("--quick", help="Run the same checks with fewer steps.")] = False,
-    plain: Annotated[bool, typer.Option("--plain", help="Print lines instead of a live table.")] = False,
-    keep: Annotated[
-        str | None, typer.Option(metavar="FOLDER", help="Keep the logs and ledgers in this new directory.")
-    ] = None,
-    margin_seeds: Annotated[
-        int, typer.Option(metavar="N", help="Only measure the margin over a single learner, with N seeds; 0 = no.")
-    ] = 0,
-) -> int:
-    """Train a small model with 4 learners of unequal speed, kill one, and compare with data-parallel training."""
-    from diloco._tools.demo.plan import DemoOptions
-    from diloco._tools.demo.run import run_demo
-
-    options = DemoOptions(
-        json=json_file,
-        picture=picture,
-        seed=seed,
-        steps=steps,
-        quick=quick,
-        plain=plain,
-        keep=keep,
-        margin_seeds=margin_seeds,
-    )
-    return run_demo(options)
-
-
-app.command("chaos")(chaos)
-
-
-@app.command("evidence")
-def _evidence(
-    tables: Annotated[list[str] | None, typer.Argument(metavar="TABLE", help="Tables to make; default all.")] = None,
-    seeds: Annotated[int, typer.Option(min=0, metavar="N", help="Seeds of each row; 0 = as many as the page has.")] = 0,
-    quick: Annotated[bool, typer.Option("--quick", help="Use only two seeds, for a first look.")] = False,
-    check: Annotated[
-        bool, typer.Option("--check", help="Recompute one row of each table in FOLDER/evidence.json, and compare.")
-    ] = False,
-    page: Annotated[
-        bool, typer.Option("--page", help="Only regenerate FOLDER/evidence.md from FOLDER/evidence.json.")
-    ] = False,
-    write: Annotated[
-        bool,
-        typer.Option(
-            "--write",
-            help="Update FOLDER/evidence.md and FOLDER/evidence.json instead of printing the page.",
-        ),
-    ] = False,
-    json_file: Annotated[
-        str | None, typer.Option("--json", metavar="FILE", help="Also write the report as JSON.")
-    ] = None,
-    folder: Annotated[
-        str | None,
-        typer.Option(
-            metavar="FOLDER",
-            help="The directory of the page and its data; default docs/results if the data is there, else docs.",
-        ),
-    ] = None,
-    workers: Annotated[int, typer.Option(metavar="N", help="Processes; 0 = one per core.")] = 0,
-) -> int:
-    """Test the papers' claims with small learners in simulated time. Making all tables takes hours of CPU time."""
-    from diloco._tools.evidence.command import EvidenceOptions, run_evidence
-
-    options = EvidenceOptions(
-        tables=tuple(tables or ()),
-        seeds=seeds,
-        quick=quick,
-        check=check,
-        page=page,
-        write=write,
-        json=json_file,
-        folder=folder,
-        workers=workers,
-    )
-    return run_evidence(options)
 
 
 @app.command("syncer", context_settings=_UNPARSED, add_help_option=False)

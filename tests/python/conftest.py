@@ -35,7 +35,7 @@ from slow import is_slow
 from toys import dead_address
 from warm_starts import relayed_to
 
-import diloco.testing
+import diloco
 from diloco.testing import Host, LearnerProcess, Link, Process, SyncerProcess, Tap, TinyLearner, connect, missing
 
 # Started in the background of a shell, pytest inherits an ignored SIGINT, and would hand it on to every child.
@@ -247,7 +247,7 @@ def audit(tmp_path: Path) -> Callable[..., dict[str, Any]]:
 
     def run(*logs: Path, ledgers: Path) -> dict[str, Any]:
         report = tmp_path / "audit.json"
-        script = Path(diloco.testing.__file__).parents[1] / "audit.py"
+        script = Path(diloco.__file__).parent / "audit.py"
         output_of(sys.executable, "-I", script, *logs, "--ledger-dir", ledgers, "--json", report, timeout_s=60)
         result: dict[str, Any] = json.loads(report.read_text())
         return result

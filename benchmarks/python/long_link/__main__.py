@@ -18,7 +18,7 @@ import sites
 import transfers
 from way import Options
 
-from diloco._tools.bench.rows import report, table
+from diloco._lab.bench.rows import report, table
 from diloco.testing import missing
 
 PARTS = {

@@ -8,11 +8,11 @@ from dataclasses import replace
 from transfers import Run
 from way import Options, Way, row
 
+from diloco._lab.bench.rows import Row
+from diloco._lab.testing.gateways import Squid, Sshd, ssh_command
 from diloco._launcher.sites.proxy import Proxy
 from diloco._launcher.sites.tunnel import Tunnel
-from diloco._tools.bench.rows import Row
 from diloco.testing import Process
-from diloco.testing.gateways import Squid, Sshd, ssh_command
 
 
 def proxy(options: Options) -> Iterator[Row]:

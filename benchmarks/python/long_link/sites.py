@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from way import Options, Way, row, succeed
 
-from diloco._tools.bench.rows import Row
+from diloco._lab.bench.rows import Row
 from diloco.testing import Host, Process
 
 STEPS, SNAPSHOT_EVERY_STEPS = 400, 100  # The first is the budget of both sites together.

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from way import PATIENCE_S, Options, Way, row, succeed
 
 import diloco
-from diloco._tools.bench.rows import Row
+from diloco._lab.bench.rows import Row
 from diloco.testing import Host, Keys, Process, ProcessError, SyncerProcess
 
 

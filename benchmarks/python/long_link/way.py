@@ -14,8 +14,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from diloco._tools.bench.rows import Op, Row
-from diloco._tools.bench.timing import spread
+from diloco._lab.bench.rows import Op, Row
+from diloco._lab.bench.timing import spread
 from diloco.testing import Host, Process, connect
 
 PATIENCE_S = 900.0

@@ -24,6 +24,7 @@ def test_no_torch_is_imported(entry: str, line: str, syncer, tmp_path) -> None:
     imported = set(re.findall(r"\| +([\w.]+)\n", done.stderr))
     assert "diloco._C_light" in imported
     assert not imported & {"torch", "numpy", "diloco._C"}
+    assert ("diloco._lab" in imported) == (line == "--help")  # Only the list of all commands needs the laboratory.
 
 
 def test_a_plain_import_reaches_the_operators_and_modules_and_imports_nothing_optional() -> None:
@@ -32,6 +33,7 @@ import sys, diloco, torch
 assert torch.ops.diloco.fragment_diff and diloco.optimizer
 assert diloco.metrics.flatten and diloco.console.Console and diloco.data.ShareLoader and diloco.integrations
 assert not {"transformers", "lightning", "accelerate", "peft", "tensorboard", "wandb"} & sys.modules.keys()
+assert "diloco._lab" not in sys.modules
 assert not hasattr(diloco.integrations, "keras")
 """
     done = run_python("-c", code, cold=True)

@@ -11,7 +11,7 @@ import diloco
 from diloco import _C, audit
 from diloco._base import config
 from diloco._base.light import light
-from diloco._tools.lab import config as lab_config
+from diloco._lab.simulate import config as lab_config
 from diloco.testing import Keys, syncer_program
 
 MARK = "\ufeff"

@@ -12,12 +12,12 @@ from diloco._base import footprint
 from diloco._base.display.command import CommandError
 from diloco._base.footprint import Footprint
 from diloco._base.light import light
+from diloco._lab.bench.footprint import measure
 from diloco._launcher.clusters.pods import checked_requests, requests_of
 from diloco._launcher.core import retention
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state import room
 from diloco._launcher.state.site_copy import copies_in
-from diloco._tools.bench.footprint import measure
 from diloco.cli.export import run_export
 
 ROOT = Path(__file__).parents[3]

@@ -13,7 +13,7 @@ import pytest
 from launch import run_diloco
 
 from diloco._model.native import _C
-from diloco.cli.simulate import add
+from diloco.cli.lab.simulate import add
 
 
 def run(*arguments: object) -> subprocess.CompletedProcess[str]:

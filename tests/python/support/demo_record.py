@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from diloco._tools.demo.plan import FREE_STEPS
-from diloco._tools.demo.record import Kill, Losses, LossPoint, Member, Paired, ProcessRecord, Record, Round, Step
+from diloco._lab.demo.plan import FREE_STEPS
+from diloco._lab.demo.record import Kill, Losses, LossPoint, Member, Paired, ProcessRecord, Record, Round, Step
 
 FRAGMENTS, STEPS, TOKENS = 4, 60, 1024
 KILLED_S, BACK_S = 20.0, 32.0

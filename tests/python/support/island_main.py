@@ -28,7 +28,7 @@ import torch.distributed as dist
 from island_task import PROGRAMS, Here, SayWarnings, say
 from scheduling import keep_gloo_from_spinning
 
-from diloco.testing.fork_parent import end_quickly
+from diloco._lab.testing.fork_parent import end_quickly
 
 
 def run(name: str, arguments: dict[str, Any]) -> None:

@@ -21,9 +21,9 @@ from launch import SUPPORT, forks, slow_disk
 from safetensors.torch import load_file
 from sites_rules import FIRST, Ending, Evidence, Steps
 
+from diloco._lab.workload.tail import Tail
 from diloco._model.native import _C
 from diloco._tools.weights_file import write_safetensors
-from diloco._tools.workload.tail import Tail
 from diloco.testing import Host, Link, Process, connect
 
 SETTINGS = 'num_fragments = 4\nweights = "equal"\n'  # Beside the large last steps, others would be rounded away.

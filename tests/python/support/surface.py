@@ -65,10 +65,15 @@ def python_names():
         yield from arguments(path, value)
 
 
+def subcommands(command):
+    names = command.list_commands(None) if hasattr(command, "commands") else ()
+    return [(name, command.get_command(None, name)) for name in names]
+
+
 def command_flags(path, command):
     for flag in ("--help", *(flag for option in command.params for flag in option.opts + option.secondary_opts)):
         yield f"{path} {flag}"
-    for name, below in getattr(command, "commands", {}).items():
+    for name, below in subcommands(command):
         yield from command_flags(f"{path} {name}", below)
 
 
@@ -112,7 +117,7 @@ def flag_defaults(path, command):
     for option in command.params:
         if isinstance(option.default, PLAIN) and not option.required:
             yield f"{path} {option.opts[0]}", repr(getattr(option.default, "value", option.default))
-    for name, below in getattr(command, "commands", {}).items():
+    for name, below in subcommands(command):
         yield from flag_defaults(f"{path} {name}", below)
 
 

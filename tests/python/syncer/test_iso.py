@@ -8,7 +8,7 @@ from toys import train_step, with_singular_values
 from typer.testing import CliRunner
 
 import diloco
-from diloco._tools.bench.pretrain import eager_isotropic
+from diloco._lab.bench.pretrain import eager_isotropic
 from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
 from diloco.cli import app
 from diloco.sim import LearnerSpec, VirtualCluster

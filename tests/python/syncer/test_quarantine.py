@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 
-import diloco
 from diloco.testing.tiny_learner import make_model
+
+import diloco
 
 HUGE_ONCE = """
 import sys, diloco, torch

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from diloco.testing.tiny_learner import fingerprint, make_model
 from launch import output_of
 from launched import until
 from light import end_light, events_of, start_light, wait_all_merged
@@ -25,7 +26,6 @@ from diloco._tools.weights_file import write_safetensors
 from diloco.audit import read_events
 from diloco.cli.export import run_export
 from diloco.testing import ProcessError
-from diloco.testing.tiny_learner import fingerprint, make_model
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -12,11 +12,11 @@ import pytest
 from launch import forks
 from typer.testing import CliRunner
 
-from diloco._tools.bench import all as everything
-from diloco._tools.bench import overhead, picture
-from diloco._tools.bench.overhead_learner import COPY_EVERY
-from diloco._tools.bench.rows import Row, table
-from diloco._tools.bench.timing import in_turn, ratios
+from diloco._lab.bench import all as everything
+from diloco._lab.bench import overhead, picture
+from diloco._lab.bench.overhead_learner import COPY_EVERY
+from diloco._lab.bench.rows import Row, table
+from diloco._lab.bench.timing import in_turn, ratios
 from diloco._tools.doctor import machine
 from diloco.cli import app
 from diloco.testing import LearnerProcess

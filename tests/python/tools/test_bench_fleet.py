@@ -8,18 +8,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from diloco.testing.child import Process
+from diloco.testing.processes import SyncerProcess
 from launch import run_program
 from typer.testing import CliRunner
 
 from diloco import audit
-from diloco._tools.bench import fleet
-from diloco._tools.bench.cost import Cost, merge_bytes
-from diloco._tools.bench.fleet_cell import Cell, Stretch, fleet_program, measure
-from diloco._tools.bench.rows import table
+from diloco._lab.bench import fleet
+from diloco._lab.bench.cost import Cost, merge_bytes
+from diloco._lab.bench.fleet_cell import Cell, Stretch, fleet_program, measure
+from diloco._lab.bench.rows import table
 from diloco._tools.doctor import machine
 from diloco.cli import app
-from diloco.testing.child import Process
-from diloco.testing.processes import SyncerProcess
 
 ROWS = ["fleet_rounds", "fleet_fairness", "fleet_tail", "fleet_cost", "fleet_memory", "virtual_cluster"]
 SMALL = Cell(learners=3, parameters=20_000, fragments=2, step_s=0.01, sync_every=4, seconds=0.5, spread=1.0)

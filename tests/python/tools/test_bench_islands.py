@@ -11,9 +11,9 @@ from launch import forks, run_diloco
 from typer.testing import CliRunner
 from warm_starts import relayed_to
 
-from diloco._tools.bench import island_report
-from diloco._tools.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
-from diloco._tools.bench.islands import TURN, Measured, Options, Ranks, measure_all
+from diloco._lab.bench import island_report
+from diloco._lab.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
+from diloco._lab.bench.islands import TURN, Measured, Options, Ranks, measure_all
 from diloco.cli import app
 from diloco.testing import ProcessError
 
@@ -93,21 +93,21 @@ def test_memory_that_is_not_shared_out_fails(monkeypatch: pytest.MonkeyPatch) ->
     assert report["islands"][0]["ratios"]["joined_to_bare"]["median"] == 1.0
     assert report["islands"][0]["step_s"]["joined"] == pytest.approx(0.6 / TURN)
     bad = [invented(1, 100 * MIB), invented(2, 100 * MIB)]
-    monkeypatch.setattr("diloco._tools.bench.islands.measure_all", lambda *_: bad)
+    monkeypatch.setattr("diloco._lab.bench.islands.measure_all", lambda *_: bad)
     done = CliRunner().invoke(app, ["bench", "islands"])
     assert done.exit_code == 1
     assert "FAIL fsdp2, 2 ranks: a rank needs 100.0 MiB, one process 100.0 MiB: 1.00 of it" in done.output
 
 
 def test_json_on_stdout_is_json_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("diloco._tools.bench.islands.measure_all", lambda *_: [invented(1, MIB)])
+    monkeypatch.setattr("diloco._lab.bench.islands.measure_all", lambda *_: [invented(1, MIB)])
     done = CliRunner().invoke(app, ["bench", "islands", "--json", "-"])
     assert done.exit_code == 0
     assert json.loads(done.stdout)["islands"][0]["per_rank"][0]["above_bare_bytes"] == MIB
 
 
 def test_a_file_that_cannot_be_written_is_refused_at_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("diloco._tools.bench.islands.measure_all", measure_all)
+    monkeypatch.setattr("diloco._lab.bench.islands.measure_all", measure_all)
     assert CliRunner().invoke(app, ["bench", "islands", "--json", str(tmp_path / "none" / "x.json")]).exit_code == 2
 
 

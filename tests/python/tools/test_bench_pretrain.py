@@ -1,8 +1,8 @@
 """`diloco bench pretrain` at a tiny size. No speed is asserted."""
 
+from diloco._lab.bench import pretrain
+from diloco._lab.bench.all import PARTS
 from diloco._model.native import _C
-from diloco._tools.bench import pretrain
-from diloco._tools.bench.all import PARTS
 
 
 def test_every_promised_row_is_measured():

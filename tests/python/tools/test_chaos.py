@@ -16,12 +16,12 @@ import pytest
 from launch import forks
 from typer.testing import CliRunner
 
-from diloco._tools.chaos import cluster, command, experiment, faults, invariants, job
-from diloco._tools.chaos.network import Network
-from diloco._tools.chaos.outcome import Outcome, read_back
-from diloco._tools.chaos.record import Hit, Record, Violated
-from diloco._tools.chaos.relay import Relay
-from diloco._tools.chaos.script import SYNCER, FailureModel, Fault, draw
+from diloco._lab.chaos import cluster, command, experiment, faults, invariants, job
+from diloco._lab.chaos.network import Network
+from diloco._lab.chaos.outcome import Outcome, read_back
+from diloco._lab.chaos.record import Hit, Record, Violated
+from diloco._lab.chaos.relay import Relay
+from diloco._lab.chaos.script import SYNCER, FailureModel, Fault, draw
 from diloco.cli import app
 
 
@@ -177,7 +177,7 @@ def test_a_run_without_root_is_reported_and_damage_to_its_files_is_found(tmp_pat
     monkeypatch.setattr(command, "draw", lambda *_: [*script, Fault(1, "kill_on_full_disk", SYNCER, 0.1)])
     monkeypatch.setattr(job, "LEAST_TOKENS", 1)
     monkeypatch.setattr(experiment, "LAST_MERGES", 4)
-    monkeypatch.setattr("diloco._tools.chaos.outcome.POINTS", 2)
+    monkeypatch.setattr("diloco._lab.chaos.outcome.POINTS", 2)
     monkeypatch.setattr(invariants, "LOSS_TOLERANCE", -1.0)  # one violation for certain
     file, picture, folder = tmp_path / "report.json", tmp_path / "run.png", tmp_path / "kept"
     done = CliRunner().invoke(app, f"chaos --in-process --json {file} --picture {picture} --keep {folder}")
@@ -210,7 +210,7 @@ def test_shards_are_killed_one_at_a_time_and_checked_as_one_run(tmp_path, monkey
     monkeypatch.setattr(command, "draw", lambda *_: script)
     monkeypatch.setattr(job, "LEAST_TOKENS", 1)
     monkeypatch.setattr(experiment, "LAST_MERGES", 4)
-    monkeypatch.setattr("diloco._tools.chaos.outcome.POINTS", 4)
+    monkeypatch.setattr("diloco._lab.chaos.outcome.POINTS", 4)
     monkeypatch.setattr(invariants, "LOSS_TOLERANCE", -1.0)  # so short a run cannot be compared
     file, folder = tmp_path / "report.json", tmp_path / "kept"
     done = CliRunner().invoke(app, f"chaos --in-process --shards 2 --json {file} --keep {folder}")

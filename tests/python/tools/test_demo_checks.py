@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 from demo_record import BACK_S, KILLED_S, good_record
 
-from diloco._tools.demo import checks
-from diloco._tools.demo.record import Record
+from diloco._lab.demo import checks
+from diloco._lab.demo.record import Record
 
 
 def test_all_hold_on_a_good_run() -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from diloco._tools.workload import data
-from diloco._tools.workload.model import CONTEXT, ByteModel, held_out_loss, loss_of
+from diloco._lab.workload import data
+from diloco._lab.workload.model import CONTEXT, ByteModel, held_out_loss, loss_of
 
 SHARDS = 4
 

@@ -14,12 +14,12 @@ import pytest
 import torch
 from demo_record import good_record
 
-from diloco._tools.demo import data_parallel, learner_process
-from diloco._tools.demo.cluster import Cluster
-from diloco._tools.demo.evaluate import weight_files
-from diloco._tools.demo.record import DataParallelConfig, LearnerConfig
-from diloco._tools.workload import data
-from diloco._tools.workload.model import BATCH, CONTEXT, ByteModel, loss_of
+from diloco._lab.demo import data_parallel, learner_process
+from diloco._lab.demo.cluster import Cluster
+from diloco._lab.demo.evaluate import weight_files
+from diloco._lab.demo.record import DataParallelConfig, LearnerConfig
+from diloco._lab.workload import data
+from diloco._lab.workload.model import BATCH, CONTEXT, ByteModel, loss_of
 
 Configs = tuple[list[LearnerConfig], DataParallelConfig]
 

@@ -11,10 +11,10 @@ import torch
 from launch import forks
 
 import diloco
-from diloco._tools.demo import checks, experiment, paired
-from diloco._tools.demo.cluster import Cluster
-from diloco._tools.demo.record import Paired, Record
-from diloco._tools.demo.table import PlainScreen
+from diloco._lab.demo import checks, experiment, paired
+from diloco._lab.demo.cluster import Cluster
+from diloco._lab.demo.record import Paired, Record
+from diloco._lab.demo.table import PlainScreen
 from diloco.testing import Process
 
 

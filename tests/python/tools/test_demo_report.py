@@ -11,11 +11,11 @@ import pytest
 from demo_record import FRAGMENTS, good_record
 from matplotlib.image import imread
 
-from diloco._tools.demo import checks, picture, report, table
-from diloco._tools.demo.margin import summary
-from diloco._tools.demo.plan import FREE_STEPS
-from diloco._tools.demo.record import Paired, Record
-from diloco._tools.demo.run import DemoOptions, check_options, run_demo
+from diloco._lab.demo import checks, picture, report, table
+from diloco._lab.demo.margin import summary
+from diloco._lab.demo.plan import FREE_STEPS
+from diloco._lab.demo.record import Paired, Record
+from diloco._lab.demo.run import DemoOptions, check_options, run_demo
 
 
 def built(record: Record) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from ended import gone
 from launch import forks, run_diloco
 from launched import until
 
-from diloco._tools.demo.cluster import Cluster
+from diloco._lab.demo.cluster import Cluster
 from diloco.testing import Process
 
 

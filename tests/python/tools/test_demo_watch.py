@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from diloco._tools.demo.record import ProcessRecord, Record
-from diloco._tools.demo.watch import Watcher
-from diloco._tools.workload.tail import Tail
+from diloco._lab.demo.record import ProcessRecord, Record
+from diloco._lab.demo.watch import Watcher
+from diloco._lab.workload.tail import Tail
 
 
 def append(path: Path, *values: dict[str, Any]) -> None:

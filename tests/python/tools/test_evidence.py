@@ -1,4 +1,4 @@
-"""diloco._tools.evidence: statistics, verdicts, a tiny run, the page, the check."""
+"""diloco._lab.evidence: statistics, verdicts, a tiny run, the page, the check."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from pathlib import Path
 import pytest
 import torch
 
-from diloco._tools.evidence import command
-from diloco._tools.evidence.check import check, near
-from diloco._tools.evidence.command import EvidenceOptions, run_evidence
-from diloco._tools.evidence.data import CONTEXT, TOPICS, VOCABULARY, Stream, text
-from diloco._tools.evidence.page import page
-from diloco._tools.evidence.report import build, write
-from diloco._tools.evidence.runner import results_of, run_units, seeds_of, units_of
-from diloco._tools.evidence.stats import CONTRADICTED, NOT_RESOLVED, REPRODUCED, Interval, bootstrap, verdict
-from diloco._tools.evidence.table import LOSS, Claim, Row, Table, best, best_difference, difference, lower, ratio, same
-from diloco._tools.evidence.tables import TABLES
-from diloco._tools.evidence.tables.starvation import Starvation, starved
-from diloco._tools.evidence.train import BASE, CLASSIC_BASE, Config, Experiment, Result, goodput, run_plain
+from diloco._lab.evidence import command
+from diloco._lab.evidence.check import check, near
+from diloco._lab.evidence.command import EvidenceOptions, run_evidence
+from diloco._lab.evidence.data import CONTEXT, TOPICS, VOCABULARY, Stream, text
+from diloco._lab.evidence.page import page
+from diloco._lab.evidence.report import build, write
+from diloco._lab.evidence.runner import results_of, run_units, seeds_of, units_of
+from diloco._lab.evidence.stats import CONTRADICTED, NOT_RESOLVED, REPRODUCED, Interval, bootstrap, verdict
+from diloco._lab.evidence.table import LOSS, Claim, Row, Table, best, best_difference, difference, lower, ratio, same
+from diloco._lab.evidence.tables import TABLES
+from diloco._lab.evidence.tables.starvation import Starvation, starved
+from diloco._lab.evidence.train import BASE, CLASSIC_BASE, Config, Experiment, Result, goodput, run_plain
 
 
 @pytest.fixture(autouse=True)

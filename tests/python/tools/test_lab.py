@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 from launch import run_diloco, run_python
 
+from diloco._lab.evidence.failures import FailureConfig
+from diloco._lab.simulate import bandwidth, goodput, hetero, parameters, published, scavenge
+from diloco._lab.simulate.command import TABLES, run_table
+from diloco._lab.simulate.config import FIELDS, with_defaults
+from diloco._lab.simulate.fleet import fleet_failures, pauses
+from diloco._lab.simulate.goodput import closed_form
+from diloco._lab.simulate.table import text
 from diloco._model.native import _C
-from diloco._tools.evidence.failures import FailureConfig
-from diloco._tools.lab import bandwidth, goodput, hetero, parameters, published, scavenge
-from diloco._tools.lab.command import TABLES, run_table
-from diloco._tools.lab.config import FIELDS, with_defaults
-from diloco._tools.lab.fleet import fleet_failures, pauses
-from diloco._tools.lab.goodput import closed_form
-from diloco._tools.lab.table import text
 from diloco.sim import LearnerSpec, VirtualCluster
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
@@ -254,7 +254,7 @@ def toml_of(config: dict[str, dict[str, Any]], **changes: dict[str, Any]) -> str
 def test_a_cluster_of_ones_own(tmp_path: Path) -> None:
     config, report, picture = tmp_path / "my.toml", tmp_path / "report.json", tmp_path / "picture.svg"
     config.write_text(toml_of(OWN))
-    short_search = "from diloco.cli import main; from diloco._tools.lab import own; own.SHORT_HOURS = 0.1; main()"
+    short_search = "from diloco.cli import main; from diloco._lab.simulate import own; own.SHORT_HOURS = 0.1; main()"
     done = run_python("-c", short_search, "simulate", "run", "--config", config, "--json", report, "--picture", picture)
     assert done.returncode == 0, done.stderr
     found = json.loads(report.read_text())
@@ -386,7 +386,7 @@ def test_a_recorded_run_is_replayed_as_it_was_and_otherwise(event_log: Path, tmp
 def test_a_torn_or_foreign_trace_is_refused_with_the_line(
     event_log: Path, tmp_path: Path, damage: Any, words: str
 ) -> None:
-    from diloco._tools.lab.trace import analyse_trace
+    from diloco._lab.simulate.trace import analyse_trace
 
     file = tmp_path / "bad.jsonl"
     file.write_text(damage(event_log.read_text()))
@@ -396,7 +396,7 @@ def test_a_torn_or_foreign_trace_is_refused_with_the_line(
 
 
 def test_a_trace_takes_settings_and_nothing_else(event_log: Path) -> None:
-    from diloco._tools.lab.trace import analyse_trace
+    from diloco._lab.simulate.trace import analyse_trace
 
     for given, words in (
         ({"fleet": {"chips": 8}}, "section [fleet] is unknown"),

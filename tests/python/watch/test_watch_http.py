@@ -9,11 +9,10 @@ import socket
 from urllib.parse import urlsplit
 
 import pytest
+from diloco.testing.processes import syncer_program
 from launch import run_program
 from launched import until
 from watching import QUICK, fetch, url_of, view_at
-
-from diloco.testing.processes import syncer_program
 
 HTTP = ["--http", "127.0.0.1:0"]
 

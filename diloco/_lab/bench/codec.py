@@ -1,0 +1,36 @@
+"""`diloco bench codec`: encoding of contributions beside what memory gives, and beside the time it saves on a link."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from diloco._lab.bench.rows import Row, speed_row, time_row
+from diloco._lab.bench.timing import in_turn
+from diloco._model.native import _C
+
+CODECS = ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk")
+BESIDE_TRIAD = ("int8", "int4")
+MEMORY_PER_ELEMENT = 20  # bytes
+LINK_BYTES_PER_S = 1e9 / 8
+
+
+def measure(elements: int, megabytes: int, turns: int, say: Callable[[str], None]) -> Iterator[Row]:
+    """Measures the codecs on one thread, as a learner runs them. `megabytes` is the size of a triad array."""
+    say(f"encoding and decoding of {elements / 1e6:g} M elements by {len(CODECS)} codecs")
+    native = _C.Workloads(1)
+    native.add_memory(megabytes)
+    native.add_codec(elements)
+    names = ["triad", *(f"{what} {codec}" for codec in CODECS for what in ("encode", "decode"))]
+    seconds = in_turn({name: partial(native.run, name) for name in names}, turns)
+    size = native.bytes()
+    for codec in BESIDE_TRIAD:  # bytes a second: anchor, local and residual read, residual and payload written
+        ours, triad = ((size[name], seconds[name]) for name in (f"encode {codec}", "triad"))
+        text = f"difference to {codec} with error feedback"
+        yield speed_row(f"codec_{codec}_feedback", text, ours, triad, "triad", 0.4)
+    for codec in CODECS:  # encoding with feedback and decoding, beside the time that the bytes saved would take
+        payload = size[f"decode {codec}"] - 4 * elements
+        saved_s = (4 * elements - payload) / LINK_BYTES_PER_S
+        both = [sum(pair) for pair in zip(seconds[f"encode {codec}"], seconds[f"decode {codec}"], strict=True)]
+        text = f"{codec}, {8 * payload / elements:.3g} bits an element: encode and decode"
+        yield time_row(f"codec_{codec}_link", text, both, [saved_s] * turns, "saved at 1 Gbit/s beside f32", "<=", 1.0)

@@ -1,0 +1,38 @@
+"""`diloco bench exchange`: from the delta that is ready to the new weights, beside raw TCP that moves as many bytes,
+and beside an all-reduce."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from diloco._lab.bench import shard_rate
+from diloco._lab.bench.gloo import AllReduce
+from diloco._lab.bench.rows import Row, time_row
+from diloco._lab.bench.timing import in_turn
+from diloco._model.native import _C
+from diloco._tools.report import cores
+
+LEARNERS = 2
+MEMORY_COPIES = shard_rate.LEARNERS * 4 + 10  # of the fragment
+
+
+def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]:
+    """Measures the exchange of fragments of this size in f32. `say` hears what is being measured."""
+    elements = mebibytes << 18
+    all_reduce = AllReduce(elements, LEARNERS)
+    rows: list[Row] = []
+    for dtype in ("f32", "bf16"):
+        say(f"exchange of {mebibytes} MiB of weights between {LEARNERS} learners, {dtype} on the wire")
+        native = _C.WireRuns()
+        native.add_exchange(elements, LEARNERS, dtype == "bf16", cores())
+        runs = {name: partial(native.run, name) for name in native.names()}
+        seconds = in_turn({**runs, "gloo": all_reduce.run}, turns)
+        text = f"exchange, {LEARNERS} learners, {dtype} on the wire"
+        ours, goal = seconds["exchange"], 1.6 if dtype == "f32" else 1.0
+        if dtype == "f32":
+            rows.append(time_row("exchange_f32_raw", text, ours, seconds["star"], "raw TCP, the same bytes", "<=", 1.2))
+        rows.append(time_row(f"exchange_{dtype}_gloo", text, ours, seconds["gloo"], "Gloo all-reduce, f32", "<=", goal))
+        del native, runs  # its threads
+    say(f"one shard with {shard_rate.LEARNERS} learners, int4 with keys")
+    return [*rows, *shard_rate.measure(elements, turns)]

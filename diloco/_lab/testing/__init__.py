@@ -1,0 +1,30 @@
+"""The test kit, which `diloco.testing` publishes."""
+
+from diloco._lab.testing.child import Process, ProcessError, child_environment, describe_exit
+from diloco._lab.testing.fork_server import ForkServer
+from diloco._lab.testing.hosts import Host, HostError, missing
+from diloco._lab.testing.keys import Keys
+from diloco._lab.testing.link import Link, Shape, connect
+from diloco._lab.testing.processes import LearnerProcess, SyncerProcess, TinyLearner, syncer_program
+from diloco._lab.testing.tap import Tap, TapConnection
+
+__all__ = [
+    "ForkServer",
+    "Host",
+    "HostError",
+    "Keys",
+    "LearnerProcess",
+    "Link",
+    "Process",
+    "ProcessError",
+    "Shape",
+    "SyncerProcess",
+    "Tap",
+    "TapConnection",
+    "TinyLearner",
+    "child_environment",
+    "connect",
+    "describe_exit",
+    "missing",
+    "syncer_program",
+]
