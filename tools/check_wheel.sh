@@ -32,7 +32,7 @@ for file in "$package"/bin/diloco-syncer "$package"/bin/diloco-fleet "$package"/
   if [[ $file == *.so ]]; then wrong=$(echo "$wrong" | grep -v -E 'lib(torch|c10)' || true); fi
   if [ -n "$wrong" ]; then printf 'wheel: %s does not use the bundled libraries:\n%s\n' "$file" "$wrong"; exit 1; fi
 done
-for file in py.typed _C.pyi _C_light.pyi; do [ -f "$package/$file" ] || { echo "wheel: $file is missing"; exit 1; }; done
+for file in py.typed _C.pyi _C_light.pyi _C_lab.pyi; do [ -f "$package/$file" ] || { echo "wheel: $file is missing"; exit 1; }; done
 run diloco --version
 run diloco-syncer --version
 run "$package/bin/diloco-syncer" --version

@@ -12,13 +12,13 @@ from collections.abc import Callable
 
 from diloco._lab.bench.pretrain import LLAMA_LAYER, MEMBERS
 from diloco._lab.bench.timing import in_turn
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 
 LAYERS, RANGES, RANGE = 16, 4, (32064, 2048)
 
 
 def merge_of(shapes: dict[str, tuple[int, int]], shrink: int, settings: dict[str, str]) -> Callable[[], float]:
-    native = _C.Workloads(1)
+    native = _C_lab.BenchWorkloads(1)
     specs = [(name, [side // shrink for side in shape], "float32", []) for name, shape in shapes.items()]
     native.add_sync(specs, {"preset": "pretrain", "num_fragments": "1"} | settings, MEMBERS, "")
 

@@ -1,4 +1,4 @@
-// diloco._C.VirtualCluster: the virtual cluster with learners of Python's own. A learner's tensors are views of the
+// diloco._C_lab.VirtualCluster: the virtual cluster with learners of Python's own. A learner's tensors are views of the
 // cluster's arrays, so the production kernels stage from and adopt into what its optimizer steps.
 #include <ATen/ops/from_blob.h>
 #include <pybind11/stl.h>

@@ -1,4 +1,4 @@
-// diloco._C.lab_*: the models behind `diloco simulate table` and `diloco simulate run`, from one JSON text to another.
+// diloco._C_lab.lab_*: the models behind `diloco simulate table` and `diloco simulate run`, from one JSON text to another.
 #include "bindings.h"
 #include "diloco/lab/lab_json.h"
 

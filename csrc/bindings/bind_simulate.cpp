@@ -1,4 +1,4 @@
-// diloco._C.simulate and its companions: random simulations of the virtual cluster, as JSON texts.
+// diloco._C_lab.simulate and its companions: random simulations of the virtual cluster, as JSON texts.
 #include <pybind11/stl.h>
 
 #include "bindings.h"

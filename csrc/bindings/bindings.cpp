@@ -7,6 +7,7 @@
 #include "diloco/transport/transport.h"
 #include "diloco/wire/header.h"
 #include "translate_errors.h"
+#include "workloads.h"
 
 PYBIND11_MODULE(_C, m) {
   using namespace diloco;
@@ -25,10 +26,6 @@ PYBIND11_MODULE(_C, m) {
   bindings::bind_learner(m);
   bindings::bind_collective(m);
   bindings::bind_syncer(m);
-  bindings::bind_cluster(m);
-  bindings::bind_simulate(m);
-  bindings::bind_lab(m);
-  bindings::bind_bench(m);
-  bindings::bind_wire(m);
+  bindings::bind_workloads(m);
   bindings::bind_replay(m);
 }

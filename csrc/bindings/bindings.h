@@ -1,4 +1,4 @@
-// The parts of diloco._C and _C_light, one function and one source each. GIL rule: every method that may wait releases it with
+// The parts of diloco._C, _C_light and _C_lab, one function and one source each. GIL rule: every method that may wait releases it with
 // GilFree, destructors that join threads release it too, and no C++ thread ever takes it.
 #pragma once
 

@@ -7,7 +7,7 @@ from functools import partial
 
 from diloco._lab.bench.rows import Row, speed_row, time_row
 from diloco._lab.bench.timing import in_turn
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 
 CODECS = ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk")
 BESIDE_TRIAD = ("int8", "int4")
@@ -18,7 +18,7 @@ LINK_BYTES_PER_S = 1e9 / 8
 def measure(elements: int, megabytes: int, turns: int, say: Callable[[str], None]) -> Iterator[Row]:
     """Measures the codecs on one thread, as a learner runs them. `megabytes` is the size of a triad array."""
     say(f"encoding and decoding of {elements / 1e6:g} M elements by {len(CODECS)} codecs")
-    native = _C.Workloads(1)
+    native = _C_lab.BenchWorkloads(1)
     native.add_memory(megabytes)
     native.add_codec(elements)
     names = ["triad", *(f"{what} {codec}" for codec in CODECS for what in ("encode", "decode"))]

@@ -12,7 +12,7 @@ from functools import partial
 
 from diloco._lab.bench.fleet_cell import Cell, Stretch, measure
 from diloco._lab.bench.timing import in_turn
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ def merge_bytes(cell: Cell, stretch: Stretch) -> float:
 
 def calibrate(seconds: float, megabytes: int) -> Cost:
     """Measures the cost of messages with tiny fragments, of bytes with one of 32 MiB, and of memory by the triad."""
-    native = _C.Workloads(1)
+    native = _C_lab.BenchWorkloads(1)
     native.add_memory(megabytes)
     memory = native.bytes()["triad"] / min(in_turn({"triad": partial(native.run, "triad")}, 5)["triad"])
     small = Cell(learners=1, parameters=2048, fragments=2, step_s=0.0005, sync_every=4, seconds=seconds)

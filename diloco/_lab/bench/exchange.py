@@ -10,7 +10,7 @@ from diloco._lab.bench import shard_rate
 from diloco._lab.bench.gloo import AllReduce
 from diloco._lab.bench.rows import Row, time_row
 from diloco._lab.bench.timing import in_turn
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 from diloco._tools.report import cores
 
 LEARNERS = 2
@@ -24,7 +24,7 @@ def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]
     rows: list[Row] = []
     for dtype in ("f32", "bf16"):
         say(f"exchange of {mebibytes} MiB of weights between {LEARNERS} learners, {dtype} on the wire")
-        native = _C.WireRuns()
+        native = _C_lab.WireRuns()
         native.add_exchange(elements, LEARNERS, dtype == "bf16", cores())
         runs = {name: partial(native.run, name) for name in native.names()}
         seconds = in_turn({**runs, "gloo": all_reduce.run}, turns)

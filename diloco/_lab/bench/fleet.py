@@ -13,7 +13,7 @@ from diloco._lab.bench.cost import Cost, calibrate
 from diloco._lab.bench.fleet_cell import Cell, Stretch, measure
 from diloco._lab.bench.rows import Op, Row
 from diloco._lab.bench.timing import ratios
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 
 STATE_BYTES = 8  # of a parameter: weights, outer state
 _EVENTS_PER_S = 200_000
@@ -103,7 +103,7 @@ def run(options: Options, available_bytes: int, say: Callable[[str], None]) -> F
     memory = (cell, measure(cell))
     say("the virtual cluster")
     events = 100_000 if options.quick else 300_000
-    rates = [json.loads(_C.simulate(events, seed, False))["events_per_s_per_core"] for seed in (1, 1001, 2001)]
+    rates = [json.loads(_C_lab.simulate(events, seed, False))["events_per_s_per_core"] for seed in (1, 1001, 2001)]
     return Found(cost, fleets, sizes, memory, rates)
 
 

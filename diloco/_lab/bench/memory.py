@@ -6,7 +6,7 @@ import statistics
 from functools import partial
 
 from diloco._lab.bench.timing import in_turn
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 
 NAMES = ("read", "copy", "triad")
 
@@ -15,7 +15,7 @@ def measure(threads: list[int], megabytes: int, turns: int) -> dict[int, dict[st
     """Returns the best and the median GB/s by threads and name. It needs three times `megabytes` of memory."""
     found = {}
     for count in threads:
-        native = _C.Workloads(count)
+        native = _C_lab.BenchWorkloads(count)
         native.add_memory(megabytes)
         size = native.bytes()
         seconds = in_turn({name: partial(native.run, name) for name in NAMES}, turns)

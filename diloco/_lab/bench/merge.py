@@ -12,7 +12,7 @@ from torch import Tensor
 
 from diloco._lab.bench.rows import Row, speed_row, time_row
 from diloco._lab.bench.timing import in_turn
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 
 MEMBERS = 8
 MEMORY_PER_ELEMENT = 8 * MEMBERS + 80  # bytes, for all shapes one after the other
@@ -103,7 +103,7 @@ def measure(elements: int, megabytes: int, turns: int, threads: int, say: Callab
 
 
 def _rows(elements: int, megabytes: int, turns: int, threads: int, shape: Shape) -> Iterator[Row]:
-    native = _C.Workloads(threads)
+    native = _C_lab.BenchWorkloads(threads)
     native.add_memory(megabytes)
     native.add_merge(elements, shape.tensor, MEMBERS, shape.bf16)
     in_torch = TorchMerge(elements, shape)

@@ -19,9 +19,9 @@ from typing import Any
 
 from diloco._lab.bench.rows import Row, speed_row, time_row
 from diloco._lab.bench.timing import in_turn, ratios, spread
+from diloco._lab.native import _C_lab
 from diloco._lab.testing import LearnerProcess, ProcessError, SyncerProcess
 from diloco._lab.testing.child import Event
-from diloco._model.native import _C
 
 FRAGMENTS = SYNC_EVERY = 24  # a fragment is due at every step
 STAYS, VICTIM = "stays", "victim"
@@ -88,7 +88,7 @@ def _share_row(name: str, text: str, cycles: list[list[Event]]) -> Row:
 
 def _staging_rows(options: Options) -> Iterator[Row]:
     """Measures staging on one thread, which is its default."""
-    native = _C.Workloads(1)
+    native = _C_lab.BenchWorkloads(1)
     native.add_memory(options.megabytes)
     native.add_staging(ELEMENTS, TENSOR)
     seconds = in_turn({name: partial(native.run, name) for name in ("triad", "stage")}, options.turns)

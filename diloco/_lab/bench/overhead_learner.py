@@ -15,9 +15,9 @@ from typing import Any
 
 import torch
 
+from diloco._lab.native import _C_lab
 from diloco._lab.workload.paired import Pair
 from diloco._lab.workload.transformer import Shape, Transformer
-from diloco._model.native import _C
 
 SHAPE = Shape(vocabulary=2048, context=64, width=320, depth=8, heads=5)  # 11.20 M parameters in 101 tensors
 BATCH = 4
@@ -36,7 +36,7 @@ def main() -> None:
     model = Transformer(SHAPE)
     pair = Pair(model, lr=3e-4)
     windows = (torch.randint(SHAPE.vocabulary, (BATCH, SHAPE.context + 1)) for _ in itertools.count())
-    memory = _C.Workloads(1)
+    memory = _C_lab.BenchWorkloads(1)
     memory.add_memory(COPY_MEGABYTES)
     moved = memory.bytes()
     say("ready", parameters=sum(p.numel() for p in model.parameters()))

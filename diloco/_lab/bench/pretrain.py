@@ -14,6 +14,7 @@ import diloco
 from diloco._lab.bench.fleet_cell import thread_seconds
 from diloco._lab.bench.rows import Row, time_row
 from diloco._lab.bench.timing import in_turn, spread
+from diloco._lab.native import _C_lab
 from diloco._lab.testing import SyncerProcess
 from diloco._model.native import _C
 
@@ -61,7 +62,7 @@ def _eager_merge(shapes: Shapes) -> Callable[[], float]:
 
 
 def _our_merge(shapes: Shapes, threads: int) -> Callable[[], float]:
-    native = _C.Workloads(threads)
+    native = _C_lab.BenchWorkloads(threads)
     settings = {"preset": "pretrain", "num_fragments": "1"}
     native.add_sync([(f"w{i}", list(shape), "float32", []) for i, shape in enumerate(shapes)], settings, MEMBERS, "")
     return partial(native.run, "sync")

@@ -7,7 +7,7 @@ from functools import partial
 
 from diloco._lab.bench.rows import Row, speed_row
 from diloco._lab.bench.timing import in_turn, ratios
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 
 LANES = 3  # of the encrypted row
 MEMORY_COPIES = 6  # of the fragment
@@ -22,7 +22,7 @@ def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]
 
 
 def _loopback(size: int, turns: int) -> Row:
-    runs = _C.WireRuns()
+    runs = _C_lab.WireRuns()
     runs.add_transport(size)
     seconds = in_turn({name: partial(runs.run, name) for name in runs.names()}, turns)
     ours, raw = (size, seconds["transport"]), (size, seconds["raw tcp"])
@@ -30,7 +30,7 @@ def _loopback(size: int, turns: int) -> Row:
 
 
 def _curve(size: int, turns: int) -> Row:
-    runs = _C.WireRuns()
+    runs = _C_lab.WireRuns()
     runs.add_curve(size, [1, LANES])
     if not runs.names():
         text = "encrypted: this libzmq has no CURVE"

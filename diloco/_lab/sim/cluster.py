@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from diloco._base.config import SettingValue, setting_texts
+from diloco._lab.native import _C_lab
 from diloco._lab.sim.types import LearnerSpec, Ledger, Member, Merge
 from diloco._learner.inner_step import InnerStep
-from diloco._model.native import _C
 from diloco._model.parameters import collect
 
 Parameters = nn.Module | dict[str, Tensor]
@@ -89,7 +89,7 @@ class VirtualCluster:
                 bytes_per_s if spec.bytes_per_s is None else spec.bytes_per_s,
             )
 
-        self.cluster = _C.VirtualCluster(
+        self.cluster = _C_lab.VirtualCluster(
             setting_texts({**(settings or {}), **more_settings}, "VirtualCluster", _ARGUMENTS),
             self._shapes,
             [

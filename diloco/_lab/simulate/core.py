@@ -8,7 +8,7 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from typing import Any
 
 from diloco._base.display.command import Progress
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 from diloco._tools.report import cores
 
 Spec = dict[str, Any]
@@ -21,7 +21,7 @@ def _answer(model: Callable[[str], str], spec: Spec) -> Spec:
 
 def decoupled(spec: Spec) -> Spec:
     """Simulates a decoupled run. Raises RuntimeError if an invariant of the virtual cluster did not hold."""
-    result = _answer(_C.lab_decoupled, spec)
+    result = _answer(_C_lab.lab_decoupled, spec)
     if result["violations"]:
         raise RuntimeError(f"an invariant of the virtual cluster did not hold: {result['violations'][0]}")
     return result
@@ -29,7 +29,7 @@ def decoupled(spec: Spec) -> Spec:
 
 def goodput(failures: Spec, horizon_s: float, seed: int = 0) -> Spec:
     """Returns one job's goodput under these failures, both sampled and in a closed form that needs no seed."""
-    return _answer(_C.lab_goodput, {"failures": failures, "horizon_s": horizon_s, "seed": seed})
+    return _answer(_C_lab.lab_goodput, {"failures": failures, "horizon_s": horizon_s, "seed": seed})
 
 
 def percents(result: Spec, *names: str) -> dict[str, float]:
@@ -37,11 +37,11 @@ def percents(result: Spec, *names: str) -> dict[str, float]:
 
 
 def timeline(spec: Spec) -> Spec:
-    return _answer(_C.lab_timeline, spec)
+    return _answer(_C_lab.lab_timeline, spec)
 
 
 def bandwidth(spec: Spec) -> Spec:
-    return _answer(_C.lab_bandwidth, spec)
+    return _answer(_C_lab.lab_bandwidth, spec)
 
 
 def cost(spec: Spec) -> float:

@@ -49,13 +49,15 @@ def _cluster(
     ] = 0.0,
 ) -> int:
     """Simulate learners and a syncer under random faults, and check the invariants after every event."""
-    from diloco._model.native import _C
+    from diloco._lab.native import _C_lab
 
     if shrink and json_file == "-":
         raise ValueError("--shrink prints a scenario on stdout, so --json expects a file, got -")
     check_outputs(json_file)
     scenario = document(replay, "scenario", 16) if replay else None
-    report = json.loads(_C.replay_scenario(scenario)) if scenario is not None else many(events, seed, mode == "small")
+    report = (
+        json.loads(_C_lab.replay_scenario(scenario)) if scenario is not None else many(events, seed, mode == "small")
+    )
     typer.echo(text(report), err=shrink or json_file == "-")  # then stdout is the scenario or the report alone
     if json_file:
         write_json({**common(SCHEMA, command_line(), report["seed"]), **report, "mode": mode}, json_file)
@@ -66,7 +68,7 @@ def _cluster(
         return 1
     if shrink:
         first = report["violations"][0]["seed"]
-        typer.echo(_C.shrink_scenario(scenario or _C.random_scenario(first, mode == "small")))
+        typer.echo(_C_lab.shrink_scenario(scenario or _C_lab.random_scenario(first, mode == "small")))
     return 1
 
 
@@ -120,13 +122,13 @@ def _run(
 
 def many(events: int, seed: int, values: bool) -> dict[str, Any]:
     """Simulates scenarios until there are enough events, in chunks, so that Ctrl-C ends it within about a second."""
-    from diloco._model.native import _C
+    from diloco._lab.native import _C_lab
 
     progress = Progress(events)
     total: dict[str, Any] = {}
     while not total or total["events"] < events:
         done = total.get("events", 0)
-        part = json.loads(_C.simulate(min(CHUNK_EVENTS, events - done), seed + total.get("scenarios", 0), values))
+        part = json.loads(_C_lab.simulate(min(CHUNK_EVENTS, events - done), seed + total.get("scenarios", 0), values))
         total = part if not total else add(total, part)
         progress.at(total["events"], f"{total['events']} of {events} events")
     total["seed"] = seed

@@ -19,6 +19,7 @@ LAYERS = {
     "diloco._learner": "* recovery template data parts",
     "diloco._model": "state optim island values dist *",
 }
+EXTENSIONS = {"_C", "_C_lab"}
 RELEASED_ENTRY_POINTS = {"diloco._tools.launch.__main__", "diloco._tools.launch.island"}
 
 
@@ -31,7 +32,7 @@ def imports(module):
             assert node.level == 0, f"{module} has a relative import"
             for alias in node.names:
                 found = next((name for name in (f"{node.module}.{alias.name}", node.module) if name in FILES), None)
-                if found and found != module and alias.name != "_C":
+                if found and found != module and alias.name not in EXTENSIONS:
                     yield found
 
 
@@ -123,7 +124,7 @@ def test_no_module_uses_the_private_names_of_another():
                 if not (isinstance(node.value, ast.Name) and node.value.id in allowed):
                     found.append(f"{module}:{node.lineno} {node.attr}")
             elif isinstance(node, ast.ImportFrom) and node.module in FILES:
-                names = [alias.name for alias in node.names if private(alias.name) and alias.name != "_C"]
+                names = [alias.name for alias in node.names if private(alias.name) and alias.name not in EXTENSIONS]
                 found += [f"{module}:{node.lineno} {name}" for name in names if f"{node.module}.{name}" not in FILES]
     assert not found
 

@@ -31,8 +31,7 @@ def torch_free_layers() -> list[str]:
 
 def depends(layer: str) -> set[str]:
     """The layers `layer` may use: itself and what its diloco_layer() call names, followed to the end."""
-    call = re.search(r"\bDEPENDS\s+([a-z_\s]+)", (CSRC / layer / "CMakeLists.txt").read_text())
-    direct = call.group(1).split() if call else []
+    direct = " ".join(re.findall(r"\bDEPENDS\s+([a-z_\s]+)", (CSRC / layer / "CMakeLists.txt").read_text())).split()
     return {layer}.union(*(depends(below) for below in direct))
 
 
@@ -124,6 +123,14 @@ def test_virtual_cluster_links_the_production_classes() -> None:
         assert any(name.startswith(f"diloco::{core}::handle(") for name in linked), sorted(linked)
         assert any(name.startswith(f"diloco::{core}::next_deadline(") for name in linked), sorted(linked)
     assert not symbols("sim", "T")
+
+
+@pytest.mark.parametrize("pattern", ["_C.*.so", "_C_light.*.so", "_C_lab.*.so", "bin/diloco-syncer"])
+def test_only_the_laboratorys_extension_contains_the_simulators(pattern: str) -> None:
+    listing = output_of("nm", "-C", str(next((ROOT / "diloco").glob(pattern))))
+    assert "diloco::SyncerCore::" in listing
+    found = set(re.findall(r"diloco::(sim|lab|bench::transport_runs)\b", listing))
+    assert found == ({"sim", "lab", "bench::transport_runs"} if "lab" in pattern else set())
 
 
 def test_native_program_needs_no_python_and_no_torch() -> None:

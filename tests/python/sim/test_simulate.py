@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from launch import run_diloco
 
-from diloco._model.native import _C
+from diloco._lab.native import _C_lab
 from diloco.cli.lab.simulate import add
 
 
@@ -54,7 +54,7 @@ def test_an_unwritable_file_is_refused_before_the_run(tmp_path: Path) -> None:
 
 
 def planted(tmp_path: Path) -> Path:
-    scenario = json.loads(_C.random_scenario(12, True))
+    scenario = json.loads(_C_lab.random_scenario(12, True))
     scenario["plant"] = "forged_merge"
     file = tmp_path / "scenario.json"
     file.write_text(json.dumps(scenario))
@@ -69,7 +69,7 @@ def test_a_violation_is_named_and_shrinks(tmp_path: Path) -> None:
     violation = json.loads(report.read_text())["violations"][0]
     assert set(violation) == {"seed", "invariant", "text", "event", "at_s"}
     small = json.loads(done.stdout)
-    assert json.loads(_C.replay_scenario(json.dumps(small)))["violations"][0]["event"] <= 50
+    assert json.loads(_C_lab.replay_scenario(json.dumps(small)))["violations"][0]["event"] <= 50
 
 
 def test_a_bad_scenario_is_refused(tmp_path: Path) -> None:
@@ -83,7 +83,7 @@ def test_a_bad_scenario_is_refused(tmp_path: Path) -> None:
     assert "json.exception" not in done.stderr
     file.write_text('{"schema": ')
     assert "no JSON; it goes wrong at byte 12" in run("--replay", file).stderr
-    scenario = json.loads(_C.random_scenario(1, False))
+    scenario = json.loads(_C_lab.random_scenario(1, False))
     file.write_text(json.dumps(scenario | {"merge_s": "long"}))
     assert "a value is not of its type: type must be number, but is string" in run("--replay", file).stderr
     scenario["learners"][0]["step_s"] = 0.0
@@ -103,15 +103,15 @@ def test_the_report_on_stdout_is_alone_there() -> None:
 
 def test_the_same_seed_gives_the_same_report() -> None:
     def one() -> dict[str, Any]:
-        report: dict[str, Any] = json.loads(_C.simulate(20_000, 3, True))
+        report: dict[str, Any] = json.loads(_C_lab.simulate(20_000, 3, True))
         return {key: value for key, value in report.items() if not key.startswith(("cpu_s", "events_per_s"))}
 
     assert one() == one()
 
 
 def test_reports_add_up() -> None:
-    a, b = (json.loads(_C.simulate(1, seed, False)) for seed in (1, 2))
-    both, whole = add(a, b), json.loads(_C.simulate(a["events"] + 1, 1, False))
+    a, b = (json.loads(_C_lab.simulate(1, seed, False)) for seed in (1, 2))
+    both, whole = add(a, b), json.loads(_C_lab.simulate(a["events"] + 1, 1, False))
     for key in ("events", "scenarios", "merges", "violations", "events_by_kind", "faults"):
         assert both[key] == whole[key], key
 

@@ -14,10 +14,10 @@ import pytest
 from counting import CountingModel, counts_in
 from torch import Tensor
 
+from diloco._lab.native import _C_lab
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.session import Session
-from diloco._model.native import _C
 from diloco.data import ShareLoader
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -71,7 +71,7 @@ class CountedRun:
         patch.setattr("diloco._learner.data.lease.time", SimpleNamespace(monotonic=lambda: self.cluster.now))
         self._loader, self.budget = loader, options.get("max_tokens", 0)
         self.shards = options.pop("shards", 1)
-        patch.setattr(_C, "VirtualCluster", partial(_C.VirtualCluster, shards=self.shards))
+        patch.setattr(_C_lab, "VirtualCluster", partial(_C_lab.VirtualCluster, shards=self.shards))
         self.answers = True  # whether requests about data reach the syncer
         self.spoils: Callable[[int, list[int]], bool] = lambda index, samples: False
         self.visits, self.warnings = Counter[int](), list[str]()

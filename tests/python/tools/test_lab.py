@@ -12,13 +12,13 @@ import pytest
 from launch import run_diloco, run_python
 
 from diloco._lab.evidence.failures import FailureConfig
+from diloco._lab.native import _C_lab
 from diloco._lab.simulate import bandwidth, goodput, hetero, parameters, published, scavenge
 from diloco._lab.simulate.command import TABLES, run_table
 from diloco._lab.simulate.config import FIELDS, with_defaults
 from diloco._lab.simulate.fleet import fleet_failures, pauses
 from diloco._lab.simulate.goodput import closed_form
 from diloco._lab.simulate.table import text
-from diloco._model.native import _C
 from diloco.sim import LearnerSpec, VirtualCluster
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
@@ -138,7 +138,7 @@ def test_one_fleet_fails_alike_however_it_is_grouped() -> None:
     for m in (1, 4):
         stopped = sum(end - start for i in range(m) for start, end in pauses(failures, i, m, horizon))
         spec = {"failures": parameters.failures(1.2e6 / m), "horizon_s": horizon, "seed": 0}
-        expected = json.loads(_C.lab_goodput(json.dumps(spec)))["closed_form_training"]
+        expected = json.loads(_C_lab.lab_goodput(json.dumps(spec)))["closed_form_training"]
         assert 1.0 - stopped / m / horizon == pytest.approx(expected, abs=0.01)
         for start, end in pauses(failures, 0, m, horizon):
             assert 0.0 <= start < end <= horizon
@@ -322,10 +322,14 @@ def test_the_page_has_every_table_and_every_calibrated_number() -> None:
 @pytest.mark.parametrize(
     ("function", "spec", "words"),
     [
-        (_C.lab_decoupled, {"settings": {"sync_every": "0"}, "learners": [], "horizon_s": 1, "seed": 0}, "sync_every"),
-        (_C.lab_goodput, {"failures": {"chips": 10, "chip": 1}, "horizon_s": 1, "seed": 0}, "'chip' is unknown"),
-        (_C.lab_bandwidth, {"layers": 2}, "parameters"),
-        (_C.lab_timeline, [], "lab:"),
+        (
+            _C_lab.lab_decoupled,
+            {"settings": {"sync_every": "0"}, "learners": [], "horizon_s": 1, "seed": 0},
+            "sync_every",
+        ),
+        (_C_lab.lab_goodput, {"failures": {"chips": 10, "chip": 1}, "horizon_s": 1, "seed": 0}, "'chip' is unknown"),
+        (_C_lab.lab_bandwidth, {"layers": 2}, "parameters"),
+        (_C_lab.lab_timeline, [], "lab:"),
     ],
 )
 def test_the_models_refuse_what_they_do_not_know(function: Any, spec: Any, words: str) -> None:
