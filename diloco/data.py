@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from diloco._base.arguments import index_and_count
 from diloco._base.config import variable
-from diloco._base.errors import logger
+from diloco._base.errors import Advised, logger
 from diloco._learner.data import stream_traits
 from diloco._learner.data.by_file import ByFile
 from diloco._learner.data.cutter import Cutter
@@ -229,8 +229,12 @@ def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: 
         return StreamShare(data, share, per_rank)
     if per_rank or stream_traits.node_of(data.dataset) is not None:
         raise ValueError(
-            "leases, which share() stands for in a run with several sites, expected the whole stream on every rank. "
-            "Leave out per_rank=True and split_dataset_by_node(), since the loader divides the stream itself"
+            Advised(
+                "leases, which share() stands for in a run with several sites, expected the whole stream on every "
+                "rank. Leave out split_dataset_by_node()",
+                " and per_rank=True",
+                ", since the loader divides the stream itself",
+            )
         )
     data = replace(data, files_end=not stream_traits.has_endless_part(data.dataset))
     return LeasedFiles(data) if data.kind is Kind.FILES else LeasedSequence(data)

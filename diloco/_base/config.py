@@ -20,7 +20,6 @@ DEFAULT_SYNCER = "127.0.0.1:29400"
 OWN_SETTINGS = ("staging_bytes", "staging_threads", "device_buffer_bytes")  # Learners do not get them from the syncer.
 GRACE_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"  # the seconds that torchrun leaves between SIGTERM and SIGKILL
 LOCKSTEP_VARIABLE = "LEARNER_IN_LOCKSTEP"  # The launcher sets it from the status with which it starts a script.
-UNCHANGED_VARIABLE = "LEARNER_IS_UNCHANGED"  # It is set for a script that runs under --trainer.
 STACKS_SIGNAL = signal.SIGRTMIN + 7  # makes a launched process log its stacks; scripts use SIGUSR1 and SIGUSR2
 # Variables that are no settings: the arguments of a learner, and what the build and the tests read.
 _OTHER_VARIABLES = (

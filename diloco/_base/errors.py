@@ -4,12 +4,38 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+_T = TypeVar("_T")
 
 logger = logging.getLogger("diloco")
 Warn = Callable[[str, str], None]  # It takes a code and a text.
 
 
+class Advised(str):
+    """A message with advice that only a program which calls diloco's Python interface can follow.
+
+    It reads as `statement + api_advice + ending`, so the advice begins with its own punctuation.
+    """
+
+    statement: str
+    api_advice: str
+    ending: str
+
+    def __new__(cls, statement: str, api_advice: str = "", ending: str = "") -> Advised:
+        message = super().__new__(cls, statement + api_advice + ending)
+        message.statement, message.api_advice, message.ending = statement, api_advice, ending
+        return message
+
+
+def without_api_advice(value: _T) -> _T | str:
+    """Returns a message for a reader who cannot pass diloco any argument. Other values stay as they are."""
+    return value.statement + value.ending if isinstance(value, Advised) else value
+
+
 def coded(code: str, text: str) -> str:
+    if isinstance(text, Advised):
+        return Advised(text.statement, text.api_advice, coded(code, text.ending))
     return f"{text} [{code}]"
 
 

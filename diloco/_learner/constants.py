@@ -15,7 +15,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from diloco._base.errors import name_list
+from diloco._base.errors import Advised, name_list
 from diloco._base.light import light
 from diloco._checkpoint.atomic import replacing
 from diloco._checkpoint.export.uploader import Uploader
@@ -105,8 +105,11 @@ class Constants:
         why_not = self._store()
         if names := [*self._changed, *self._dropped]:
             text = f"the script's constant buffers {name_list(names)} replace those that the run began with"
-            remedy = f". The export keeps the old ones, because {why_not}; save learner.global_state_dict()"
-            session.warn("script-changed", text + remedy * bool(why_not))
+            if why_not:
+                text = Advised(
+                    f"{text}. The export keeps the old ones, because {why_not}", "; save learner.global_state_dict()"
+                )
+            session.warn("script-changed", text)
 
     def _store(self) -> str:
         """Writes and uploads the file. Returns why it could not, or ""."""

@@ -7,7 +7,7 @@ from functools import partial
 
 from diloco._base import config
 from diloco._base.arguments import seconds
-from diloco._base.errors import code_of, logger
+from diloco._base.errors import Advised, code_of, logger
 from diloco._base.patience import RECOVERY_S, Default
 from diloco._learner.connector import Connector
 from diloco._learner.constants import Constants
@@ -105,8 +105,11 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate
         replica.anchors.fill_uninitialised()
         if any(n > 0 for _, n in stats["versions"]):
             logger.info(
-                "[%s] joined a run in progress and loaded its global weights. To restore unmerged updates, load this "
-                "learner's checkpoint. recover() copies the optimizer state and schedule from a running learner",
+                Advised(
+                    "[%s] joined a run in progress and loaded its global weights. To restore unmerged updates, load "
+                    "this learner's checkpoint",
+                    ". recover() copies the optimizer state and schedule from a running learner",
+                ),
                 session.learner_id,
             )
     elif stats["state"] == "joining":  # the core itself says when nobody is there

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._base.config import UNCHANGED_VARIABLE, launched, variable
+from diloco._base.config import launched
 from diloco._base.errors import logger, name_list
 from diloco._base.light import light
 from diloco._base.patience import RECOVERY_S
@@ -76,6 +76,7 @@ class Runtime:
         completed_sync: Whether the last step has completed the adoption of as many fragments as there are. Checks
             that walk over the whole model run only then.
         is_mid_step: Whether the optimizer has made a step that is not yet counted. SIGTERM waits for that.
+        expects_steps: Whether steps follow a recovery. If they may not, its warning waits for the first step.
         may_lack_weights: Whether it is a launched learner whose script has limited the wait for the weights.
         tokens_to_repeat: The tokens of earlier incarnations, until the script shows that it knows where it was.
     """
@@ -94,7 +95,7 @@ class Runtime:
         if donor and (run := of_this_learner()) and run.is_of_a_joined_site:
             self.closing.keeper = Keeper(session, replica, donor, run)
         self.completed_sync = self.is_mid_step = self.may_lack_weights = False
-        self.tokens_to_repeat = 0
+        self.tokens_to_repeat, self.expects_steps = 0, True
         self._script, self._constants = Script(session, replica.state), constants
         self._placement = Placement(session, replica, ring)
         self.inner_step = InnerStep(  # A refusal can replace the native learner.
@@ -370,7 +371,7 @@ class Runtime:
             with context.adopting():
                 recovered = recover(context, snapshot, patience_s)
                 result, replay, closing.at_close, closing.checkpointer, self._state_warning = recovered
-            if not variable(UNCHANGED_VARIABLE):  # Such a script may have returned only to save its files.
+            if self.expects_steps:
                 self._warn_of_state()
             if self._constants is not None:
                 self._constants.look(for_the_last_time=False)

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from diloco._base.errors import name_list
+from diloco._base.errors import Advised, name_list
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.template.hints import hints_of
@@ -62,6 +62,8 @@ def warn_of_other_names(session: Session, replica: Replica, fixed: dict[str, str
     if other and session.ranks.rank == 0:
         session.warn(
             "export-names",
-            f"the export will not match the model's state_dict() in {name_list(sorted(other))}. For a file that loads "
-            "strictly, save learner.global_state_dict()",
+            Advised(
+                f"the export will not match the model's state_dict() in {name_list(sorted(other))}",
+                ". For a file that loads strictly, save learner.global_state_dict()",
+            ),
         )

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
 
-from diloco._base.errors import log_warning, name_list
+from diloco._base.errors import Advised, log_warning, name_list
 from diloco._model.dist.groups import Group, group_of
 from diloco._model.dist.island_buffers import IslandBuffers
 from diloco._model.dist.island_model import Box, Copy, Holding, IslandModel, Spec, collision
@@ -165,8 +165,11 @@ def make_island(
         for parameter in parameters:
             if is_sharded(parameter.tensor) and parameter.tensor.device_mesh.size() > 1:  # type: ignore[attr-defined]
                 raise ValueError(
-                    f"parameter '{parameter.name}' is a DTensor; expected torch.distributed with all its ranks. Start "
-                    "the script under torchrun, and do not pass island=False"
+                    Advised(
+                        f"parameter '{parameter.name}' is a DTensor; expected torch.distributed with all its ranks. "
+                        "Start the script under torchrun",
+                        ", and do not pass island=False",
+                    )
                 )
         return None
     with all_come("make their learner"):
@@ -267,7 +270,9 @@ def _check_differences(copies: list[Copy], layout: IslandModel, learner_id: str)
         other = next(rank for rank in ranks if layout.stage_of[rank] != layout.stage_of[ranks[0]])
         raise collision(list(dict.fromkeys(copy.name for copy in between)), ranks[0], other)
     if copies:
-        text = "[%s] %s, which the run's weights will replace. If each rank is a worker of its own, pass island=False"
+        text = Advised(
+            "[%s] %s, which the run's weights will replace", ". If each rank is a worker of its own, pass island=False"
+        )
         log_warning("replicas-differ", text, learner_id, describe(copies))
 
 

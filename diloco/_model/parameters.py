@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor, nn
 
-from diloco._base.errors import counted, log_warning, name_list
+from diloco._base.errors import Advised, counted, log_warning, name_list
 from diloco._model.dtensor import is_sharded, like, local
 from diloco._model.overlap import refuse_overlap
 
@@ -176,10 +176,13 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mappin
                 raise ValueError(_cannot_travel(label, tensor, "a floating-point or complex dtype"))
     if strangers:
         raise ValueError(
-            f"the optimizer has {counted(len(strangers), 'parameter')} that the model lacks ({name_list(strangers)}); "
-            "expected only parameters of the model that was passed. Pass that model, or make the optimizer from "
-            "model.parameters() after the model has its final form (compiled, moved, converted, sharded). If "
-            "these are master weights, pass masters= with the master of each parameter."
+            Advised(
+                f"the optimizer has {counted(len(strangers), 'parameter')} that the model lacks "
+                f"({name_list(strangers)}); expected only parameters of the model that was passed. Pass that model, or "
+                "make the optimizer from model.parameters() after the model has its final form (compiled, moved, "
+                "converted, sharded)",
+                ". If these are master weights, pass masters= with the master of each parameter.",
+            )
         )
     ours |= {id(tensor) for tensor, master in masters.items() if id(master) in ours}
     chosen = [pair for pair in pairs if id(pair[1]) in ours]
@@ -266,10 +269,12 @@ def _check_tensor(name: str, tensor: Tensor) -> None:
         raise ValueError(_cannot_travel(name, tensor, f"a dense tensor, not {tensor.layout}"))
     if not has_plain_storage(tensor):
         raise ValueError(
-            f"parameter '{name}' is a {type(tensor).__name__} without plain storage; expected a tensor whose elements "
-            "are in its own memory. If it wraps such a tensor, pass that one as its master weight (masters=); "
-            "otherwise freeze it with requires_grad_(False). If a framework has wrapped it, train without the "
-            "float8 all-gather and without float8 experts"
+            Advised(
+                f"parameter '{name}' is a {type(tensor).__name__} without plain storage; expected a tensor whose "
+                "elements are in its own memory. Freeze it with requires_grad_(False). If a framework has wrapped it, "
+                "train without the float8 all-gather and without float8 experts",
+                ". If it wraps a plain tensor, you can pass that one as its master weight (masters=)",
+            )
         )
     if tensor.dtype not in _SUPPORTED:
         raise ValueError(_cannot_travel(name, tensor, "float32, bfloat16, float16, float64, complex64 or complex128"))

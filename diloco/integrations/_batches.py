@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import chain, islice, repeat
 from typing import Any
 
+from diloco._base.errors import Advised
 from diloco._learner.data.sampled import SampledBatches
 from diloco.data import ShareLoader, follow_run
 from diloco.integrations._share import LoaderShare, options_of, share_of
@@ -34,8 +35,10 @@ class Batches:
             follow_run(self.loader)
         elif sampler is not getattr(plain, "sampler", None):
             raise ValueError(
-                "learners cannot tell how this Trainer repeats the prompts of a stream. Load it without streaming, or "
-                "give each learner a dataset of its own and pass share=False"
+                Advised(
+                    "learners cannot tell how this Trainer repeats the prompts of a stream. Load it without streaming",
+                    ", or give each learner a dataset of its own and pass share=False",
+                )
             )
         else:
             self.loader = share_of(plain, share, seed, ranks)

@@ -6,8 +6,7 @@ from torch import nn
 
 from diloco._base.arguments import seconds
 from diloco._model.dtensor import reshard
-from diloco._model.state.state import FrameworkState
-from diloco.learner import runtime_of
+from diloco.integrations._handle import LearnerHandle
 from diloco.optimizer import DiLoCoOptimizer
 
 
@@ -21,8 +20,7 @@ def finish(
     """Waits until the learner's work is merged and the model has the global weights. A second call does nothing."""
     if optimizer.learner.closed:
         return
-    for holder in runtime_of(optimizer.learner).replica.state.own.values():
-        if isinstance(holder, FrameworkState):
-            holder.has_ended = not is_interrupted
+    for holder in LearnerHandle(optimizer).framework_states().values():
+        holder.has_ended = not is_interrupted
     reshard(model)
     optimizer.close(finish_s, finish=True)

@@ -14,7 +14,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from diloco._base.errors import log_warning
+from diloco._base.errors import Advised, log_warning
 from diloco._base.shard_status import IN_BATCHES
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import fixed_or_leased
@@ -41,8 +41,10 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int])
         raise ValueError("the loader is a ShareLoader and share= was given too; expected the share in one of the two")
     if why := _not_divisible(loader):
         raise ValueError(
-            f"expected a DataLoader whose batches the learners can divide, got {why}. Use a plain DataLoader, or give "
-            "each learner a dataset of its own and pass share=False to the integration"
+            Advised(
+                f"expected a DataLoader whose batches the learners can divide, got {why}. Use a plain DataLoader",
+                ", or give each learner a dataset of its own and pass share=False to the integration",
+            )
         )
     batcher = loader.batch_sampler
     options: dict[str, Any] = options_of(loader) | {"seed": seed, "ranks": ranks}

@@ -12,13 +12,12 @@ import torch
 from torch.utils.data import IterableDataset
 
 from diloco._base.config import launched
-from diloco._learner.recovery.save import Copies
 from diloco._learner.template.hints import hints_of
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
-from diloco.integrations._checkpoints import copies_for_checkpoint, load_outer_state, saving
+from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, warn_of_equal_batches
 from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
@@ -178,7 +177,7 @@ class JoinedTrainer:
         if self._optimizer is None:
             save(output_dir)
             return
-        with saving(self._optimizer, copies_for_checkpoint(self._optimizer)):
+        with LearnerHandle(self._optimizer).saving():
             save(output_dir)
             self._save_learner(self._optimizer, output_dir)
 
@@ -204,12 +203,12 @@ class JoinedTrainer:
         optimizer = self.wrapper()
         for group, options in zip(groups, loaded, strict=True):
             group.update(options)
-        with saving(optimizer, Copies.ON_THE_HOST):  # FSDP loads into a state that it has asked for.
+        with LearnerHandle(optimizer).saving(Copies.ON_THE_HOST):  # FSDP loads into a state that it has asked for.
             load(checkpoint)
         if (own := Path(checkpoint, _RANK_STATE.format(self.trainer.args))).exists():
             optimizer.load_state_dict(torch.load(own, map_location="cpu", weights_only=True))
         if (outer := Path(checkpoint, _OUTER_STATE)).exists():
-            load_outer_state(optimizer, outer)
+            _load_outer_state(optimizer, outer)
 
     # ---- data ----
 
@@ -254,3 +253,15 @@ class JoinedTrainer:
             if (padding := getattr(trainer.processing_class, "pad_token_id", None)) is not None:
                 return int((batch[name] != padding).sum())
         return int(batch[name].numel())
+
+
+def _load_outer_state(optimizer: DiLoCoOptimizer, folder: Path) -> None:
+    """Loads the entry "outer" of a distributed checkpoint, with or without its copies of the weights."""
+    from torch.distributed.checkpoint.filesystem import FileSystemReader
+    from torch.distributed.checkpoint.state_dict_loader import load
+
+    has_copies = any(
+        key.startswith("outer.weights") for key in FileSystemReader(folder).read_metadata().state_dict_metadata
+    )
+    with LearnerHandle(optimizer).saving(Copies.ON_THE_HOST if has_copies else Copies.NONE):
+        load({"outer": optimizer.outer_state()}, checkpoint_id=folder)

@@ -17,20 +17,20 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._base.config import launched
+from diloco._base.errors import Advised
 from diloco._base.patience import RECOVERY_S
 from diloco._learner.parts.loss import is_loss
-from diloco._learner.recovery.save import Copies
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader, expect_read_ahead, follow_run
 from diloco.integrations._around import around
 from diloco.integrations._finish import checked_limit, finish
+from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._lightning_state import CallbackStates
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
-from diloco.integrations._recover import first_step, recover_unasked, save_framework_state
+from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
 from diloco.integrations._tokens import count_tokens as count_tokens
-from diloco.learner import runtime_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -114,8 +114,11 @@ class DiLoCoCallback(Callback):
     def _join(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if len(trainer.optimizers) != 1:
             raise ValueError(
-                f"expected one optimizer from configure_optimizers(), got {len(trainer.optimizers)}; give all "
-                "parameters to one, as parameter groups, or return a DiLoCoOptimizer over a list of them"
+                Advised(
+                    f"expected one optimizer from configure_optimizers(), got {len(trainer.optimizers)}; give all "
+                    "parameters to one, as parameter groups",
+                    ", or return a DiLoCoOptimizer over a list of them",
+                )
             )
         made = trainer.optimizers[0]
         # A module that has made the learner itself may also have recovered it.
@@ -137,7 +140,7 @@ class DiLoCoCallback(Callback):
             reshard(pl_module)
             self._optimizer = DiLoCoOptimizer(made, pl_module, **self._options)
             trainer.optimizers = [self._optimizer]
-        runtime_of(self._optimizer.learner).copies = Copies.ON_THE_HOST
+        LearnerHandle(self._optimizer).save_with(Copies.ON_THE_HOST)
         if self._schedule is not None:
             if trainer.lr_scheduler_configs:
                 raise ValueError(
@@ -195,7 +198,7 @@ class DiLoCoCallback(Callback):
     def _save_and_remember(self, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         """Saves a checkpoint, and stores which is the best before Lightning deletes the one that was."""
         save(*arguments, **options)
-        save_framework_state(self.optimizer)
+        LearnerHandle(self.optimizer).save_framework_states()
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         _take_back_prefetched(trainer, checkpoint)

@@ -17,14 +17,14 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from diloco._base.errors import log_warning
+from diloco._base.errors import Advised, log_warning
 from diloco._base.patience import RECOVERY_S
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import checked_limit, finish
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
-from diloco.integrations._recover import save_framework_state
 from diloco.integrations._share import Share, checked
 from diloco.integrations._trainer import JoinedTrainer, ranks_per_batch, refuse_unsupported, unwrapped
 from diloco.metrics import flatten
@@ -172,7 +172,7 @@ class DiLoCoCallback(TrainerCallback):
                 around(other, "on_log", self._print)
 
     def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        if not self._batches:  # Under --trainer, the count of an earlier launch is restored only now.
+        if not self._batches:  # A callback may have restored the count of an earlier launch.
             self._counted = state.num_input_tokens_seen
 
     def _count(self, args: TrainingArguments, state: TrainerState) -> None:
@@ -196,8 +196,10 @@ class DiLoCoCallback(TrainerCallback):
             self._counts_samples = True
             log_warning(
                 "tokens-not-counted",
-                "the Trainer finds no tokens in its batches, so each sample counts as one token. Set the model's "
-                "main_input_name to the entry of a batch that has the tokens",
+                Advised(
+                    "the Trainer finds no tokens in its batches, so each sample counts as one token",
+                    ". Set the model's main_input_name to the entry of a batch that has the tokens",
+                ),
             )
         _TRAINER_LOG.addFilter(_is_not_about_missing_tokens)
 
@@ -225,7 +227,7 @@ class DiLoCoCallback(TrainerCallback):
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Stores which checkpoint is the best, since the Trainer may just have deleted the one that was."""
         if self._optimizer is not None:
-            save_framework_state(self._optimizer)
+            LearnerHandle(self._optimizer).save_framework_states()
 
     def on_log(
         self,

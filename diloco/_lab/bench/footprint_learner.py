@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 
 from diloco._base.footprint import MOMENTS
-from diloco.integrations._checkpoints import copies_for_checkpoint, saving
+from diloco.integrations._handle import LearnerHandle
 from diloco.optimizer import DiLoCoOptimizer
 
 _STEP_S = 0.6
@@ -30,7 +30,7 @@ def _memory(key: str) -> int:
 def _checkpoint_s(optimizer: DiLoCoOptimizer) -> float:
     """Times what a learner adds to a Trainer's checkpoint."""
     began = time.thread_time()
-    with optimizer.global_weights(), saving(optimizer, copies_for_checkpoint(optimizer)):
+    with optimizer.global_weights(), LearnerHandle(optimizer).saving():
         optimizer.state_dict()
     return time.thread_time() - began
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from diloco._base.errors import counted
+from diloco._base.errors import Advised, counted
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.departure import Departure
@@ -265,7 +265,10 @@ class FirstSite:
         elif not self.trained and context.seen.stored is not None:
             context.do(Forget(timeline=self._begun))
         if context.spent and not (self.is_current or context.failures or context.seen.signals):
-            text = "the budget is spent, and no update was merged; expected close(finish=True) at the end of the script"
+            text = Advised(
+                "the budget is spent, and no update was merged",
+                "; expected close(finish=True) at the end of the script",
+            )
             context.fail("nothing-merged", text)
         return Phase.EXPORTING
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 
+from diloco._base.errors import Advised
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import Action, Exit, Observation, Outcome, Say
@@ -131,9 +132,9 @@ class Machine:
             if failed := learners.failed:
                 context.fail("learner-unfinished", f"{failed[0]} did not finish", failed[0])
             elif learners.processes and not (site.merged or learners.nothing_to_do):
-                text = (
-                    "the script ended, and none of its updates were merged; expected steps of a "
-                    "diloco.DiLoCoOptimizer, and close(finish=True) where the script closes it"
+                text = Advised(
+                    "the script ended, and none of its updates were merged",
+                    "; expected steps of a diloco.DiLoCoOptimizer, and close(finish=True) where the script closes it",
                 )
                 context.fail("nothing-merged", text, next(iter(learners.processes)))
         if lacks_files:

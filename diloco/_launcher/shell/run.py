@@ -7,9 +7,8 @@ import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from diloco._base.advice import for_unchanged_script
 from diloco._base.display.command import CommandError
-from diloco._base.errors import coded
+from diloco._base.errors import coded, without_api_advice
 from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core import events
@@ -208,14 +207,10 @@ class _Shell:
         """Names the syncer in the output of the fetch, which dials the launcher's tunnel."""
         return self._client.tunnel.with_real_addresses(output) if self._client else output
 
-    def _fitted(self, message: str) -> str:
-        message = self._with_real_addresses(message)
-        return for_unchanged_script(message) if self._options.trainer else message
-
     def _text(self, said: Say) -> str:
         if said in self._kept_texts:
             return self._kept_texts[said]
-        text = self._fitted(said.text)
+        text = self._with_real_addresses(without_api_advice(said.text) if self._options.trainer else said.text)
         if not (child := self._children.get(said.log_of)):
             return coded(said.code, text) if said.code else text
         return f"{coded(said.code, text)}. The end of {child.log}:\n{self._with_real_addresses(child.last_output())}"
@@ -235,7 +230,7 @@ class _Shell:
             lines += room.shortages(self._options, status, on_cluster=self._placement.on_cluster)
         for name, child in self._children.items():
             read = notices.of_learner if name in self._options.names else notices.warnings
-            lines += read(name, map(self._fitted, child.new_lines()), now)
+            lines += read(name, map(self._with_real_addresses, child.new_lines()), now)
             if ending := seen.ended.get(name):
                 has_died = trains and ending.outcome in (Outcome.KILLED, Outcome.FAILED)
                 lines += notices.of_ending(name, now, has_died=has_died)

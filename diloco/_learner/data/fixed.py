@@ -7,6 +7,7 @@ from collections.abc import Hashable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+from diloco._base.errors import Advised
 from diloco._learner.data import unattached
 from diloco._learner.data.cutter import Cutter, Position
 from diloco._learner.data.journal import Cursor
@@ -16,9 +17,9 @@ from diloco._learner.data.source import Data, Record, Source
 from diloco._learner.parts.trained import earlier_tokens, tokens_of_incarnation
 
 _AGREE_EVERY = 16  # steps, after which the ranks of an island hear whether they must go back
-_NOT_REPEATED = (
-    "updates were lost, and their samples wait for the next epoch, because the script relies on len(loader). With a "
-    'token budget or share="lease" they are read again'
+_NOT_REPEATED = Advised(
+    "updates were lost, and their samples wait for the next epoch, because the script relies on len(loader)",
+    '. With a token budget or share="lease" they are read again',
 )
 
 
@@ -178,8 +179,11 @@ class FixedShare(Source):
         for other_learner in reports.take_reply():
             self._session.warn(
                 "shares-overlap",
-                f"its share {self._share} overlaps that of '{other_learner}'. Give all learners one count and each "
-                'its own index, or share="lease"',
+                Advised(
+                    f"its share {self._share} overlaps that of '{other_learner}'. Give all learners one count and "
+                    "each its own index",
+                    ', or share="lease"',
+                ),
             )
         if reports.client.is_ready():
             reports.ask()

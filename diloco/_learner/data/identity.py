@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from diloco._base.errors import log_warning
+from diloco._base.errors import Advised, log_warning
 from diloco._learner.data import stream_traits as traits
 from diloco._learner.data.strand import become_worker
 
@@ -36,7 +36,9 @@ def digests_of(dataset: Any, given: str | None, options: dict[str, Any]) -> list
         with random_states_kept():
             return _read(_Probe(dataset, options.get("worker_init_fn")), options)
     except Exception as error:  # of the script's own dataset
-        text = "the dataset's samples cannot be compared with the run's (%s); give ShareLoader an identity="
+        text = Advised(
+            "the dataset's samples cannot be compared with the run's (%s)", "; give ShareLoader an identity="
+        )
         log_warning("data-position", text, repr(error))
         return []
 

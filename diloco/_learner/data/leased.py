@@ -9,7 +9,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any, Generic, TypeVar
 
-from diloco._base.errors import coded, with_code
+from diloco._base.errors import Advised, coded, with_code
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.lease import Lease
 from diloco._learner.data.lease_client import LeaseClient
@@ -60,8 +60,11 @@ class Leased(Source, Generic[_L]):
 
     def length(self, cutter: Cutter) -> int:
         raise TypeError(
-            "a loader that leases its samples has no len(), because its part of an epoch depends on the other "
-            "learners. Use len(loader.dataset), or follow the token budget with diloco.ProgressLR"
+            Advised(
+                "a loader that leases its samples has no len(), because its part of an epoch depends on the other "
+                "learners. Use len(loader.dataset)",
+                ", or follow the token budget with diloco.ProgressLR",
+            )
         )
 
     def samples_read(self, cutter: Cutter) -> int:
@@ -139,7 +142,10 @@ class Leased(Source, Generic[_L]):
         news = (draw(lease), lease.read.edges, lease.refusal) if lease else (None, [], "")
         drawn, read, refusal = session.ranks.of_leader(lambda: news)
         if refusal:
-            text = coded("refused-data", f"the syncer leases no data to '{session.learner_id}': {refusal}")
-            raise with_code("refused-data", ValueError(text))
+            text = Advised(
+                f"the syncer leases no data to '{session.learner_id}': {refusal}",
+                ". Data that differ by design need their own name=",
+            )
+            raise with_code("refused-data", ValueError(coded("refused-data", text)))
         self._read = Spans(read)
         return drawn

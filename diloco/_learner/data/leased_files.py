@@ -14,6 +14,7 @@ from typing import Any
 
 from torch.utils.data import default_collate
 
+from diloco._base.errors import Advised
 from diloco._learner.data import stream_traits as traits
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.identity import name_of_file
@@ -260,8 +261,11 @@ class LeasedFiles(Leased[FileLease]):
         if moved := next((one for one in probed if self._name(self._index(one.at)) not in ("", one.name)), None):
             self._session.warn(
                 "data-position",
-                f"file {self._index(moved.at)} of its stream is not the one that the run has read there, so this epoch "
-                "may skip or repeat files. Put the earlier files back, or read all anew under another name=",
+                Advised(
+                    f"file {self._index(moved.at)} of its stream is not the one that the run has read there, so this "
+                    "epoch may skip or repeat files. Put the earlier files back",
+                    ", or read all anew under another name=",
+                ),
             )
 
     def _inherit_pass(self, lease: FileLease) -> None:
@@ -275,7 +279,9 @@ class LeasedFiles(Leased[FileLease]):
         """Yields how far earlier streams have read this file in the same pass."""
         for cursor in lease.earlier_cursors(name) if self._may_inherit else ():
             if self._due_warning:
-                text = "its stream has other files, and goes on with the unread ones. Another name= reads all again"
+                text = Advised(
+                    "its stream has other files, and goes on with the unread ones", ". Another name= reads all again"
+                )
                 self._due_warning = "script-changed", text
             # A shuffle buffer gives the file another order at another position.
             if cursor.epoch == file // self._files and (cursor.taken == _WHOLE_FILE or not self._is_shuffled):

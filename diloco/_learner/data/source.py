@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from torch.utils.data import IterableDataset
 
+from diloco._base.errors import Advised
 from diloco._learner.data import stream_traits as traits
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.identity import digests_of
@@ -171,8 +172,10 @@ class Source(ABC):
     def _session(self) -> Session:
         if self._session_ref is None or (session := self._session_ref()) is None:
             raise RuntimeError(
-                "this loader's learner is gone, or another loader has taken over its lease; expected one loader for "
-                "each name= of a learner"
+                Advised(
+                    "this loader's learner is gone, or another loader has taken over its lease",
+                    "; expected one loader for each name= of a learner",
+                )
             )
         return session
 
@@ -273,12 +276,15 @@ class Source(ABC):
             )
         return mean
 
-    def _begins_again(self, why: str) -> None:
-        self._due_warning = "data-position", f"it reads its data from their beginning, because {why}"
+    def _begins_again(self, why: str, api_advice: str = "") -> None:
+        self._due_warning = (
+            "data-position",
+            Advised(f"it reads its data from their beginning, because {why}", api_advice),
+        )
 
     def _lacks_record(self) -> None:
         if self._session.progress.trained_before and not self.moved:
-            self._begins_again("the run has no record of them. loader.resume(optimizer, tokens=...) derives one")
+            self._begins_again("the run has no record of them", ". loader.resume(optimizer, tokens=...) derives one")
 
 
 def _recall(client: LeaseClient | None) -> tuple[list[int], list[Any], bool, bool, bool]:

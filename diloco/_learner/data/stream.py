@@ -13,6 +13,7 @@ from dataclasses import replace
 from itertools import cycle
 from typing import Any
 
+from diloco._base.errors import Advised
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.strand import Piece
 from diloco._learner.data.stream_position import Place, StreamPosition, loaded_position
@@ -207,8 +208,11 @@ class Stream:
     def _compare_files(self, others: StreamRanks) -> None:
         if len(set(files := others.gather(self._source.files))) > 1:
             raise ValueError(
-                f"expected the same dataset on all ranks, got ones of {files} files. Give each rank the whole dataset, "
-                "or give ShareLoader per_rank=True"
+                Advised(
+                    f"expected the same dataset on all ranks, got ones of {files} files. Give each rank the whole "
+                    "dataset",
+                    ", or give ShareLoader per_rank=True",
+                )
             )
         if self.position.by_file:
             self._compare(others, "first file", self._source.digest_of_first_file())
@@ -217,9 +221,11 @@ class Stream:
         if not others.agree_on(where, digest):
             self._source.warn(
                 "uneven-ranks",
-                "the iterable dataset yields other samples on each rank, and the loader divides them among the ranks, "
-                "so it drops some. If the dataset divides itself by rank, give ShareLoader per_rank=True, and if it "
-                "shuffles, give it one seed on all ranks",
+                Advised(
+                    "the iterable dataset yields other samples on each rank, and the loader divides them among the "
+                    "ranks, so it drops some. If the dataset shuffles, give it one seed on all ranks",
+                    ". If it divides itself by rank, give ShareLoader per_rank=True",
+                ),
             )
 
     def _step_apart(self, cutter: Cutter, places: list[Place]) -> tuple[Piece | None, int]:

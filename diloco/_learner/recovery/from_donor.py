@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from diloco._base.config import UNCHANGED_VARIABLE, launched, variable
+from diloco._base.config import launched, variable
 from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import counted
 from diloco._base.interruptible import interruptible
@@ -131,8 +131,7 @@ class Donations:
         self._first_session = self._session_id()
         # A launcher ends a donor that hangs, so one that stays connected is evaluating or writing a checkpoint.
         self._is_patient = launched() and isinstance(patience_s, Default)
-        # Only a script that knows nothing of other learners is sure not to wait for this one before its first step.
-        self._all_will_step = self._is_patient and bool(variable(UNCHANGED_VARIABLE))
+        self._all_will_step = self._is_patient and state.donors_will_step
         self._awaits_starting = self._all_will_step and need is Need.ANY_STATE
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
         self._received = self._expected = 0  # bytes of moments, as they travel

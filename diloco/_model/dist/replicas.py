@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import ProcessGroup
 
-from diloco._base.errors import name_list
+from diloco._base.errors import Advised, name_list
 from diloco._model.dist.island_model import KEEP_NAMES, Copy
 from diloco._model.download import Download
 from diloco._model.parameters import Parameter
@@ -29,10 +29,9 @@ _DRIFT = 0.1  # of the movement; kernels that are not deterministic stay far bel
 _FADING = 0.9  # of the movement, from one check of a tensor to its next
 
 _REMEDY = (
-    "Ranks with the same tensor are taken for replicas, and only the first one's values are sent. If each rank is a "
-    "worker of its own, pass island=False and give each a learner_id. If they are meant to be replicas, average their "
-    f"gradients (DistributedDataParallel); if you do, one rank has corrupted its weights, so test its hardware. "
-    f"If they are pipeline stages, their names collide. {KEEP_NAMES}"
+    "Ranks with the same tensor are taken for replicas, and only the first one's values are sent. If they are meant "
+    "to be replicas, average their gradients (DistributedDataParallel); if you do, one rank has corrupted its weights, "
+    f"so test its hardware. If they are pipeline stages, their names collide. {KEEP_NAMES}"
 )
 
 
@@ -92,7 +91,12 @@ class ReplicaCheck:
         allowed = self._began_apart[rows] + _DRIFT * self._moved[rows] + _ROUNDING * _size(now)
         drifted = [self._copies[row] for row, over in zip(rows, (_spread(now) > allowed).tolist(), strict=True) if over]
         if drifted:
-            raise ValueError(f"after step {step} {describe(drifted)}; expected equal ones. {_REMEDY}")
+            raise ValueError(
+                Advised(
+                    f"after step {step} {describe(drifted)}; expected equal ones. {_REMEDY}",
+                    ". If each rank is a worker of its own, pass island=False and give each a learner_id",
+                )
+            )
 
     @torch.no_grad()
     def _sums(self, rows: list[int]) -> Download:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from diloco._base.errors import Warn
+from diloco._base.errors import Advised, Warn
 from diloco._model.dtensor import like, local
 from diloco._model.parameters import Given, describe_tensor, dtype_name
 from diloco._model.values.forms import from_numbers, hide_infinities, numbers_of, with_infinities
@@ -103,9 +103,12 @@ class Buffers:
                 self.active.remove(buffer)
                 self._warn(
                     "buffers-local",
-                    f"buffer '{buffer.name}' has become {now}, so it stays local from now on, and the export has its "
-                    "earlier form. Expected one shape and dtype all along; run a forward pass before you wrap the "
-                    "optimizer, or name it in local_buffers",
+                    Advised(
+                        f"buffer '{buffer.name}' has become {now}, so it stays local from now on, and the export has "
+                        "its earlier form. Expected one shape and dtype all along; run a forward pass before you wrap "
+                        "the optimizer",
+                        ", or name it in local_buffers",
+                    ),
                 )
         if moved:
             self._group()

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from diloco._base.errors import Warn, log_warning, name_list
+from diloco._base.errors import Advised, Warn, log_warning, name_list
 from diloco._checkpoint.export.masks import LARGEST_MASK_BYTES, LONGEST_MASK_TEXT
 from diloco._model.dtensor import is_sharded, local
 from diloco._model.parameters import Named, Parameter, clean_names, cleanly_named, has_plain_storage, named_tensors
@@ -84,8 +84,11 @@ class Untrained:
         if unfit:
             log_warning(
                 "buffers-local",
-                "buffers stay local, and the export lacks them: %s. Expected dense tensors of a common dtype with "
-                "memory of their own; name them in local_buffers if that is intended",
+                Advised(
+                    "buffers stay local, and the export lacks them: %s. Expected dense tensors of a common dtype with "
+                    "memory of their own",
+                    "; name them in local_buffers if that is intended",
+                ),
                 name_list(unfit),
             )
 
@@ -190,8 +193,11 @@ def _warn_of_cost(buffers: list[Buffer], parameters: list[Parameter]) -> None:
     if numel > max(_COSTLY, _COSTLY_SHARE * sum(parameter.tensor.numel() for parameter in parameters)):
         log_warning(
             "large-buffers",
-            "buffers add %.1f MB to every sync, above all '%s'. In a new run, register those that training does not "
-            "change with persistent=False, or name them in local_buffers",
+            Advised(
+                "buffers add %.1f MB to every sync, above all '%s'. In a new run, register those that training does "
+                "not change with persistent=False",
+                ", or name them in local_buffers",
+            ),
             4e-6 * numel,
             max(buffers, key=lambda buffer: buffer.mirror.numel()).name,
         )

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from diloco._base.errors import Warn, counted, name_list
+from diloco._base.errors import Advised, Warn, counted, name_list
 from diloco._model.dtensor import is_sharded, local, reshard
 from diloco._model.host_memory import copy_to_host, room_for
 from diloco._model.nested_optimizers import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
@@ -27,7 +27,7 @@ Anchors = Callable[[Iterator[Tensor]], Iterator[tuple[Parameter, Tensor]]]  # It
 BufferAnchors = Callable[[], Iterator[tuple[Buffer, Tensor]]]
 
 _PASS_MASTERS = (
-    "If the optimizer or the training loop writes its own copy of the weights into the model, pass that copy as "
+    ". If the optimizer or the training loop writes its own copy of the weights into the model, pass that copy as "
     "masters= (docs/reference/optimizers.md)"
 )
 
@@ -229,17 +229,21 @@ class Weights:
     def _check_first_step(self, joined: Sample, now: Sample) -> None:
         self._joined = None
         if undone := join_undone(self._initial, joined, now):
-            self._refusal = (
+            self._refusal = Advised(
                 f"the first step has replaced the global weights with those that the model had before it joined "
-                f"({self._names(undone)}), so nothing is sent. {_PASS_MASTERS}"
+                f"({self._names(undone)}), so nothing is sent",
+                _PASS_MASTERS,
             )
 
     def _report_undone(self, undone: list[int]) -> None:
         self._undo = None
         self._warn(
             "adoption-undone",
-            f"the step after an adoption has put the earlier values back ({self._names(undone)}), so this learner "
-            f"does not train on the global weights and pulls them towards its own. {_PASS_MASTERS}",
+            Advised(
+                f"the step after an adoption has put the earlier values back ({self._names(undone)}), so this learner "
+                "does not train on the global weights and pulls them towards its own",
+                _PASS_MASTERS,
+            ),
         )
 
     def _names(self, indices: list[int]) -> str:

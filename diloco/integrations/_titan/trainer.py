@@ -12,17 +12,16 @@ from torchtitan.trainer import Trainer
 
 from diloco._base.config import variable
 from diloco._base.errors import logger
-from diloco._learner.parts.trained import earlier_tokens
 from diloco._learner.template.hints import hints_of
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import finish
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._titan.checkpoints import load_newest
 from diloco.integrations._titan.data import data_ranks
 from diloco.integrations._titan.leased import LeasedData
 from diloco.integrations._titan.position import Position, dataset_of
 from diloco.integrations._titan.template import describe
-from diloco.learner import runtime_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -65,7 +64,7 @@ class LearnerTrainer(Trainer):
         around(self.checkpointer, "save", self._save)
         around(self.metrics_processor, "log", self._log)
         if config.validator.enable:
-            around(self.validator, "should_validate", lambda is_due, step: is_due(step) or self._session.closed)
+            around(self.validator, "should_validate", lambda is_due, step: is_due(step) or self._learner.closed)
             around(self.validator, "validate", self._validate)
             around(self.metrics_processor, "log_validation", self._log_validation)
 
@@ -76,25 +75,24 @@ class LearnerTrainer(Trainer):
         self.optimizers = DiLoCoOptimizer(
             self.optimizers, self.model_parts[0], tokens=self._tokens, join_timeout_s=patience_s
         )
-        runtime = runtime_of(self.optimizers.learner)
-        self._session = session = runtime.session
-        runtime.resumed(self.step)
-        session.described["the version of torchtitan"] = version("torchtitan")
-        session.described["dataset"] = dataset_of(self.config.dataloader)
+        self._learner = learner = LearnerHandle(self.optimizers)
+        learner.resume_at(self.step)
+        learner.describe("the version of torchtitan", version("torchtitan"))
+        learner.describe("dataset", dataset_of(self.config.dataloader))
         self.optimizers.recover(
             data=self.dataloader.loaders if self._leases else (), own=self._own, patience_s=patience_s
         )
-        self._catch_up(session.ranks.of_leader(lambda: earlier_tokens(session)))
-        runtime.resumed(self.step)
-        if session.ranks.rank == 0 and not self.optimizers.learner.max_tokens:
-            session.warn(
+        self._catch_up(learner.earlier_tokens())
+        learner.resume_at(self.step)
+        if learner.ranks.rank == 0 and not self.optimizers.learner.max_tokens:
+            learner.warn(
                 "no-budget",
                 f"the run has no token budget, so it ends after the {self._configured_tokens} tokens of "
                 "training.steps, and a learner's last checkpoint may lack the last steps of the others. For one final "
                 f"model, pass --max-tokens {self._configured_tokens} to diloco launch",
             )
-        if session.ranks.rank == 0 and self.step > 0 and session.budget()[0] == 0:
-            session.warn(
+        if learner.ranks.rank == 0 and self.step > 0 and learner.budget()[0] == 0:
+            learner.warn(
                 "schedule-restarts",
                 f"the checkpoint is at step {self.step} and the run is new, so the schedule begins again",
             )
@@ -105,10 +103,10 @@ class LearnerTrainer(Trainer):
         seen_per_step = self._rank_tokens // self.parallel_dims.cp
         steps = max(0, trained // self._step_tokens - self.ntokens_seen // seen_per_step)
         if self._leases:
-            self.dataloader.seed = f"{self._session.learner_id} {trained}"
+            self.dataloader.seed = f"{self._learner.learner_id} {trained}"
         elif steps:
             self._steps_to_skip = steps
-            logger.info("[%s] skips the data of %d steps after step %d", self._session.learner_id, steps, self.step)
+            logger.info("[%s] skips the data of %d steps after step %d", self._learner.learner_id, steps, self.step)
         self.step += steps
         self.ntokens_seen += steps * seen_per_step
 
@@ -117,11 +115,11 @@ class LearnerTrainer(Trainer):
         return super().batch_generator(islice(data_iterable, skipped, None))
 
     def _tokens(self) -> int:
-        return int(self._step_tokens) if self._session.ranks.rank == 0 else 0
+        return int(self._step_tokens) if self._learner.ranks.rank == 0 else 0
 
     def _scheduled_step(self) -> int:
         """Returns the step of the configuration that the run has reached. It is the same on all ranks."""
-        tokens, budget = runtime_of(self.optimizers.learner).scheduled_tokens()
+        tokens, budget = self._learner.scheduled_tokens()
         return int(self.config.training.steps * tokens // (budget or self._configured_tokens))
 
     def should_continue_training(self) -> bool:
@@ -130,7 +128,7 @@ class LearnerTrainer(Trainer):
         It reads the progress once for the next step, since more tokens may be reported at any moment.
         """
         step = self._scheduled_step()
-        if self._session.closed or step >= self.config.training.steps:
+        if self._learner.closed or step >= self.config.training.steps:
             return False
         for scheduler in self.lr_schedulers:
             scheduler.last_epoch, scheduler.optimizer._opt_called = step - 1, True  # or torch warns of the order
@@ -152,7 +150,7 @@ class LearnerTrainer(Trainer):
                 self.validator.validate(self.model_parts, self.step)
 
     def _save(self, save: Callable[..., bool], curr_step: int, last_step: bool = False) -> bool:
-        self._saved_last = last_step = self._session.closed
+        self._saved_last = last_step = self._learner.closed
         return (self._checkpoints or last_step) and save(curr_step, last_step=last_step)
 
     def _log(self, log: Callable[..., None], step: int, loss: float, *more: Any, extra_metrics: dict[str, Any]) -> None:

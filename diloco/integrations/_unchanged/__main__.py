@@ -9,17 +9,14 @@ import logging
 import os
 import runpy
 import sys
-import traceback
 
-from diloco._base.advice import for_unchanged_script
-from diloco._base.config import UNCHANGED_VARIABLE
-from diloco._base.errors import logger
+from diloco._base.errors import logger, without_api_advice
 from diloco.integrations._unchanged.devices import fit_devices
 from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
 from diloco.integrations._unchanged.lightning.hooks import LightningHooks
 from diloco.integrations._unchanged.loop.hooks import LoopHooks
 from diloco.integrations._unchanged.peers import leads_site
-from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import group_wandb_runs
 
 
@@ -35,23 +32,18 @@ def _run(program: list[str]) -> None:
         runpy.run_path(os.path.abspath(program[0]), run_name="__main__")
 
 
-def _fit_warning(record: logging.LogRecord) -> bool:
-    record.msg, record.args = for_unchanged_script(record.getMessage()), ()
+def _drop_api_advice(record: logging.LogRecord) -> bool:
+    record.msg = without_api_advice(record.msg)
+    if isinstance(record.args, tuple):
+        record.args = tuple(map(without_api_advice, record.args))
     return True
-
-
-def _fit_error(error: Exception) -> None:
-    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
-    if frame.f_globals.get("__name__", "").startswith("diloco."):
-        error.args = tuple(for_unchanged_script(one) if isinstance(one, str) else one for one in error.args)
 
 
 def main() -> None:
     site, *program = sys.argv[1:]
-    os.environ[UNCHANGED_VARIABLE] = "1"
-    logger.addFilter(_fit_warning)
+    logger.addFilter(_drop_api_advice)
     group_wandb_runs()
-    script = Script(is_first=site == "first" and leads_site())
+    script = UnchangedScript(is_first=site == "first" and leads_site())
     fit_devices(script)
     HuggingFaceHooks(script)
     LightningHooks(script)
@@ -62,11 +54,11 @@ def main() -> None:
         if type(ending) is not SystemExit:  # A learner that is stopped raises a subclass.
             raise
         if ending.code:
-            loops.note_failure(ending)
+            loops.close(ending)
             raise
     except Exception as error:
-        _fit_error(error)
-        loops.note_failure(error)
+        error.args = tuple(map(without_api_advice, error.args))
+        loops.close(error)
         raise
     if not script.has_trained:
         sys.exit(

@@ -6,7 +6,7 @@ import math
 from contextlib import suppress
 
 from diloco._checkpoint.atomic import replace_text
-from diloco._learner.parts.session import Session
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.peers import leads_site, site_directory
 
 _MISSED = (
@@ -28,10 +28,10 @@ class Attendance:
     All ranks make it together, with the `number` of their first batch's epoch, and the `epochs` that the run has read.
     """
 
-    def __init__(self, session: Session, stage: str, number: int, epochs: float) -> None:
-        self._session, self._stage, self._file = session, stage, site_directory().script_results / "attendance"
-        self._keeps_record = leads_site() and session.ranks.rank == 0
-        recorded = session.ranks.of_leader(lambda: self._read_or_begin(number))
+    def __init__(self, learner: LearnerHandle, stage: str, number: int, epochs: float) -> None:
+        self._learner, self._stage, self._file = learner, stage, site_directory().script_results / "attendance"
+        self._keeps_record = leads_site() and learner.ranks.rank == 0
+        recorded = learner.ranks.of_leader(lambda: self._read_or_begin(number))
         self._left_in = self._number = min(recorded, number + 1)  # Lost work can take the run back.
         self._recorded: int | None = None
         self._has_stepped = self._has_warned = False
@@ -63,14 +63,14 @@ class Attendance:
         """Says what the first learner has missed, but only once."""
         if self._keeps_record and not self._has_warned:
             self._has_warned = True
-            self._session.warn("epochs-missed", text)
+            self._learner.warn("epochs-missed", text)
 
     def _warn_if_late(self, part: float, tolerated: float) -> None:
         if part > tolerated:
             self.warn_once(_LATE.format(part) if part < 1 else _MISSED)
 
     def _read_or_begin(self, number: int) -> int:
-        if leads_site() and not self._session.progress.trained_before:
+        if leads_site() and not self._learner.has_trained_before:
             return 0
         with suppress(OSError, ValueError):
             recorded, _, stage = self._file.read_text().partition(" ")

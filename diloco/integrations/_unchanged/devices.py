@@ -12,7 +12,7 @@ from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco.integrations._around import around_all
 from diloco.integrations._unchanged.imports import after_import
-from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.script import UnchangedScript
 
 _OF_ONE_PROCESS = ("auto", "balanced", "balanced_low_0", "sequential", "cuda:0", 0, {"": 0}, {"": "cuda:0"})
 
@@ -21,7 +21,7 @@ def ranks_of_learner() -> int:
     return int(variable("WORLD_SIZE", "1"))
 
 
-def fit_devices(script: Script) -> None:
+def fit_devices(script: UnchangedScript) -> None:
     if ranks_of_learner() > 1:
         after_import("transformers.modeling_utils", lambda module: _load_on_own_gpu(module.PreTrainedModel))
     else:
@@ -50,7 +50,9 @@ def _load_on_own_gpu(kind: Any) -> None:
     kind.from_pretrained = classmethod(from_pretrained)
 
 
-def _prepare_alone(script: Script, prepare: Callable[..., Any], accelerator: Any, /, *given: Any, **more: Any) -> Any:
+def _prepare_alone(
+    script: UnchangedScript, prepare: Callable[..., Any], accelerator: Any, /, *given: Any, **more: Any
+) -> Any:
     """Prepares a lone rank's model without DDP, as under plain `python`.
 
     accelerate takes any process of torchrun for one of several. It would refuse a model that is spread over GPUs, and

@@ -8,10 +8,8 @@ from typing import Any
 
 from diloco._checkpoint.atomic import move, replacing
 from diloco._model.state.serialise import as_bytes, pack, unpack
-from diloco._model.state.state import FrameworkState
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.plan import Plan
-from diloco.learner import runtime_of
-from diloco.optimizer import DiLoCoOptimizer
 
 _MISSED = (
     "training has ended without this learner. It evaluates and saves the last weights, but the script's folders lack "
@@ -29,12 +27,9 @@ class FinalState:
         is_extended: Whether it is from a training with another number of steps, which this one continues.
     """
 
-    def __init__(self, folder: Path, optimizer: DiLoCoOptimizer, plan: Plan) -> None:
-        runtime = runtime_of(optimizer.learner)
-        self._session, self._file = runtime.session, folder / f"{runtime.session.learner_id}.final"
-        self._holders = {
-            name: one for name, one in runtime.replica.state.own.items() if isinstance(one, FrameworkState)
-        }
+    def __init__(self, folder: Path, learner: LearnerHandle, plan: Plan) -> None:
+        self._learner, self._file = learner, folder / f"{learner.learner_id}.final"
+        self._holders = learner.framework_states()
         self._plan, self._stage = plan.name, plan.stage
         earlier = self._file.with_suffix(".earlier")  # It counts until the learner has stored a newer state.
         has_newer = self._file.exists() or any(one.is_recovered for one in self._holders.values())
@@ -44,20 +39,20 @@ class FinalState:
         self.metrics = self._metrics_in(found) if plan.is_done else None
         if plan.is_done and found.get("plan") != self._plan:
             plan.attendance.warn_once(_MISSED)
-        if not plan.is_done and self._session.ranks.rank == 0:
+        if not plan.is_done and self._learner.ranks.rank == 0:
             with suppress(OSError):
                 move(self._file, earlier)
 
     def store(self, metrics: dict[str, Any] | None = None) -> None:
         """Stores it. Without `metrics`, the last evaluation and checkpoint are still to come."""
-        if self._session.ranks.rank > 0 or self.metrics is not None:
+        if self._learner.ranks.rank > 0 or self.metrics is not None:
             return
         try:
             own = {name: one.capture() for name, one in self._holders.items()}
             with replacing(self._file) as draft:
                 draft.write_bytes(as_bytes(pack({"plan": self._plan, "own": own, "metrics": metrics})))
         except Exception as error:  # of the disk, or of the script's callbacks
-            self._session.warn("state-not-kept", f"a repeat of this script would forget its best checkpoint: {error}")
+            self._learner.warn("state-not-kept", f"a repeat of this script would forget its best checkpoint: {error}")
 
     def metrics_of_others(self) -> dict[str, Any]:
         """Returns the metrics with which another learner of the site has completed this training, if one has."""
@@ -66,7 +61,7 @@ class FinalState:
 
     def _restore(self, found: dict[str, Any]) -> dict[str, Any]:
         """Restores it and returns it, unless a rank has found nothing."""
-        if not all(self._session.ranks.gather(bool(found))):
+        if not all(self._learner.ranks.gather(bool(found))):
             return {}
         for name in found["own"].keys() & self._holders.keys():
             self._holders[name].restore(found["own"][name])
@@ -81,6 +76,6 @@ class FinalState:
         except FileNotFoundError:
             return {}
         except (OSError, ValueError) as error:
-            self._session.warn("state-not-restored", f"the Trainer's final state in {file} is unreadable: {error}")
+            self._learner.warn("state-not-restored", f"the Trainer's final state in {file} is unreadable: {error}")
             return {}
         return found if found["plan"].startswith(f"{self._stage} ") else {}

@@ -9,7 +9,7 @@ from contextlib import suppress
 from diloco._base.config import LOCKSTEP_VARIABLE, variable
 from diloco._base.display.waiting import WaitLine
 from diloco._base.rank_reports import report
-from diloco._learner.runtime import Runtime
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.peers import leads_site, site_directory
 
 _HEAD_START = 0.25  # epochs
@@ -40,7 +40,7 @@ class FirstLearner:
             with suppress(OSError):
                 self._file.write_text(f"{number} {self._launch}")
 
-    def wait_if_ahead(self, epoch: float, runtime: Runtime) -> None:
+    def wait_if_ahead(self, epoch: float, learner: LearnerHandle) -> None:
         """Pauses if that is due. All ranks call it together after a step, with the epochs that the run has read."""
         if leads_site() or variable(LOCKSTEP_VARIABLE):
             return
@@ -49,13 +49,12 @@ class FirstLearner:
             self._number, self._wait_until = int(epoch), time.monotonic() + _LONGEST_WAIT_S
         if epoch < self._look_at:
             return
-        what, session = "the site's first learner to begin this epoch", runtime.session
-        line = WaitLine(what, lambda text: session.warn("long-wait", text))
+        line = WaitLine("the site's first learner to begin this epoch", lambda text: learner.warn("long-wait", text))
         asked_at = time.monotonic()
-        while (behind_in := session.ranks.of_leader(self._behind_in)) is not None:
-            if runtime.donate_between_steps() or behind_in != _RECOVERS:
+        while (behind_in := learner.ranks.of_leader(self._behind_in)) is not None:
+            if learner.donate() or behind_in != _RECOVERS:
                 asked_at = time.monotonic()
-            if all(session.ranks.gather(time.monotonic() > asked_at + _DONOR_STEP_S)):
+            if all(learner.ranks.gather(time.monotonic() > asked_at + _DONOR_STEP_S)):
                 return  # A donor needs steps to adopt the run's weights, and to collect state that its ranks divide.
             line.show()
             report("waits")

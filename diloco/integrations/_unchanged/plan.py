@@ -16,12 +16,11 @@ from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.data.spans import Spans
 from diloco.data import description_of, ends_epoch, expect_read_ahead, follow_run, share
 from diloco.integrations._batches import Batches
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._share import LoaderShare
 from diloco.integrations._unchanged.attendance import Attendance
 from diloco.integrations._unchanged.first_learner import FirstLearner
-from diloco.integrations._unchanged.peers import EarlyStop, wait_for_the_others
-from diloco.learner import runtime_of
-from diloco.optimizer import DiLoCoOptimizer
+from diloco.integrations._unchanged.peers import EarlyStop
 
 _MEASURED_BATCHES = 64
 
@@ -74,34 +73,32 @@ class Plan:
         self._endless = self._without_end()
         self.has_begun, self._first = False, FirstLearner()
 
-    def begin(self, optimizer: DiLoCoOptimizer) -> None:
+    def begin(self, learner: LearnerHandle) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
-        self._runtime = runtime = runtime_of(optimizer.learner)
-        runtime.tokens_to_repeat = 0  # Even without a donor, the schedule does not start over.
-        self._session = session = runtime.session
-        session.described["batches of a step"] = str(self.accumulated)
-        self._first_tokens, self.budget = session.ranks.of_leader(session.budget)
+        self._learner = learner
+        learner.describe("batches of a step", str(self.accumulated))
+        self._first_tokens, self.budget = learner.ranks.of_leader(learner.budget)
         self.name = f"{self.stage} {self.steps} {self.budget}"
-        self.early_stop, self.has_begun = EarlyStop(optimizer, self.name), True
-        self._first_read, self._steps_seen = self._read(), session.progress.steps
+        self.early_stop, self.has_begun = EarlyStop(learner, self.name), True
+        self._first_read, self._steps_seen = self._read(), learner.steps
         is_measured = self._stream is not None and not self._batches.are_prompts and not self.budget
-        self._stream_tokens = session.ranks.of_leader(self._measure_stream) if is_measured else 0.0
+        self._stream_tokens = learner.ranks.of_leader(self._measure_stream) if is_measured else 0.0
         self._measure(self._first_tokens)
         self._epoch_of_step = self.whole_epochs
         self._first.announce(self.whole_epochs)
         number = int(self._shared(self.whole_epochs))
-        self.attendance = Attendance(session, f"{self.stage} {self.limit}", number, self._shared(self.position))
+        self.attendance = Attendance(learner, f"{self.stage} {self.limit}", number, self._shared(self.position))
         if not self.budget and self.steps < math.inf:
             if self._stream is not None and self._batches.are_prompts:
                 raise ValueError(
                     "the tokens of generated text cannot be foreseen, so a stream of prompts has no known end; "
                     "expected --max-tokens, or a dataset that is loaded without streaming"
                 )
-            session.described["planned samples"] = f"{self._total * self._samples / self._batches.repeats:,.0f}"
+            learner.describe("planned samples", f"{self._total * self._samples / self._batches.repeats:,.0f}")
             if self._stream is None and self.per_epoch:
-                session.described["planned epochs"] = f"{self._total / self.per_epoch:.3g}"
+                learner.describe("planned epochs", f"{self._total / self.per_epoch:.3g}")
             if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
-                session.described["planned tokens of the whole run"] = f"{self._stream_tokens * self._total:.3g}"
+                learner.describe("planned tokens of the whole run", f"{self._stream_tokens * self._total:.3g}")
 
     def __iter__(self) -> Iterator[Any]:
         """Yields the rest of the epoch, or else the next one.
@@ -126,26 +123,21 @@ class Plan:
 
     def after_step(self) -> None:
         """Follows the run. A GradScaler may have skipped the step, whose tokens then count for the next."""
-        progress = self._session.progress
-        if progress.steps > self._steps_seen:
-            self._steps_seen, self._tokens = progress.steps, self._tokens + progress.recent[-1]
+        if self._learner.steps > self._steps_seen:
+            self._steps_seen, self._tokens = self._learner.steps, self._tokens + self._learner.last_tokens
         batches, self._stepped = self._own - self._stepped, self._own
         if self.accumulated == 1 < batches:  # The script accumulates by hand.
-            self._session.described["batches of a step"] = str(batches)
-        self._measure(self._session.budget()[0])
+            self._learner.describe("batches of a step", str(batches))
+        self._measure(self._learner.budget()[0])
         self.early_stop.look()
         self.attendance.after_step(self._shared(self.position))
         if self._stream is None:  # Each learner has its own share of a stream.
             self._keep_epochs_together()
 
-    def end(self, *, early: bool, waits: bool) -> None:
-        """Prepares this learner's finish. It tells the others of an `early` one, and `waits` for their work."""
+    def end(self) -> None:
+        """Notes that this learner trains no further."""
         self._first.announce(math.inf)
         self.attendance.end(self._shared(self.position))
-        if early:
-            self.early_stop.announce()
-        if waits and (self.early_stop.is_due or not self.budget):
-            wait_for_the_others(self._session)
 
     def steps_of(self, batches: int) -> int:
         """Returns how many steps of so many batches the run has made. An epoch's short last step counts as one."""
@@ -225,7 +217,7 @@ class Plan:
         self._first.announce(self._epoch_of_step)
         self._epoch_of_step = self.whole_epochs
         if (self.budget or self._total > self.per_epoch) and not self.is_done:
-            self._first.wait_if_ahead(self.epoch, self._runtime)
+            self._first.wait_if_ahead(self.epoch, self._learner)
 
     def _measure(self, tokens: int) -> None:
         """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""

@@ -18,8 +18,8 @@ from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco._checkpoint.atomic import replace_text
 from diloco._learner.data.identity import seed_generators
-from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._around import around_all
+from diloco.integrations._handle import Ranks
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.peers import leads_site, site_directory
@@ -38,7 +38,7 @@ _SAVERS = {
 }
 
 
-class Script:
+class UnchangedScript:
     """Makes the learners of a site look like one run of their script.
 
     Before training they draw the same random numbers. While they train, only one at a time saves to a common path.

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from diloco.integrations._around import around
-from diloco.integrations._zero.rows import Piece
+from diloco.integrations._zero.rows import ZeroPiece
 
 _UNTESTED = (
     "zenflow",
@@ -56,7 +56,7 @@ class Partitions:
         self._zero = zero = engine.optimizer
         self._stage3 = engine.zero_optimization_stage() == 3
         self._accumulates_in_f32 = type(zero).__name__ == "BF16_Optimizer"  # a variant of stage 1
-        self.pieces: list[list[Piece]]  # by master
+        self.pieces: list[list[ZeroPiece]]  # by master
         if self._stage3:
             self.masters, self._rounded = zero.fp32_partitioned_groups_flat, zero.fp16_partitioned_groups_flat
             self.pieces = [list(_each_cut(*pair)) for pair in zip(zero.fp16_groups, self.masters, strict=True)]
@@ -111,27 +111,27 @@ class Partitions:
         self._zero.checkpoint_event_epilogue()  # gathers the small ones again, which every rank keeps whole
 
 
-def untrained_piece(parameter: Any) -> Piece | None:
+def untrained_piece(parameter: Any) -> ZeroPiece | None:
     """Returns this rank's piece of a parameter without a master, which only stage 3 partitions."""
     return next(_each_cut([parameter], parameter.ds_tensor)) if hasattr(parameter, "ds_tensor") else None
 
 
-def _each_cut(parameters: list[Any], flat: Tensor) -> Iterator[Piece]:
+def _each_cut(parameters: list[Any], flat: Tensor) -> Iterator[ZeroPiece]:
     """Yields the pieces of stage 3, which pads each parameter and gives every rank an equal part of it."""
     at = 0
     for parameter in parameters:
         size = parameter.partition_numel()
-        yield Piece(parameter, torch.Size(parameter.ds_shape), _ranges(0, parameter.ds_numel, size), flat, at)
+        yield ZeroPiece(parameter, torch.Size(parameter.ds_shape), _ranges(0, parameter.ds_numel, size), flat, at)
         at += size
 
 
-def _cut_as_one(parameters: list[Tensor], flat: Tensor, master: Tensor) -> Iterator[Piece]:
+def _cut_as_one(parameters: list[Tensor], flat: Tensor, master: Tensor) -> Iterator[ZeroPiece]:
     """Yields the pieces of stages 1 and 2, which give every rank an equal part of a group's flat tensor."""
     size = len(flat) // dist.get_world_size()
     for parameter in parameters:
         first = int(parameter.storage_offset() - flat.storage_offset())
         at = max(0, first - dist.get_rank() * size)
-        yield Piece(parameter, parameter.shape, _ranges(first, parameter.numel(), size), master, at)
+        yield ZeroPiece(parameter, parameter.shape, _ranges(first, parameter.numel(), size), master, at)
 
 
 def _ranges(first: int, count: int, size: int) -> list[range]:

@@ -16,7 +16,7 @@ from torch import Tensor
 from diloco._model.span import Span, device_of_collectives
 
 
-class Piece(NamedTuple):
+class ZeroPiece(NamedTuple):
     """Describes what this rank stores of a parameter."""
 
     parameter: Tensor
@@ -40,7 +40,7 @@ class Rows:
     The constructor, read() and write() are collective.
     """
 
-    def __init__(self, pieces: Sequence[Piece]) -> None:
+    def __init__(self, pieces: Sequence[ZeroPiece]) -> None:
         self._copied: list[tuple[Tensor, Tensor]] = []  # the same elements in ZeRO's memory and in the rows
         self._lent: list[list[Tensor]] = [[] for _ in range(dist.get_world_size())]  # by the rank that has the row
         self._borrowed: list[list[Tensor]] = [[] for _ in self._lent]  # by the rank that stores them
@@ -48,7 +48,7 @@ class Rows:
         self.tensors = {piece.parameter: self._rows_of(piece) for piece in pieces}
         self.read()
 
-    def _rows_of(self, piece: Piece) -> Tensor:
+    def _rows_of(self, piece: ZeroPiece) -> Tensor:
         stored, own, rank = piece.within(piece.flat), piece.own, dist.get_rank()
         if len(piece.ranges) == 1:
             return stored.view(piece.shape)

@@ -58,7 +58,7 @@ class _Group(ChainMap[str, Any]):
         self.maps[-1][key] = value
 
 
-class _States(Mapping[Tensor, dict[str, Any]]):
+class _MomentViews(Mapping[Tensor, dict[str, Any]]):
     """Gives views of the flat moments, and the counters that the parameters of a master share."""
 
     def __init__(self, partitions: Partitions, masters: Mapping[Tensor, Tensor]) -> None:
@@ -87,7 +87,7 @@ class _OptimizerView(Optimizer):
         self._tensors_by_group: list[list[Tensor]] = [[] for _ in partitions.optimizer.param_groups]
         for group, pieces in zip(partitions.group_of, partitions.pieces, strict=True):
             self._tensors_by_group[group] += [masters[piece.parameter] for piece in pieces]
-        self.__setstate__({"defaults": dict(partitions.optimizer.defaults), "state": _States(partitions, masters)})
+        self.__setstate__({"defaults": dict(partitions.optimizer.defaults), "state": _MomentViews(partitions, masters)})
 
     @property
     def param_groups(self) -> list[Any]:  # type: ignore[override]

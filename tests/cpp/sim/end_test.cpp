@@ -323,7 +323,7 @@ TEST(Stay, ItEndsWithItsTimeLimitOrWithoutASyncer) {
   finish_learner(cluster, 1, kStayS, true);
   cluster.run_until(52.6);
   EXPECT_EQ(cluster.learner(0)->stats().state, "closed");
-  EXPECT_TRUE(said(cluster, "have not returned merged: the time limit (flush_s) is over"));
+  EXPECT_TRUE(said(cluster, "have not returned merged: the time limit is over"));
   cluster.kill_syncer();
   cluster.run_until(65.0);
   EXPECT_EQ(cluster.learner(1)->stats().state, "closed");

@@ -15,12 +15,12 @@ class Site:
 
     def start(self, epoch, stage="first", learner=0, trained=1):
         self._monkeypatch.setenv("DILOCO_SHARE", f"{learner}/2")
-        session = SimpleNamespace(
+        handle = SimpleNamespace(
             ranks=SimpleNamespace(rank=0, of_leader=lambda ask: ask()),
-            progress=SimpleNamespace(trained_before=trained),
+            has_trained_before=trained,
             warn=lambda code, _: self.warnings.append(code),
         )
-        return Attendance(session, stage, int(epoch), epoch)
+        return Attendance(handle, stage, int(epoch), epoch)
 
     def train(self, *epochs, **options):
         attendance = self.start(epochs[0], **options)

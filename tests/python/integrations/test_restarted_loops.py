@@ -19,6 +19,7 @@ from launched import logs
 from safetensors.torch import load_file
 
 from diloco._learner.parts.ranks import Ranks
+from diloco.integrations._unchanged.evaluations import SyncMark
 from diloco.integrations._unchanged.loop.catch_up import _Record
 from diloco.integrations._unchanged.loop.file_calls import FileCalls
 from diloco.integrations._unchanged.loop.files import Files
@@ -297,15 +298,16 @@ def test_a_stop_after_a_plateau_shorter_than_a_sync_fails(launch):
 @pytest.mark.parametrize("kept", [min, list, lambda losses: -torch.tensor(min(losses))])
 def test_a_plateau_is_measured_in_merges(losses, versions, is_within_sync, kept):
     seen = []
-    plateau = Plateau(lambda: {"kept": kept(seen), "epoch": len(seen)}, iter(versions).__next__)
-    for loss in losses:
-        plateau.before_evaluation(), seen.append(loss), plateau.after_evaluation()
+    plateau = Plateau(lambda: {"kept": kept(seen), "epoch": len(seen)})
+    for loss, now in zip(losses, versions, strict=True):
+        plateau.before_evaluation(SyncMark(mock.Mock(versions=now.__str__)))
+        seen.append(loss), plateau.after_evaluation()
     assert plateau.is_within_sync == is_within_sync
 
 
 @pytest.mark.parametrize(("entries", "looks"), [(10, 200), (5000, 2)])
 def test_a_long_list_of_losses_is_not_read_after_every_batch(entries, looks):
-    plateau = Plateau(variables := mock.Mock(return_value={"losses": [1.0] * entries}), list)
+    plateau = Plateau(variables := mock.Mock(return_value={"losses": [1.0] * entries}))
     for _ in range(200):
         plateau.after_batch()
     assert variables.call_count == looks

@@ -5,7 +5,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LearningRateMonitor, StochasticWeightAveraging
 from lightning.pytorch.demos.boring_classes import BoringModel
 
-from diloco.integrations._unchanged.lightning.pace import Pace
+from diloco.integrations._unchanged.lightning.driver import LightningDriver
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
 
 pytestmark = pytest.mark.frameworks
@@ -32,7 +32,7 @@ class Prints(BoringModel):
     ],
 )
 def test_what_cannot_follow_the_run_is_refused_before_the_first_step(kind, options, callbacks, why, tmp_path):
-    callbacks = [Pace(script=None), *callbacks]
+    callbacks = [LightningDriver(script=None), *callbacks]
     trainer = Trainer(callbacks=callbacks, max_epochs=1, logger=False, default_root_dir=tmp_path, **options)
     with pytest.raises(ValueError, match=why):
         trainer.fit(kind())

@@ -5,6 +5,7 @@ import inspect
 import json
 import math
 import os
+import pickle
 import random
 import re
 import runpy
@@ -18,13 +19,14 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler
 
 import diloco
-from diloco._base.advice import for_unchanged_script
+from diloco._base.errors import Advised, log_warning, logger
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.shell.display import Display, Row, share_of_plan
 from diloco._launcher.state.results import best_model
 from diloco._learner.data.identity import digests_of
 from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._share import share_of
+from diloco.integrations._unchanged.__main__ import _drop_api_advice
 from diloco.integrations._unchanged.devices import device_map_of_rank
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
 from diloco.integrations._unchanged.outputs import Outputs
@@ -200,33 +202,34 @@ def test_each_rank_loads_onto_its_own_gpu(monkeypatch):
     assert list(map(device_map_of_rank, ["auto", {"": 0}, None, "cpu"])) == [{"": 3}, {"": 3}, None, "cpu"]
 
 
-@pytest.mark.parametrize(
-    ("message", "left"),
-    [
-        (
-            "it differs. Use the same files, or give them a name= [refused-data]",
-            "it differs. Use the same files [refused-data]",
-        ),
-        ("it cannot tell (0.5); give ShareLoader an identity=", "it cannot tell (0.5)"),
-        ("the time limit (flush_s) is over", "the time limit is over"),
-        ("it trains alone. Set use_cpu=True.", "it trains alone. Set use_cpu=True."),
-    ],
-)
-def test_a_message_keeps_the_advice_that_a_script_can_follow(message, left):
-    assert for_unchanged_script(message) == left
+@pytest.mark.parametrize("is_unchanged", [False, True])
+def test_only_a_script_that_calls_diloco_gets_advice_on_its_arguments(caplog, monkeypatch, is_unchanged):
+    monkeypatch.setattr(logger, "filters", [_drop_api_advice] if is_unchanged else [])
+    log_warning("no-share", Advised("%d differ", "; pass share="), 2)
+    log_warning("no-share", "[%s] %s", "a", pickle.loads(pickle.dumps(Advised("one", " (name=)", " differs"))))
+    assert caplog.messages == (
+        ["2 differ [no-share]", "[a] one differs [no-share]"]
+        if is_unchanged
+        else ["2 differ; pass share= [no-share]", "[a] one (name=) differs [no-share]"]
+    )
 
 
-def test_no_advice_in_the_sources_keeps_an_argument_of_the_python_interface():
+# Only a program that calls diloco itself gets the messages of these modules that name arguments.
+FOR_CALLERS = {"leased", "unattached", "positions", "recover", "placing", "_recover", "_share", "_tokens", "lightning"}
+
+
+def test_advice_that_names_an_argument_is_a_field_of_its_message():
     calls = (diloco.Learner, diloco.data.ShareLoader, diloco.Learner.recover, diloco.Learner.close)
     names = {name for call in calls for name in inspect.signature(call).parameters} - {"seed", "shuffle"}
     advice, root = re.compile(rf"[.;] .*\b({'|'.join(names)})="), Path(diloco.__file__).parent
-    texts = []
+    in_a_field, in_the_text = [], []
     for file in [one for folder in ("_learner", "_model", "integrations") for one in (root / folder).rglob("*.py")]:
         nodes = list(ast.walk(ast.parse(file.read_text())))
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-        texts += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
-    assert any(map(advice.search, texts))
-    assert [text for text in map(for_unchanged_script, texts) if advice.search(text)] == []
+        for text in [node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]:
+            if advice.search(str(text)) and file.stem not in FOR_CALLERS:
+                (in_a_field if text[0] in ".;," else in_the_text).append(text)
+    assert in_a_field and in_the_text == []
 
 
 def test_a_run_in_epochs_shows_the_time_left(capsys):

@@ -122,7 +122,7 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
     assert expected < held_out_loss(make_model()) / 2
     assert held_out_loss(launched.exported()) == pytest.approx(losses["learner-0"], abs=1e-6)
     assert launched.seen() == alone.seen() == dict.fromkeys(range(SAMPLES), EPOCHS)
-    assert all(row["is_unchanged"] for row in launched.batches())  # So it waits for donors that are starting.
+    assert all(row["awaits_donors"] for row in launched.batches())
     if kind == "trainer":
         log = json.loads((launched.folder / "tuned/trainer_state.json").read_text())["log_history"]
         assert [row["epoch"] for row in log if "eval_loss" in row] == [1, 2, 3, 4]

@@ -10,7 +10,6 @@ from launched import until
 from recovering import Trainer, assert_equal, meanwhile
 
 import diloco
-from diloco._base.config import UNCHANGED_VARIABLE
 from diloco._base.display import waiting
 from diloco._base.patience import WHILE_PROGRESSING_S, Default, Patience
 from diloco._checkpoint.manifest import Object
@@ -18,6 +17,7 @@ from diloco._learner import joining
 from diloco._learner.parts import transfers
 from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.load import Replay
+from diloco.integrations._handle import LearnerHandle
 from diloco.learner import runtime_of
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -114,7 +114,7 @@ def test_a_seed_stays_although_its_upload_outlasts_the_default_wait(syncer, tap,
 
 
 @pytest.mark.usefixtures("shown_at_once")
-@pytest.mark.parametrize("unchanged", ["", "1"])
+@pytest.mark.parametrize("unchanged", [False, True])
 def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch, caplog, cleanup, unchanged):
     def evaluate_and_go_on():
         donor.idle() if caplog.text.count("waiting for a donor's") > 20 else time.sleep(0.01)
@@ -126,8 +126,9 @@ def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch
         donor.idle()
     until(lambda: run.status()["learners"][0]["state"] == "stalled")
     monkeypatch.setenv("DILOCO_LAUNCHED", "1")
-    monkeypatch.setenv(UNCHANGED_VARIABLE, unchanged)
     cleanup.callback((new := Trainer(run, "b")).opt.close)
+    if unchanged:
+        LearnerHandle(new.opt).follow_run()
     assert meanwhile(lambda: new.recover(patience_s=Default(3)), evaluate_and_go_on).source == "donor"
     assert_equal(new.moments(), donor.moments())
     assert "[state-arriving]" in caplog.text
@@ -166,7 +167,7 @@ def test_a_learner_without_state_waits_for_one_that_is_starting(stopped_run, mon
         cleanup.callback((heir := Trainer(stopped_run, "a")).opt.close)
         assert heir.recover().step > 0
     cleanup.callback((new := Trainer(stopped_run, "b")).opt.close)
-    monkeypatch.setenv(UNCHANGED_VARIABLE, "1")
+    LearnerHandle(new.opt).follow_run()
     assert meanwhile(new.recover, start_late).source == "donor"
     assert_equal(new.moments(), heir.moments())
 
@@ -181,11 +182,10 @@ def test_a_script_may_wait_for_another_before_its_first_step(stopped_run, cleanu
     assert second.recover(patience_s=Default(1)).source == "fresh"
 
 
-def test_learners_without_state_do_not_wait_for_each_other(stopped_run, monkeypatch, cleanup):
-    monkeypatch.setenv(UNCHANGED_VARIABLE, "1")
+def test_learners_without_state_do_not_wait_for_each_other(stopped_run, cleanup):
     learners = [Trainer(stopped_run, name) for name in "bc"]
     for one in learners:
-        cleanup.callback(one.opt.close)
+        cleanup.callback(one.opt.close), LearnerHandle(one.opt).follow_run()
     with ThreadPoolExecutor(2) as pool:
         assert [result.source for result in pool.map(Trainer.recover, learners)] == ["fresh", "fresh"]
 

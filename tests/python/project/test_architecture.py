@@ -138,3 +138,10 @@ def test_no_two_classes_of_a_core_call_each_other(core):
         arrows.setdefault(file.stem, set()).update(set(included) - {file.stem})
     assert "context" in arrows["fragment_table"] or "link_table" in arrows["fragment_table"]
     TopologicalSorter(arrows).prepare()
+
+
+def test_the_integrations_reach_a_learner_through_one_interface():
+    insides = {"diloco._learner.runtime", "diloco._learner.parts.session"}
+    modules = [module for module in FILES if within(module, ["diloco.integrations"])]
+    found = [one for one in modules if "runtime_of" in FILES[one].read_text() or insides & set(imports(one))]
+    assert found == ["diloco.integrations._handle"]

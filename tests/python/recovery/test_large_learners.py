@@ -16,7 +16,7 @@ from diloco._learner.recovery import donor
 from diloco._learner.recovery.rounded import rounded_entries
 from diloco._learner.recovery.save import Copies
 from diloco._model.state.serialise import Rounded, as_bytes, pack, stream, unpack
-from diloco.integrations._checkpoints import copies_for_checkpoint
+from diloco.integrations._handle import LearnerHandle
 from diloco.learner import runtime_of
 
 
@@ -85,7 +85,8 @@ def test_a_snapshot_of_a_lockstep_run_is_exact(syncer, trainer, tmp_path, monkey
     (one := trainer(live, "a", join_timeout_s=100)).train_until_merged()
     meanwhile(lambda: diloco.snapshot(live.endpoint, tmp_path / "s"), one.idle)
     assert_equal(unpack(tmp_path / "s/learner-0-part-0.safetensors")["moments"], one.moments())
-    assert copies_for_checkpoint(one.opt) is Copies.ON_THE_HOST
+    with LearnerHandle(one.opt).saving():
+        assert runtime_of(one.opt.learner).copies is Copies.ON_THE_HOST
 
 
 def test_a_joined_site_copies_its_moments_only_for_a_snapshot_that_asks(syncer, trainer, tmp_path, monkeypatch):

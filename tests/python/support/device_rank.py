@@ -313,7 +313,7 @@ def checkpointed(device, syncer):
 
     from diloco._learner.recovery.save import Copies
     from diloco._model.dtensor import local
-    from diloco.integrations._checkpoints import saving
+    from diloco.integrations._handle import LearnerHandle
 
     def storages(tree):
         own = (local(one) for one in tensors_in(tree))
@@ -335,7 +335,7 @@ def checkpointed(device, syncer):
     optimizer.step()
     sizes, saved = {}, {}
     for copies in Copies:
-        with Allocations() as made, optimizer.global_weights(), saving(optimizer, copies):
+        with Allocations() as made, optimizer.global_weights(), LearnerHandle(optimizer).saving(copies):
             states = [optimizer.state_dict(), optimizer.outer_state().state_dict()]
         sizes[copies.name], saved[copies.name] = (
             made.size,

@@ -28,15 +28,12 @@ std::string dataset_text(const DatasetKey& key) {
 }
 
 std::string dataset_difference(const DataRecord& known, const Lease& request) {
-  const char* const otherwise = "or give data that differ by design their own name=";
   if (known.key == request.dataset) {
-    return fmt::format(
-        "expected the samples of the run's dataset, got samples with other contents. Give all learners the same files, tokenizer "
-        "and preprocessing, {}",
-        otherwise);
+    return "expected the samples of the run's dataset, got samples with other contents. Give all learners the same files, tokenizer "
+           "and preprocessing";
   }
-  return fmt::format("expected the run's dataset of {}, got {}. Give all learners the same dataset, seed and shuffle, {}",
-                     dataset_text(known.key), dataset_text(request.dataset), otherwise);
+  return fmt::format("expected the run's dataset of {}, got {}. Give all learners the same dataset, seed and shuffle",
+                     dataset_text(known.key), dataset_text(request.dataset));
 }
 
 // A share of a stream may be a range of files, so only equal counts are known to divide it.

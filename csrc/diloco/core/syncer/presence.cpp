@@ -108,8 +108,7 @@ void Presence::check_lr(Session& session) {
   }
   if (!session.presence.lr_mismatch_.observe(session.presence.lr_, nearest)) return;
   log(LogLevel::kWarning, "learning-rates-differ",
-      fmt::format("learner '{}' trains with learning rate {:.3g}, and the nearest other with {:.3g}. "
-                  "With the setting max_tokens, diloco.ProgressLR gives all learners one schedule",
+      fmt::format("learner '{}' trains with learning rate {:.3g}, and the nearest other with {:.3g}. Give all learners one schedule",
                   session.account->learner, session.presence.lr_, nearest));
 }
 

@@ -9,16 +9,16 @@ from diloco._base import config, shard_status
 from diloco._base.errors import log_warning
 from diloco._base.patience import RECOVERY_S
 from diloco.integrations._around import around_all
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.plan import share_for
-from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import keep_apart, skip_pushes
-from diloco.learner import runtime_of
 
 
 class HuggingFaceHooks:
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: UnchangedScript) -> None:
         self._script = script
         after_import("transformers.training_args", self._change_arguments)
         after_import("transformers.trainer", self._change_trainer)
@@ -49,7 +49,7 @@ class HuggingFaceHooks:
         make(trainer, model, args, *more, **named)
 
     def _train(self, train: Callable[..., Any], trainer: Any, /, *arguments: Any, **options: Any) -> Any:
-        from diloco.integrations._unchanged.hugging_face.pace import Pace
+        from diloco.integrations._unchanged.hugging_face.driver import HuggingFaceDriver
         from diloco.integrations.transformers import DiLoCoCallback, join
 
         script, args = self._script, trainer.args
@@ -68,12 +68,12 @@ class HuggingFaceHooks:
         share = share_for(trainer.train_dataset)
         callback = join(trainer, share=share, recover=True, evaluate_global=True, split_replicas=None)
         assert callback.joined is not None
-        trainer.callback_handler.callbacks.insert(0, pace := Pace(callback.joined, script))
-        result = pace.conclude(callback.joined.train(train, trainer, *arguments, **options))
+        trainer.callback_handler.callbacks.insert(0, driver := HuggingFaceDriver(callback.joined, script))
+        result = driver.conclude(callback.joined.train(train, trainer, *arguments, **options))
         if args.load_best_model_at_end and (best := trainer.state.best_model_checkpoint):
             metric, value = "eval_" + args.metric_for_best_model.removeprefix("eval_"), float(trainer.state.best_metric)
             script.note_best(best, metric, value, greater_is_better=args.greater_is_better)
-        script.end_training(runtime_of(callback.optimizer.learner).session.ranks)
+        script.end_training(LearnerHandle(callback.optimizer).ranks)
         return result
 
     def _keep_apart(self, args: Any) -> None:

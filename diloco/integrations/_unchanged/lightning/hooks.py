@@ -12,15 +12,15 @@ from typing import Any
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco.integrations._around import around_all
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.peers import leads_site
-from diloco.integrations._unchanged.script import Script
-from diloco.learner import runtime_of
+from diloco.integrations._unchanged.script import UnchangedScript
 
 
 class LightningHooks:
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: UnchangedScript) -> None:
         self._script = script
         for package in ("lightning.pytorch", "pytorch_lightning"):
             after_import(package, self._change)
@@ -45,7 +45,7 @@ class LightningHooks:
                 )
 
     def _fit(self, fit: Callable[..., None], trainer: Any, /, *arguments: Any, **options: Any) -> None:
-        from diloco.integrations._unchanged.lightning.pace import Pace
+        from diloco.integrations._unchanged.lightning.driver import LightningDriver
         from diloco.integrations.lightning import DiLoCoCallback
 
         joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callbacks)
@@ -54,19 +54,19 @@ class LightningHooks:
             self._keep_apart(saver, trainer)
         if not joins:
             return fit(trainer, *arguments, **options)
-        trainer.callbacks.insert(0, pace := Pace(self._script))
+        trainer.callbacks.insert(0, driver := LightningDriver(self._script))
         fit(trainer, *arguments, **options)
-        pace.conclude()
+        driver.conclude()
         saver = trainer.checkpoint_callback
         if getattr(saver, "monitor", None) and saver.best_model_score is not None:
             best = saver.best_model_path, saver.monitor, float(saver.best_model_score)
             self._script.note_best(*best, greater_is_better=saver.mode == "max")
-        session = runtime_of(pace.optimizer.learner).session
-        if not (session.progress.steps or leads_site()):
+        learner = LearnerHandle(driver.optimizer)
+        if not (learner.steps or leads_site()):
             self._script.view = str(self._script.folder)
             raise SystemExit  # It came too late, and may lack checkpoints that the rest of the script expects.
-        self._script.end_training(session.ranks)
-        pace.borrow_metrics()
+        self._script.end_training(learner.ranks)
+        driver.borrow_metrics()
 
     def _set_up_checkpoints(
         self, set_up: Callable[..., None], saver: Any, /, trainer: Any, *more: Any, **named: Any

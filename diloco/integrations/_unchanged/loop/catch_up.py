@@ -10,13 +10,13 @@ import torch
 
 from diloco._base.errors import name_list
 from diloco._checkpoint.atomic import replacing
-from diloco._learner.parts.session import Session
 from diloco.data import share
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.source import Statement
 from diloco.integrations._unchanged.loop.variables import PLAIN_TYPES, Variables
 from diloco.integrations._unchanged.plan import Plan
-from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.script import UnchangedScript
 
 
 class _Record(NamedTuple):
@@ -46,14 +46,14 @@ class CatchUp:
 
     def __init__(
         self,
-        script: Script,
+        script: UnchangedScript,
         files: Files,
-        session: Session,
+        learner: LearnerHandle,
         plan: Plan,
         variables: Variables,
         device: torch.device,
     ) -> None:
-        self._script, self._session, self._plan, self._device = script, session, plan, device
+        self._script, self._learner, self._plan, self._device = script, learner, plan, device
         self._files, self._variables = files, variables
         self._patience = self._variables.patience()
         self._first_counts = self._counts()
@@ -63,15 +63,15 @@ class CatchUp:
         self._number = self._saves = self.counted = 0
         self._missed = 0  # the epochs in a row that the others have finished without this learner
         self._has_warned = False
-        has_run = self._is_behind and session.ranks.of_leader(self._file.exists)
+        has_run = self._is_behind and learner.ranks.of_leader(self._file.exists)
         record = self._read() if has_run else None
-        self._record = record if all(session.ranks.gather(record is not None)) else None
+        self._record = record if all(learner.ranks.gather(record is not None)) else None
         self._passed = self._record.epoch if self._record else plan.whole_epochs if has_run else 0
-        files.discard(session.ranks, own_too=self._record is None)
+        files.discard(learner.ranks, own_too=self._record is None)
         files.switch(None)
         if not self._is_behind:  # Any records are of an earlier stage, or of work that was lost.
             with suppress(OSError):
-                for file in script.records.glob("*.loop") if session.ranks.rank == 0 else ():
+                for file in script.records.glob("*.loop") if learner.ranks.rank == 0 else ():
                     file.unlink(missing_ok=True)
 
     def begin_epoch(self, loops: list[Statement], number: int, *, is_finished: bool, is_last: bool) -> None:
@@ -97,13 +97,13 @@ class CatchUp:
             return False
         if self._lacks_variables:  # It repeats an epoch, and may leave only where it has left before.
             return not (self._record and self._record.has_left and self._number + 1 == self._passed)
-        has_plateau = self._missed > 1 and not self._session.closed
-        return has_plateau and self._session.ranks.of_leader(self._variables.stops_by_history)
+        has_plateau = self._missed > 1 and not self._learner.closed
+        return has_plateau and self._learner.ranks.of_leader(self._variables.stops_by_history)
 
     def close(self, *, has_trained: bool) -> None:
         """Records the end of the last epoch, for a launch that continues with more of them."""
         if self._lacks_variables and not self.is_misled():
-            self._session.warn("state-not-restored", "the script has stopped early again, without its loop's variables")
+            self._learner.warn("state-not-restored", "the script has stopped early again, without its loop's variables")
         if has_trained and not self._is_behind:
             self._number += 1
             self._store(has_left=True)
@@ -127,14 +127,14 @@ class CatchUp:
             self._restore_variables()
         if self._record and self._record.has_left and self._plan.early_stop.is_repeat:  # No epoch is new.
             self._files.switch(self._variables.loops[-1].is_running)
-        elif is_repeated or (is_passed and self._record and self._session.closed):
+        elif is_repeated or (is_passed and self._record and self._learner.closed):
             loop = self._variables.loops[-1]  # Its lines ahead of the batches belong to the next epoch.
             first_line = loop.node.lineno if self._number + 1 < self._passed else loop.frame.f_lineno
             self._files.switch(partial(loop.is_running, first_line))
         if not (is_repeated and is_finished):  # There the script could take them for its limit, and leave.
             self._set_counters()
         self._is_behind = is_repeated or is_finished
-        if not (is_repeated or self._session.closed):
+        if not (is_repeated or self._learner.closed):
             self._store()
 
     def _restore_variables(self) -> None:
@@ -143,12 +143,12 @@ class CatchUp:
             self._warn_of(self._record.not_stored, "state-not-restored", "the loop's variables begin again")
         elif self._record:
             self._variables.restore(self._record.values)
-            self._files.discard(self._session.ranks)
+            self._files.discard(self._learner.ranks)
         self._lacks_variables, self._patience = False, self._variables.patience()
 
     def _warn_of(self, names: list[str], code: str, outcome: str) -> None:
         self._has_warned = True
-        self._session.warn(
+        self._learner.warn(
             code,
             f"{outcome}, because {name_list(names)} cannot be stored. The script may then replace its best model by a "
             "worse one. Keep only numbers, text, paths, arrays and tensors, also in lists and dictionaries such as a "
@@ -176,10 +176,10 @@ class CatchUp:
         self._files.flush()
         epoch = min(self._number, max(self._plan.whole_epochs, int(self._plan.epoch)))
         self._record = _Record(self._stage, epoch, self._counts(), {}, [], has_left)
-        if self._session.ranks.rank == 0:
+        if self._learner.ranks.rank == 0:
             values, lost = self._variables.changed()
             self._write(self._record._replace(values=values, not_stored=lost))
-            if lost and not (self._has_warned or self._session.closed):
+            if lost and not (self._has_warned or self._learner.closed):
                 self._warn_of(lost, "state-not-kept", "the loop's variables would not outlast a restart")
 
     def _read(self) -> _Record | None:
@@ -190,7 +190,7 @@ class CatchUp:
             with torch.serialization.safe_globals(PLAIN_TYPES):
                 record = _Record.of(torch.load(self._file, place, weights_only=True))
         except Exception as error:  # torch has many kinds for a damaged file.
-            self._session.warn(
+            self._learner.warn(
                 "state-not-restored", f"the loop's variables in {self._file} cannot be read ({type(error).__name__})"
             )
             return None
@@ -202,4 +202,4 @@ class CatchUp:
             with replacing(self._file, durable=False) as draft:
                 torch.serialization.save(record._asdict(), draft)  # torch.save() would count as the script's.
         except (OSError, RuntimeError) as error:
-            self._session.warn("state-not-kept", f"the loop's variables are not kept for the next start: {error}")
+            self._learner.warn("state-not-kept", f"the loop's variables are not kept for the next start: {error}")

@@ -95,7 +95,7 @@ class FileCalls:
         if not self._files.layers:
             return call(self._source(given))
         found = Overlay(self._files.layers).entries(_absolute(given), self._files.unlisted)
-        return list(found) if call.__name__ == "listdir" else _Scan(_Entry(given, one) for one in found.values())
+        return list(found) if call.__name__ == "listdir" else _Scan(_OverlayEntry(given, one) for one in found.values())
 
     def _open(self, call: _Call, given: Any, /, mode: str = "r", *more: Any, **named: Any) -> Any:
         if "r" in mode and "+" not in mode:
@@ -155,7 +155,7 @@ class _Hook(partial[Any]):
         return str(vars(self)["__name__"])
 
 
-class _Entry:
+class _OverlayEntry:
     """An os.DirEntry under the path that the script knows."""
 
     def __init__(self, folder: str, entry: os.DirEntry[str]) -> None:
@@ -168,14 +168,14 @@ class _Entry:
         return self.path
 
 
-class _Scan(ExitStack, Iterator[_Entry]):
+class _Scan(ExitStack, Iterator[_OverlayEntry]):
     """What os.scandir() returns: an iterator that can be closed."""
 
-    def __init__(self, entries: Iterator[_Entry]) -> None:
+    def __init__(self, entries: Iterator[_OverlayEntry]) -> None:
         super().__init__()
         self._entries = entries
 
-    def __next__(self) -> _Entry:
+    def __next__(self) -> _OverlayEntry:
         return next(self._entries)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO, Any
 from weakref import WeakKeyDictionary
 
-from diloco._learner.parts.ranks import Ranks
+from diloco.integrations._handle import Ranks
 from diloco.integrations._unchanged.loop.overlay import Overlay
 from diloco.integrations._unchanged.loop.source import is_installed
 

@@ -12,12 +12,12 @@ from diloco._base.config import variable
 from diloco.integrations._around import around_all
 from diloco.integrations._trainer import unwrapped
 from diloco.integrations._unchanged.imports import after_import
+from diloco.integrations._unchanged.loop.driver import LoopDriver
 from diloco.integrations._unchanged.loop.file_calls import FileCalls
 from diloco.integrations._unchanged.loop.files import Files, bypass
-from diloco.integrations._unchanged.loop.joined import JoinedLoop
 from diloco.integrations._unchanged.loop.source import FORM, training_loops
 from diloco.integrations._unchanged.peers import leads_site
-from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.optimizer import DiLoCoOptimizer
 
 
@@ -28,26 +28,22 @@ class _Prepared(NamedTuple):
 
 
 class LoopHooks:
-    def __init__(self, script: Script, name: str) -> None:
+    def __init__(self, script: UnchangedScript, name: str) -> None:
         self._script = script
         self._files = Files(script.folder, script.records / f"{name}.files", variable("RANK", "0"), leads=leads_site())
         self._calls = FileCalls(self._files)
         script.destination = self._calls.destination
         script.until_training.callback(self._leave_files_alone)
         self._prepared: list[_Prepared] = []
-        self._loop: JoinedLoop | None = None
+        self._loop: LoopDriver | None = None
         self._joined: object = None  # the loop's statement and its plain loader
         after_import("accelerate.accelerator", self._change_accelerator)
         after_import("accelerate.data_loader", self._change_loaders)
 
-    def close(self) -> None:
-        """Finishes a loop that the script has left before its end."""
+    def close(self, error: BaseException | None = None) -> None:
+        """Finishes a loop that the script has left before its end. `error` has ended the script."""
         if self._loop:
-            self._loop.close()
-
-    def note_failure(self, error: BaseException) -> None:
-        if self._loop:
-            self._loop.note_failure(error)
+            self._loop.close(error)
 
     @property
     def _is_joined_otherwise(self) -> bool:
@@ -93,7 +89,7 @@ class LoopHooks:
             self._joined = loops[0].node, plain
             self._script.begin_training("training loop")
             self._calls.replace_all()
-            self._loop = JoinedLoop(self._script, self._files, accelerator, plain, loops)
+            self._loop = LoopDriver(self._script, self._files, accelerator, plain, loops)
         if loops and self._loop and self._loop.has_epochs_left and self._joined == (loops[0].node, found[0].plain):
             yield from self._loop.epoch(loader, loops)
         else:

@@ -7,21 +7,26 @@ from typing import Any
 
 from torch import Tensor
 
+from diloco.integrations._unchanged.evaluations import SyncMark
+
 _ENTRIES_PER_BATCH = 50
 
 
 class Plateau:
     """Follows since when the figures by which a loop stops, such as its best loss, have stood still."""
 
-    def __init__(self, variables: Callable[[], dict[str, Any]], versions: Callable[[], list[Any]]) -> None:
-        self._variables, self._versions = variables, versions
-        self._evaluated: list[Any] = []  # the fragments' versions
-        self._figures: dict[str, tuple[float, list[Any]]] = {}  # each with the versions at which it got its value
+    def __init__(
+        self,
+        variables: Callable[[], dict[str, Any]],
+    ) -> None:
+        self._variables = variables
+        self._evaluated: SyncMark | None = None
+        self._figures: dict[str, tuple[float, SyncMark | None]] = {}  # each with the moment when it got its value
         self._unpaid = 0  # the entries that the last look has read, less those allowed since
         self.is_within_sync = False  # whether some fragments have been merged since then, but not all
 
-    def before_evaluation(self) -> None:
-        self._evaluated = self._versions()
+    def before_evaluation(self, now: SyncMark) -> None:
+        self._evaluated = now
 
     def after_batch(self) -> None:
         """Looks for an evaluation within an epoch. It does so less often if the script keeps long lists."""
@@ -32,11 +37,11 @@ class Plateau:
     def after_evaluation(self) -> None:
         variables = self._variables()
         self._unpaid = sum(len(one) for one in variables.values() if isinstance(one, list | dict))
-        figures, versions = dict(_figures(variables)), self._evaluated
+        figures, now = dict(_figures(variables)), self._evaluated
         still = {name: one for name, one in self._figures.items() if one[0] == figures.get(name)}
-        self._figures = {name: (value, versions) for name, value in figures.items()} | still
-        merged = [sum(a != b for a, b in zip(since, versions, strict=False)) for _, since in still.values()]
-        self.is_within_sync = 0 < max(merged, default=0) < len(versions)
+        self._figures = {name: (value, now) for name, value in figures.items()} | still
+        merged = [since.part_merged_until(now) for _, since in still.values() if since and now]
+        self.is_within_sync = 0 < max(merged, default=0) < 1
 
 
 def _figures(variables: dict[str, Any]) -> Iterator[tuple[str, float]]:

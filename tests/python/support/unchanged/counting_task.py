@@ -1,5 +1,7 @@
 """The task of the scripts in this folder, none of which knows of learners. A sample's last word is its number."""
 
+import functools
+import gc
 import io
 import json
 import os
@@ -67,7 +69,7 @@ def note(batch, optimizer):
         "lr": optimizer.param_groups[0]["lr"],
         "pid": os.getpid(),
     }
-    row["is_unchanged"] = os.environ.get("LEARNER_IS_UNCHANGED")
+    row["awaits_donors"] = awaits_donors()
     row["adam_step"] = min((int(one["step"]) for one in state.values()), default=0)
     file = notes / f"batches-{NAME}-{os.environ.get('RANK', 0)}"
     with io.FileIO(file, "a") as opened:  # Unlike open(), it reaches the real file in every learner.
@@ -88,3 +90,9 @@ def write_result(model):
             file.write(text)
         time.sleep(0.1)
     sys.exit(options().get("status", 0))
+
+
+@functools.cache
+def awaits_donors():
+    states = (one for one in gc.get_objects() if type(one).__module__ == "diloco._model.state.state")
+    return "diloco" in sys.modules and any(getattr(one, "donors_will_step", False) for one in states)

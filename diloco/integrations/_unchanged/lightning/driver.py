@@ -15,24 +15,23 @@ from torch.utils.data import SequentialSampler
 from diloco.data import ShareLoader
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._tokens import tokens_or_samples
-from diloco.integrations._unchanged.evaluations import Evaluations
-from diloco.integrations._unchanged.final_state import FinalState
+from diloco.integrations._unchanged.finale import TrainerFinale
 from diloco.integrations._unchanged.lightning.missed_epoch import end_missed_epoch, savers_of
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
 from diloco.integrations._unchanged.plan import Plan, batches_of
-from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a, set_global_step
-from diloco.learner import runtime_of
 
 _REFUSED_CALLBACKS = ("LearningRateFinder", "BatchSizeFinder", "StochasticWeightAveraging")
 
 
-class Pace(DiLoCoCallback):
+class LightningDriver(DiLoCoCallback):
     """Joins the Trainer, whose `current_epoch` becomes the run's. `global_step` counts one learner's steps."""
 
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: UnchangedScript) -> None:
         super().__init__(
             share=False, recover=True, split_replicas=None, tokens=lambda batch: self._plan.tokens_of(batch)
         )
@@ -77,6 +76,11 @@ class Pace(DiLoCoCallback):
                 raise _refusal("a scheduler that the module steps itself. Let Lightning step one of torch's")
             config.scheduler = Stretched(config.scheduler, config.scheduler.optimizer)
 
+    def _join(self, trainer: Any, pl_module: Any) -> None:
+        super()._join(trainer, pl_module)
+        self._learner = LearnerHandle(self.optimizer)
+        self._learner.follow_run()
+
     def _shares(self, trainer: Any) -> list[ShareLoader]:
         return [self._plan.loader]
 
@@ -84,11 +88,10 @@ class Pace(DiLoCoCallback):
         loop = trainer.fit_loop
         self._has_position, loop._data_fetcher.prefetch_batches = True, 0
         super().on_train_start(trainer, pl_module)
-        self._plan.begin(self.optimizer)
-        self._evaluations = Evaluations(runtime_of(self.optimizer.learner).session)
-        self._final = FinalState(self._script.records, self.optimizer, self._plan)
+        self._plan.begin(self._learner)
+        self._finale = TrainerFinale(self._script, self._plan, self._learner)
         self._has_missed_end = self._plan.is_done
-        for stopper in trainer.early_stopping_callbacks if self._final.is_extended else ():
+        for stopper in trainer.early_stopping_callbacks if self._finale.state.is_extended else ():
             stopper.wait_count, stopper.stopped_epoch, stopper.stopping_reason = 0, 0, type(stopper.stopping_reason)(0)
         if self._plan.budget:
             _lift_limit(trainer, loop, "max_epochs")
@@ -112,25 +115,24 @@ class Pace(DiLoCoCallback):
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Validates and saves the last weights if the run has ended while this learner was away."""
         super().on_train_end(trainer, pl_module)
-        if self._has_missed_end and self._final.metrics is None:
+        if self._has_missed_end and self._finale.state.metrics is None:
             set_global_step(trainer, max(trainer.global_step, self._plan.steps_per_learner))
             counters, ended = trainer.fit_loop.epoch_progress.current, self._plan.has_read_all
             counters.completed -= ended  # The last validation belongs to the last epoch.
-            end_missed_epoch(trainer, runtime_of(self.optimizer.learner).session)
+            end_missed_epoch(trainer, self._learner)
             counters.completed += ended
 
     def conclude(self) -> None:
         """Stores the metrics with which fit() has ended. A repeat of a complete training gets those of that one."""
         if self._epochs is not None and self._plan.has_begun:
             metrics = self._trainer.callback_metrics
-            metrics.update({name: torch.tensor(value) for name, value in (self._final.metrics or {}).items()})
-            self._final.store({name: one.tolist() for name, one in metrics.items() if torch.is_tensor(one)})
+            metrics.update({name: torch.tensor(value) for name, value in (self._finale.state.metrics or {}).items()})
+            self._finale.state.store({name: one.tolist() for name, one in metrics.items() if torch.is_tensor(one)})
 
     def borrow_metrics(self) -> None:
         """Gives a learner that has missed the end the training's metrics. Call it once the others have concluded."""
         if self._has_missed_end:
-            ranks = runtime_of(self.optimizer.learner).session.ranks
-            for name, value in ranks.of_leader(self._final.metrics_of_others).items():
+            for name, value in self._learner.ranks.of_leader(self._finale.state.metrics_of_others).items():
                 for metrics in (self._trainer.callback_metrics, self._trainer.logged_metrics):
                     metrics.setdefault(name, torch.tensor(value))
 
@@ -168,10 +170,10 @@ class Pace(DiLoCoCallback):
     def _check_early_stop(self, stopper: Any, check: Callable[[Any], None], trainer: Any) -> None:
         """Lets the callback count its patience, and takes its decision back if another learner decides."""
         was_stopping, before = trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch)
-        if self._plan.has_begun and self._evaluations.is_too_early:
+        if self._plan.has_begun and self._finale.evaluations.is_too_early:
             return
         check(trainer)
-        if trainer.should_stop and not (was_stopping or self._plan.early_stop.is_ours_to_decide()):
+        if trainer.should_stop and not (was_stopping or self._finale.may_stop_early()):
             trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch) = False, before
 
     def _finish(self, trainer: Any, pl_module: Any) -> None:
@@ -181,12 +183,11 @@ class Pace(DiLoCoCallback):
                 for name in {saver.monitor for saver in savers_of(trainer)} - self._validated:
                     if name in trainer.callback_metrics:
                         self.optimizer.report(name, trainer.callback_metrics[name])
-                self._plan.end(early=stops_early, waits=self._script.is_first)
-                self._final.store()
+                self._finale.prepare(early=stops_early)
         super()._finish(trainer, pl_module)
 
     def _validate(self, validate: Callable[[], Any]) -> Any:
-        self._evaluations.begin()
+        self._finale.evaluations.begin()
         results = self._on_global_weights(validate)
         for metrics in results:
             self._validated |= metrics.keys()

@@ -14,15 +14,16 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from diloco._base.errors import coded
 from diloco._base.rank_reports import report
 from diloco._learner.parts.loss import is_loss
-from diloco._learner.recovery.save import Copies
 from diloco._model.nested_optimizers import tensors_of
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import finish
+from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._trainer import wrap_in_place
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.evaluations import SyncMark
+from diloco.integrations._unchanged.finale import Finale
 from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.plateau import Plateau
@@ -31,8 +32,7 @@ from diloco.integrations._unchanged.loop.source import Extent, Statement
 from diloco.integrations._unchanged.loop.variables import Variables
 from diloco.integrations._unchanged.peers import is_next_in_line, leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
-from diloco.integrations._unchanged.script import Script
-from diloco.learner import runtime_of
+from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.optimizer import DiLoCoOptimizer
 
 _CUT_SHORT = (
@@ -48,20 +48,22 @@ _STOPPED_WITHIN_SYNC = (
 )
 
 
-class JoinedLoop:
+class LoopDriver:
     """Gives each of the script's epochs this learner's part of the run's. Between them it has the global weights.
 
     After an epoch without a whole sync it keeps the learner's own, since the global ones would show a false plateau.
     An epoch of which the run has nothing left is idle. It has one batch, because scripts expect a loss, and no step.
     """
 
-    def __init__(self, script: Script, files: Files, accelerator: Any, plain: Any, loops: list[Statement]) -> None:
+    def __init__(
+        self, script: UnchangedScript, files: Files, accelerator: Any, plain: Any, loops: list[Statement]
+    ) -> None:
         extent = Extent(loops, accelerator.gradient_accumulation_steps)
         _refuse_unsupported(accelerator)
         self._script, self._accelerator, self._extent = script, accelerator, extent
         script.view = "" if leads_site() else str(script.folder / "files")
         self._epochs, self._between_epochs = extent.epochs, ExitStack()
-        self._is_idle = self._is_in_epoch = self._has_cut_epoch = self._skips_rest = False
+        self._is_idle = self._is_in_epoch = self._has_cut_epoch = self._skips_rest = self._shows_local = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
@@ -74,16 +76,17 @@ class JoinedLoop:
         )
         self._model = self._engine or _model_of(accelerator, prepared)
         self._optimizer = self._join(prepared)
-        self._session = runtime_of(self._optimizer.learner).session
-        self._weights = runtime_of(self._optimizer.learner).replica.weights
-        around(self._session, "warn", partial(_warn, loops[-1]))
+        self._learner = LearnerHandle(self._optimizer)
+        self._learner.follow_run()
+        self._learner.warn_only_while("weights-loaded-late", loops[-1].is_running)  # No step follows the loop.
         kept: list[Any] = [*self._schedules, *(one for one in schedulers if isinstance(one, ReduceLROnPlateau))]
         self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
-        self._plan.begin(self._optimizer)
+        self._plan.begin(self._learner)
+        self._finale = Finale(script, self._plan, self._learner)
         self._follow()
         self._variables, self._may_swallow_errors = Variables(loops, extent), loops[-1].may_swallow_errors()
-        self._plateau = Plateau(self._variables.history, self._versions)
-        self._catch_up = CatchUp(script, files, self._session, self._plan, self._variables, accelerator.device)
+        self._plateau = Plateau(self._variables.history)
+        self._catch_up = CatchUp(script, files, self._learner, self._plan, self._variables, accelerator.device)
         self._inherited = 0  # the batches that the script's counters include, and this process has not made
         self._finish_if_done()
 
@@ -93,7 +96,7 @@ class JoinedLoop:
 
             return deepspeed.join(self._engine)
         optimizer = wrap_in_place(prepared, self._model, partial(DiLoCoOptimizer, split_replicas=None))
-        runtime_of(optimizer.learner).copies = Copies.NONE  # load_state() comes before the learner, and needs none.
+        LearnerHandle(optimizer).save_with(Copies.NONE)  # load_state() comes before the learner, and needs none.
         around(prepared, "step", self._step)
         return optimizer
 
@@ -103,7 +106,7 @@ class JoinedLoop:
 
     @property
     def is_open(self) -> bool:
-        return not self._session.closed
+        return not self._learner.closed
 
     def epoch(self, loader: Any, loops: list[Statement]) -> Iterator[Any]:
         """Yields the batches of the script's next epoch, in place of accelerate's `loader`."""
@@ -112,7 +115,7 @@ class JoinedLoop:
         self._between_epochs.close()
         number, self._epochs, plan = self._epochs[0], self._epochs[1:], self._plan
         until = number + 1 if self._epochs else math.inf  # A budget may outlast the script's epochs.
-        self._is_idle = self._session.closed or plan.whole_epochs >= until
+        self._is_idle = self._learner.closed or plan.whole_epochs >= until
         is_finished = self._is_idle and self.has_epochs_left and (self.is_open or not self._own)
         self._catch_up.begin_epoch(loops, number, is_finished=is_finished, is_last=not self.has_epochs_left)
         self._plateau.after_evaluation()
@@ -122,7 +125,7 @@ class JoinedLoop:
             schedule.is_idle = self._is_idle
         device = getattr(loader, "device", self._accelerator.device)
         self._is_in_epoch, self._has_cut_epoch, self._updates = True, False, 0
-        mark = None if self._is_idle else SyncMark(self._session)
+        mark = None if self._is_idle else SyncMark(self._learner)
         loader.begin()
         loader.remainder = -1  # No batch is padded, so gather_for_metrics() has nothing to drop.
         for batch in [plan.any_batch()] if self._is_idle else plan.endless():
@@ -145,7 +148,7 @@ class JoinedLoop:
             self._catch_up.after_batch()
             if self._extent.may_stop_in_epoch:
                 self._plateau.after_batch()
-            if is_last or self._session.closed:
+            if is_last or self._learner.closed:
                 break
         loader.end()
         if not (self._updates or self._is_idle):
@@ -154,11 +157,12 @@ class JoinedLoop:
         self._finish_if_done()
         if self._skips_rest:
             raise SystemExit  # The rest of the script would only make files that do not count.
-        self._plateau.before_evaluation()
+        self._before_evaluation()
         self._leave_weights_to_script(shows_local=bool(mark and self.is_open and not mark.is_passed()))
 
     def _leave_weights_to_script(self, *, shows_local: bool) -> None:
-        self._weights.shows_local = shows_local
+        self._shows_local = shows_local
+        self._learner.show_local_weights(shows_local)
         self._between_epochs.enter_context(on_global_weights(self._optimizer, self._model))
 
     def backward(self, backward: Callable[[], None], loss: Any) -> None:
@@ -166,26 +170,42 @@ class JoinedLoop:
         self._count_update(may_follow_epoch=False)
         if not (self._is_idle and self._engine):
             backward()
-        if not (self._is_idle or self._session.closed) and is_loss(loss):
+        if not (self._is_idle or self._learner.closed) and is_loss(loss):
             self._optimizer.report_loss(loss.detach())
         if self._engine and not self._is_idle:
             self._after_step()
 
-    def note_failure(self, error: BaseException) -> None:
-        """Ends the training of a script that has failed after it has left its loop early.
+    def close(self, error: BaseException | None = None) -> None:
+        """Ends the training when the script has ended, perhaps by an `error` after it has left its loop early.
 
-        A repeat trains on if it has left within an epoch, as it may for a NaN. So does an island that has evaluated its
-        own weights. That cannot deliver them now, because its other ranks may be anywhere.
+        Raises SystemExit if the script's results must not count as those of a whole run.
         """
-        may_have_stopped = self.is_open and self._extent.early_exits and not (self._is_in_epoch or self._is_idle)
-        if not may_have_stopped or self._may_swallow_errors or self._variables.loops[-1].has_raised(error):
+        if error is not None and not self._has_stopped_before(error):
             return
+        is_short = False
+        if self.is_open:
+            self._plateau.after_evaluation()
+            is_short = self._plateau.is_within_sync
+        if error is None:
+            self._end_with_script(is_short=is_short)
+        else:
+            self._keep_stop_for_repeat(is_short=is_short)
+
+    def _has_stopped_before(self, error: BaseException) -> bool:
+        may_have_stopped = self.is_open and self._extent.early_exits and not (self._is_in_epoch or self._is_idle)
+        return bool(may_have_stopped) and not (self._may_swallow_errors or self._variables.loops[-1].has_raised(error))
+
+    def _keep_stop_for_repeat(self, *, is_short: bool) -> None:
+        """Records an early stop without waiting for the other ranks, which may be anywhere after a failure.
+
+        A repeat trains on if the script has left within an epoch, as it may for a NaN. So does an island that has
+        evaluated its own weights, because it cannot deliver them now.
+        """
         report("left")
-        self._plateau.after_evaluation()
-        if self._plateau.is_within_sync:
-            self._session.warn("stopped-within-sync", _STOPPED_WITHIN_SYNC)
-        ranks = self._session.ranks
-        trains_on = self._has_cut_epoch or (ranks.island and self._weights.shows_local)
+        if is_short:
+            self._learner.warn("stopped-within-sync", _STOPPED_WITHIN_SYNC)
+        ranks = self._learner.ranks
+        trains_on = self._has_cut_epoch or (ranks.island and self._shows_local)
         if leads_site() and ranks.rank == 0 and not trains_on:
             self._catch_up.record_stop()
             self._plan.early_stop.announce()
@@ -194,23 +214,21 @@ class JoinedLoop:
         if not ranks.island:
             finish(self._optimizer, self._model, None)
 
-    def close(self) -> None:
+    def _end_with_script(self, *, is_short: bool) -> None:
         self._between_epochs.close()
-        is_premature = False
         is_cut_short = not self._skips_rest and self._catch_up.is_misled()
         if not self._skips_rest:
             self._catch_up.close(has_trained=self._own > 0)
-        if not self._session.closed:
-            self._plateau.after_evaluation()
-            is_premature = self._plan.early_stop.is_ours_to_decide() and self._plateau.is_within_sync
-            if self._plateau.is_within_sync and not is_premature:
-                self._session.warn("stopped-within-sync", f"the run goes on without this learner: {_SHORT_PLATEAU}")
-            self._plan.end(early=not is_cut_short, waits=False)
+        is_premature = self.is_open and self._plan.early_stop.is_ours_to_decide() and is_short
+        if is_short and not is_premature:
+            self._learner.warn("stopped-within-sync", f"the run goes on without this learner: {_SHORT_PLATEAU}")
+        if self.is_open:
+            self._finale.prepare(early=not is_cut_short, waits=False)
             finish(self._optimizer, self._model, None)
         if is_cut_short and leads_site():
             raise SystemExit(f"--trainer cannot go on: {_CUT_SHORT}")
         if is_cut_short:
-            self._session.warn("state-not-restored", f"the run goes on without this learner: {_CUT_SHORT}")
+            self._learner.warn("state-not-restored", f"the run goes on without this learner: {_CUT_SHORT}")
         elif is_premature:
             raise SystemExit(coded("stopped-within-sync", _STOPPED_WITHIN_SYNC))
 
@@ -232,12 +250,12 @@ class JoinedLoop:
         if self._accelerator.sync_gradients:
             self._plan.after_step()
             if self._extent.may_stop_in_epoch:
-                self._plateau.before_evaluation()
+                self._before_evaluation()
             self._finish_if_done()
 
-    def _versions(self) -> list[Any]:
-        """Returns none before the first step, since a plateau from before a restart has an unknown length."""
-        return self._session.native.stats()["versions"] if self._own and self._session.ranks.rank == 0 else []
+    def _before_evaluation(self) -> None:
+        if self._own:  # A plateau from before a restart has an unknown length.
+            self._plateau.before_evaluation(SyncMark(self._learner))
 
     def _follow(self) -> None:
         for schedule in self._schedules:
@@ -245,9 +263,9 @@ class JoinedLoop:
 
     def _stands_in(self) -> bool:
         """Returns whether this learner's files may be the only complete ones, and says so."""
-        if is_away := is_next_in_line(self._session):
+        if is_away := is_next_in_line(self._learner):
             self._script.mark_unfinished()  # The first may never have started.
-            self._session.warn(
+            self._learner.warn(
                 "files-not-kept",
                 "training ends while the site's first learner is away. Unless that one returns, the script's last "
                 f"files are only below {self._script.view}",
@@ -257,17 +275,11 @@ class JoinedLoop:
     def _finish_if_done(self) -> None:
         is_at_limit = bool(self._plan.budget) and self._inherited + self._own >= self._extent.batches  # It will leave.
         if self.is_open and (self._plan.is_done or is_at_limit):
-            self._plan.end(early=not self._plan.is_done, waits=self._script.is_first)
-            self._skips_rest = not (leads_site() or self._session.ranks.of_leader(self._stands_in))
+            self._finale.prepare(early=not self._plan.is_done)
+            self._skips_rest = not (leads_site() or self._learner.ranks.of_leader(self._stands_in))
             finish(self._optimizer, self._model, None)
             self._is_idle = True
-            self._script.end_training(self._session.ranks)
-
-
-def _warn(loop: Statement, warn: Callable[..., None], /, code: str, *more: Any, **named: Any) -> None:
-    """Passes a warning on. A script that has left its loop may load any weights, since no step follows."""
-    if code != "weights-loaded-late" or loop.is_running():
-        warn(code, *more, **named)
+            self._script.end_training(self._learner.ranks)
 
 
 def _model_of(accelerator: Any, optimizer: Any) -> nn.Module:

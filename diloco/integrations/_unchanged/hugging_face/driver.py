@@ -15,24 +15,23 @@ from transformers.trainer_utils import TrainOutput
 
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
+from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._trainer import JoinedTrainer
-from diloco.integrations._unchanged.evaluations import Evaluations
-from diloco.integrations._unchanged.final_state import FinalState
+from diloco.integrations._unchanged.finale import TrainerFinale
 from diloco.integrations._unchanged.plan import Plan
-from diloco.integrations._unchanged.script import Script
+from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.stretched import Stretched
-from diloco.learner import runtime_of
 
 _FOLLOW_A_METRIC = (ReduceLROnPlateau, getattr(optimization, "GreedyLR", ReduceLROnPlateau))
 
 
-class Pace(TrainerCallback):
+class HuggingFaceDriver(TrainerCallback):
     """Moves the Trainer's schedule and ends its training by the run's progress.
 
     It comes before all other callbacks. `global_step` still counts one learner's steps.
     """
 
-    def __init__(self, joined: JoinedTrainer, script: Script) -> None:
+    def __init__(self, joined: JoinedTrainer, script: UnchangedScript) -> None:
         self._joined, self._script = joined, script
         self._counted_at: int | None = -1  # the step of the last evaluation, if that has counted for the patience
         self._best_to_beat: float | None = None
@@ -72,6 +71,8 @@ class Pace(TrainerCallback):
         if steps_of_epoch := math.ceil(self._plan.per_epoch / self._plan.accumulated):
             state.num_train_epochs = math.ceil(self._plan.steps / steps_of_epoch)  # The Trainer sees only a stream.
         stretch(self._joined.trainer)
+        self._learner = LearnerHandle(self._joined.wrapper())
+        self._learner.follow_run()
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not self._plan.has_begun:
@@ -79,12 +80,10 @@ class Pace(TrainerCallback):
         self._epoch = self._plan.whole_epochs
 
     def _begin(self, state: Any) -> None:
-        self._session = session = runtime_of(self._joined.wrapper().learner).session
-        self._plan.begin(self._joined.wrapper())
-        self._trains = True
-        self._evaluations = Evaluations(session)
-        self._final = FinalState(self._script.records, self._joined.wrapper(), self._plan)
-        if self._final.metrics is not None:
+        learner, self._trains = self._learner, True
+        self._plan.begin(learner)
+        self.finale = TrainerFinale(self._script, self._plan, learner)
+        if self.finale.state.metrics is not None:
             around(self._joined.trainer, "_maybe_log_save_evaluate", lambda *_, **__: None)
             self._final_log = state.log_history[:]
         elif self._plan.is_done:  # Its last checkpoint must not replace its best one.
@@ -95,12 +94,12 @@ class Pace(TrainerCallback):
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):
                 around(callback, "on_evaluate", self._count_patience)
-                if self._final.is_extended:
+                if self.finale.state.is_extended:
                     callback.early_stopping_patience_counter = 0
         self._follow(state)
-        if self._resumed_at and not self._plan.progress and session.ranks.rank == 0:
+        if self._resumed_at and not self._plan.progress and learner.ranks.rank == 0:
             text = f"the checkpoint is at step {self._resumed_at} and the run is new, so the schedule begins again"
-            session.warn("schedule-restarts", text)
+            learner.warn("schedule-restarts", text)
 
     def _end_step(self, end: Callable[..., Any], /, args: Any, state: Any, control: Any, **options: Any) -> Any:
         """Ends a step for all callbacks, and then the epoch that the run has ended while this learner was away."""
@@ -121,7 +120,7 @@ class Pace(TrainerCallback):
         self._end_if_done(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self._trains and not self._session.closed:
+        if self._trains and not self._learner.closed:
             if self._plan.whole_epochs > self._epoch and not control.should_training_stop:
                 state.epoch = float(self._plan.whole_epochs)  # Scripts name their files by it.
             self._end_if_done(args, state, control)
@@ -131,14 +130,14 @@ class Pace(TrainerCallback):
         if not (self._plan.has_begun and isinstance(result, TrainOutput)):
             return result
         log = self._joined.trainer.state.log_history
-        if (metrics := self._final.metrics) is None:
+        if (metrics := self.finale.state.metrics) is None:
             metrics = result.metrics
-            if not self._session.progress.steps:  # The Trainer would report a loss of 0.
+            if not self._learner.steps:  # The Trainer would report a loss of 0.
                 losses = [entry["loss"] for entry in log if "loss" in entry]
-                of_others = self._session.ranks.of_leader(self._final.metrics_of_others)
+                of_others = self._learner.ranks.of_leader(self.finale.state.metrics_of_others)
                 loss = of_others.get("train_loss", fmean(losses) if losses else math.nan)
                 metrics["train_loss"] = log[-1]["train_loss"] = loss
-            self._final.store(metrics)
+            self.finale.state.store(metrics)
         else:
             log[:] = self._final_log
         return result._replace(training_loss=metrics.get("train_loss", result.training_loss), metrics=metrics)
@@ -147,7 +146,7 @@ class Pace(TrainerCallback):
         """Shows EarlyStoppingCallback only the evaluations that count, and the best metric as of the previous one."""
         if self._counted_at not in (None, state.global_step):
             self._best_to_beat = state.best_metric
-        self._counted_at = None if self._evaluations.is_too_early else state.global_step
+        self._counted_at = None if self.finale.evaluations.is_too_early else state.global_step
         if self._counted_at is not None:
             (shown := copy.copy(state)).best_metric = self._best_to_beat
             count(args, shown, *more, **named)
@@ -163,12 +162,12 @@ class Pace(TrainerCallback):
         trainer = self._joined.trainer
         was_stopping = trainer.control.should_training_stop
         if self._trains:
-            self._evaluations.begin()
+            self.finale.evaluations.begin()
         metrics = evaluate(*arguments, **options)
-        if self._trains and not self._session.closed and trainer.control.should_training_stop:
-            if not self._evaluations.is_too_early and self._plan.early_stop.is_ours_to_decide():
+        if self._trains and not self._learner.closed and trainer.control.should_training_stop:
+            if self.finale.may_stop_early():
                 self._trains = False
-                self._end(early=True)
+                self.finale.prepare(early=True)
             else:
                 trainer.control.should_training_stop = was_stopping
         return metrics
@@ -181,11 +180,7 @@ class Pace(TrainerCallback):
             state.max_steps = state.global_step
         control.should_evaluate |= args.eval_strategy == "steps"
         control.should_save |= args.save_strategy == "steps"
-        self._end(early=False)
-
-    def _end(self, *, early: bool) -> None:
-        self._plan.end(early=early, waits=self._script.is_first)
-        self._final.store()
+        self.finale.prepare(early=False)
 
 
 def stretch(trainer: Any) -> None:
