@@ -8,7 +8,7 @@ import logging
 import os
 import sys
 
-from diloco._base import config
+from diloco._base import config, own_gpus
 from diloco._base.log_lines import print_lines
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._learner import exit, loader_workers
@@ -22,6 +22,7 @@ def prepare_process() -> None:
     if not config.launched():
         return
     print_lines(logging.WARNING)  # in the form that the launcher reads, however the script formats its own log
+    own_gpus.translate()
     grace_s = int(os.environ.get(config.GRACE_VARIABLE, 0))
     stretch = max(1.0, grace_s / _DEFAULT_STOP_S)
     loader_workers.shield()

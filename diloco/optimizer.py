@@ -37,7 +37,7 @@ from diloco._model.optim.scaler import caller, refuse_second_division
 from diloco._model.parameters import Named, added, named_tensors, of_optimizer, repeatable
 from diloco._model.state.state import Recovery, Stateful
 from diloco._model.values.masters import Masters, paired
-from diloco.learner import Learner, disconnected_stats, runtime_of
+from diloco.learner import Learner, StepResult, disconnected_stats, runtime_of
 
 # Optimizers that are wrapped right now.
 _wrapped: weakref.WeakKeyDictionary[Optimizer, weakref.ref[DiLoCoOptimizer]] = weakref.WeakKeyDictionary()
@@ -274,7 +274,7 @@ class DiLoCoOptimizer(Optimizer):
                 closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         return closure
 
-    def _boundary(self) -> None:
+    def _boundary(self) -> StepResult:
         self._runtime.is_mid_step, self._stepping = True, False
         try:
             if self._forgotten:
@@ -290,6 +290,7 @@ class DiLoCoOptimizer(Optimizer):
             self._runtime.session.warn(
                 "contribution-refused", f"a contribution was refused; the global weights were reloaded and {outcome}"
             )
+        return result
 
     def _check_groups(self) -> None:
         """Checks that the synchronised parameters are the trained ones. That is too slow for every step."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import torch
 
-from diloco._base import config
+from diloco._base import config, own_gpus
 from diloco._base.errors import logger
 from diloco._learner.device_defaults import device_defaults
 from diloco._learner.parts.replica import Replica
@@ -40,6 +40,17 @@ class Placement:
                 "step() is being captured into a graph, whose replays would never synchronise. Capture the inner "
                 "optimizer's step, and call diloco.Learner.step() after each replay"
             )
+
+    def warn_of_idle_gpus(self) -> None:
+        """Warns if the launcher has given this learner GPUs, and it trains without them. Call it at the first step."""
+        is_on_cpu = _first_accelerator(self._replica.weights.devices) is None
+        offloads = own_gpus.are_in_use() and torch.cuda.max_memory_allocated() > 0
+        if own_gpus.of_learner() and is_on_cpu and not offloads and self._session.ranks.rank == 0:
+            gpus = ",".join(own_gpus.of_learner())
+            text = (
+                f"it trains on the CPU, and its GPUs ({gpus}) are idle. Move the model there, or launch with --gpus 0"
+            )
+            self._session.warn("gpus-unused", text)
 
     def follow(self) -> None:
         """Follows parameters that have moved. Call it before each boundary, when Weights has seen the step."""

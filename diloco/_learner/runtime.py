@@ -204,6 +204,7 @@ class Runtime:
         session = self.session
         refuse_claimed(parameter.in_model for parameter in self.replica.parameters)
         report("trains", session)
+        self._placement.warn_of_idle_gpus()
         if session.syncer and not session.closed:
             if self.may_lack_weights:
                 self._complete_weights()

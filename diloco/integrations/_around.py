@@ -17,9 +17,11 @@ def around(owner: Any, method: str, function: Callable[..., Any]) -> None:
 def around_all(kind: object, method: str, function: Callable[..., Any]) -> None:
     """Does what around() does for every object of a class, which becomes the second argument of `function`.
 
-    It also takes a module and the name of one of its functions.
+    It also takes a module and the name of one of its functions. One that is missing is left alone, because a script may
+    import an old version of a library that it does not train with.
     """
-    former = getattr(kind, method)
+    if (former := getattr(kind, method, None)) is None:
+        return
     changed = functools.wraps(former)(lambda *given, **named: function(former, *given, **named))
     if isinstance(kind, ModuleType):  # That is where pickle must find it.
         changed.__module__ = kind.__name__

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,8 @@ from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
+from diloco.integrations._frameworks import transformers as framework
+from diloco.integrations._frameworks.accelerate import parallel_size
 from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, warn_of_equal_batches
@@ -30,7 +32,6 @@ _POSITION = "diloco_data.json"
 
 def refuse_unsupported(trainer: Any) -> None:
     state, args = trainer.accelerator.state, trainer.args
-    parallel = getattr(trainer.accelerator, "parallelism_config", None)
     loaded_as = getattr(getattr(trainer.model, "config", None), "distributed_config", None)
     optim = getattr(args.optim, "value", args.optim)
     fsdp2 = "Use FSDP2 (fsdp_config={'version': 2}) or DDP"
@@ -38,7 +39,7 @@ def refuse_unsupported(trainer: Any) -> None:
         what = "XLA, whose tensors have no memory that a learner can read. Train on a CPU or a GPU"
     elif trainer.is_fsdp_enabled and getattr(state.fsdp_plugin, "fsdp_version", 1) != 2:
         what = f"FSDP1, which flattens the parameters. {fsdp2}"
-    elif getattr(parallel, "cp_size", 1) > 1 or getattr(parallel, "sp_size", 1) > 1:
+    elif any(parallel_size(trainer.accelerator, kind) > 1 for kind in ("cp", "sp")):
         what = f"context or sequence parallelism, under which the Trainer's token count is not reliable. {fsdp2}"
     elif (getattr(loaded_as, "pp_size", None) or 1) > 1:
         what = f"pipeline parallelism (pp_size), under which the Trainer's token count is not reliable. {fsdp2}"
@@ -47,11 +48,6 @@ def refuse_unsupported(trainer: Any) -> None:
     else:
         return
     raise ValueError(f"a Trainer cannot be a learner with {what}")
-
-
-def ranks_per_batch(trainer: Any) -> int:
-    """Returns how many ranks compute on the same batch. They are neighbours in the order of ranks."""
-    return int(trainer.get_tp_size())
 
 
 def unwrapped(optimizer: Any) -> Any:
@@ -111,6 +107,7 @@ class JoinedTrainer:
         self._loader: ShareLoader | None = None
         self.has_position = False
         self.generates_every = 0  # batches, if the Trainer generates its text and counts the tokens then
+        framework.report_own_mean_loss(trainer)
         around(trainer, "train", self.train)
         around(trainer, "_load_optimizer_and_scheduler", self._load)
         around(trainer, "_save_optimizer_and_scheduler", self._save)
@@ -118,12 +115,8 @@ class JoinedTrainer:
             around(trainer, "training_step", self._count_and_step)
         if share:
             around(trainer, "get_train_dataloader", functools.partial(self._make_loader, share))
+            around(trainer, "get_batch_samples", self._take_to_device)
             trainer.args.ignore_data_skip = True  # the loader starts at its position without reading up to it
-
-    def go_to_step(self, state: Any, step: int) -> None:
-        """Sets `global_step`, and the counts since which the Trainer averages the loss and speed that it reports."""
-        state.global_step = self.trainer._globalstep_last_logged = self.trainer._initial_global_step = step
-        self.trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
 
     def begin(self, state: Any) -> DiLoCoOptimizer:
         """Joins the run, recovers and attaches the data, before the first step."""
@@ -134,7 +127,7 @@ class JoinedTrainer:
         elif self._recover:
             own = {PROGRESS: TrainerProgress(trainer), "trainer log": TrainerLog(trainer)}
             step = first_step(optimizer, [trainer.lr_scheduler], data, own, state.global_step, self._patience_s)
-            self.go_to_step(state, max(step, state.best_global_step or 0))  # or it would overwrite its best checkpoint
+            framework.go_to_step(trainer, max(step, state.best_global_step or 0))  # It must not overwrite that one.
         if self._share is None:
             warn_of_equal_batches(optimizer, "join()")
         elif self._loader is not None and not self.has_position:
@@ -222,7 +215,7 @@ class JoinedTrainer:
             plain = make()
         finally:
             del trainer.accelerator.prepare_data_loader
-        together = ranks_per_batch(trainer)
+        together = framework.ranks_per_batch(trainer)
         ranks = (args.process_index // together, args.world_size // together)
         dataset: Any = getattr(plain, "dataset", None)
         sampler = getattr(plain, "sampler", None)
@@ -240,6 +233,15 @@ class JoinedTrainer:
             )
         self.has_position = False
         return batches
+
+    def _take_to_device(self, take: Callable[..., Any], /, batches: Iterator[Any], *more: Any, **named: Any) -> Any:
+        """Moves a step's batches to the device, as the loader that accelerate prepares would."""
+        from accelerate.utils import send_to_device
+
+        accelerator = self.trainer.accelerator
+        if accelerator.device_placement:
+            batches = (send_to_device(one, accelerator.device, accelerator.non_blocking) for one in batches)
+        return take(batches, *more, **named)
 
     def tokens_of(self, batch: Any) -> int:
         """Counts the tokens of a batch as DiLoCoCallback does."""

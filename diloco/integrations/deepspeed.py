@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from diloco.integrations._missing import require_series
+from diloco.integrations._frameworks.deepspeed import DEEPSPEED
+from diloco.integrations._frameworks.library import require_series
+from diloco.integrations._frameworks.torch import TORCH
 from diloco.integrations._zero.engine import EngineOptimizer
 from diloco.integrations._zero.partitions import refuse_unsupported
 from diloco.optimizer import DiLoCoOptimizer
 
-require_series("deepspeed", "0.20")
+require_series(DEEPSPEED)
 
 
 def join(
@@ -42,5 +44,7 @@ def join(
         raise TypeError(f"expected the engine that deepspeed.initialize() returns first, got {type(engine).__name__}")
     if given := sorted(options.keys() & {"island", "masters"}):
         raise TypeError(f"join() takes the ranks and the master weights from the engine; leave out {given[0]}=")
+    TORCH.check()
+    DEEPSPEED.check()
     refuse_unsupported(engine)
     return EngineOptimizer(engine, syncer, tokens, options)

@@ -24,9 +24,10 @@ from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader, expect_read_ahead, follow_run
 from diloco.integrations._around import around
 from diloco.integrations._finish import checked_limit, finish
+from diloco.integrations._frameworks import lightning as framework
+from diloco.integrations._frameworks.library import missing
 from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._lightning_state import CallbackStates
-from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
 from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
@@ -102,6 +103,7 @@ class DiLoCoCallback(Callback):
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage != "fit":
             return
+        framework.check(trainer)
         _refuse_unsupported(trainer.strategy)
         self._loaded, self._has_position = {}, False
         if self._share and not isinstance(trainer._data_connector._prepare_dataloader, _IntoShare):

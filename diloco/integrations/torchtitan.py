@@ -12,9 +12,10 @@ from importlib import metadata
 
 import torch.distributed as dist
 
-from diloco.integrations._missing import release_of, require_series
+from diloco.integrations._frameworks.library import release_of, require_series
+from diloco.integrations._frameworks.torchtitan import TORCHTITAN
 
-require_series("torchtitan", "0.3")
+require_series(TORCHTITAN)
 # torchtitan's own requirements admit these versions, with which it fails in ways that do not name the cause.
 if release_of("torch") < (2, 14):
     raise ImportError(
@@ -39,6 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--data-ranks", metavar="FIRST/TOTAL")
     ours, theirs = parser.parse_known_args(arguments)
+    TORCHTITAN.check()
     init_logger()
     config = ConfigManager().parse_args(theirs)
     refuse_unsupported(config)

@@ -22,11 +22,12 @@ from diloco._base.patience import RECOVERY_S
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import checked_limit, finish
+from diloco.integrations._frameworks import transformers as framework
+from diloco.integrations._frameworks.library import missing
 from diloco.integrations._handle import LearnerHandle
-from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
 from diloco.integrations._share import Share, checked
-from diloco.integrations._trainer import JoinedTrainer, ranks_per_batch, refuse_unsupported, unwrapped
+from diloco.integrations._trainer import JoinedTrainer, refuse_unsupported, unwrapped
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -84,9 +85,11 @@ def join(
         **options: The keyword arguments of `Learner`.
 
     Raises:
+        ImportError: A library has a version that does not work.
         ValueError: The Trainer uses FSDP1 or another set-up that docs/reference/stacks.md lists as refused. DeepSpeed's
             features are checked when `train()` has made the engine.
     """
+    framework.check(trainer)
     refuse_unsupported(trainer)
     plugin = trainer.accelerator.state.deepspeed_plugin if trainer.is_deepspeed_enabled else None
     if plugin and schedule and "scheduler" in plugin.deepspeed_config:
@@ -156,17 +159,18 @@ class DiLoCoCallback(TrainerCallback):
         **_: Any,
     ) -> None:
         self._batches, self._generates_every = 0, self.joined.generates_every if self.joined else 0
-        if args.include_num_input_tokens_seen == "no" and not self._generates_every:
-            args.include_num_input_tokens_seen = "all"
+        if not self._generates_every:
+            framework.count_tokens(args)
         self._counted, self._model = state.num_input_tokens_seen, model
         if self.joined is None:
+            framework.check()
             self._optimizer = _given_by_hand(args, optimizer)
             self._ranks_per_batch = getattr(model, "tp_size", None) or 1
             return
         self._optimizer, self._has_run_weights = self.joined.begin(state), True
         self._counted = state.num_input_tokens_seen  # It may have been recovered.
         warn_if_shared(self._optimizer.learner, None if args.save_strategy == "no" else args.output_dir, "output_dir")
-        self._ranks_per_batch = ranks_per_batch(self.joined.trainer)
+        self._ranks_per_batch = framework.ranks_per_batch(self.joined.trainer)
         for other in self.joined.trainer.callback_handler.callbacks:
             if isinstance(other, PrinterCallback | ProgressCallback) and "on_log" not in vars(other):
                 around(other, "on_log", self._print)

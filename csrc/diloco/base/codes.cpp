@@ -387,6 +387,9 @@ std::span<const CodeInfo> codes_table() {
        "If it recurs, check the device, or launch without `--merge-device`."},
       {"no-cuda-kernels", kOther, "The launch uses GPUs, and diloco was built without its CUDA kernels.",
        "[Install nvcc](install.md#install-nvcc-if-you-have-gpus), and build diloco again with the command in the warning."},
+      {"gpus-unused", kOther, "A learner does not train on the GPUs that the launcher has given it.",
+       "If torch cannot use them, install [a driver that suits its CUDA](install.md#the-driver), or a torch that suits the driver. "
+       "Otherwise let the script choose the device `cuda`. To train on the CPU, launch with `--gpus 0`."},
       {"slow-device-path", kOther, "A learner moves or encodes its parameters in a slower way than its device could.",
        "[Install diloco with its CUDA kernels](install.md), and move the model to its device before you wrap the optimizer. The kernels "
        "are not used with the codec `topk` or with `device_kernels=False`. If the message says that memory cannot be pinned, give the job "

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from diloco._base.display.command import CommandError
+from diloco._base.errors import counted
 from diloco._launcher.clusters.local import visible_gpus
 from diloco._launcher.options import LaunchOptions
 from diloco.integrations._unchanged import accelerate_config
@@ -35,7 +36,7 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
     else:
         line = str(config or "")
     if config:
-        options = replace(options, program=program, accelerate=config.variables)
+        options = replace(options, program=program)
     elif "mixed_precision" in keys and not name:
         options = replace(options, program=program, accelerate={"ACCELERATE_MIXED_PRECISION": keys["mixed_precision"]})
     on_cluster = "slurm" in given or "kubernetes" in given
@@ -43,6 +44,11 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
         os.environ.setdefault("CUDA_VISIBLE_DEVICES", config.gpus)
     if "ranks" not in given and options.gpus != 0:
         options = _on_nodes(options, config) if on_cluster else _on_this_host(options, config, "learners" in given)
+    if config:
+        ranks = options.ranks * options.nodes
+        options = replace(options, accelerate=config.variables_for(ranks))
+        if config.is_sharded and ranks < config.processes:
+            line += f" A learner shards the model over {counted(ranks, 'rank')}, and not over its {config.processes}."
     return options, line
 
 

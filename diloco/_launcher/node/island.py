@@ -32,6 +32,7 @@ from diloco._launcher.core.process import HEALTHY_S
 from diloco._launcher.core.ranks import CUT_SHORT, HALTED, UNDELIVERED, Ranks
 from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.node import nodes
+from diloco._launcher.node.gpus import claim_gpus
 from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.output import relayed_output
 from diloco._launcher.node.tied import tied
@@ -213,6 +214,7 @@ def main() -> int:
             client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)
         )
         with closing(listener), closing(watchdog):
+            claim_gpus()
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
             program = _joining_its_trainer(program, joined) if "--trainer" in own else program

@@ -31,7 +31,8 @@ def _full_model(subject: Subject, others: Path) -> Template:
     if getattr(model, "hf_quantizer", None):
         raise ValueError("expected an adapter or unquantised weights, got a quantised model")
     config = copy.deepcopy(model.config)
-    config.architectures, config.dtype = [subject.class_name], dtype_name(model.dtype)
+    config.architectures = [subject.class_name]
+    setattr(config, "torch_dtype" if "torch_dtype" in vars(config) else "dtype", dtype_name(model.dtype))  # before 4.56
     if model._auto_class:
         from transformers.dynamic_module_utils import custom_object_save
 

@@ -11,7 +11,7 @@ import runpy
 import sys
 
 from diloco._base.errors import logger, without_api_advice
-from diloco.integrations._unchanged.devices import fit_devices
+from diloco.integrations._unchanged.devices import explain_wrapper, fit_devices
 from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
 from diloco.integrations._unchanged.lightning.hooks import LightningHooks
 from diloco.integrations._unchanged.loop.hooks import LoopHooks
@@ -44,7 +44,7 @@ def main() -> None:
     logger.addFilter(_drop_api_advice)
     group_wandb_runs()
     script = UnchangedScript(is_first=site == "first" and leads_site())
-    fit_devices(script)
+    fit_devices()
     HuggingFaceHooks(script)
     LightningHooks(script)
     loops = LoopHooks(script, os.path.basename(program[program[0] == "-m"]))
@@ -58,6 +58,7 @@ def main() -> None:
             raise
     except Exception as error:
         error.args = tuple(map(without_api_advice, error.args))
+        explain_wrapper(error)
         loops.close(error)
         raise
     if not script.has_trained:

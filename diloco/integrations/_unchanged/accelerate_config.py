@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from contextlib import suppress
 from importlib.util import find_spec
@@ -9,8 +10,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diloco._base.display.command import CommandError
+from diloco.integrations._frameworks.accelerate import ACCELERATE_COMMANDS
 
 _OF_THE_TRAINING = ("ACCELERATE_", "FSDP_", "PARALLELISM_CONFIG_")  # The other variables place the processes.
+_SIZE = "PARALLELISM_CONFIG_{}_SIZE"
 _TRL_KEYS = ("accelerate_config", "num_processes", "mixed_precision")
 _KINDS = {"NO": "", "FSDP": "FSDP2", "DEEPSPEED": "DeepSpeed"}
 
@@ -25,6 +28,27 @@ class AccelerateConfig(NamedTuple):
     @property
     def is_sharded(self) -> bool:
         return self.kind not in ("", "DDP")
+
+    def variables_for(self, ranks: int) -> dict[str, str]:
+        """Returns the variables with a mesh that has a learner's ranks. It keeps the number of shards if it can."""
+        sizes = {
+            kind: int(self.variables.get(_SIZE.format(kind), 1))
+            for kind in ("DP_REPLICATE", "DP_SHARD", "TP", "CP", "SP")
+        }
+        if math.prod(sizes.values()) in (1, ranks):
+            return self.variables
+        of_batch = sizes["TP"] * sizes["CP"] * sizes["SP"]
+        if ranks % of_batch:
+            raise CommandError(
+                f"accelerate's configuration {self.file} spreads each batch over {of_batch} ranks, so expected a "
+                f"multiple of that in a learner, got {ranks}. Give --ranks {of_batch}"
+            )
+        rest = ranks // of_batch
+        shards = rest if rest % sizes["DP_SHARD"] else sizes["DP_SHARD"]
+        return self.variables | {
+            _SIZE.format("DP_SHARD"): str(shards),
+            _SIZE.format("DP_REPLICATE"): str(rest // shards),
+        }
 
     def __str__(self) -> str:
         precision = self.variables.get("ACCELERATE_MIXED_PRECISION", "no")
@@ -82,6 +106,7 @@ def _located(name: str) -> str:
 
 
 def _read(file: str, overrides: list[str]) -> AccelerateConfig:
+    ACCELERATE_COMMANDS.check()
     from accelerate.commands import launch
 
     parsed = launch.launch_command_parser().parse_args([f"--config_file={file}", *overrides, "script"])

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
+from diloco._base import own_gpus
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco.integrations._around import around_all
 from diloco.integrations._unchanged.imports import after_import
-from diloco.integrations._unchanged.script import UnchangedScript
 
 _OF_ONE_PROCESS = ("auto", "balanced", "balanced_low_0", "sequential", "cuda:0", 0, {"": 0}, {"": "cuda:0"})
 
@@ -21,12 +22,21 @@ def ranks_of_learner() -> int:
     return int(variable("WORLD_SIZE", "1"))
 
 
-def fit_devices(script: UnchangedScript) -> None:
+def fit_devices() -> None:
     if ranks_of_learner() > 1:
+        own_gpus.keep_all()
         after_import("transformers.modeling_utils", lambda module: _load_on_own_gpu(module.PreTrainedModel))
     else:
-        prepare = partial(_prepare_alone, script)
-        after_import("accelerate.accelerator", lambda module: around_all(module.Accelerator, "prepare", prepare))
+        after_import("accelerate.accelerator", lambda module: _leave_out_ddp(module.Accelerator))
+
+
+def explain_wrapper(error: Exception) -> None:
+    """Adds the remedy to the error of a script that looks for its model's attributes on the DDP wrapper."""
+    if isinstance(error, AttributeError) and isinstance(error.obj, DistributedDataParallel):
+        error.add_note(
+            f"A learner with several ranks wraps its model. Read `model.module.{error.name}`, or launch with --ranks 1 "
+            "and as many --learners as there are GPUs"
+        )
 
 
 def device_map_of_rank(given: Any) -> Any:
@@ -50,17 +60,19 @@ def _load_on_own_gpu(kind: Any) -> None:
     kind.from_pretrained = classmethod(from_pretrained)
 
 
-def _prepare_alone(
-    script: UnchangedScript, prepare: Callable[..., Any], accelerator: Any, /, *given: Any, **more: Any
-) -> Any:
+def _leave_out_ddp(kind: Any) -> None:
+    for method in ("prepare", "prepare_model"):
+        around_all(kind, method, _prepare_alone)
+
+
+def _prepare_alone(prepare: Callable[..., Any], accelerator: Any, /, *given: Any, **more: Any) -> Any:
     """Prepares a lone rank's model without DDP, as under plain `python`.
 
-    accelerate takes any process of torchrun for one of several. It would refuse a model that is spread over GPUs, and
-    hide the attributes of a loop's model behind the wrapper.
+    On a GPU, accelerate takes any process of torchrun for one of several. It would refuse a model that is spread over
+    GPUs, hide the attributes of any other behind the wrapper, and keep a second copy of the gradients.
     """
     state, kind = accelerator.state, accelerator.state.distributed_type
-    is_spread = any(isinstance(one, torch.nn.Module) and accelerator.verify_device_map(one) for one in given)
-    if kind.value.startswith("MULTI_") and (is_spread or not script.has_trained):
+    if kind.value.startswith("MULTI_"):
         state.distributed_type = type(kind).NO
     try:
         return prepare(accelerator, *given, **more)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from diloco._base.config import variable
@@ -74,6 +75,7 @@ class UnchangedScript:
         for module, names in _SAVERS.items():
             after_import(module, partial(self._watch_savers, names))
         seed_generators(_SEED)
+        torch.manual_seed(_SEED)  # It reaches the GPUs too, and opens no context.
         self._seeds = np.random.SeedSequence(_SEED)
         around_all(np.random, "default_rng", self._make_generator)
 

@@ -79,16 +79,20 @@ class EngineOptimizer(DiLoCoOptimizer):
         if drained:
             raise drained
 
-    def _masters_stepped(self) -> None:
+    def _masters_stepped(self) -> bool:
+        """Crosses the step boundary, and returns whether that may have changed the masters."""
         if not self._stepping:
-            return
+            return False
+        is_first = self._runtime.session.progress.steps == 0  # It may wait for the run's weights.
         self._rows.read()
         try:
-            self._boundary()
+            result = self._boundary()
         except SystemExit as drained:  # ZeRO ends its step first, so that the script can still save the engine
-            self._drained = drained
+            self._drained, has_changed = drained, True
+        else:
+            has_changed = is_first or bool(result.adopted or result.reset)
         self._rows.write()
-        self._partitions.round()
+        return has_changed
 
     def _update_model(self) -> None:
         self._rows.write()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -13,6 +14,7 @@ from torch import Tensor
 from diloco.integrations._around import around
 from diloco.integrations._zero.rows import ZeroPiece
 
+_AT_ONCE = 1 << 24  # elements
 _UNTESTED = (
     "zenflow",
     "reflow",
@@ -76,16 +78,17 @@ class Partitions:
         """The optimizer that steps the masters."""
         return self._zero.optimizer
 
-    def when_stepped(self, call: Callable[[], None]) -> None:
+    def when_stepped(self, call: Callable[[], bool]) -> None:
         """Has `call` run when all masters are stepped, and before ZeRO gathers the model's weights.
 
-        What it adopts therefore reaches the other ranks at no cost. It may also run outside a step.
+        It returns whether it has changed the masters, and what it adopts then reaches the other ranks at no cost. It
+        may also run outside a step.
         """
 
-        def step_master(step: Callable[..., None], at: int, **options: Any) -> None:
-            step(at, **options)
-            if at == len(self.masters) - 1:
-                call()
+        def step_master(rounds_later: bool, step: Callable[..., None], at: int, *more: Any, **options: Any) -> None:
+            step(at, *more, **options)
+            if at == len(self.masters) - 1 and call():
+                self.round(len(self.masters) - rounds_later)
 
         def update_model(update: Callable[[], None]) -> None:
             call()
@@ -93,13 +96,19 @@ class Partitions:
 
         if self._accumulates_in_f32:
             around(self._zero, "update_lp_params", update_model)
-        else:
-            around(self._zero, "_optimizer_step", step_master)
+            return
+        around(self._zero, "_optimizer_step", partial(step_master, True))
+        if hasattr(self._zero, "_cpu_adam_step_and_copy_back"):  # Stage 3 takes it to offload from a GPU.
+            around(self._zero, "_cpu_adam_step_and_copy_back", partial(step_master, False))
 
-    def round(self) -> None:
-        """Updates this rank's part of the model's weights."""
-        for rounded, master in zip(self._rounded, self.masters, strict=True):
-            rounded.data.copy_(master.data)
+    def round(self, count: int) -> None:
+        """Updates this rank's part of the model's weights from the first `count` masters.
+
+        An offloaded master is converted on the device, in pieces. The CPU would convert it into pageable memory.
+        """
+        for rounded, master in zip(self._rounded[:count], self.masters, strict=False):
+            for target, source in zip(rounded.data.split(_AT_ONCE), master.data.split(_AT_ONCE), strict=True):
+                target.copy_(source.to(target.device))
 
     def update_model(self) -> None:
         """Writes the masters into the model. All ranks call it together, between two steps."""
@@ -107,7 +116,7 @@ class Partitions:
             self._zero.update_lp_params()
             return
         self._zero.checkpoint_event_prologue()  # drops the gathered parameters
-        self.round()
+        self.round(len(self.masters))
         self._zero.checkpoint_event_epilogue()  # gathers the small ones again, which every rank keeps whole
 
 

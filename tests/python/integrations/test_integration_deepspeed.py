@@ -69,6 +69,17 @@ def test_zero_trains_like_a_plain_process(start, how, ranks):
             assert report["sums"][name] == pytest.approx(values.double().sum().item())
 
 
+def test_only_the_first_step_and_an_adoption_round_the_masters_again(start):
+    reports = []
+    for copies_back in (False, True):
+        with diloco.Syncer(
+            **LOCKSTEP | {"sync_every": 8, "num_fragments": 1, "min_quorum": 1}, shutdown_s=0.1
+        ) as syncer:
+            reports += start("zero_rounds_rarely", 1, copies_back=copies_back, syncer=syncer.endpoint).finish()
+    assert [report["rounds"] for report in reports] == [1 + 3] * 2
+    assert reports[0]["losses"] == reports[1]["losses"]
+
+
 @pytest.mark.parametrize("stage", [2, 3])
 def test_zero_is_scaled_as_a_plain_process_is(start, stage, nobody):
     (plain,) = start("zero_is_scaled", 1, how="bfloat16", syncer=nobody).finish()

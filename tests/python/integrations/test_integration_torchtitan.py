@@ -18,7 +18,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from warm_starts import relayed_to
 
 import diloco
-from diloco.integrations._missing import release_of
+from diloco.integrations._frameworks.library import release_of
 from diloco.integrations._titan.data import data_ranks
 
 MODULE, ON_CPU, LENGTH = "diloco.integrations.torchtitan", "torchtitan_on_cpu", 16

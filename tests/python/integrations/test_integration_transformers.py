@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -123,7 +124,8 @@ def test_a_returning_learner_goes_on_at_the_donors_step(make: Callable[..., Trai
     theirs, ours = ([line for line in one.state.log_history if "loss" in line] for one in (first, second))
     for name in ("step", "learning_rate"):
         assert [line[name] for line in ours] == [line[name] for line in theirs[12:]]
-    assert [line["loss"] for line in ours] == pytest.approx(losses)
+    logged = [line["loss"] for line in ours]
+    assert logged in (pytest.approx(losses), [round(loss, 4) for loss in losses])  # as transformers 4 logs them
     assert second.state.log_history[-1]["train_loss"] == pytest.approx(sum(losses) / 8)
     assert {state["step"].item() for state in back.optimizer.state.values()} == {20}
 
@@ -291,6 +293,16 @@ def test_optimizers_argument_and_callback_by_hand(
         with caplog.at_level(logging.WARNING, "diloco"):
             trainer.train(resume_from_checkpoint=str(Path(trainer.args.output_dir) / "checkpoint-20"))
     assert "weights were loaded into a model that is in a run" in caplog.text
+
+
+def test_a_share_reaches_the_device_before_the_trainer_counts_it(make: Callable[..., Trainer], nobody: str) -> None:
+    """Some versions gather the number of labels among the ranks, which NCCL can do only on the GPU."""
+    trainer = make()
+    join(trainer, nobody, share=(0, 2))
+    loader = trainer.get_train_dataloader()
+    with mock.patch.object(type(trainer.accelerator), "device", torch.device("meta")):
+        (batch,), _ = trainer.get_batch_samples(iter(loader), 1, torch.device("meta"))
+    assert batch and all(one.is_meta for one in batch.values())
 
 
 def test_a_callback_without_a_wrapper_says_what_to_do(make: Callable[..., Trainer]) -> None:

@@ -50,6 +50,7 @@ class Run:
             (self.folder / f"data/{split}.jsonl").write_text("\n".join(json.dumps(sample(n)) for n in range(size)))
         usual = {"model_name_or_path": "base", "dataset_name": "data", "output_dir": "tuned", "learning_rate": 0.01}
         usual |= {"use_cpu": True, "bf16": False, "per_device_train_batch_size": 4, "eval_strategy": "epoch"}
+        usual |= {"report_to": "none"}
         (self.folder / "trl.yaml").write_text(json.dumps(usual | config))
         self.launch(options, "-m", f"trl.scripts.{name}", "--config", "trl.yaml")
 

@@ -9,6 +9,7 @@ import pickle
 import random
 import re
 import runpy
+import sys
 import threading
 import time
 from pathlib import Path
@@ -16,6 +17,8 @@ from unittest import mock
 
 import pytest
 import torch
+from launch import output_of
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler
 
 import diloco
@@ -27,7 +30,7 @@ from diloco._learner.data.identity import digests_of
 from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._share import share_of
 from diloco.integrations._unchanged.__main__ import _drop_api_advice
-from diloco.integrations._unchanged.devices import device_map_of_rank
+from diloco.integrations._unchanged.devices import device_map_of_rank, explain_wrapper
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.turns import Turns
@@ -194,6 +197,22 @@ def test_a_turn_lasts_until_all_ranks_have_ended(tmp_path):
     second.close()
     assert other._try_to_take()
     other.close()
+
+
+def test_a_script_that_reads_its_model_through_ddp_gets_the_remedy():
+    wrapper = DistributedDataParallel.__new__(DistributedDataParallel)
+    torch.nn.Module.__init__(wrapper)
+    with pytest.raises(AttributeError) as raised:
+        _ = wrapper.config
+    explain_wrapper(raised.value)
+    assert all(word in raised.value.__notes__[0] for word in ("model.module.config", "--ranks 1"))
+
+
+def test_the_common_seed_reaches_the_gpus(tmp_path):
+    seeding = "mock.patch('torch.cuda.manual_seed_all', print).start(); script.UnchangedScript(is_first=True)"
+    imports = "from unittest import mock; from diloco.integrations._unchanged import script"
+    variables = {"DILOCO_LEARNER_DIR": str(tmp_path / "learners/learner-0"), "DILOCO_SHARE": "0/1"}
+    assert output_of(sys.executable, "-c", f"{imports}; {seeding}", env=variables).split() == ["42"]
 
 
 def test_each_rank_loads_onto_its_own_gpu(monkeypatch):

@@ -14,7 +14,7 @@ import pytest
 import torch
 from launch import SUPPORT, run_diloco, run_program
 from launched import logs, until
-from transformers import LlamaForCausalLM
+from transformers import LlamaForCausalLM, TrainingArguments
 from unchanged.counting_task import EPOCHS, SAMPLES, held_out_loss, make_model
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.frameworks]
@@ -102,6 +102,8 @@ TABLE = {
     "trainer-fsdp2": ("trainer", {"fsdp2": True}, "--ranks 2"),
     "accelerate-fsdp2": ("accelerate", {"fsdp2": True}, "--ranks 2"),
     "one-cycle": ("lightning", {}, ""),
+    "lightning-fp16": ("lightning", {"linear": True, "fp16": True}, ""),
+    "accelerate-fp16": ("accelerate", {"fp16": True}, ""),
 }
 
 
@@ -109,6 +111,8 @@ TABLE = {
 def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, words, record_property):
     """Alone it has the batch of one learner, and so makes as many steps as both together."""
     alone, launched = place("alone"), place("launched")
+    if options.get("arguments", {}).keys() - vars(TrainingArguments).keys():
+        pytest.skip("this version of transformers lacks the argument")
     if kind == "trainer":  # an earlier try
         make_model().save_pretrained(launched.folder / "tuned")
     status = alone.alone(kind, options, batch := 8 if words else 4)
@@ -128,6 +132,15 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
         assert [row["epoch"] for row in log if "eval_loss" in row] == [1, 2, 3, 4]
     if "sampler" in options:
         assert all(len({sample // 4 for sample in row["samples"]}) == 1 for row in launched.batches())
+
+
+def test_a_script_for_one_gpu_has_its_learners_gpu_and_a_bare_model(place):
+    """`use_cpu` takes accelerate's branch for a GPU. An epoch of this script ends with a short step."""
+    options = {"one_gpu": True, "arguments": {"gradient_accumulation_steps": 7, "num_train_epochs": 2}}
+    (launched := place("launched")).launch("trainer", options, "--learners 1", CUDA_VISIBLE_DEVICES="90")
+    assert "[gpus-unused]" in launched.end() and "[argument-replaced]" in launched.first_log()
+    assert json.loads((launched.folder / "tuned/trainer_state.json").read_text())["global_step"] == 2 * 9
+    assert launched.seen() == dict.fromkeys(range(SAMPLES), 2)
 
 
 SCHEDULES = {

@@ -6,6 +6,7 @@ from importlib import resources
 from unittest import mock
 
 import pytest
+import yaml
 from accelerate.commands import launch as accelerate_launch
 from typer.testing import CliRunner
 
@@ -109,3 +110,28 @@ def test_a_default_file_that_cannot_be_used_does_not_stop_a_released_command(lau
     options, said = launch()
     assert options.ranks == 4 and not options.accelerate
     assert "goes on without a configuration" in said and "got FSDP1" in said
+
+
+@pytest.mark.parametrize(
+    ("mesh", "words", "fitted"),
+    [
+        ((2, 8, 1), "", (1, 8, 1)),
+        ((2, 8, 1), "--learners 2", (1, 4, 1)),
+        ((8, 2, 1), "", (4, 2, 1)),
+        ((2, 4, 2), "", (1, 4, 2)),
+        ((16, 1, 1), "", (8, 1, 1)),
+        ((1, 2, 8), "--learners 2", None),
+    ],
+)
+def test_the_mesh_of_two_nodes_is_fitted_to_a_learner(launch, tmp_path, mesh, words, fitted):
+    kinds = ("dp_replicate", "dp_shard", "tp")
+    config = yaml.safe_load((SHIPPED / "fsdp2.yaml").read_text()) | {"num_machines": 2, "num_processes": 16}
+    config["parallelism_config"] = {
+        f"parallelism_config_{kind}_size": size for kind, size in zip(kinds, mesh, strict=True)
+    }
+    (tmp_path / "nodes.yaml").write_text(yaml.safe_dump(config))
+    options, said = launch(f"--accelerate-config nodes.yaml {words}")
+    assert (
+        options and tuple(int(options.accelerate[f"PARALLELISM_CONFIG_{kind.upper()}_SIZE"]) for kind in kinds)
+    ) == fitted
+    assert fitted or "--ranks 8" in said

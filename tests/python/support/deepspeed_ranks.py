@@ -125,6 +125,27 @@ def zero_trains(how, data, **options):
 
 
 @program
+def zero_rounds_rarely(copies_back, **options):
+    """It counts the steps that round the masters once more. `copies_back` imitates how stage 3 offloads from a GPU."""
+
+    def step_and_copy_back(zero, at, grad_scale):
+        type(zero)._optimizer_step(zero, at)
+        zero._reassign_or_swap_out_partitioned_parameters(at)
+
+    kind = deepspeed.runtime.zero.stage3.DeepSpeedZeroOptimizer_Stage3
+    with (
+        mock.patch.object(kind, "_cpu_adam_step_and_copy_back", step_and_copy_back),
+        mock.patch.object(kind, "_can_copy_back_from_cpu_adam", return_value=True),
+        mock.patch.object(kind, "_grad_scale_for_cpu_adam", return_value=1.0 if copies_back else None),
+    ):
+        one = Zero({"stage": 3}, **options)
+        with mock.patch.object(Partitions, "round", autospec=True, side_effect=Partitions.round) as rounds:
+            losses = [one.step(batch(step)) for step in range(24)]
+    one.optimizer.close()
+    say("done", losses=losses, rounds=rounds.call_count)
+
+
+@program
 def zero_is_scaled(how, **options):
     """The scale arrives after two steps."""
     one = learner_of(how, **options)

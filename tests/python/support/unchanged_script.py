@@ -23,7 +23,7 @@ SAMPLES = 240
 
 def make(lora=False, stream=False, one_cycle=False, **given):
     usual = {"per_device_train_batch_size": 4, "learning_rate": 0.01, "use_cpu": True, "disable_tqdm": True}
-    arguments = TrainingArguments("results/tuned", **usual | given)
+    arguments = TrainingArguments("results/tuned", **usual | {"report_to": "none"} | given)
     model, tokenizer = AutoModelForCausalLM.from_pretrained("base"), AutoTokenizer.from_pretrained("base")
     model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM")) if lora else model
     data = datasets.Dataset.from_list([{"input_ids": [n, *range(3 + n % 5)]} for n in range(SAMPLES)])

@@ -15,6 +15,7 @@ from transformers.trainer_utils import TrainOutput
 
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
+from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._trainer import JoinedTrainer
 from diloco.integrations._unchanged.finale import TrainerFinale
@@ -36,6 +37,7 @@ class HuggingFaceDriver(TrainerCallback):
         self._counted_at: int | None = -1  # the step of the last evaluation, if that has counted for the patience
         self._best_to_beat: float | None = None
         self._max_steps, self._trains = joined.trainer.args.max_steps, False
+        framework.make_short_steps(joined.trainer)
         around(joined.trainer, "evaluate", self._evaluate)
         around(joined.trainer, "get_train_dataloader", self._make_plan)
         around(joined.trainer, "get_batch_samples", self._take_batches)
@@ -48,7 +50,7 @@ class HuggingFaceDriver(TrainerCallback):
         args.max_steps = sys.maxsize  # join() leases data only with a number of steps
         steps, epochs = (self._max_steps, math.inf) if self._max_steps > 0 else (math.inf, args.num_train_epochs)
         self._plan = Plan(make(), steps, epochs, args.gradient_accumulation_steps, self._joined.tokens_of)
-        args.max_steps = self._plan.steps
+        args.max_steps = self._plan.steps  # It stays until train() returns, since some versions read it in each epoch.
         self._joined.has_position = True  # The run has it, so none is derived from tokens.
         return self._plan
 
@@ -67,7 +69,7 @@ class HuggingFaceDriver(TrainerCallback):
         load(checkpoint)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        args.max_steps, self._resumed_at = self._max_steps, state.global_step
+        self._resumed_at = state.global_step
         if steps_of_epoch := math.ceil(self._plan.per_epoch / self._plan.accumulated):
             state.num_train_epochs = math.ceil(self._plan.steps / steps_of_epoch)  # The Trainer sees only a stream.
         stretch(self._joined.trainer)
@@ -88,9 +90,9 @@ class HuggingFaceDriver(TrainerCallback):
             self._final_log = state.log_history[:]
         elif self._plan.is_done:  # Its last checkpoint must not replace its best one.
             least = max(self._plan.steps_per_learner, (state.best_global_step or 0) + 1)
-            self._joined.go_to_step(state, max(state.global_step, least))
+            framework.go_to_step(self._joined.trainer, max(state.global_step, least))
         else:
-            self._joined.go_to_step(state, max(state.global_step, state.best_global_step or 0))
+            framework.go_to_step(self._joined.trainer, max(state.global_step, state.best_global_step or 0))
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):
                 around(callback, "on_evaluate", self._count_patience)
@@ -125,7 +127,13 @@ class HuggingFaceDriver(TrainerCallback):
                 state.epoch = float(self._plan.whole_epochs)  # Scripts name their files by it.
             self._end_if_done(args, state, control)
 
-    def conclude(self, result: Any) -> Any:
+    def train(self, train: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        try:
+            return self._conclude(self._joined.train(train, *arguments, **options))
+        finally:
+            self._joined.trainer.args.max_steps = self._max_steps
+
+    def _conclude(self, result: Any) -> Any:
         """Returns the result of train(). A repeat of a complete training has the result and the log of that one."""
         if not (self._plan.has_begun and isinstance(result, TrainOutput)):
             return result

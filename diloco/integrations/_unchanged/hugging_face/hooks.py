@@ -9,9 +9,11 @@ from diloco._base import config, shard_status
 from diloco._base.errors import log_warning
 from diloco._base.patience import RECOVERY_S
 from diloco.integrations._around import around_all
+from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
+from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.plan import share_for
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import keep_apart, skip_pushes
@@ -49,6 +51,7 @@ class HuggingFaceHooks:
         make(trainer, model, args, *more, **named)
 
     def _train(self, train: Callable[..., Any], trainer: Any, /, *arguments: Any, **options: Any) -> Any:
+        framework.check(trainer)  # before the imports, which an older version may fail
         from diloco.integrations._unchanged.hugging_face.driver import HuggingFaceDriver
         from diloco.integrations.transformers import DiLoCoCallback, join
 
@@ -69,7 +72,7 @@ class HuggingFaceHooks:
         callback = join(trainer, share=share, recover=True, evaluate_global=True, split_replicas=None)
         assert callback.joined is not None
         trainer.callback_handler.callbacks.insert(0, driver := HuggingFaceDriver(callback.joined, script))
-        result = driver.conclude(callback.joined.train(train, trainer, *arguments, **options))
+        result = driver.train(train, trainer, *arguments, **options)
         if args.load_best_model_at_end and (best := trainer.state.best_model_checkpoint):
             metric, value = "eval_" + args.metric_for_best_model.removeprefix("eval_"), float(trainer.state.best_metric)
             script.note_best(best, metric, value, greater_is_better=args.greater_is_better)
@@ -78,6 +81,8 @@ class HuggingFaceHooks:
 
     def _keep_apart(self, args: Any) -> None:
         args.output_dir = self._script.outputs.redirect(args.output_dir)
+        if not leads_site():
+            framework.move_logs(args, str(self._script.folder / "logs"))
         keep_apart(args, pushes=self._script.is_first)
 
 

@@ -15,6 +15,7 @@ from torch.utils.data import SequentialSampler
 from diloco.data import ShareLoader
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
+from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._unchanged.finale import TrainerFinale
@@ -37,7 +38,7 @@ class LightningDriver(DiLoCoCallback):
         )
         self._script = script
         self._epochs: _Epochs | None = None
-        self._has_global_weights = self._has_missed_end = False
+        self._has_global_weights = self._has_missed_end = self._stops_early = False
         self._validations = 0
         self._validated: set[str] = set()  # the names of the metrics that validations report
 
@@ -92,7 +93,7 @@ class LightningDriver(DiLoCoCallback):
         self._finale = TrainerFinale(self._script, self._plan, self._learner)
         self._has_missed_end = self._plan.is_done
         for stopper in trainer.early_stopping_callbacks if self._finale.state.is_extended else ():
-            stopper.wait_count, stopper.stopped_epoch, stopper.stopping_reason = 0, 0, type(stopper.stopping_reason)(0)
+            framework.renew_patience(stopper)
         if self._plan.budget:
             _lift_limit(trainer, loop, "max_epochs")
             _lift_limit(trainer, loop.epoch_loop, "max_steps")
@@ -169,21 +170,22 @@ class LightningDriver(DiLoCoCallback):
 
     def _check_early_stop(self, stopper: Any, check: Callable[[Any], None], trainer: Any) -> None:
         """Lets the callback count its patience, and takes its decision back if another learner decides."""
-        was_stopping, before = trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch)
         if self._plan.has_begun and self._finale.evaluations.is_too_early:
             return
+        was_stopping, before, trainer.should_stop = trainer.should_stop, framework.verdict_of(stopper), False
         check(trainer)
-        if trainer.should_stop and not (was_stopping or self._finale.may_stop_early()):
-            trainer.should_stop, (stopper.stopping_reason, stopper.stopped_epoch) = False, before
+        if trainer.should_stop and (was_stopping or self._finale.may_stop_early()):
+            self._stops_early = True
+        else:
+            trainer.should_stop = was_stopping
+            vars(stopper).update(before)
 
     def _finish(self, trainer: Any, pl_module: Any) -> None:
-        if not (self.optimizer.learner.closed or trainer.received_sigterm):
-            stops_early = any(one.stopping_reason.value for one in trainer.early_stopping_callbacks)
-            if stops_early or self._plan.is_done:
-                for name in {saver.monitor for saver in savers_of(trainer)} - self._validated:
-                    if name in trainer.callback_metrics:
-                        self.optimizer.report(name, trainer.callback_metrics[name])
-                self._finale.prepare(early=stops_early)
+        if not (self._learner.closed or trainer.received_sigterm) and (self._stops_early or self._plan.is_done):
+            for name in {saver.monitor for saver in savers_of(trainer)} - self._validated:
+                if name in trainer.callback_metrics:
+                    self.optimizer.report(name, trainer.callback_metrics[name])
+            self._finale.prepare(early=self._stops_early)
         super()._finish(trainer, pl_module)
 
     def _validate(self, validate: Callable[[], Any]) -> Any:

@@ -12,6 +12,7 @@ from typing import Any
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco.integrations._around import around_all
+from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
@@ -45,6 +46,7 @@ class LightningHooks:
                 )
 
     def _fit(self, fit: Callable[..., None], trainer: Any, /, *arguments: Any, **options: Any) -> None:
+        framework.check(trainer)  # before the imports, which an older version may fail
         from diloco.integrations._unchanged.lightning.driver import LightningDriver
         from diloco.integrations.lightning import DiLoCoCallback
 

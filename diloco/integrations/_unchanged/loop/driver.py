@@ -18,6 +18,7 @@ from diloco._model.nested_optimizers import tensors_of
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import finish
+from diloco.integrations._frameworks import accelerate as framework
 from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._tokens import tokens_or_samples
 from diloco.integrations._trainer import wrap_in_place
@@ -58,6 +59,7 @@ class LoopDriver:
     def __init__(
         self, script: UnchangedScript, files: Files, accelerator: Any, plain: Any, loops: list[Statement]
     ) -> None:
+        framework.check()
         extent = Extent(loops, accelerator.gradient_accumulation_steps)
         _refuse_unsupported(accelerator)
         self._script, self._accelerator, self._extent = script, accelerator, extent
@@ -292,7 +294,7 @@ def _model_of(accelerator: Any, optimizer: Any) -> nn.Module:
 
 
 def _refuse_unsupported(accelerator: Any) -> None:
-    parallel, count = accelerator.parallelism_config, len(accelerator._optimizers)
+    count = len(accelerator._optimizers)
     if accelerator.num_processes != ranks_of_learner():
         what = "ranks that each train alone. Without GPUs, set ACCELERATE_USE_CPU=true"
     elif count != 1:
@@ -301,7 +303,7 @@ def _refuse_unsupported(accelerator: Any) -> None:
         what = "split_batches. Give the batch size of one device"
     elif accelerator.distributed_type == "FSDP" and not accelerator.is_fsdp2:
         what = "FSDP1. Use FSDP2 or DDP"
-    elif parallel and parallel.non_data_parallel_size > 1:
+    elif any(framework.parallel_size(accelerator, kind) > 1 for kind in ("tp", "cp", "sp")):
         what = "tensor, context or sequence parallelism. Use FSDP2, ZeRO or DDP"
     else:
         return

@@ -12,6 +12,8 @@ options = task.options()
 epochs, max_steps, by_epoch = options.get("epochs", task.EPOCHS), options.get("max_steps"), options.get("by_epoch")
 accelerator = Accelerator(cpu=options.get("cpu", True), gradient_accumulation_steps=options.get("accumulated", 1))
 task.select_fsdp2(accelerator)
+if options.get("fp16"):  # accelerate makes a scaler only for a GPU. This one overflows in the first steps.
+    accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127)
 rows, streams = task.make_rows(), options.get("stream", False)
 rows = datasets.Dataset.from_list(rows).to_iterable_dataset().with_format("torch") if streams else rows
 model, loader = task.make_model(), DataLoader(rows, task.BATCH, shuffle=not streams)

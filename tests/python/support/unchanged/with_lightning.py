@@ -56,6 +56,8 @@ callbacks = [pl.callbacks.ModelCheckpoint("tuned", "best", **criterion), pl.call
 if options.get("stops") == task.NAME:
     callbacks.append(pl.callbacks.EarlyStopping("val_loss", 100, 1))
 usual = {"max_epochs": task.EPOCHS, "accelerator": "cpu", "devices": 1, "enable_progress_bar": False}
+if options.get("fp16"):  # Lightning makes a scaler only for a GPU. This one overflows in the first steps.
+    usual["plugins"] = pl.plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=2.0**24))
 trainer = pl.Trainer(callbacks=callbacks, logger=pl.loggers.CSVLogger("."), **usual | options.get("arguments", {}))
 rows, streams = task.make_rows(), options.get("stream", False)
 rows = datasets.Dataset.from_list(rows).to_iterable_dataset().with_format("torch") if streams else rows

@@ -1,5 +1,6 @@
 """Trains with Hugging Face's Trainer, and tests the model that it finds under the name of its output_dir."""
 
+import os
 from pathlib import Path
 
 import counting_task as task
@@ -9,6 +10,8 @@ from transformers import EarlyStoppingCallback, LlamaForCausalLM, Trainer, Train
 
 options = task.options()
 task.wait_if_late()
+if options.get("one_gpu"):
+    os.environ["CUDA_VISIBLE_DEVICES"] = "0"
 
 
 class Neighbours(BatchSampler):
@@ -24,6 +27,8 @@ class MarksEpochs(TrainerCallback):
 class Noting(Trainer):
     def training_step(self, model, inputs, *more):
         task.note(inputs, self.optimizer)
+        if options.get("one_gpu"):
+            assert model.config.hidden_size and os.environ["CUDA_VISIBLE_DEVICES"] == f"9{task.NAME[-1]}"
         return super().training_step(model, inputs, *more)
 
     def get_train_dataloader(self):
@@ -35,6 +40,7 @@ class Noting(Trainer):
 
 
 usual = {"num_train_epochs": task.EPOCHS, "per_device_train_batch_size": task.BATCH, "learning_rate": task.RATE}
+usual |= {"report_to": "none"}
 usual |= {"use_cpu": True, "disable_tqdm": True, "per_device_eval_batch_size": 128, "eval_strategy": "epoch"}
 arguments, rows = TrainingArguments("tuned", **usual | options.get("arguments", {})), task.make_rows()
 data = datasets.Dataset.from_list(rows).shuffle(0 if "fsdp2" in options else None)  # torchrun seeds no ranks.

@@ -1,0 +1,35 @@
+"""Tries a learner's GPUs before its script starts."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from diloco._base.config import GPUS_VARIABLE
+from diloco._base.errors import log_warning
+from diloco._launcher.clusters.local import visible_gpus
+
+# The GPUs are counted without a context, which also succeeds under a driver that is too old for this torch.
+_OPEN_CONTEXT = "import torch; torch.ones(1, device='cuda').item()"
+_LIMIT_S = 120
+
+
+def claim_gpus() -> None:
+    """Tells the ranks which GPUs are theirs, and warns if torch cannot compute on the first of them."""
+    gpus = os.environ[GPUS_VARIABLE] = ",".join(visible_gpus())
+    if gpus and (why := _why_unusable()):
+        text = "torch cannot use the GPUs of this learner (%s), so its script fails or trains on the CPU: %s"
+        log_warning("gpus-unused", text, gpus, why)
+
+
+def _why_unusable() -> str:
+    """Opens a context in another process, which takes its memory with it when it ends."""
+    try:
+        done = subprocess.run(
+            [sys.executable, "-P", "-c", _OPEN_CONTEXT], capture_output=True, text=True, timeout=_LIMIT_S
+        )
+    except subprocess.TimeoutExpired:
+        return f"the driver has not answered in {_LIMIT_S} s"
+    errors = [line for line in done.stderr.splitlines() if "Error: " in line]
+    return (errors[-1] if errors else f"the trial ended with status {done.returncode}") if done.returncode else ""
