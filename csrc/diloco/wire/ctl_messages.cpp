@@ -11,37 +11,33 @@ const char* order_name(Order order) {
   return order <= kLastOrder ? kNames[static_cast<std::size_t>(order)] : "unknown";
 }
 
-std::string encode(const Ctl& m) {
-  json body({{"id", m.id},
-             {"order", static_cast<std::uint64_t>(m.order)},
-             {"settings", m.settings},
-             {"learner", m.learner},
-             {"within_s", m.within_s}});
-  if (m.order == Order::kConfirm) body["weights"] = m.weights;
-  return pack(body);
-}
+namespace {
 
-std::optional<Ctl> decode_ctl(Bytes bytes, std::string* why) {
-  return decode_map<Ctl>(bytes, why, "CTL", [](const Map& map, Ctl& m) {
-    m.id = map.text("id", kMaxLearnerId);
-    if (m.id.empty()) throw Refused("id is empty");
-    m.order = map.choice("order", kLastOrder);
-    m.settings = read_settings(map, "settings");
-    m.learner = map.text("learner", kMaxLearnerId);
-    m.within_s = map.number("within_s");
-    if (m.order != Order::kConfirm) return;
-    m.weights = map.text("weights", kMaxName, true);
-    if (m.weights.empty() || !m.settings.empty()) throw Refused("expected weights and no setting in a confirmation; give weights=TEXT");
-  });
-}
+constexpr auto kCtlFields = [](auto& io, auto& m) {
+  io.field("id", m.id, text_form(kMaxLearnerId));
+  io.require(!m.id.empty(), "id is empty");
+  io.field("order", m.order, enum_form(kLastOrder));
+  io.field("settings", m.settings);
+  io.field("learner", m.learner, text_form(kMaxLearnerId));
+  io.field("within_s", m.within_s);
+  if (m.order != Order::kConfirm) return;
+  io.field("weights", m.weights, text_form(kMaxName, true));
+  io.require(!m.weights.empty() && m.settings.empty(), "expected weights and no setting in a confirmation; give weights=TEXT");
+};
 
-std::string encode(const CtlReply& m) { return pack({{"done", m.done}, {"text", m.text}}); }
+constexpr auto kCtlReplyFields = [](auto& io, auto& m) {
+  io.field("done", m.done);
+  io.field("text", m.text, text_form(kMaxLong, true));
+};
 
+}  // namespace
+
+std::string encode(const Ctl& m) { return encode_fields(m, kCtlFields); }
+std::optional<Ctl> decode_ctl(Bytes bytes, std::string* why) { return decode_fields<Ctl>(bytes, why, "CTL", kCtlFields); }
+
+std::string encode(const CtlReply& m) { return encode_fields(m, kCtlReplyFields); }
 std::optional<CtlReply> decode_ctl_reply(Bytes bytes, std::string* why) {
-  return decode_map<CtlReply>(bytes, why, "CTL_REPLY", [](const Map& map, CtlReply& m) {
-    m.done = map.boolean("done");
-    m.text = map.text("text", kMaxLong, true);
-  });
+  return decode_fields<CtlReply>(bytes, why, "CTL_REPLY", kCtlReplyFields);
 }
 
 }  // namespace diloco

@@ -59,6 +59,12 @@ InnerScale read_inner_scale(const Map& map, const char* key) {
   return scale;
 }
 
+double read_signed_number(const Map& map, const char* key) {
+  const std::optional<double> number = as_number(map.at(key));
+  if (!number) throw Refused(map.name(key) + " must be a number");
+  return *number;
+}
+
 json inner_scale_json(const InnerScale& scale) {
   return {{"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}};
 }

@@ -6,25 +6,22 @@ namespace diloco {
 
 using namespace wire_detail;
 
-std::string encode(const FigureReport& m) {
-  json figures = json::array();
-  for (const Figure& figure : m.figures) {
-    figures.push_back({{"name", figure.name}, {"tokens", figure.tokens}});
-    if (figure.value) figures.back()["value"] = *figure.value;
-  }
-  return pack({{"figures", figures}});
-}
+namespace {
 
+constexpr auto kFigureFields = [](auto& io, auto& figure) {
+  io.field("name", figure.name, text_form(kLongestFigureName));
+  io.require(!figure.name.empty(), "name is empty");
+  io.field("tokens", figure.tokens);
+  io.field_if(figure.value.has_value(), "value", figure.value, form(read_signed_number));
+};
+
+constexpr auto kFigureReportFields = [](auto& io, auto& m) { io.field("figures", m.figures, list_form<Figure>(kFigureFields)); };
+
+}  // namespace
+
+std::string encode(const FigureReport& m) { return encode_fields(m, kFigureReportFields); }
 std::optional<FigureReport> decode_figure_report(Bytes bytes, std::string* why) {
-  return decode_map<FigureReport>(bytes, why, "FIGURES", [](const Map& map, FigureReport& m) {
-    map.each("figures", [&](const Value& element, const std::string& what) {
-      const Map one(element, what);
-      Figure figure{one.text("name", kLongestFigureName), one.uint("tokens"), one.has("value") ? as_number(one.at("value")) : std::nullopt};
-      if (figure.name.empty()) throw Refused(one.name("name") + " is empty");
-      if (one.has("value") && !figure.value) throw Refused(one.name("value") + " must be a number");
-      m.figures.push_back(std::move(figure));
-    });
-  });
+  return decode_fields<FigureReport>(bytes, why, "FIGURES", kFigureReportFields);
 }
 
 }  // namespace diloco

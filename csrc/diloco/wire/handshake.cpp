@@ -60,16 +60,24 @@ Layout read_layout(const Map& map, const char* key) {
     total += numel;
     layout.tensors.push_back(std::move(tensor));
   });
-  if (!map.has("fixed")) return layout;
-  map.each("fixed", [&](const Value& value, const std::string& what) {
-    const auto pair = as_tuple(value, what, 2, "[name, digest]");
-    layout.fixed[as_text(pair[0], what, kMaxName)] = as_text(pair[1], what, kMaxLong);
-  });
   return layout;
 }
 
-void add_fixed(json& body, const Layout& layout) {
-  for (const auto& [name, text] : layout.fixed) body["fixed"].push_back(json::array({name, text}));
+using FixedTensors = decltype(Layout::fixed);
+
+json fixed_json(const FixedTensors& fixed) {
+  json list = json::array();
+  for (const auto& [name, text] : fixed) list.push_back(json::array({name, text}));
+  return list;
+}
+
+FixedTensors read_fixed(const Map& map, const char* key) {
+  FixedTensors fixed;
+  map.each(key, [&](const Value& value, const std::string& what) {
+    const auto pair = as_tuple(value, what, 2, "[name, digest]");
+    fixed[as_text(pair[0], what, kMaxName)] = as_text(pair[1], what, kMaxLong);
+  });
+  return fixed;
 }
 
 json plan_json(const Plan& plan) {
@@ -181,188 +189,141 @@ Part read_part(const Map& map, const char* key) {
   return part;
 }
 
-json card_json(const ShardCard& card) {
-  return {{"life", card.life},
-          {"uptime_s", card.uptime_s},
-          {"outer_steps", card.outer_steps},
-          {"siblings", card.siblings},
-          {"siblings_age_s", card.siblings_age_s},
-          {"ordered", card.ordered}};
+using HeldContributions = decltype(Welcome::held);
+
+HeldContributions read_held(const Map& map, const char* key, const Plan& plan) {
+  HeldContributions held;
+  map.each(key, [&](const Value& value, const std::string& what) {
+    const auto row = as_tuple(value, what, 2, "[fragment, to]");
+    const auto fragment = as_uint(row[0], what, plan.fragments.size() - 1);
+    held.emplace_back(static_cast<FragmentId>(fragment), as_uint(row[1], what));
+  });
+  return held;
 }
 
-ShardCard read_card(const Map& map) {
-  return {map.uint("life"),
-          map.number("uptime_s"),
-          map.uint("outer_steps"),
-          read_uints(map, "siblings"),
-          map.number("siblings_age_s"),
-          read_settings(map, "ordered")};
+// The plan of a HELLO is that of the tensors with which the run began.
+Plan read_split_plan(const Map& map, const char* key, const Hello& hello) {
+  Layout began = hello.layout;
+  if (!hello.grown_from.empty()) began.tensors.resize(hello.grown_from.front());
+  return read_plan(map, key, began);
 }
+
+// Plan::began_with does not travel. It follows from the size of the layout before its first growth.
+Plan read_grown_plan(const Map& map, const char* key, const Welcome& welcome) {
+  Plan plan = read_plan(map, key, welcome.layout);
+  if (welcome.grown_from.empty()) return plan;
+  plan.began_with = fragments_within(plan, welcome.grown_from.front());
+  if (plan.began_with == 0) throw Refused("no fragment has only what the run began with");
+  return plan;
+}
+
+void check_island(const Hello& m) {
+  if (m.parts >= 1 && m.parts <= m.ranks && m.parts <= kMaxParts) return;
+  throw Refused("ranks = " + std::to_string(m.ranks) + " and parts = " + std::to_string(m.parts) +
+                "; expected 1 <= parts <= ranks and at most " + std::to_string(kMaxParts) + " parts");
+}
+
+// HELLO and WELCOME describe the model alike.
+constexpr auto kModelFields = [](auto& io, auto& m) {
+  const auto read_sizes = [&m](const Map& map, const char* key) { return read_growth(map, key, m.layout); };
+  io.field("layout", m.layout, form(layout_json, read_layout));
+  io.field_if(!m.layout.fixed.empty(), "fixed", m.layout.fixed, form(fixed_json, read_fixed));
+  io.field_if(!m.grown_from.empty(), "grown_from", m.grown_from, form(read_sizes));
+};
+
+constexpr auto kHelloFields = [](auto& io, auto& m) {
+  io.field("learner_id", m.learner_id, text_form(kMaxLearnerId));
+  io.require(!m.learner_id.empty(), "learner_id is empty");
+  io.field("run_id", m.run_id, text_form(kMaxShort));
+  io.field("host", m.host, text_form(kMaxShort));
+  io.field("pid", m.pid);
+  io.field("role", m.role, enum_form(Role::kMonitor));
+  io.field("software", m.software, text_form(kMaxShort));
+  io.field("highest_epoch", m.highest_epoch, uint_form(kMaxVersion));
+  kModelFields(io, m);
+  io.require(m.role != Role::kLearner || !m.layout.tensors.empty(), "the layout has no tensors");
+  io.field("adopted", m.adopted, form(versions_json, read_versions));
+  io.require(m.adopted.size() <= m.layout.tensors.size(), "adopted has more fragments than there are tensors");
+  io.field("merged_to", m.merged_to);
+  io.check([&] { require_same_length("merged_to", m.merged_to.size(), m.adopted.size()); });
+  if (io.field_if(!m.digests.empty(), "digests", m.digests)) {
+    io.check([&] { require_same_length("digests", m.digests.size(), m.adopted.size()); });
+  }
+  io.field("settings", m.settings);
+  io.field("tokens", m.tokens);
+  io.field("steps", m.steps);
+  io.field("clock", m.clock);
+  io.field("downlink_credit", m.downlink_credit);
+  io.field_if(true, "codecs", m.codecs, text_form(kMaxShort));
+  io.field_if(m.split_plan.size() > 0, "split_plan", m.split_plan,
+              form(plan_json, [&m](const Map& map, const char* key) { return read_split_plan(map, key, m); }));
+  io.field_if(m.shards > 1, "shards", m.shards);
+  io.field_if(m.can_finish, "can_finish", m.can_finish);
+  io.field_if(m.own_weights != 0, "own_weights", m.own_weights);
+  io.field_if(m.gives_state, "gives_state", m.gives_state);
+  io.field_if(m.source != Source::kBare, "source", m.source, enum_form(Source::kLaunchedOptimizer));
+  io.field_if(!m.timeline.empty(), "timeline", m.timeline, text_form(kMaxShort));
+  io.field_if(!m.contributors.empty(), "contributors", m.contributors);
+  io.field_if(m.largest_step != 0, "largest_step", m.largest_step, uint_form(m.tokens));
+  io.field_if(!m.rule_state.empty(), "rule_state", m.rule_state, text_form(kMaxRuleStateBytes, true));
+  if (!io.field_if(m.ranks > 1, "ranks", m.ranks)) return;
+  io.field("parts", m.parts);
+  io.check([&] { check_island(m); });
+  io.field("part", m.part, form(part_json, read_part));
+  io.check([&] { require_same_length("part", m.part.size(), m.parts > 1 ? m.layout.tensors.size() : 0); });
+};
+
+constexpr auto kLaneFields = [](auto& io, auto& m) {
+  io.field("part", m.part, form(part_json, read_part));
+  io.field_if(m.own_weights != 0, "own_weights", m.own_weights);
+};
+
+constexpr auto kCardFields = [](auto& io, auto& card) {
+  io.field("life", card.life);
+  io.field("uptime_s", card.uptime_s);
+  io.field("outer_steps", card.outer_steps);
+  io.field("siblings", card.siblings);
+  io.field("siblings_age_s", card.siblings_age_s);
+  io.field("ordered", card.ordered);
+};
+
+json card_json(const ShardCard& card) { return write_fields(card, kCardFields); }
+ShardCard read_card(const Map& map, const char* key) { return read_fields<ShardCard>(Map(map.at(key), key), kCardFields); }
+
+constexpr auto kWelcomeFields = [](auto& io, auto& m) {
+  io.field("lane_token", m.lane_token);
+  kModelFields(io, m);
+  io.require(!m.layout.tensors.empty(), "the layout has no tensors");
+  io.field("plan", m.plan, form(plan_json, [&m](const Map& map, const char* key) { return read_grown_plan(map, key, m); }));
+  io.field("settings", m.settings);
+  io.field("versions", m.versions, form(versions_json, read_versions));
+  io.check([&] { require_same_length("versions", m.versions.size(), m.plan.fragments.size()); });
+  io.field("merged_to", m.merged_to);
+  io.check([&] { require_same_length("merged_to", m.merged_to.size(), m.plan.fragments.size()); });
+  io.field_if(m.card.life != 0, "card", m.card, form(card_json, read_card));
+  io.field_if(m.inner_scale != InnerScale{}, "inner_scale", m.inner_scale);
+  io.field("held", m.held, form([&m](const Map& map, const char* key) { return read_held(map, key, m.plan); }));
+};
+
+constexpr auto kRejectFields = [](auto& io, auto& m) {
+  io.field("code", m.code, text_form(kMaxShort));
+  io.field("text", m.text, text_form(kMaxLong, true));
+};
 
 }  // namespace
 
-// ---- HELLO ----
+std::string encode(const Hello& m) { return encode_fields(m, kHelloFields); }
+std::optional<Hello> decode_hello(Bytes bytes, std::string* why) { return decode_fields<Hello>(bytes, why, "HELLO", kHelloFields); }
 
-std::string encode(const Hello& m) {
-  json body({{"learner_id", m.learner_id},
-             {"run_id", m.run_id},
-             {"host", m.host},
-             {"pid", m.pid},
-             {"role", static_cast<std::uint64_t>(m.role)},
-             {"software", m.software},
-             {"highest_epoch", m.highest_epoch},
-             {"layout", layout_json(m.layout)},
-             {"adopted", versions_json(m.adopted)},
-             {"merged_to", m.merged_to},
-             {"settings", m.settings},
-             {"tokens", m.tokens},
-             {"steps", m.steps},
-             {"clock", m.clock},
-             {"downlink_credit", m.downlink_credit},
-             {"codecs", m.codecs}});
-  add_fixed(body, m.layout);
-  if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
-  if (m.split_plan.size() > 0) body["split_plan"] = plan_json(m.split_plan);
-  if (!m.digests.empty()) body["digests"] = m.digests;
-  if (m.shards > 1) body["shards"] = m.shards;
-  if (m.can_finish) body["can_finish"] = true;
-  if (m.own_weights != 0) body["own_weights"] = m.own_weights;
-  if (m.gives_state) body["gives_state"] = true;
-  if (m.source != Source::kBare) body["source"] = static_cast<std::uint64_t>(m.source);
-  if (!m.timeline.empty()) body["timeline"] = m.timeline;
-  if (!m.contributors.empty()) body["contributors"] = m.contributors;
-  if (m.largest_step != 0) body["largest_step"] = m.largest_step;
-  if (!m.rule_state.empty()) body["rule_state"] = m.rule_state;
-  if (m.ranks > 1) {
-    body["ranks"] = m.ranks;
-    body["parts"] = m.parts;
-    body["part"] = part_json(m.part);
-  }
-  return pack(body);
-}
+std::string encode(const Lane& m) { return encode_fields(m, kLaneFields); }
+std::optional<Lane> decode_lane(Bytes bytes, std::string* why) { return decode_fields<Lane>(bytes, why, "LANE", kLaneFields); }
 
-std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
-  return decode_map<Hello>(bytes, why, "HELLO", [](const Map& map, Hello& m) {
-    m.learner_id = map.text("learner_id", kMaxLearnerId);
-    if (m.learner_id.empty()) throw Refused("learner_id is empty");
-    m.run_id = map.text("run_id", kMaxShort);
-    m.host = map.text("host", kMaxShort);
-    m.pid = map.uint("pid");
-    m.role = map.choice("role", Role::kMonitor);
-    m.software = map.text("software", kMaxShort);
-    m.highest_epoch = map.uint("highest_epoch", kMaxVersion);
-    m.layout = read_layout(map, "layout");
-    if (m.role == Role::kLearner && m.layout.tensors.empty()) throw Refused("the layout has no tensors");
-    m.adopted = read_versions(map, "adopted");
-    if (m.adopted.size() > m.layout.tensors.size()) throw Refused("adopted has more fragments than there are tensors");
-    m.merged_to = read_uints(map, "merged_to");
-    require_same_length("merged_to", m.merged_to.size(), m.adopted.size());
-    if (map.has("digests")) {
-      m.digests = read_uints(map, "digests");
-      require_same_length("digests", m.digests.size(), m.adopted.size());
-    }
-    m.settings = read_settings(map, "settings");
-    m.tokens = map.uint("tokens");
-    m.steps = map.uint("steps");
-    m.clock = map.uint("clock");
-    m.downlink_credit = map.uint("downlink_credit");
-    if (map.has("codecs")) m.codecs = map.text("codecs", kMaxShort);
-    if (map.has("grown_from")) m.grown_from = read_growth(map, "grown_from", m.layout);
-    if (map.has("split_plan")) {
-      Layout began = m.layout;
-      if (!m.grown_from.empty()) began.tensors.resize(m.grown_from.front());
-      m.split_plan = read_plan(map, "split_plan", began);
-    }
-    if (map.has("shards")) m.shards = map.u32("shards");
-    if (map.has("can_finish")) m.can_finish = map.boolean("can_finish");
-    if (map.has("own_weights")) m.own_weights = map.uint("own_weights");
-    if (map.has("gives_state")) m.gives_state = map.boolean("gives_state");
-    if (map.has("source")) m.source = map.choice("source", Source::kLaunchedOptimizer);
-    if (map.has("timeline")) m.timeline = map.text("timeline", kMaxShort);
-    if (map.has("contributors")) m.contributors = read_uints(map, "contributors");
-    if (map.has("largest_step")) m.largest_step = map.uint("largest_step", m.tokens);
-    if (map.has("rule_state")) m.rule_state = map.text("rule_state", kMaxRuleStateBytes, true);
-    if (!map.has("ranks")) return;
-    m.ranks = map.u32("ranks");
-    m.parts = map.u32("parts");
-    if (m.parts < 1 || m.ranks < m.parts || m.parts > kMaxParts) {
-      throw Refused("ranks = " + std::to_string(m.ranks) + " and parts = " + std::to_string(m.parts) +
-                    "; expected 1 <= parts <= ranks and at most " + std::to_string(kMaxParts) + " parts");
-    }
-    m.part = read_part(map, "part");
-    require_same_length("part", m.part.size(), m.parts > 1 ? m.layout.tensors.size() : 0);
-  });
-}
-
-// ---- LANE ----
-
-std::string encode(const Lane& m) {
-  json body = {{"part", part_json(m.part)}};
-  if (m.own_weights != 0) body["own_weights"] = m.own_weights;
-  return pack(body);
-}
-
-std::optional<Lane> decode_lane(Bytes bytes, std::string* why) {
-  return decode_map<Lane>(bytes, why, "LANE", [](const Map& map, Lane& m) {
-    m.part = read_part(map, "part");
-    if (map.has("own_weights")) m.own_weights = map.uint("own_weights");
-  });
-}
-
-// ---- WELCOME ----
-
-std::string encode(const Welcome& m) {
-  json held = json::array();
-  for (const auto& [fragment, to] : m.held) held.push_back(json::array({fragment, to}));
-  json body({{"lane_token", m.lane_token},
-             {"layout", layout_json(m.layout)},
-             {"plan", plan_json(m.plan)},
-             {"settings", m.settings},
-             {"versions", versions_json(m.versions)},
-             {"merged_to", m.merged_to},
-             {"held", held}});
-  add_fixed(body, m.layout);
-  if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
-  if (m.card.life != 0) body["card"] = card_json(m.card);
-  if (m.inner_scale != InnerScale{}) body["inner_scale"] = inner_scale_json(m.inner_scale);
-  return pack(body);
-}
-
+std::string encode(const Welcome& m) { return encode_fields(m, kWelcomeFields); }
 std::optional<Welcome> decode_welcome(Bytes bytes, std::string* why) {
-  return decode_map<Welcome>(bytes, why, "WELCOME", [](const Map& map, Welcome& m) {
-    m.lane_token = map.uint("lane_token");
-    m.layout = read_layout(map, "layout");
-    if (m.layout.tensors.empty()) throw Refused("the layout has no tensors");
-    m.plan = read_plan(map, "plan", m.layout);
-    if (map.has("grown_from")) {
-      m.grown_from = read_growth(map, "grown_from", m.layout);
-      m.plan.began_with = m.grown_from.empty() ? 0 : fragments_within(m.plan, m.grown_from.front());
-      if (!m.grown_from.empty() && m.plan.began_with == 0) throw Refused("no fragment has only what the run began with");
-    }
-    m.settings = read_settings(map, "settings");
-    m.versions = read_versions(map, "versions");
-    require_same_length("versions", m.versions.size(), m.plan.fragments.size());
-    m.merged_to = read_uints(map, "merged_to");
-    require_same_length("merged_to", m.merged_to.size(), m.plan.fragments.size());
-    if (map.has("card")) m.card = read_card(Map(map.at("card"), "card"));
-    if (map.has("inner_scale")) m.inner_scale = read_inner_scale(map, "inner_scale");
-    map.each("held", [&](const Value& value, const std::string& what) {
-      const auto row = as_tuple(value, what, 2, "[fragment, to]");
-      const auto fragment = as_uint(row[0], what, m.plan.fragments.size() - 1);
-      m.held.emplace_back(static_cast<FragmentId>(fragment), as_uint(row[1], what));
-    });
-  });
+  return decode_fields<Welcome>(bytes, why, "WELCOME", kWelcomeFields);
 }
 
-// ---- REJECT ----
-
-std::string encode(const Reject& m) { return pack({{"code", m.code}, {"text", m.text}}); }
-
-std::optional<Reject> decode_reject(Bytes bytes, std::string* why) {
-  return decode_map<Reject>(bytes, why, "REJECT", [](const Map& map, Reject& m) {
-    m.code = map.text("code", kMaxShort);
-    m.text = map.text("text", kMaxLong, true);
-  });
-}
+std::string encode(const Reject& m) { return encode_fields(m, kRejectFields); }
+std::optional<Reject> decode_reject(Bytes bytes, std::string* why) { return decode_fields<Reject>(bytes, why, "REJECT", kRejectFields); }
 
 }  // namespace diloco

@@ -10,6 +10,7 @@ namespace {
 
 constexpr std::size_t kLongestLeaseText = 128;
 constexpr std::uint64_t kLargestLease = std::uint64_t{1} << 32;
+constexpr std::uint64_t kMostConnected = std::numeric_limits<std::uint32_t>::max();
 
 SpanEdges read_spans(const Map& map, const char* key, std::size_t most) {
   if (const std::size_t count = map.list(key).size(); count % 2 != 0 || count > 2 * most) {
@@ -27,10 +28,10 @@ json marks_to_json(const std::vector<Mark>& marks) {
   return rows;
 }
 
-std::vector<Mark> read_marks(const Map& map) {
-  if (map.list("marks").size() > kMostMarks) throw Refused("marks has more than " + std::to_string(kMostMarks) + " entries");
+std::vector<Mark> read_marks(const Map& map, const char* key) {
+  if (map.list(key).size() > kMostMarks) throw Refused("marks has more than " + std::to_string(kMostMarks) + " entries");
   std::vector<Mark> marks;
-  map.each("marks", [&](const Value& value, const std::string& what) {
+  map.each(key, [&](const Value& value, const std::string& what) {
     const auto row = as_tuple(value, what, 5, "[at, epoch, taken, state, name]");
     marks.push_back({as_uint(row[0], what), as_uint(row[1], what, kLastPosition), as_uint(row[2], what, kLastPosition),
                      as_text(row[3], what, kLongestState), as_text(row[4], what, kMaxLearnerId)});
@@ -38,114 +39,77 @@ std::vector<Mark> read_marks(const Map& map) {
   return marks;
 }
 
-json batches_to_json(const std::vector<Batch>& batches) {
-  json rows = json::array();
-  for (const Batch& one : batches)
-    rows.push_back({{"id", one.id}, {"token", one.token}, {"read", one.read}, {"marks", marks_to_json(one.marks)}});
-  return rows;
+auto spans_form(std::size_t most) {
+  return form([=](const Map& map, const char* key) { return read_spans(map, key, most); });
 }
 
-std::vector<Batch> read_batches(const Map& map) {
-  if (map.list("batches").size() > kMostBatches) throw Refused("batches has more than " + std::to_string(kMostBatches) + " entries");
-  std::vector<Batch> batches;
-  map.each("batches", [&](const Value& value, const std::string& what) {
-    const Map one(value, what);
-    batches.push_back({one.uint("id"), one.uint("token"), read_spans(one, "read", kMostReadSpans), read_marks(one)});
-  });
-  return batches;
+std::vector<std::string> read_learner_ids(const Map& map, const char* key) {
+  std::vector<std::string> ids;
+  map.each(key, [&](const Value& id, const std::string& what) { ids.push_back(as_text(id, what, kMaxLearnerId)); });
+  return ids;
 }
+
+constexpr auto kBatchFields = [](auto& io, auto& batch) {
+  io.field("id", batch.id);
+  io.field("token", batch.token);
+  io.field("read", batch.read, spans_form(kMostReadSpans));
+  io.field("marks", batch.marks, form(marks_to_json, read_marks));
+};
+
+constexpr auto kLeaseFields = [](auto& io, auto& m) {
+  io.field("name", m.name, text_form(kLongestLeaseText));
+  io.field("samples", m.dataset.samples, uint_form(kLastPosition));
+  io.field("order", m.dataset.order, text_form(kLongestLeaseText));
+  io.field("kind", m.dataset.kind, enum_form(DatasetKind::kSequence));
+  io.require(m.dataset.samples != 0, "samples is 0");
+  io.field("tokens", m.tokens);
+  io.field("want", m.want, uint_form(kLargestLease));
+  io.field("connected", m.connected, uint_form(kMostConnected));
+  io.field("read", m.read, spans_form(kMostReadSpans));
+  io.field("own", m.own, spans_form(kMostReadSpans));
+  io.field("held", m.held, spans_form(kMostHeldSpans));
+  io.field("digests", m.digests);
+  io.require(m.digests.size() <= kDigestedSamples * kMostDigestedFields, "digests has too many fields");
+  io.field("from", m.from, uint_form(kLastPosition / 2));
+  io.field("share", m.share);
+  io.require(m.share == 0 || index_of_share(m.share) < shares_of(m.share), "share must have an index below its count");
+  io.field("batches", m.batches, list_form<Batch>(kBatchFields, kMostBatches));
+  io.field("after", m.after);
+  io.field("rewinds", m.rewinds);
+  io.field("file", m.file, text_form(kMaxLearnerId));
+  io.field("tolerant", m.tolerant);
+  io.field("recalls", m.recalls);
+};
+
+constexpr auto kLeaseGrantFields = [](auto& io, auto& m) {
+  io.field("outcome", m.outcome, enum_form(LeaseGrant::Outcome::kNotConnected));
+  io.field("why", m.why, text_form(kMaxLong, true));
+  io.field("granted", m.granted, spans_form(kMostHeldSpans));
+  io.field("read", m.read, spans_form(kMostReadSpans));
+  io.field("taken", m.taken, spans_form(kMostReadSpans));
+  io.field("learners", m.learners, form(read_learner_ids));
+  io.field("connected", m.connected, uint_form(kMostConnected));
+  io.field("waits", m.waits);
+  io.field("overrules", m.overrules);
+  io.field("lost", m.lost, spans_form(kMostHeldSpans));
+  io.field("marks", m.marks, form(marks_to_json, read_marks));
+  io.field("sync_every", m.sync_every);
+  io.field("other_data", m.other_data);
+  io.field("known", m.known);
+  io.field("merged", m.merged, spans_form(kMostReadSpans));
+  io.field("heard", m.heard);
+  io.field("settled", m.settled);
+  io.field("rewinds", m.rewinds);
+};
 
 }  // namespace
 
-std::string encode(const Lease& m) {
-  return pack({{"name", m.name},
-               {"samples", m.dataset.samples},
-               {"order", m.dataset.order},
-               {"tokens", m.tokens},
-               {"want", m.want},
-               {"connected", m.connected},
-               {"read", m.read},
-               {"own", m.own},
-               {"held", m.held},
-               {"kind", static_cast<std::uint64_t>(m.dataset.kind)},
-               {"digests", m.digests},
-               {"from", m.from},
-               {"share", m.share},
-               {"batches", batches_to_json(m.batches)},
-               {"recalls", m.recalls},
-               {"after", m.after},
-               {"rewinds", m.rewinds},
-               {"file", m.file},
-               {"tolerant", m.tolerant}});
-}
+std::string encode(const Lease& m) { return encode_fields(m, kLeaseFields); }
+std::optional<Lease> decode_lease(Bytes bytes, std::string* why) { return decode_fields<Lease>(bytes, why, "LEASE", kLeaseFields); }
 
-std::optional<Lease> decode_lease(Bytes bytes, std::string* why) {
-  return decode_map<Lease>(bytes, why, "LEASE", [](const Map& map, Lease& m) {
-    m.name = map.text("name", kLongestLeaseText);
-    m.dataset = {map.uint("samples", kLastPosition), map.text("order", kLongestLeaseText), map.choice("kind", DatasetKind::kSequence)};
-    if (m.dataset.samples == 0) throw Refused("samples is 0");
-    m.tokens = map.number("tokens");
-    m.want = map.uint("want", kLargestLease);
-    m.connected = map.u32("connected");
-    m.read = read_spans(map, "read", kMostReadSpans);
-    m.own = read_spans(map, "own", kMostReadSpans);
-    m.held = read_spans(map, "held", kMostHeldSpans);
-    m.digests = read_uints(map, "digests");
-    if (m.digests.size() > kDigestedSamples * kMostDigestedFields) throw Refused("digests has too many fields");
-    m.from = map.uint("from", kLastPosition / 2);
-    m.share = map.uint("share");
-    if (m.share != 0 && index_of_share(m.share) >= shares_of(m.share)) throw Refused("share must have an index below its count");
-    m.batches = read_batches(map);
-    m.after = map.uint("after");
-    m.rewinds = map.uint("rewinds");
-    m.file = map.text("file", kMaxLearnerId);
-    m.tolerant = map.boolean("tolerant");
-    m.recalls = map.boolean("recalls");
-  });
-}
-
-std::string encode(const LeaseGrant& m) {
-  return pack({{"outcome", static_cast<std::uint64_t>(m.outcome)},
-               {"why", m.why},
-               {"granted", m.granted},
-               {"read", m.read},
-               {"taken", m.taken},
-               {"learners", m.learners},
-               {"connected", m.connected},
-               {"waits", m.waits},
-               {"overrules", m.overrules},
-               {"lost", m.lost},
-               {"marks", marks_to_json(m.marks)},
-               {"sync_every", m.sync_every},
-               {"other_data", m.other_data},
-               {"known", m.known},
-               {"merged", m.merged},
-               {"heard", m.heard},
-               {"settled", m.settled},
-               {"rewinds", m.rewinds}});
-}
-
+std::string encode(const LeaseGrant& m) { return encode_fields(m, kLeaseGrantFields); }
 std::optional<LeaseGrant> decode_lease_grant(Bytes bytes, std::string* why) {
-  return decode_map<LeaseGrant>(bytes, why, "LEASE_REPLY", [](const Map& map, LeaseGrant& m) {
-    m.outcome = map.choice("outcome", LeaseGrant::Outcome::kNotConnected);
-    m.why = map.text("why", kMaxLong, true);
-    m.granted = read_spans(map, "granted", kMostHeldSpans);
-    m.read = read_spans(map, "read", kMostReadSpans);
-    m.taken = read_spans(map, "taken", kMostReadSpans);
-    map.each("learners", [&](const Value& id, const std::string& what) { m.learners.push_back(as_text(id, what, kMaxLearnerId)); });
-    m.connected = map.u32("connected");
-    m.waits = map.boolean("waits");
-    m.overrules = map.boolean("overrules");
-    m.lost = read_spans(map, "lost", kMostHeldSpans);
-    m.marks = read_marks(map);
-    m.sync_every = map.uint("sync_every");
-    m.other_data = map.boolean("other_data");
-    m.known = map.boolean("known");
-    m.merged = read_spans(map, "merged", kMostReadSpans);
-    m.heard = map.uint("heard");
-    m.settled = map.uint("settled");
-    m.rewinds = map.uint("rewinds");
-  });
+  return decode_fields<LeaseGrant>(bytes, why, "LEASE_REPLY", kLeaseGrantFields);
 }
 
 }  // namespace diloco

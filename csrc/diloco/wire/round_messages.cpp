@@ -12,17 +12,6 @@ using namespace wire_detail;
 
 namespace {
 
-// For the frequent messages: json's own braces make an array of every pair first, at five allocations each.
-struct Entry {
-  const char* key;
-  mutable json value;  // moved out of its list
-};
-json map_of(std::initializer_list<Entry> entries) {
-  json::object_t map;
-  for (const Entry& entry : entries) map.emplace(entry.key, std::move(entry.value));
-  return map;
-}
-
 std::vector<FragmentId> read_fragments(const Map& map, const char* key) {
   std::set<FragmentId> seen;
   std::vector<FragmentId> out;
@@ -131,157 +120,122 @@ std::optional<Step> decode_step(Bytes bytes, std::string* why) {
 
 namespace {
 
-std::string pack_heartbeat(const Heartbeat& m) {
-  json body = map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
-  if (m.orthogonal) body["orthogonal"] = true;
-  if (m.stride != 0.0) body["stride"] = m.stride;
-  if (m.peak_stride != 0.0) body["peak_stride"] = m.peak_stride;
-  if (m.momentum) body["momentum"] = *m.momentum;
-  if (m.scalable) body["scalable"] = true;
-  if (m.rate_scale != 1.0) body["rate_scale"] = m.rate_scale;
-  if (m.inner_scale) body["inner_scale"] = inner_scale_json(*m.inner_scale);
-  if (m.rule_state) body["rule_state"] = *m.rule_state;
-  if (!m.siblings.empty()) body["siblings"] = m.siblings;
-  if (!m.script.empty()) body["script"] = m.script;
-  if (m.batches != 0) body["batches"] = m.batches;
-  if (m.loss && std::isfinite(*m.loss)) body["loss"] = *m.loss;
-  if (m.loss && !std::isfinite(*m.loss)) body["loss_not_finite"] = true;  // a body may hold only finite numbers
-  return pack(body);
+std::map<std::string, std::uint64_t> read_discarded(const Map& map, const char* key) {
+  std::map<std::string, std::uint64_t> discarded;
+  for (const Value& tokens : Map(map.at(key), key).entries()) {
+    const std::string reason(tokens.key);
+    if (reason.size() > kMaxShort || !is_clean_text(reason, false)) throw Refused("discarded has a bad name");
+    discarded[reason] = as_uint(tokens, "discarded." + reason);
+  }
+  return discarded;
 }
+
+std::map<std::string, std::string> read_script(const Map& map, const char* key) {
+  auto script = read_settings(map, key);
+  const auto is_unfit = [](const auto& entry) { return entry.second.size() > kMaxShort || !is_clean_text(entry.second, false); };
+  if (script.size() > 16 || std::ranges::any_of(script, is_unfit)) throw Refused("script must have at most 16 short lines");
+  return script;
+}
+
+constexpr auto kHeartbeatFields = [](auto& io, auto& m) {
+  io.field("probe", m.probe);
+  io.field("discarded", m.discarded, form(read_discarded));
+  io.field("lr", m.lr);
+  io.field_if(m.orthogonal, "orthogonal", m.orthogonal);
+  io.field_if(m.stride != 0.0, "stride", m.stride);
+  io.field_if(m.peak_stride != 0.0, "peak_stride", m.peak_stride);
+  io.field_if(m.momentum.has_value(), "momentum", m.momentum);
+  io.require(m.momentum.value_or(0.0) <= 1.0, "momentum must be between 0 and 1");
+  io.field_if(m.scalable, "scalable", m.scalable);
+  io.field_if(m.rate_scale != 1.0, "rate_scale", m.rate_scale);
+  io.require(InnerScale{.rate = m.rate_scale}.is_valid(), "rate_scale must be above 0 and at most 1000");
+  io.field_if(m.inner_scale.has_value(), "inner_scale", m.inner_scale);
+  io.field_if(m.rule_state.has_value(), "rule_state", m.rule_state, text_form(kMaxRuleStateBytes, true));
+  io.field_if(!m.siblings.empty(), "siblings", m.siblings);
+  io.field_if(!m.script.empty(), "script", m.script, form(read_script));
+  io.field_if(m.batches != 0, "batches", m.batches);
+  // A body may hold only finite numbers, so any other loss travels as a flag.
+  const auto read_flag = [&m](const Map& map, const char* key) {
+    return map.boolean(key) ? std::numeric_limits<double>::quiet_NaN() : m.loss;
+  };
+  io.field_if(m.loss && std::isfinite(*m.loss), "loss", m.loss, form(read_signed_number));
+  io.field_if(m.loss && !std::isfinite(*m.loss), "loss_not_finite", m.loss, form([](double) { return json(true); }, read_flag));
+};
 
 // Most heartbeats say nothing. Never destroyed: I/O threads may outlive the statics.
 const std::string& plain_heartbeat() {
-  static const auto* bytes = new std::string(pack_heartbeat({}));
+  static const auto* bytes = new std::string(encode_fields(Heartbeat{}, kHeartbeatFields));
   return *bytes;
 }
 
 }  // namespace
 
-std::string encode(const Heartbeat& m) { return m == Heartbeat{} ? plain_heartbeat() : pack_heartbeat(m); }
+std::string encode(const Heartbeat& m) { return m == Heartbeat{} ? plain_heartbeat() : encode_fields(m, kHeartbeatFields); }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
   if (bytes.empty() || std::ranges::equal(bytes, std::as_bytes(std::span(plain_heartbeat())))) return Heartbeat{};
-  return decode_map<Heartbeat>(bytes, why, "HEARTBEAT", [](const Map& map, Heartbeat& m) {
-    m.probe = map.boolean("probe");
-    for (const Value& tokens : Map(map.at("discarded"), "discarded").entries()) {
-      const std::string reason(tokens.key);
-      if (reason.size() > kMaxShort || !is_clean_text(reason, false)) throw Refused("discarded has a bad name");
-      m.discarded[reason] = as_uint(tokens, "discarded." + reason);
-    }
-    m.lr = map.number("lr");
-    m.orthogonal = map.has("orthogonal") && map.boolean("orthogonal");
-    if (map.has("stride")) m.stride = map.number("stride");
-    if (map.has("peak_stride")) m.peak_stride = map.number("peak_stride");
-    if (map.has("momentum")) m.momentum = map.number("momentum");
-    if (m.momentum && (*m.momentum < 0.0 || *m.momentum > 1.0)) throw Refused("momentum must be between 0 and 1");
-    m.scalable = map.has("scalable") && map.boolean("scalable");
-    if (map.has("rate_scale")) m.rate_scale = map.number("rate_scale");
-    if (!InnerScale{.rate = m.rate_scale}.is_valid()) throw Refused("rate_scale must be above 0 and at most 1000");
-    if (map.has("inner_scale")) m.inner_scale = read_inner_scale(map, "inner_scale");
-    if (map.has("rule_state")) m.rule_state = map.text("rule_state", kMaxRuleStateBytes, true);
-    if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
-    if (map.has("script")) m.script = read_settings(map, "script");
-    const auto is_unfit = [](const auto& entry) { return entry.second.size() > kMaxShort || !is_clean_text(entry.second, false); };
-    if (m.script.size() > 16 || std::ranges::any_of(m.script, is_unfit)) throw Refused("script must have at most 16 short lines");
-    if (map.has("batches")) m.batches = as_uint(map.at("batches"), "batches");
-    if (map.has("loss")) {
-      m.loss = as_number(map.at("loss"));
-      if (!m.loss) throw Refused("loss must be a number");
-    }
-    if (map.has("loss_not_finite") && map.boolean("loss_not_finite")) m.loss = std::numeric_limits<double>::quiet_NaN();
-  });
+  return decode_fields<Heartbeat>(bytes, why, "HEARTBEAT", kHeartbeatFields);
 }
 
 // ---- ARM, PULL, BEGIN, VERDICT ----
 
-std::string encode(const Arm& m) { return pack(map_of({{"fragments", m.fragments}})); }
+namespace {
 
-std::optional<Arm> decode_arm(Bytes bytes, std::string* why) {
-  return decode_map<Arm>(bytes, why, "ARM", [](const Map& map, Arm& m) { m.fragments = read_fragments(map, "fragments"); });
-}
+constexpr auto kArmFields = [](auto& io, auto& m) { io.field("fragments", m.fragments, form(read_fragments)); };
 
-std::string encode(const Pull& m) {
-  json body = map_of({{"kind", static_cast<std::uint64_t>(m.kind)},
-                      {"fragment", m.fragment},
-                      {"round", m.round},
-                      {"clock", m.clock},
-                      {"merged_to", m.merged_to},
-                      {"held_to", m.held_to}});
-  if (m.step > 0) body["step"] = m.step;
-  if (!m.base.none()) body["base"] = version_json(m.base);
-  if (m.narrow) body["narrow"] = true;
-  return pack(body);
-}
+constexpr auto kPullFields = [](auto& io, auto& m) {
+  io.field("kind", m.kind, enum_form(PayloadKind::kAnchor));
+  io.field("fragment", m.fragment);
+  io.field("round", m.round);
+  io.field("clock", m.clock);
+  io.field("merged_to", m.merged_to);
+  io.field("held_to", m.held_to);
+  io.field_if(m.step > 0, "step", m.step);
+  io.field_if(!m.base.none(), "base", m.base);
+  io.field_if(m.narrow, "narrow", m.narrow);
+};
 
-std::optional<Pull> decode_pull(Bytes bytes, std::string* why) {
-  return decode_map<Pull>(bytes, why, "PULL", [](const Map& map, Pull& m) {
-    m.kind = map.choice("kind", PayloadKind::kAnchor);
-    m.fragment = map.u32("fragment");
-    m.round = map.uint("round");
-    m.clock = map.uint("clock");
-    m.merged_to = map.uint("merged_to");
-    m.held_to = map.uint("held_to");
-    if (map.has("step")) m.step = map.uint("step");
-    if (map.has("base")) m.base = as_version(map.at("base"), "base");
-    m.narrow = map.has("narrow") && map.boolean("narrow");
-  });
-}
+constexpr auto kBeginFields = [](auto& io, auto& m) {
+  io.field("kind", m.kind, enum_form(PayloadKind::kNarrowHalfChange));
+  io.field("fragment", m.fragment);
+  io.field("round", m.round);
+  io.field("base", m.base);
+  if (is_change(m.kind)) io.field("previous", m.previous);
+  io.field("from", m.from);
+  io.field("to", m.to);
+  io.check([&] { check_interval(m.from, m.to); });
+  io.field("c_steps", m.c_steps);
+  io.field_if(m.step > 0, "step", m.step);
+  io.field("clock", m.clock);
+  io.field("merged", m.merged, form(merged_json, read_merged));
+  io.field_if(m.digest != 0, "digest", m.digest);
+  io.field_if(m.narrow, "narrow", m.narrow);
+};
 
-std::string encode(const Begin& m) {
-  json body = map_of({{"kind", static_cast<std::uint64_t>(m.kind)},
-                      {"fragment", m.fragment},
-                      {"round", m.round},
-                      {"base", version_json(m.base)},
-                      {"from", m.from},
-                      {"to", m.to},
-                      {"c_steps", m.c_steps},
-                      {"clock", m.clock},
-                      {"merged", merged_json(m.merged)}});
-  if (m.step > 0) body["step"] = m.step;
-  if (m.narrow) body["narrow"] = true;
-  if (m.digest != 0) body["digest"] = m.digest;
-  if (is_change(m.kind)) body["previous"] = version_json(m.previous);
-  return pack(body);
-}
+constexpr auto kVerdictFields = [](auto& io, auto& m) {
+  io.field("fragment", m.fragment);
+  io.field("from", m.from);
+  io.field("to", m.to);
+  io.check([&] { check_interval(m.from, m.to); });
+  io.field("reason", m.reason, enum_form(DiscardReason::kRefused));
+  io.field("readopt", m.readopt);
+  io.field("text", m.text, text_form(kMaxLong, true));
+};
 
-std::optional<Begin> decode_begin(Bytes bytes, std::string* why) {
-  return decode_map<Begin>(bytes, why, "BEGIN", [](const Map& map, Begin& m) {
-    m.kind = map.choice("kind", PayloadKind::kNarrowHalfChange);
-    m.fragment = map.u32("fragment");
-    m.round = map.uint("round");
-    m.base = as_version(map.at("base"), "base");
-    if (is_change(m.kind)) m.previous = as_version(map.at("previous"), "previous");
-    m.from = map.uint("from");
-    m.to = map.uint("to");
-    check_interval(m.from, m.to);
-    m.c_steps = map.uint("c_steps");
-    if (map.has("step")) m.step = map.uint("step");
-    m.clock = map.uint("clock");
-    m.merged = read_merged(map, "merged");
-    if (map.has("digest")) m.digest = map.uint("digest");
-    m.narrow = map.has("narrow") && map.boolean("narrow");
-  });
-}
+}  // namespace
 
-std::string encode(const Verdict& m) {
-  return pack({{"fragment", m.fragment},
-               {"from", m.from},
-               {"to", m.to},
-               {"reason", static_cast<std::uint64_t>(m.reason)},
-               {"readopt", m.readopt},
-               {"text", m.text}});
-}
+std::string encode(const Arm& m) { return encode_fields(m, kArmFields); }
+std::optional<Arm> decode_arm(Bytes bytes, std::string* why) { return decode_fields<Arm>(bytes, why, "ARM", kArmFields); }
 
+std::string encode(const Pull& m) { return encode_fields(m, kPullFields); }
+std::optional<Pull> decode_pull(Bytes bytes, std::string* why) { return decode_fields<Pull>(bytes, why, "PULL", kPullFields); }
+
+std::string encode(const Begin& m) { return encode_fields(m, kBeginFields); }
+std::optional<Begin> decode_begin(Bytes bytes, std::string* why) { return decode_fields<Begin>(bytes, why, "BEGIN", kBeginFields); }
+
+std::string encode(const Verdict& m) { return encode_fields(m, kVerdictFields); }
 std::optional<Verdict> decode_verdict(Bytes bytes, std::string* why) {
-  return decode_map<Verdict>(bytes, why, "VERDICT", [](const Map& map, Verdict& m) {
-    m.fragment = map.u32("fragment");
-    m.from = map.uint("from");
-    m.to = map.uint("to");
-    check_interval(m.from, m.to);
-    m.reason = map.choice("reason", DiscardReason::kRefused);
-    m.readopt = map.boolean("readopt");
-    m.text = map.text("text", kMaxLong, true);
-  });
+  return decode_fields<Verdict>(bytes, why, "VERDICT", kVerdictFields);
 }
 
 }  // namespace diloco

@@ -34,7 +34,7 @@ class Machine final : Evictions, public Component {
   void recall_figures(const FigureReport& earlier) { figures_.recall(earlier); }
   std::map<std::string, std::string> ordered_settings() const { return orders_.ordered_settings(); }
   std::string data_records() const { return leases_.stored(); }
-  std::uint64_t payload_bytes_held() const { return memory_.bytes_held(); }
+  std::uint64_t payload_bytes_held() const { return memory_.usage().held; }
 
  private:
   bool dispatch(const SyncerEvent& event);

@@ -132,8 +132,7 @@ void Merging::on_merge_done(const MergeDone& done) {
   for (std::size_t i = 0; i < round.members.size(); ++i) {
     const Contribution& member = round.members[i];
     Account& account = ledger_.account(member.incarnation);
-    say_dropped_work(member);
-    write_offs_.on_merged(account, member.begin);
+    if (const std::uint64_t dropped = write_offs_.on_merged(account, member.begin)) warn_of_dropped_steps(member.learner, dropped);
     account.merged_to[p] = member.begin.to;
     account.merged_in[p] = round.result.next->version;
     account.merged_tokens += member.begin.to - member.begin.from;
@@ -288,18 +287,11 @@ void Merging::count_missed(const Round& round) {
   }
 }
 
-// A learner drops old work by itself, which shows as a gap before its next contribution.
-void Merging::say_dropped_work(const Contribution& member) {
-  const Account& account = ledger_.account(member.incarnation);
-  const Begin& begin = member.begin;
-  const Life* life = ledger_.life_of(member.incarnation);
-  if (!life || life->tokens == 0 || begin.from <= account.merged_to[begin.fragment] || fragments_.added(begin.fragment)) return;
-  const double share = static_cast<double>(begin.from - account.merged_to[begin.fragment]) / static_cast<double>(life->tokens);
-  const double steps = share * static_cast<double>(life->steps);
-  if (steps <= settings().carry_limit_steps() || !dropped_work_warned_.insert(member.learner).second) return;
+void Merging::warn_of_dropped_steps(const std::string& learner, std::uint64_t steps) {
+  if (!dropped_work_warned_.insert(learner).second) return;
   log(rate_.pace_level(), "work-dropped",
-      fmt::format("about {:.0f} steps of learner '{}' are not in the model, because they stayed unmerged for too long, as after an outage",
-                  steps, member.learner));
+      fmt::format("about {} steps of learner '{}' are not in the model, because they stayed unmerged for too long, as after an outage",
+                  steps, learner));
 }
 
 void Merging::count_members(const Round& round) {

@@ -51,7 +51,7 @@ class Merging : Component {
   void close_round(Round& round, const std::string& reason);
   void count_missed(const Round& round);
   void count_members(const Round& round);
-  void say_dropped_work(const Contribution& member);
+  void warn_of_dropped_steps(const std::string& learner, std::uint64_t steps);
   void say_same_data(const Round& round);
   void collect_again(Round& round);
 

@@ -18,21 +18,15 @@ std::string PayloadMemory::shortage(std::size_t learners) const {
       options().payload_memory_bytes);
 }
 
-// Reservations of live sessions, what lies in mailboxes, what is being screened or merged.
-std::uint64_t PayloadMemory::bytes_held() const {
-  std::uint64_t bytes = 0;
-  for (const Session& session : sessions_.live()) bytes += session.pulls.reserved_bytes();
-  rounds_.for_each_held([&](const Contribution& held) { bytes += held.bytes(); });
-  return bytes;
-}
-
-// A contribution keeps its whole reservation, even if it has come in a narrower codec. Otherwise a late one could take the difference,
-// and stay in the room that the next quorum needs.
-std::uint64_t PayloadMemory::bytes_reserved() const {
-  std::uint64_t bytes = 0;
-  for (const Session& session : sessions_.live()) bytes += session.pulls.reserved_bytes();
-  rounds_.for_each_held([&](const Contribution& held) { bytes += held.payload ? fragments_[held.begin.fragment].contribution.bytes : 0; });
-  return bytes;
+PayloadMemory::Usage PayloadMemory::usage() const {
+  std::uint64_t requested = 0;
+  for (const Session& session : sessions_.live()) requested += session.pulls.reserved_bytes();
+  Usage usage{requested, requested};
+  rounds_.for_each_held([&](const Contribution& held) {
+    usage.held += held.bytes();
+    usage.reserved += held.payload ? fragments_[held.begin.fragment].contribution.bytes : 0;
+  });
+  return usage;
 }
 
 // Not: two contributions of each learner to each fragment, one that lies here and one that may replace it, and a quorum
@@ -45,7 +39,7 @@ bool PayloadMemory::scarce() const {
 
 bool PayloadMemory::payload_fits(const Session& session, FragmentId p) const {
   if (settings().mode == Mode::kLockstep) return true;  // round_fits has seen to it
-  const std::uint64_t needed = bytes_reserved() + fragments_[p].contribution.bytes;
+  const std::uint64_t needed = usage().reserved + fragments_[p].contribution.bytes;
   if (needed > options().payload_memory_bytes) return false;
   if (settings().trigger == Trigger::kArrival || !scarce()) return true;
   if (!session.account->mailbox[p] && quorum_lacks(p) > 0) return true;  // it was promised
@@ -58,7 +52,7 @@ bool PayloadMemory::payload_fits(const Session& session, FragmentId p) const {
 bool PayloadMemory::round_fits(FragmentId p) const {
   const std::uint64_t bytes = fragments_[p].contribution.bytes;
   if (settings().mode == Mode::kDecoupled) {
-    return bytes_reserved() + promised().lacking + quorum_lacks(p) * bytes <= options().payload_memory_bytes;
+    return usage().reserved + promised().lacking + quorum_lacks(p) * bytes <= options().payload_memory_bytes;
   }
   std::uint64_t open = bytes;
   for (const auto& [number, round] : rounds_.all()) open += fragments_[round.fragment].contribution.bytes;

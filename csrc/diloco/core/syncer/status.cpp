@@ -65,7 +65,7 @@ std::string Status::json_text() const {
   out["sent_away"] = away;
   out["stale"] = lineage_.why_stale();
   out["downlink"] = {{"images", publisher_.images_sent()}, {"changes", publisher_.changes_sent()}};
-  out["memory"] = {{"payload_bytes", memory_.bytes_held()},
+  out["memory"] = {{"payload_bytes", memory_.usage().held},
                    {"payload_limit_bytes", options().payload_memory_bytes},
                    {"retained_bytes", fragments_.retained_bytes()},
                    {"idle_bytes", uploads_.idle_bytes()}};
@@ -154,7 +154,7 @@ std::string Status::waiting_text() const {
   for (FragmentId p = 0; p < fragments_.size() && !paced; ++p) {
     if (fragments_[p].due_since != 0.0 && now() - fragments_[p].due_since > 1.0) {
       return fmt::format("fragment {} has been due for {:.1f} s, with {} and {} of {} of payload memory in use", p,
-                         now() - fragments_[p].due_since, count_text(rounds_.size(), "open round"), bytes_text(memory_.bytes_held()),
+                         now() - fragments_[p].due_since, count_text(rounds_.size(), "open round"), bytes_text(memory_.usage().held),
                          bytes_text(options().payload_memory_bytes));
     }
   }

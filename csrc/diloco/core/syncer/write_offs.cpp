@@ -41,8 +41,10 @@ bool WriteOffs::has_weights() const {
   return true;
 }
 
-bool WriteOffs::exceeds_carry(const Account& account, std::uint64_t tokens) const {
-  return steps_in(tokens, steps_per_token(account.incarnation, {})) > settings().carry_limit_steps();
+// Returns the steps that so many tokens of this learner stand for, if a learner drops unmerged work of that length, and otherwise 0.
+std::uint64_t WriteOffs::steps_beyond_carry(const Account& account, std::uint64_t tokens) const {
+  const std::uint64_t steps = steps_in(tokens, steps_per_token(account.incarnation, {}));
+  return steps > settings().carry_limit_steps() ? steps : 0;
 }
 
 double WriteOffs::steps_per_token(Incarnation incarnation, const Row& row) const {
@@ -58,7 +60,7 @@ void WriteOffs::on_joined(const Account& account) {
   const std::uint64_t merged = std::min(account.tokens, reach(row, [&](FragmentId p) { return account.merged_to[p]; }));
   bool is_behind = false;
   for (FragmentId p = 0; p < account.adopted.size(); ++p) is_behind = is_behind || fragments_[p].version().n > account.adopted[p].n;
-  if (is_behind && has_weights() && exceeds_carry(account, account.tokens - merged)) {
+  if (is_behind && has_weights() && steps_beyond_carry(account, account.tokens - merged) > 0) {
     row.overdue_from = account.tokens;
     for (FragmentId p = 0; p < fragments_.size(); ++p) row.missed.push_back(fragments_[p].version());
   }
@@ -81,15 +83,17 @@ void WriteOffs::on_other_shards(const Account& account, std::uint64_t lacking) {
   open_.insert(account.incarnation);
 }
 
-void WriteOffs::on_merged(const Account& account, const Begin& begin) {
+std::uint64_t WriteOffs::on_merged(const Account& account, const Begin& begin) {
   Row& row = rows_[account.incarnation];
   row.learner = account.learner;
   if (row.overdue_from && begin.to >= *row.overdue_from) row.overdue_from.reset();
   open_.insert(account.incarnation);
   const std::uint64_t before = account.merged_to[begin.fragment];
   const bool has_gap = begin.from > before && !fragments_.added(begin.fragment);
-  if (has_gap && (settings().adopt == Adopt::kRebase || exceeds_carry(account, begin.from - before))) drop(account, before, begin.from);
+  const std::uint64_t expired_steps = has_gap ? steps_beyond_carry(account, begin.from - before) : 0;
+  if (expired_steps > 0 || (has_gap && settings().adopt == Adopt::kRebase)) drop(account, before, begin.from);
   row.elsewhere_to = row.reported_elsewhere_to;
+  return expired_steps;
 }
 
 void WriteOffs::on_refused(const Account& account, std::uint64_t from, std::uint64_t to) {

@@ -24,8 +24,9 @@ class WriteOffs : InContext {
   void on_left(const Account& account);
   // The learner says how many of its last tokens some other shard lacks.
   void on_other_shards(const Account& account, std::uint64_t lacking);
-  // Call it before the account's merged_to moves.
-  void on_merged(const Account& account, const Begin& begin);
+  // Call it before the account's merged_to moves. A learner drops work that has stayed unmerged beyond max_carry_steps, which leaves a gap
+  // before its next contribution. Returns the steps of such a gap before this one, or 0.
+  std::uint64_t on_merged(const Account& account, const Begin& begin);
   void on_refused(const Account& account, std::uint64_t from, std::uint64_t to);
   // Brings the run's count up to date, and returns whether any fate may have changed.
   bool review();
@@ -64,7 +65,7 @@ class WriteOffs : InContext {
   template <class F>
   std::uint64_t reach(const Row& row, const F& end_in_fragment) const;
   bool has_weights() const;
-  bool exceeds_carry(const Account& account, std::uint64_t tokens) const;
+  std::uint64_t steps_beyond_carry(const Account& account, std::uint64_t tokens) const;
   double steps_per_token(Incarnation incarnation, const Row& row) const;
   void drop(const Account& account, std::uint64_t from, std::uint64_t to);
   bool review(Incarnation incarnation, Row& row);
