@@ -1,4 +1,5 @@
-// What a process holds of the run, whether it has a learner core or is a rank behind a leader. These are values, and call nothing.
+// The model and the versions that a training process holds. The learner core and the other ranks of an island use the same types. They are
+// values, and call nothing.
 #pragma once
 
 #include <utility>
@@ -8,6 +9,7 @@
 
 namespace diloco {
 
+// A version of a fragment that has arrived and is not adopted yet.
 struct ReadyImage {
   Version version;
   BufferPtr bytes;
@@ -17,13 +19,14 @@ struct ReadyImage {
   Digest digest = 0;
 };
 
-// Of one fragment.
+// The versions that a process holds of one fragment.
 struct HeldVersions {
   Version adopted;
   std::optional<ReadyImage> ready;
-  std::optional<ReadyImage> pending;  // island: reported to the other ranks, and kept until the plan that follows
+  // In an island, this one has been reported to the other ranks, and is kept until all of them adopt it.
+  std::optional<ReadyImage> pending;
   bool adopting = false;
-  bool anchor_wanted = false;  // asked for while it could not be sent
+  bool anchor_wanted = false;  // The syncer has requested the anchor while it could not be sent.
   bool anchor_sending = false;
 
   bool is_news(const Version& version) const {

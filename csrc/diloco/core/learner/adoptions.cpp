@@ -16,7 +16,8 @@ std::uint64_t merged_of(const MergedTable& table, Incarnation incarnation) {
   return 0;
 }
 
-// Whether the run has not moved on without this learner, however long its round took on a slow link or over a restart of the syncer.
+// Whether this version directly follows the adopted one, and either contains this learner's work or comes from a restarted syncer. The
+// learner has then missed no round, however long this one took.
 bool is_in_step(const Settings& settings, const LearnerFragment& fragment, const ReadyImage& image, const AdoptPlan& how) {
   const bool new_life = image.version.epoch > fragment.adopted.epoch;
   return settings.max_carry_steps == 0 && (how.merged || new_life) && image.version.n == fragment.adopted.n + 1;
@@ -24,9 +25,9 @@ bool is_in_step(const Settings& settings, const LearnerFragment& fragment, const
 
 }  // namespace
 
-// Who has met a newer colour records first, then acts; and a learner acts on what it is sent only when it adopts. Before its first
-// step it has nothing to record.
-void Adoptions::cut_at(std::uint32_t wanted) {
+// For a consistent snapshot, a learner must record its state before it acts on anything that was sent after the snapshot began. It acts on
+// the syncer's messages only by adopting, so it records before that. Before its first step it has nothing to record.
+void Adoptions::record_snapshot(std::uint32_t wanted) {
   if (wanted <= counters().colour) return;
   counters().colour = wanted;
   if (steps() == 0) return;
@@ -49,21 +50,21 @@ bool Adoptions::wants_adoption(FragmentId p) const {
   const LearnerFragment& fragment = fragments_[p];
   const auto& image = island() ? fragment.pending : fragment.ready;
   if (!image || fragment.anchor_sending) return false;
-  if (context().finish_by()) return true;  // no scheduled step will come
-  // Those of a round that was late may be waited for.
+  if (context().finish_by()) return true;  // A learner that is finishing makes no more steps.
+  // The version of an earlier, late round is adopted at once, because other learners may be waiting for that.
   if (settings().mode != Mode::kLockstep || !fragment.expecting || image->clock < *fragment.expecting) return true;
-  return adopts_on_schedule(fragment);  // in lockstep the adoption step is the scheduled one
+  return adopts_on_schedule(fragment);
 }
 
-// Whether a fragment's work since that step is too old to keep. The work of an outage stays if any fragment delivers it, and its age
-// then counts from the end of the outage.
-bool Adoptions::exceeds_carry(std::uint64_t from_steps, std::uint64_t back_at_step) const {
+// Whether the unmerged work since `from_steps` is older than max_carry_steps, and must be dropped. After an outage that ended at
+// `back_at_step`, its age counts from there, provided that some fragment is delivering that work.
+bool Adoptions::is_too_old(std::uint64_t from_steps, std::uint64_t back_at_step) const {
   const auto is_old = [this](std::uint64_t step) { return steps() - step > settings().carry_limit_steps(); };
   const auto delivers = [&](const LearnerFragment& one) { return one.pull || !is_old(one.ledger.sent_steps()); };
   return is_old(from_steps) && (is_old(back_at_step) || std::ranges::none_of(fragments_, delivers));
 }
 
-// The run trains dropped work again, so a fragment that kept it would have it twice.
+// The samples of dropped work are trained on again, so a fragment that kept the work would get it twice.
 void Adoptions::check_carry() {
   bool is_exceeded = false;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
@@ -72,7 +73,7 @@ void Adoptions::check_carry() {
       is_exceeded = true;
   }
   if (is_exceeded) give_up_work();
-  // The syncer reports a drop only when it gets later work.
+  // The syncer notices dropped work only when later work arrives, so a learner that is finishing reports it itself.
   if (!context().finish_by() || !given_up_ || given_up_->to != steps()) return;
   log(LogLevel::kWarning, "work-dropped",
       fmt::format("the last {} steps of this learner are not in the model, because they stayed unmerged for too long, as after an outage",
@@ -99,10 +100,10 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   AdoptPlan how;
   how.formula = formula_of(settings().adopt);
   const std::uint64_t merged_to = merged_of(image.merged, options().incarnation);
-  // What it had before it joined is not the run's: there is nothing to blend the first weights with.
+  // The weights from before the learner joined are not the run's, so the first version is not blended with them.
   if (how.formula == AdoptFormula::kBlend && fragment.adopted.none()) how.formula = AdoptFormula::kOverwrite;
-  // Nor does long training from its own first weights fit on top of those of a run that is under way: the run has made
-  // that progress already. The few steps made while the weights were on their way stay.
+  // A learner that has trained alone for long would add progress that the run has already made, so it is overwritten. It keeps the few
+  // steps that it made while the first version was downloading.
   const bool trained_apart = fragment.adopted.none() && steps() - fragment.ledger.from_steps() > settings().sync_every;
   if (trained_apart && image.version.n > 0) how.formula = AdoptFormula::kOverwrite;
   std::uint64_t from_steps = fragment.ledger.from_steps();
@@ -115,11 +116,11 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
       how.drop = DiscardReason::kOverwritten;
     }
   }
-  // The weights held here, under a new name: a syncer that lost its state has them back. Nothing changes, so the work
-  // done on them meanwhile stays, whatever the formula, and is not too old however much it is.
+  // A syncer that lost its state has taken these very weights back, and sends them with a new epoch. The anchor does not change, so the
+  // local work is kept under every formula and at any age.
   const bool new_life = image.version.epoch > fragment.adopted.epoch;
   const bool renamed = new_life && image.version.n == fragment.adopted.n && settings().mode == Mode::kDecoupled;
-  // Work that was fit to keep at the last step does not age while it waits for the syncer to ask for it.
+  // Work that was young enough at the last step does not age while a finishing learner waits for the syncer's request.
   const bool awaits_last_pull = context().finish_by() && links_.of(p).in_step_at == steps();
   const bool in_step = awaits_last_pull || is_in_step(settings(), fragment, image, how);
   if (fragment.readopt) {
@@ -132,7 +133,7 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
     how.drop = DiscardReason::kOverwritten;
   } else if (how.formula == AdoptFormula::kBlend) {
     how.drop = DiscardReason::kBlended;
-  } else if (!fragment.adopted.none() && !in_step && exceeds_carry(from_steps, new_life ? steps() : links_.of(p).back_at_step)) {
+  } else if (!fragment.adopted.none() && !in_step && is_too_old(from_steps, new_life ? steps() : links_.of(p).back_at_step)) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = DiscardReason::kCarryLimit;
   }
@@ -140,7 +141,7 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
 }
 
 void Adoptions::adopt(FragmentId p) {
-  cut_at(counters().colour_met);  // the version may have come since this boundary began
+  record_snapshot(counters().colour_met);  // A snapshot may have begun since the start of this boundary.
   const ReadyImage image = *std::exchange(fragments_[p].ready, std::nullopt);
   adopt_as(p, image, adoption_of(p, image));
 }
@@ -178,7 +179,7 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
     log(LogLevel::kWarning, "progress-lost",
         fmt::format("fragment {}: the syncer lost what it had merged of this learner after token {}", p, merged_to));
   }
-  // Merged, but the copy is gone, so its work cannot be told apart from the rest of the local work.
+  // The version contains a contribution whose copy is no longer here, so that part cannot be subtracted from the local work.
   const bool copy_is_gone = merged_to > fragment.ledger.from() && !how.merged;
   fragments_.discard(fragment.ledger.take_version(merged_to));
   if (copy_is_gone) {
@@ -190,12 +191,12 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
   }
   fragment.ledger.forget_copies(
       [&](const SentImage& sent) { return (sent.gone && sent.staged.to <= merged_to) || sent.staged.base.epoch < image.version.epoch; });
-  // What the old life held went down with it.
+  // A restarted syncer has lost the contributions that it held.
   if (image.version.epoch > fragment.adopted.epoch) fragments_.discard(fragments_[p].ledger.shrink_limbo(DiscardReason::kOverwritten));
   if (how.drop) drop(p, *how.drop, how.reset);
   links_.of(p).merged_to = fragments_.merged_to(links_.of(p));
-  // A restarted syncer asks for nothing until it has chosen its weights, so the outage lasts until now.
-  // A learner that takes part in the rounds of some fragments is catching up on the others, however long that takes.
+  // The age of unmerged work counts from now in two cases. A restarted syncer requests nothing until it has chosen its weights, so the
+  // outage has lasted until now. And a learner that keeps up with some fragments is given time to catch up on the others.
   if (image.version.epoch > fragment.adopted.epoch || is_in_step(settings(), fragment, image, how)) {
     links_.of(p).in_step_at = links_.of(p).back_at_step = steps();
   }
@@ -211,14 +212,14 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
   emit(std::move(action));
 }
 
-// An island's plan may be older than a verdict, which then still needs its `reset` of the inner state.
+// An island may have planned this adoption before a refusal arrived. Without `reset`, that refusal stays marked, so that the inner
+// optimizer state is still cleared later.
 void Adoptions::drop(FragmentId p, DiscardReason reason, bool reset) {
   fragments_.drop_local_work(p, reason);
   if (reset || fragments_[p].readopt == DiscardReason::kCarryLimit) fragments_[p].readopt.reset();
   if (reset) staging_.forget_poison();
 }
 
-// Takes the anchor again, because the local values are poison or too old.
 void Adoptions::readopt(FragmentId p, bool reset) {
   LearnerFragment& fragment = fragments_[p];
   drop(p, *fragment.readopt, reset);
@@ -228,13 +229,13 @@ void Adoptions::readopt(FragmentId p, bool reset) {
   action.version = fragment.adopted;
   action.formula = AdoptFormula::kOverwrite;
   action.reset_inner_state = reset;
-  if (island()) ++count_;  // as on the other ranks
+  if (island()) ++count_;  // The other ranks count it too.
   emit(std::move(action));
 }
 
 void Adoptions::adopt_ready(bool at_once) {
   check_carry();
-  // All fragments drop at the same step, because each shard takes its own gap for that of the others.
+  // All fragments must drop their work at the same step, because each shard infers from its own fragments what the others have lost.
   const auto is_late = [](const LearnerFragment& one) { return one.readopt == DiscardReason::kCarryLimit && one.staging; };
   if (std::ranges::any_of(fragments_, is_late)) return;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
@@ -262,8 +263,8 @@ void Adoptions::on_adopts_done() {
     fragment.adopting = false;
     if (fragment.anchor_wanted) uploads_.send_anchor(p);
   }
-  // In lockstep everything has been told before holding, but what was adopted, and to every shard the clock that may have
-  // raised.
+  // In lockstep, the step was reported before the learner began to wait. Only adoptions are new. They may have raised the clock, so every
+  // shard is told.
   const bool news =
       settings().mode == Mode::kDecoupled || std::ranges::any_of(links_, [](const ShardLink& link) { return !link.unreported.empty(); });
   for (auto& link : links_) {

@@ -7,16 +7,16 @@
 namespace diloco::learner_core {
 
 void Boundaries::on_boundary(const Boundary& boundary) {
-  say_over_budget();
+  warn_if_over_budget();
   ++counters().steps;
   ++counters().clock;
   counters().tokens += boundary.tokens;
   counters().largest_step = std::max(counters().largest_step, boundary.tokens);
   counters().lr = boundary.lr;
   emit(Progress{tokens()});
-  if (!island()) adoptions_.cut_at(counters().colour_met);
+  if (!island()) adoptions_.record_snapshot(counters().colour_met);
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
-    // Without weights yet it expects nothing: it would hold for who waits for it.
+    // A learner without global weights must not wait for a round, because that round would be waiting for this learner.
     LearnerFragment& fragment = fragments_[p];
     if (!fragment.adopted.none() && links_.serves(links_.of(p), p) && staging_.stages_on_schedule(p)) fragment.expecting = clock();
     // A copy that is no longer refreshed would answer a later pull with old work.
@@ -28,7 +28,7 @@ void Boundaries::on_boundary(const Boundary& boundary) {
 void Boundaries::on_stages_done(bool late) {
   if (!late) staging_.on_copies_done();
   if (settings().mode == Mode::kLockstep) {
-    for (auto& link : links_) links_.report(link);  // the syncer opens the round at this clock while we hold
+    for (auto& link : links_) links_.report(link);  // The syncer needs this clock to open the round that the learner is about to wait for.
   }
   if (lead_.has_plan())
     lead_.adopt_planned();
@@ -37,23 +37,24 @@ void Boundaries::on_stages_done(bool late) {
 }
 
 void Boundaries::on_recheck() {
-  for (FragmentId p = 0; p < fragments_.size() && settings().mode == Mode::kLockstep && !context().finish_by(); ++p) say_idle(p);
-  // Asked for work of a clock it has passed, and without any, it makes some first: others may hold until it has answered.
-  // So nobody holds for ever: what the learner with the smallest clock holds for, all others have passed.
+  for (FragmentId p = 0; p < fragments_.size() && settings().mode == Mode::kLockstep && !context().finish_by(); ++p) answer_if_idle(p);
+  // A learner that is asked for a contribution and has no unmerged work makes a step instead of waiting, since others may be waiting for
+  // its answer. This rules out a deadlock: all others have passed the round that the learner with the smallest clock waits for.
   const bool owes_a_step = std::ranges::any_of(fragments_, [this](const LearnerFragment& fragment) {
     return fragment.pull && fragment.pull->clock <= clock() && tokens() <= fragment.ledger.from();
   });
   holding_ = must_finish();
   for (FragmentId p = 0; p < fragments_.size() && !owes_a_step; ++p) holding_ = holding_ || must_hold(p);
-  say_holding();
+  warn_if_holding();
   for (FragmentId p = 0; p < fragments_.size() && holding_ && context().finish_by(); ++p) {
-    if (fragments_[p].pull && tokens() <= fragments_[p].ledger.from()) fragments_.miss(p);  // no step will come that it could wait for
+    // A finishing learner will never have work for this request.
+    if (fragments_[p].pull && tokens() <= fragments_[p].ledger.from()) fragments_.miss(p);
   }
-  if (island()) return;  // orders() tells all ranks
+  if (island()) return;  // IslandLead::orders() passes the decision to all ranks.
   if (!holding_) return adoptions_.adopt_ready(/*at_once=*/false);
   adoptions_.check_carry();
-  // Rounds that are late (of who has just joined, after a restart of the syncer, for want of memory) go on meanwhile:
-  // those waited for may not open before them.
+  // While it waits, the learner still serves late rounds, because the round that it waits for may open only after them. Rounds are late
+  // after a join, after a restart of the syncer, or when the syncer is short of memory.
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     LearnerFragment& fragment = fragments_[p];
     if (fragment.pull && !fragment.staging) staging_.stage(p);
@@ -69,7 +70,7 @@ std::string Boundaries::holding_for() const {
   return {};
 }
 
-void Boundaries::say_over_budget() {
+void Boundaries::warn_if_over_budget() {
   constexpr std::uint64_t kSayAt = 8;  // a loop that looks at the budget may still make a step or two
   if (!context().budget_spent() || ++steps_over_budget_ != kSayAt) return;
   log(LogLevel::kWarning, "over-budget",
@@ -78,9 +79,9 @@ void Boundaries::say_over_budget() {
                   settings().max_tokens));
 }
 
-// Lockstep: a window of steps without tokens has nothing to send, and the round must not wait for it. What those steps changed
-// travels with the next tokens.
-void Boundaries::say_idle(FragmentId p) {
+// In lockstep, tells the syncer that the steps since the last contribution had no tokens, so that the round does not wait for them. What
+// those steps changed is sent with the next tokens.
+void Boundaries::answer_if_idle(FragmentId p) {
   LearnerFragment& fragment = fragments_[p];
   const bool asked = fragment.pull && fragment.pull->clock <= clock() && links_.of(p).up();
   if (!asked || tokens() > fragment.ledger.from() || steps() <= std::max(fragment.ledger.from_steps(), fragment.idle_at)) return;
@@ -88,18 +89,19 @@ void Boundaries::say_idle(FragmentId p) {
   fragments_.miss(p, kMissIdle);
 }
 
-// Not with poison in the weights: the round waits for what is done from clean ones, at the next boundary.
+// Whether lockstep makes the training thread wait for this fragment's next version. A fragment that must return to its anchor never waits,
+// because the round needs a contribution from the step after that.
 bool Boundaries::must_hold(FragmentId p) const {
   const LearnerFragment& fragment = fragments_[p];
-  const bool here = fragment.ready && !island();  // in an island it is here when all ranks have it
+  const bool here = fragment.ready && !island();  // An island has a version only when all its ranks have it.
   return settings().mode == Mode::kLockstep && links_.serves(links_.of(p), p) && adoptions_.adopts_on_schedule(fragment) && !here &&
          !fragment.readopt && !context().out() && !context().closing() && !context().finish_by() && context().asked_to_finish() == 0.0 &&
          !context().budget_spent();
 }
 
-// As long as a syncer is there that may still ask or answer. One that is away would have to recover first, so only a learner that
-// stays gives a lost connection a moment. It waits longer for one shard among several, since the others have counted its work, and
-// for the syncer of a launch, which is restarted.
+// Whether a finishing learner must keep waiting, because a shard may still request or acknowledge its last work. It does not wait for a
+// disconnected shard, unless it stays for the final weights. Then it allows one heartbeat timeout. It waits longer if other shards are up,
+// since they have counted its work, or if a launcher will restart the syncer.
 bool Boundaries::must_finish() const {
   if (!context().finish_by() || now() >= *context().finish_by() || context().closing() || context().out()) return false;
   const bool run_is_there = std::ranges::any_of(links_, &ShardLink::up);
@@ -111,8 +113,8 @@ bool Boundaries::must_finish() const {
   });
 }
 
-// What training stands still for, once it has lasted, and then every so often.
-void Boundaries::say_holding() {
+// Logs what training is waiting for, once the wait has lasted a while, and then at intervals.
+void Boundaries::warn_if_holding() {
   if (!stands_still_.due(holding_ && !context().finish_by(), now())) return;
   const auto away = std::ranges::find_if(links_, [](const ShardLink& link) { return !link.up(); });
   log(LogLevel::kWarning, "learner-waits",

@@ -1,5 +1,6 @@
-// One boundary of the training thread: count, stage, adopt, report; and whether that thread must wait, in lockstep or while it finishes. It
-// owns that waiting state and the count of steps beyond the budget, and calls Staging, Adoptions and the IslandLead.
+// Handles a step boundary of the training thread: it counts the step, stages, adopts and reports to the syncer. It also decides whether
+// that thread must wait ("hold"), in lockstep or while the learner delivers its last work. It owns that waiting state and the count of
+// steps beyond the budget, and calls Staging, Adoptions and the IslandLead.
 #pragma once
 
 #include <cstdint>
@@ -15,24 +16,28 @@ class Boundaries : Component {
   Boundaries(const Component& base, Staging& staging, Adoptions& adoptions, IslandLead& lead)
       : Component(base), staging_(staging), adoptions_(adoptions), lead_(lead) {}
 
+  // Counts a step, and stages the fragments that need it.
   void on_boundary(const Boundary& boundary);
+  // Goes on to the adoptions. With `late`, the copies are still being made, and are reported separately.
   void on_stages_done(bool late);
+  // Decides again whether the training thread must wait, and adopts what is ready.
   void on_recheck();
+  // Names the version that the training thread waits for in lockstep, or returns "".
   std::string holding_for() const;
   bool holding() const { return holding_ && !context().out(); }
 
  private:
-  void say_over_budget();
-  void say_idle(FragmentId p);
+  void warn_if_over_budget();
+  void answer_if_idle(FragmentId p);
   bool must_hold(FragmentId p) const;
   bool must_finish() const;
-  void say_holding();
+  void warn_if_holding();
 
   Staging& staging_;
   Adoptions& adoptions_;
   IslandLead& lead_;
   bool holding_ = false;
-  Reminder stands_still_;  // training, in lockstep
+  Reminder stands_still_;  // It limits how often the wait in lockstep is logged.
   std::uint64_t steps_over_budget_ = 0;
 };
 

@@ -1,4 +1,5 @@
-// The learner core has two layers, as the syncer core has. The tables hold what several components share, and answer questions about it.
+// The learner core has two layers. The tables hold the state that several components share, and answer questions about it. Each component
+// carries out one step of a contribution's path, and owns the state that only this step needs.
 #pragma once
 
 #include <utility>
@@ -7,7 +8,7 @@
 
 namespace diloco::learner_core {
 
-// Each may use those before it.
+// Each table may use those that are declared before it.
 struct Tables {
   explicit Tables(LearnerCoreOptions options) : context(std::move(options)) {}
 

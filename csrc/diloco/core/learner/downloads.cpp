@@ -18,7 +18,7 @@ void Downloads::on_begin(ShardLink& link, const Header& header, const Begin& beg
                                         links_.name_of(link), to_string(begin.base), begin.fragment)});
   }
   const bool news = fragments_[begin.fragment].is_news(begin.base);
-  if (const auto text = news ? unfit(begin) : std::string(); !text.empty()) return connections_.broken(link, header.type, text);
+  if (const auto text = news ? why_not_adoptable(begin) : std::string(); !text.empty()) return connections_.broken(link, header.type, text);
   const auto& expected = model_.payload(begin.fragment, begin.kind);
   on_transfer(link, link.bulk.begin(header, begin, expected.bytes, news, model_.images()));
 }
@@ -31,14 +31,15 @@ void Downloads::on_transfer(ShardLink& link, Reassembly::Outcome outcome) {
   links_.announce_credit(link, outcome.complete.has_value());
   if (!outcome.complete) return;
   const Begin& begin = *outcome.complete;
-  if (!outcome.bytes || !fragments_[begin.fragment].is_news(begin.base)) return;  // with several lanes a newer one may have been faster
-  if (const auto text = unfit(begin); !text.empty()) return connections_.broken(link, MessageType::kChunk, text);
+  // A newer version may have overtaken this one on another connection.
+  if (!outcome.bytes || !fragments_[begin.fragment].is_news(begin.base)) return;
+  if (const auto text = why_not_adoptable(begin); !text.empty()) return connections_.broken(link, MessageType::kChunk, text);
   fragments_[begin.fragment].ready = ReadyImage{begin.base, std::move(outcome.bytes), begin.kind, begin.clock, begin.merged, begin.digest};
 }
 
-// Why a new version cannot be adopted; "" if it can. What is added to other weights than it was taken from would never be
-// right again: the session ends, and HELLO tells what is held.
-std::string Downloads::unfit(const Begin& begin) const {
+// Returns why a new version cannot be adopted, or "". A delta that is added to the wrong base would corrupt the weights for good. So the
+// caller ends the session, and the next HELLO tells the syncer which version this learner holds.
+std::string Downloads::why_not_adoptable(const Begin& begin) const {
   const Version held = fragments_[begin.fragment].adopted;
   if (begin.kind == PayloadKind::kOwn && !held.none()) {
     if (begin.digest != 0 && begin.digest == fragments_[begin.fragment].lasting_digest()) return {};
@@ -50,7 +51,7 @@ std::string Downloads::unfit(const Begin& begin) const {
                      to_string(held));
 }
 
-// This version is here already, and was other weights then.
+// Whether this learner already has a version of that number with a different checksum.
 bool Downloads::has_other_weights(const Begin& begin) const {
   const LearnerFragment& fragment = fragments_[begin.fragment];
   const auto other = [&](const Version& version, Digest digest) { return version == begin.base && contradict(digest, begin.digest); };

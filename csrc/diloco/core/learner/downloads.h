@@ -1,5 +1,5 @@
-// The way down: makes the versions that arrive ready for adoption. It owns no state, and calls Connections when the syncer breaks the
-// protocol.
+// Receives new versions of fragments from the syncer, validates them, and leaves each in its fragment's `ready` for Adoptions. It owns no
+// state, and calls Connections when the syncer breaks the protocol.
 #pragma once
 
 #include <string>
@@ -12,11 +12,13 @@ class Downloads : Component {
  public:
   Downloads(const Component& base, Connections& connections) : Component(base), connections_(connections) {}
 
+  // Handles the message that announces a version, before its chunks.
   void on_begin(ShardLink& link, const Header& header, const Begin& begin);
+  // Handles what a chunk or an announcement has led to: an error, a complete version, or neither.
   void on_transfer(ShardLink& link, Reassembly::Outcome outcome);
 
  private:
-  std::string unfit(const Begin& begin) const;
+  std::string why_not_adoptable(const Begin& begin) const;
   bool has_other_weights(const Begin& begin) const;
 
   Connections& connections_;

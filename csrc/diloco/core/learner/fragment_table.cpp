@@ -28,7 +28,6 @@ void FragmentTable::take_plan(const Welcome& welcome) {
   if (known > 0) log(LogLevel::kInfo, fmt::format("the run has what was added to the model: {} fragments now", model_.plan()->size()));
 }
 
-// Counts them for the heartbeats, and tells the ledger file.
 void FragmentTable::discard(const TokenLedger::Discards& discards) {
   for (const Discard& one : discards) {
     if (one.reason != DiscardReason::kInFlight) links_.of(one.fragment).discarded[reason_name(one.reason)] += one.to - one.from;
@@ -47,8 +46,8 @@ void FragmentTable::miss(FragmentId p, std::uint8_t flags) {
   links_.send(links_.of(p), Channel::kControl, {.type = MessageType::kMiss, .flags = flags, .fragment = p});
 }
 
-// Work that the syncer holds has been given up here. A newer copy would not contain it, so none is made until it is
-// settled; a round that waited for one would wait for ever.
+// The syncer may hold a contribution that has since been overwritten here. A newer copy would not contain that work, so none is made until
+// it is merged or refused. The round must not wait for one.
 void FragmentTable::miss_if_in_limbo(FragmentId p) {
   if (fragments_[p].pull && fragments_[p].ledger.in_limbo() && links_.of(p).up()) miss(p);
 }

@@ -69,7 +69,7 @@ bool IslandLead::busy() const {
 void IslandLead::on_island_planned(const IslandPlanned& event) {
   planned_ = event.plan;
   if (planned_->leave_within_s > 0.0) context().ask_to_finish(planned_->leave_within_s);
-  adoptions_.cut_at(planned_->orders.colour);
+  adoptions_.record_snapshot(planned_->orders.colour);
   for (FragmentId p = 0; p < planned_->orders.fragments.size(); ++p) {
     if (!planned_->orders.fragments[p].stage) continue;
     staging_.stage(p, planned_->orders.fragments[p].narrow);

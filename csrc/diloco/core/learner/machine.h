@@ -26,7 +26,7 @@ class Machine : public Component {
   void on_time();
   const char* state() const;
 
-  // Each is given only those above it.
+  // Each component is given only those that are declared before it.
   Connections connections_{*this};
   Uploads uploads_{*this};
   Downloads downloads_{*this, connections_};
@@ -35,7 +35,7 @@ class Machine : public Component {
   IslandLead lead_{*this, staging_, adoptions_};
   Boundaries boundaries_{*this, staging_, adoptions_, lead_};
   Leaving leaving_{*this, boundaries_};
-  bool started_ = false;  // the time has been told
+  bool started_ = false;  // The first event has set the clock.
 };
 
 }  // namespace diloco::learner_core

@@ -16,7 +16,7 @@ bool Staging::stages_on_schedule(FragmentId p) const {
   return settings().mode == Mode::kLockstep && lockstep_stages_at(p, clock(), settings(), model_.plan()->cycle());
 }
 
-// An armed fragment is staged before its pull, unless too many such copies have gone unsent.
+// A copy that is never requested is wasted work, so staging ahead stops when too many of them have gone unsent.
 bool Staging::stages_ahead(FragmentId p) const {
   constexpr std::uint64_t kCopiesPerContribution = 2, kCopiesAtFirst = 8;
   return fragments_[p].armed && !context().finish_by() &&
@@ -27,20 +27,21 @@ bool Staging::wants_staging(FragmentId p) const {
   const LearnerFragment& fragment = fragments_[p];
   const bool lockstep = settings().mode == Mode::kLockstep;
   const bool late = lockstep && fragment.pull && (fragment.pull->clock <= clock() || context().finish_by()) && !fragment.staged;
-  // An island looks more than once at a boundary of lockstep, and stages once.
+  // In lockstep, an island calls this several times at one boundary, and must stage only once.
   if (island() && lockstep && tokens() <= fragment.ledger.from()) return false;
   const bool scheduled = stages_on_schedule(p) && !(island() && fragment.staged_step == steps());
   const bool wanted = lockstep ? scheduled || late : stages_ahead(p) || fragment.pull;
-  // Work sent and then overwritten here must be settled first, or two accounts of the same fragment would be open.
+  // A contribution that was sent and then overwritten locally must be merged or refused first. Otherwise the fragment would have two
+  // unsettled token intervals.
   if (fragment.ledger.in_limbo()) return false;
   const std::uint64_t epoch = links_.of(p).epoch;
   if (!wanted || fragment.adopted.epoch != epoch || epoch == 0) return false;
-  // About to change under the copy; but a waiting pull is answered first, or overwriting would starve slow learners.
+  // A copy would be outdated by the adoption that is about to happen. An open request is answered all the same, because a slow learner
+  // would otherwise be overwritten every time before it could contribute.
   const bool about_to_adopt = fragment.ready || fragment.pending;
   return !fragment.readopt && (lockstep || !about_to_adopt || fragment.pull);
 }
 
-// Refreshes the host copy of a fragment that will be asked for, or has been.
 void Staging::stage(FragmentId p, bool narrow) {
   LearnerFragment& fragment = fragments_[p];
   if (tokens() <= fragment.ledger.from() || !wants_staging(p)) return;
@@ -59,12 +60,11 @@ void Staging::on_copies_done() {
     LearnerFragment& fragment = fragments_[p];
     if (!fragment.staging) continue;
     fragment.staged = *std::exchange(fragment.staging, std::nullopt);
-    say_poisoned(p, fragment.staged->image->finite);
+    warn_if_not_finite(p, fragment.staged->image->finite);
     uploads_.answer(p);
   }
 }
 
-// Of what a copy of the fragment leaves out; 0: it is not kept.
 std::uint64_t Staging::feedback_bytes(FragmentId p) const {
   if (!settings().error_feedback) return 0;
   const PayloadLayout& payload = model_.payload(p, PayloadKind::kContribution);
@@ -89,14 +89,15 @@ std::uint64_t Staging::residual_bytes() const {
   return bytes;
 }
 
-// Two images per armed fragment, more only while sent ones keep them; those nobody else holds are used again.
+// Returns a buffer for a new copy, or null if staging_bytes leaves no room. It reuses a buffer that nobody else holds. An armed fragment
+// needs two, and more only while sent copies are kept.
 StagedImagePtr Staging::staging_image(FragmentId p, bool narrow) {
   drop_other_width(pools_[p].images, narrow);
   const std::uint64_t bytes = model_.payload(p, contribution_kind(narrow)).bytes;
   const std::uint64_t needed = bytes + feedback_bytes(p);
   const StagedImagePtr current = fragments_[p].staged ? fragments_[p].staged->image : nullptr;
   for (const auto& image : pools_[p].images) {
-    // One in `staged` may be rewritten only if the other one is busy, so it is skipped here.
+    // The current copy must stay intact until the new one is complete.
     if (image != current && idle(image)) return image;
   }
   const auto fits = [&] { return options().staging_bytes == 0 || image_bytes() + residual_bytes() + needed <= options().staging_bytes; };
@@ -105,7 +106,7 @@ StagedImagePtr Staging::staging_image(FragmentId p, bool narrow) {
   return pools_[p].images.emplace_back(make_staged_image(bytes, narrow));
 }
 
-// Gives back the buffers of other fragments that nobody is about to ask for.
+// Frees the idle buffers of all other fragments that are neither armed nor requested.
 void Staging::release_idle(FragmentId but) {
   for (FragmentId p = 0; p < pools_.size(); ++p) {
     if (p == but || fragments_[p].armed || fragments_[p].pull) continue;
@@ -122,8 +123,8 @@ BufferPtr Staging::idle_buffer(std::vector<BufferPtr>& pool, std::uint64_t bytes
   return pool.emplace_back(Buffer::make(bytes));
 }
 
-// At the step at which it can first be seen, which may be long before the syncer is sent it and refuses it.
-void Staging::say_poisoned(FragmentId p, bool finite) {
+// Warns at the step at which a non-finite update first shows. The syncer may receive and refuse it much later.
+void Staging::warn_if_not_finite(FragmentId p, bool finite) {
   if (finite || poisoned_) return;
   poisoned_ = true;  // until the global weights have been taken again
   log(LogLevel::kWarning, "update-not-finite",

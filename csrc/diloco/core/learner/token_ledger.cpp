@@ -49,12 +49,12 @@ TokenLedger::Discards TokenLedger::drop_local_work(std::uint64_t tokens, std::ui
   return out;
 }
 
-// What copies that were not merged left out is in nobody's weights and in no residual either, as their work is given up.
+// The quantisation error of a copy that was not merged is dropped together with that copy's work.
 void TokenLedger::commit_residual(std::uint64_t merged_to) {
   const bool limbo = merged_to <= from_;
   const std::uint64_t from = limbo ? limbo_from_ : from_;
   if (limbo && (!in_limbo() || merged_to <= from)) return;
-  // Without the copy it is not known what it left out, but the old residual was sent with it.
+  // If the copy is gone, its error is unknown. The old residual was sent with it, and must not be sent again.
   const SentImage* merged = copy_of(from, merged_to);
   residual_ = merged ? merged->staged.left : nullptr;
 }
@@ -83,7 +83,7 @@ const SentImage* TokenLedger::copy_of(std::uint64_t from, std::uint64_t to) cons
   return found == sent_.end() ? nullptr : &*found;
 }
 
-// Where the newest copy that stands for the work since `start` ends; `start` if none was sent.
+// Returns the end of the longest sent copy that begins at `start`, or `start` if there is none.
 std::uint64_t TokenLedger::newest_sent_from(std::uint64_t start) const {
   std::uint64_t end = start;
   for (const SentImage& copy : sent_) {

@@ -1,6 +1,7 @@
-// The exactly-once account of one fragment at a learner. Tokens [0, from) are settled, as merged or as discarded, except for the limbo
-// interval: that was sent before an overwriting adoption threw it away locally, and the syncer may still merge it. The ledger also keeps
-// the copies that were sent, since they say what may still be merged. It calls nothing, and returns what it discards.
+// Accounts for a learner's tokens in one fragment, so that each is merged or discarded exactly once. The tokens before from() are settled,
+// and the later ones are local work. The exception is the "limbo" interval, which was sent and then overwritten locally, and which the
+// syncer may still merge. The ledger also keeps the sent copies, since they say what may still be merged. It calls nothing. Its methods
+// return the intervals that they discard.
 #pragma once
 
 #include <cstdint>
@@ -13,7 +14,7 @@ namespace diloco::learner_core {
 // A copy of anchor - local, encoded for the wire, with the interval of tokens it stands for.
 struct Staged {
   StagedImagePtr image;
-  BufferPtr left;  // error feedback: what the copy leaves out, the fragment's residual once it is merged
+  BufferPtr left;  // The quantisation error of the copy. It becomes the fragment's residual if the copy is merged.
   std::uint64_t from = 0, to = 0, steps = 0;
   Clock clock = 0;
   Version base;
@@ -25,7 +26,7 @@ struct SentImage {
   std::uint64_t tag = 0;          // of the transfer
   SessionId session = 0;          // in which it was sent
   std::uint64_t round = 0;        // of the PULL it answers
-  bool gone = false;              // has left completely
+  bool gone = false;              // Its last byte has been sent.
 };
 
 class TokenLedger {
@@ -40,14 +41,15 @@ class TokenLedger {
   std::uint64_t merged_contributions() const { return merged_contributions_; }
   std::uint64_t outstanding(std::uint64_t tokens) const { return tokens - from_ + (limbo_to_ - limbo_from_); }
   bool in_limbo() const { return limbo_from_ < limbo_to_; }
-  const ConstBufferPtr& residual() const { return residual_; }  // error feedback: what merged copies have left out; null: nothing
+  // The quantisation error of the merged copies, which the next copy makes up for. It is null if there is none.
+  const ConstBufferPtr& residual() const { return residual_; }
   const std::vector<SentImage>& sent() const { return sent_; }
   // Returns the step up to which the work is settled or sent.
   std::uint64_t sent_steps() const;
-  // The sent copy of the work from from() to `to`; null if there is none.
+  // Returns the sent copy of the tokens from from() to `to`, or null.
   const SentImage* copy_until(std::uint64_t to) const { return copy_of(from_, to); }
 
-  // For tensors that were added in training: the fragment has had no part in the tokens before.
+  // Starts the ledger of a fragment that was added during training. The earlier tokens count as absent.
   Discards begin_at(std::uint64_t tokens, std::uint64_t steps);
   void add_copy(SentImage copy) { sent_.push_back(std::move(copy)); }
   void copy_has_left(std::uint64_t tag);
@@ -57,13 +59,13 @@ class TokenLedger {
   }
   // The syncer has refused the copy of [from, to).
   Discards refuse_copy(std::uint64_t from, std::uint64_t to, DiscardReason reason);
-  // The limbo interval ends where the newest copy ends that can still be merged.
+  // Discards the part of the limbo interval that no remaining sent copy covers.
   Discards shrink_limbo(DiscardReason reason);
-  // The local work since from() is given up, except what has been sent and may still be merged.
+  // Discards the local work. What has been sent and may still be merged becomes the limbo interval.
   Discards drop_local_work(std::uint64_t tokens, std::uint64_t steps, DiscardReason reason);
-  // Before take_version(), with error feedback: what the merged copy left out is what the next one begins with.
+  // Makes the quantisation error of the merged copy the new residual. With error feedback, call it before take_version().
   void commit_residual(std::uint64_t merged_to);
-  // A version is adopted that contains this learner's tokens up to `merged_to`.
+  // Records the adoption of a version that contains this learner's tokens up to `merged_to`.
   Discards take_version(std::uint64_t merged_to);
 
  private:

@@ -14,8 +14,8 @@ void Uploads::on_pull(ShardLink& link, const Header& header, const Pull& pull) {
     if (!fragment.adopting && !fragment.ordered) send_anchor(pull.fragment);
     return pump(link);
   }
-  // What the syncer neither holds nor can still receive will never be merged. An answer to this very PULL, repeated on
-  // the way, can.
+  // Forget the sent copies that can no longer be merged, because the syncer does not hold them and they are not on their way. If this
+  // request is a repeat, the copy that answered it may still be on its way.
   fragment.ledger.forget_copies([&](const SentImage& image) {
     const bool earlier = image.session != link.session || image.round < pull.round;
     return image.gone && (pull.held_to == 0 ? earlier : image.staged.to < pull.held_to);
@@ -31,10 +31,10 @@ void Uploads::on_verdict(const Verdict& verdict) {
   LearnerFragment& fragment = fragments_[verdict.fragment];
   fragments_.discard(fragment.ledger.refuse_copy(verdict.from, verdict.to, verdict.reason));
   if (!verdict.readopt) return;
-  // Each shard refuses its part of one accident, and the work since the first verdict is sound.
+  // Every shard refuses its own fragments of one bad update. Only the first refusal resets the learner, whose later work is sound.
   if (verdict.reason == DiscardReason::kRefused && verdict.to <= dropped_to_) return;
   dropped_to_ = tokens();
-  // NaN in one fragment has reached all others through the forward pass: take everything again.
+  // A NaN in one fragment reaches all others through the forward pass, so all of them are reset.
   for (auto& other : fragments_) other.readopt = verdict.reason;
   log(LogLevel::kError, "contribution-refused",
       fmt::format("the syncer refused fragment {} of this learner: {}; the global weights are "
@@ -42,7 +42,6 @@ void Uploads::on_verdict(const Verdict& verdict) {
                   verdict.fragment, verdict.text));
 }
 
-// A waiting pull and a staged copy make an upload.
 void Uploads::answer(FragmentId p) {
   LearnerFragment& fragment = fragments_[p];
   ShardLink& link = links_.of(p);
@@ -53,7 +52,7 @@ void Uploads::answer(FragmentId p) {
   begin.to = staged.to;
   if (island()) begin.step = fragment.ledger.from_steps() + staged.steps;
   begin.clock = staged.clock;
-  if (settings().mode == Mode::kLockstep) fragment.expecting = fragment.pull->clock;  // also of a round that was late
+  if (settings().mode == Mode::kLockstep) fragment.expecting = fragment.pull->clock;  // This holds for a late round too.
   fragment.pull.reset();
 
   const std::uint64_t tag = next_tag_++;
@@ -82,7 +81,7 @@ void Uploads::pump(ShardLink& link) {
   }
   for (const auto& [tag, end] : batch.finished) {
     if (tag & kAnchorTag) {
-      fragments_[static_cast<FragmentId>(tag)].anchor_sending = false;  // it may be overwritten again
+      fragments_[static_cast<FragmentId>(tag)].anchor_sending = false;  // Adoptions may change the anchor again.
       continue;
     }
     for (auto& fragment : fragments_) fragment.ledger.copy_has_left(tag);

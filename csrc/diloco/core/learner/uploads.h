@@ -1,5 +1,5 @@
-// The way up: answers the syncer's PULLs with staged copies and anchors, and takes its verdicts on them. It owns the numbering and the
-// count of contributions, and calls no component.
+// Sends contributions to the syncer. It answers each request (PULL) with the fragment's staged copy, or with its anchor if the syncer needs
+// weights, and handles refusals (VERDICT). It owns the tags of the transfers and the count of contributions, and calls no component.
 #pragma once
 
 #include <cstdint>
@@ -12,10 +12,15 @@ class Uploads : Component {
  public:
   explicit Uploads(const Component& base) : Component(base) {}
 
+  // Records the request, and answers it at once if a copy is staged.
   void on_pull(ShardLink& link, const Header& header, const Pull& pull);
+  // Discards the refused contribution. If the verdict says so, all fragments return to the global weights at the next boundary.
   void on_verdict(const Verdict& verdict);
+  // Queues the fragment's staged copy for upload. It does nothing unless both a request and a copy are there.
   void answer(FragmentId p);
+  // Queues the fragment's anchor. No version is adopted for the fragment until the anchor has been sent.
   void send_anchor(FragmentId p);
+  // Sends as many queued chunks as the syncer's flow control allows.
   void pump(ShardLink& link);
   std::uint64_t contributions_sent() const { return contributions_sent_; }
 

@@ -59,7 +59,7 @@ void Admission::on_hello(const FrameEvent& frame) {
                               hello->learner_id, frame.admitted_as));
   }
   if (header.incarnation == 0) return reject(peer, "malformed", "HELLO: the incarnation is 0");
-  if (sites_.keeps_out(peer, *hello)) return;
+  if (sites_.barred_for(peer, *hello)) return;
   if (const auto text = orders_.settings_difference(hello->settings); !text.empty()) return reject(peer, "settings", text);
 
   for (const std::string& codec : {settings().get("wire_dtype"), settings().get("downlink_dtype")}) {
@@ -85,7 +85,7 @@ void Admission::on_hello(const FrameEvent& frame) {
                               "its work is merged; start it again",
                               hello->learner_id));
   }
-  if (const auto left_s = verdicts_.keeps_out(hello->learner_id)) {
+  if (const auto left_s = verdicts_.barred_for(hello->learner_id)) {
     return reject(peer, "ejected",
                   fmt::format("learner '{}' was ejected and may join again in {:.0f} s (readmit_after_s), or "
                               "as soon as you readmit it with `diloco ctl`",

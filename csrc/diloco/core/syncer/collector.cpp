@@ -6,35 +6,36 @@
 
 namespace diloco::syncer_core {
 
-// Everybody with work contributes, however far behind its clock is: asking for clock >= t starves every learner slower
-// than the K-th fastest for ever.
+// Every learner with unmerged work is eligible, however far behind its clock is. If it had to reach the round's clock, a learner that is
+// slower than the quorum would never be merged.
 bool Collector::eligible(const Session& session, FragmentId p, Clock clock) const {
   if (session.control == 0 || !session.whole || !session.has(p) || session.pulls.has(p)) return false;
-  if (session.finish.announced() && !session.finish.owes(p)) return false;  // it makes no more steps, and has brought everything
+  if (session.finish.announced() && !session.finish.owes(p)) return false;  // It has finished, and has delivered all its work.
   const Account& account = *session.account;
   const Version adopted = session.adopted[p];
   if (adopted.epoch != epoch() || adopted < account.merged_in[p] || fragments_.too_stale(adopted, p)) return false;
   if (write_offs_.must_adopt_first(session, p)) return false;
-  // In lockstep who is ahead of a round (late weights, a restart) and has no work left makes a step for it: it may hold for
-  // another round, which waits for one who holds for this one.
+  // In lockstep, a learner can be ahead of a round and have no unmerged work, as after a late version or a restart. It is asked all the
+  // same, and then makes a step. Otherwise two rounds could wait for each other.
   const bool ahead = settings().mode == Mode::kLockstep && session.pace.steps() > 0 && session.pace.clock() >= clock;
   if (account.tokens <= account.merged_to[p] && !ahead) return false;
-  // Its last answer is being screened: a learner keeps two sent copies, one that may lie here and one that may replace it.
+  // Its last answer is still being validated. A learner keeps only two sent copies: one that the syncer holds, and one that may replace it.
   if (rounds_.is_screening(account, p)) return false;
-  // Work that overwriting threw away after it was sent is not part of a newer copy: merge what lies here first.
-  // In lockstep nobody makes more than what is held while the round is open, but who finishes brings its steps of overlap.
+  // The rest decides whether a newer copy should replace a contribution that is already in the mailbox. In lockstep there is no newer work
+  // while the round is open, except the steps of overlap of a learner that finishes.
   const auto& held = account.mailbox[p];
   if (held && settings().mode == Mode::kLockstep && !session.finish.announced()) return false;
   // A learner that has finished could only send the same copy again, which would be refused and asked for without end.
   if (session.finish.announced() && account.has_delivered_all(p)) return false;
-  // A newer copy would waste the upload that is here, on a link that was too slow for it.
+  // On a slow link, a newer copy would waste the upload that has just arrived.
   if (held && pacer_.active() && !session.finish.announced()) return false;
+  // If the learner has overwritten the held work since, a newer copy would not contain it, so the held one is merged first.
   if (held && (held->given_up || (settings().adopt != Adopt::kRebase && held->begin.base != adopted))) return false;
   return true;
 }
 
 bool Collector::pull(Session& session, FragmentId p, std::uint64_t round, Clock clock) {
-  if (!memory_.payload_fits(session, p)) return false;  // asked again when memory is free
+  if (!memory_.payload_fits(session, p)) return false;  // It is asked again when memory is free.
   session.pulls.open(p, {now(), session.adopted[p], fragments_[p].contribution.bytes});
   session.link.pulled(p, fragments_[p].contribution_as(fragments_[p].narrow_up).bytes, now());
   const auto& held = session.account->mailbox[p];
@@ -52,21 +53,21 @@ bool Collector::pull(Session& session, FragmentId p, std::uint64_t round, Clock 
 }
 
 void Collector::pull_contributors() {
-  for (auto& [number, round] : rounds_.all()) {  // oldest round first: memory goes to it first
+  for (auto& [number, round] : rounds_.all()) {  // The oldest round gets the memory first.
     if (round.phase != RoundPhase::kCollecting) continue;
     if (!round.idle.empty()) ask_idle_again(round);
     std::vector<Session*> asked;
     for (Session& session : sessions_.live()) {
       if (round.pulled.contains(session.account->learner) && !session.pulls.has(round.fragment)) continue;
       if (session.pulls.has(round.fragment)) {
-        // Asked in an earlier round and not answered yet: the answer counts for this one.
+        // The learner has not yet answered the request of an earlier round. That answer will count for this one.
         if (round.pulled.insert(session.account->learner).second) round.waiting.insert(session.id);
         continue;
       }
       if (eligible(session, round.fragment, round.clock)) asked.push_back(&session);
     }
-    // If there may not be memory for all: first who has nothing here and makes steps, of them whose last merge is longest
-    // ago.
+    // If memory is scarce, prefer learners without a held contribution, then those that are not stalled, then those whose last merge is
+    // oldest.
     if (asked.size() > 1 && memory_.scarce()) {
       const auto turn = [this, p = round.fragment](const Session* session) {
         return std::tuple(session->account->mailbox[p].has_value(), sessions_.stalled(*session), session->account->merged_in[p]);
@@ -81,7 +82,6 @@ void Collector::pull_contributors() {
   }
 }
 
-// trigger = arrival: everybody by its own clock, whatever the others do.
 void Collector::pull_due() {
   if (context().shutdown_at() || budget_.run_is_ending()) return;
   struct Due {
@@ -99,7 +99,7 @@ void Collector::pull_due() {
       all.push_back({steps * session.pace.step_s(), &session, p});
     }
   }
-  // There may not be memory for all: what is due longest comes first, and a small one does not overtake a large one.
+  // Memory may not suffice for all requests. The longest overdue goes first, and a small fragment does not overtake a large one.
   std::stable_sort(all.begin(), all.end(), [](const Due& a, const Due& b) { return a.since > b.since; });
   for (const Due& due : all) {
     Session& session = *due.session;
@@ -108,8 +108,8 @@ void Collector::pull_due() {
   }
 }
 
-// Armed fragments: what a learner keeps staged so that a pull is answered at once, between two boundaries. Each boundary
-// costs a copy, so nothing is armed whose pull may be far off; a pull that finds no copy is answered at the next boundary.
+// An armed fragment costs the learner a copy at every boundary, so a fragment is armed only shortly before its request. A request that
+// finds no copy is answered at the next boundary.
 void Collector::update_armed(std::optional<Clock> clock, Seconds step) {
   const bool backlog = std::ranges::any_of(fragments_, [](const FragmentSlot& slot) { return slot.due_since != 0.0; });
   for (Session& session : sessions_.live()) {
@@ -126,7 +126,7 @@ void Collector::update_armed(std::optional<Clock> clock, Seconds step) {
         if (account.due[p] == session.pace.clock() + 1 && can_be_asked(p)) armed.insert(p);
       }
     } else if (!clock || settings().mode != Mode::kDecoupled || context().paused() || own < (backlog ? 1.5 : 0.5) * step) {
-      // Its next boundary comes soon enough.
+      // Nothing is armed, because this learner's next boundary comes soon enough.
     } else if (backlog) {
       for (const FragmentId p : pacer_.next_in_backlog(session, step)) {
         if (can_be_asked(p)) armed.insert(p);
@@ -144,15 +144,16 @@ void Collector::update_armed(std::optional<Clock> clock, Seconds step) {
   }
 }
 
-// If nobody had tokens there is nothing to merge. Each makes one more step when it is asked again, so nobody holds for ever.
+// If every learner has answered that it has no tokens, the round has nothing to merge, and asks them again. Each then makes one more step,
+// so nobody waits for ever.
 void Collector::ask_idle_again(Round& round) {
   const RoundView view = rounds_.view_of(round);
   if (view.complete > 0 || view.waited_for > 0) return;
   for (const std::string& learner : std::exchange(round.idle, {})) round.pulled.erase(learner);
 }
 
-// Steps of a learner between two of its syncs of a fragment: sync_every, or with DyLU (Async Local-SGD, Eq. 6)
-// floor(v / max v * sync_every), so that slow learners bring their work as often as fast ones.
+// Returns the steps between two of a learner's syncs of a fragment. That is sync_every, or with DyLU (Async Local-SGD, Eq. 6) floor(v / max
+// v * sync_every), so that slow learners contribute as often as fast ones.
 Clock Collector::steps_between_syncs(const Session& session) const {
   const Seconds own = session.pace.step_s();
   if (settings().step_counts == StepCounts::kFixed || own <= 0.0) return settings().sync_every;

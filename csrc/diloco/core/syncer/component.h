@@ -9,7 +9,7 @@
 
 namespace diloco::syncer_core {
 
-// Each may use those before it.
+// Each table may use those that are declared before it.
 struct Tables {
   explicit Tables(SyncerCoreOptions options) : context(std::move(options)) {}
 
@@ -22,12 +22,12 @@ struct Tables {
   WriteOffs write_offs{context, fragments, ledger, sessions, rounds};
 };
 
-// The one way upwards: any component may find that a session must end, which concerns most of the others.
+// Lets any component end a session. This is the only call from a lower component to a higher one.
 class Evictions {
  public:
-  // `cut`: its connections are closed, too. The Session stays valid until the end of the event.
-  // Transfers, Bootstrap and Admission react before this returns, even if one of them is the caller, and a waiting learner may be
-  // admitted. So finish your own changes first. The same holds for violation() and for Verdicts, which end sessions through this.
+  // Ends a session, and with `cut` also closes its connections. The Session object stays valid until the end of the event. Transfers,
+  // Bootstrap and Admission react before this returns, even if one of them is the caller, and a waiting learner may be admitted. So finish
+  // your own changes first. The same holds for violation() and for Verdicts, which end sessions through this.
   virtual void end_session(SessionId id, const std::string& why, bool cut) = 0;
 
  protected:

@@ -17,7 +17,8 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
   if (context().shutdown_at() || context().paused() || budget_.run_is_ending() || !fragments_.layout()) return;
   fitter_.follow(clock);
   const double faster = static_cast<double>(settings().sync_every) / fragments_.sync_every();
-  // A round takes about a step, and the early phase cannot wait until that has been measured.
+  // With an interval of two steps, all fragments must be in flight at once. The usual limit rests on measured round times, which the early
+  // phase does not have yet.
   const bool all_at_once = fragments_.sync_every() <= 2 && faster > 1.0 && settings().max_inflight == 0;
   const std::uint32_t limit =
       all_at_once ? fragments_.owned() : inflight_limit(settings(), fragments_.owned(), faster * round_s_.value_or(0.0), step);
@@ -42,7 +43,8 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
     round.quorum = fragments_.quorum_of(p);
     if (earliest->opened_at > 0) rate_.say_pace(static_cast<double>(round.clock - earliest->opened_at), round_s_.value_or(0.0));
     earliest->opened_at = round.clock;
-    // A round that the links have delayed moves its fragment's phase. So fragments take equal turns when the interval stretches.
+    // After a round that the links have delayed, its fragment's schedule starts from now. So all fragments are still synced equally often
+    // when the links stretch the interval.
     const bool delayed = pacer_.has_delayed(earliest->due_since);
     earliest->due_since = 0.0;
     earliest->due = delayed ? round.clock + fragments_.sync_every() : fragments_.next_due_clock(p, round.clock);
@@ -51,7 +53,6 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
   }
 }
 
-// trigger = arrival: each contribution is a round of its own, first come, first merged.
 void Merging::open_on_arrival() {
   if (context().paused() || budget_.ended()) return;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
@@ -96,7 +97,7 @@ void Merging::check_rounds(Seconds step) {
     const Decision decision = decide(view, settings(), now());
     const std::size_t members = decision.action == RoundAction::kClose ? guard_.review(round, memory_.scarce()) : 0;
     if (members == 0) continue;
-    rounds_.lower_quorum(round, members);  // or one faulty learner could stop the run
+    rounds_.lower_quorum(round, members);  // Otherwise one outlier could keep the round below its quorum for ever.
     close_round(round, decision.reason);
   }
 }
@@ -108,14 +109,14 @@ void Merging::on_merge_done(const MergeDone& done) {
   const FragmentId p = round.fragment;
   rate_.time_merge(round);
   if (round.members.front().begin.base.epoch != epoch()) {
-    // The epoch has changed meanwhile: work on versions of an earlier one is not merged, as its learners have been told.
+    // The syncer's epoch has changed during the merge. Contributions from an earlier epoch are never merged.
     const std::vector<Contribution> members = round.members;
     collect_again(round);
     for (const auto& member : members) verdicts_.refuse_stale(member, "the epoch has changed");
     return;
   }
   if (!done.result.ok) {
-    // The next state would not be finite: nothing was replaced. Drop the largest and collect again.
+    // The new weights would not be finite, so the old ones stay. Refuse the largest contribution, and collect again.
     const Contribution worst = round.members.at(done.result.largest_member);
     for (auto& member : round.members) {
       Account& account = ledger_.account(member.incarnation);
@@ -137,7 +138,7 @@ void Merging::on_merge_done(const MergeDone& done) {
     account.merged_in[p] = round.result.next->version;
     account.merged_tokens += member.begin.to - member.begin.from;
     ledger_.count_tokens(account, member.begin.to);
-    // A learner at rest says nothing about how far it can move, so it counts with one stride.
+    // A learner that has hardly moved would make every later update look too large, so its norm counts as at least one stride.
     const double one_stride = account.scaled_stride() * std::sqrt(static_cast<double>(fragments_[p].contribution.numel));
     fragments_[p].usual.merged(std::max(member.norm, one_stride), member.begin.c_steps);
     const auto& held = account.mailbox[p];
@@ -191,7 +192,8 @@ void Merging::on_persisted(FragmentId p) {
   const bool follows = round.result.change.bytes && round.result.previous.epoch == epoch();
   if (follows) slot.change = {round.result.previous, round.result.change, round.narrow};
   slot.state = round.result.next;
-  if (slot.state->version.epoch != epoch()) slot.state = in_epoch(*slot.state, epoch());  // it was raised while this was being stored
+  // The epoch was raised while the version was being stored.
+  if (slot.state->version.epoch != epoch()) slot.state = in_epoch(*slot.state, epoch());
   slot.image = round.result.image;
   slot.half = round.result.half;
   slot.own_weights.clear();
@@ -240,7 +242,8 @@ void Merging::close_round(Round& round, const std::string& reason) {
     job.members.push_back({member.learner, member.payload, weight, member.norms, base == slot.retained.end() ? nullptr : base->second,
                            member.parted, member.begin.narrow});
     round.weights.push_back(weight);
-    ledger_.account(member.incarnation).merged_in[p] = job.next_version;  // not pulled again before it has adopted this
+    // The learner is not asked again until it has adopted this version.
+    ledger_.account(member.incarnation).merged_in[p] = job.next_version;
   }
   if (pacer_.active()) job.share = pacer_.share_of(round, std::accumulate(round.weights.begin(), round.weights.end(), 0.0));
   const std::optional<std::size_t> diverging = overshoot_.measure(job, round);
@@ -250,7 +253,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   round.as_sent = job.as_sent = image_apart(job) && budget_.spent_with(round.members);
   if (!job.as_sent && pacer_.wants_half(p)) job.half = slot.half_layout;
   normalise(round.weights);
-  say_same_data(round);
+  warn_of_same_data(round);
   round.outer = job.outer;
   round.iso = job.iso;
   round.retraction = job.retraction;
@@ -258,8 +261,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job), round.fragment});
 }
 
-// A learner whose answers come too late for round after round: its work is merged later and later. Said for the first of
-// its fragments only.
+// Warns of a learner that has been too late for several rounds of a fragment in a row. Only the first such fragment of a learner is named.
 void Merging::count_missed(const Round& round) {
   constexpr unsigned kSayAt = 3;
   for (Session& session : sessions_.live()) {
@@ -310,7 +312,7 @@ void Merging::count_members(const Round& round) {
   completeness_.contributions += round.members.size();
 }
 
-void Merging::say_same_data(const Round& round) {
+void Merging::warn_of_same_data(const Round& round) {
   for (std::size_t i = 1; i < round.members.size() && !same_data_warned_; ++i) {
     double norm = 0.0;
     for (const double value : round.members[i].norms) norm += value;
@@ -326,7 +328,7 @@ void Merging::say_same_data(const Round& round) {
   }
 }
 
-// A round whose merge came to nothing. With trigger = arrival its one member was all there was.
+// Reopens a round whose merge has failed. With trigger = arrival, the round has lost its only member, and is removed.
 void Merging::collect_again(Round& round) {
   for (const auto& member : round.members) ledger_.account(member.incarnation).merged_in[round.fragment] = {};
   round.members.clear();

@@ -1,6 +1,7 @@
-// The life of a round: due, open, quorum and grace, close, merge, persist, publish. It owns the MergingNotes and the statistics of rounds,
-// and calls the Collector, the Publisher, the Guard, Overshoot, Verdicts, the Pacer, the SyncRate and PayloadMemory. The Fitter chooses
-// each outer step.
+// Takes each round through its life. A round opens when its fragment is due, collects contributions until it has a quorum and its grace
+// window ends, is merged by a worker, and is then stored and published. This class owns the MergingNotes and the statistics of rounds. It
+// calls the Fitter for each outer step, and the Collector, the Publisher, the Guard, Overshoot, Verdicts, the Pacer, the SyncRate and
+// PayloadMemory.
 #pragma once
 
 #include <cstdint>
@@ -37,10 +38,16 @@ class Merging : Component {
         rate_(rate),
         memory_(memory) {}
 
+  // Opens a round for each fragment that is due at the run's clock, as far as memory, links and max_inflight allow. `step` is the duration
+  // of an inner step.
   void open_rounds(std::optional<Clock> clock, Seconds step);
+  // With trigger = arrival, makes each contribution a round of its own, in the order of arrival.
   void open_on_arrival();
+  // Closes the rounds that have waited long enough, and emits a RunMerge action for each.
   void check_rounds(Seconds step);
+  // Records a worker's result, and has the new version stored. If the result is unusable, the round collects again.
   void on_merge_done(const MergeDone& done);
+  // Makes the stored version the fragment's current one, ends its round, and publishes it.
   void on_persisted(FragmentId p);
   std::uint64_t merged() const { return rounds_merged_; }
   const Completeness& completeness() const { return completeness_; }
@@ -52,7 +59,7 @@ class Merging : Component {
   void count_missed(const Round& round);
   void count_members(const Round& round);
   void warn_of_dropped_steps(const std::string& learner, std::uint64_t steps);
-  void say_same_data(const Round& round);
+  void warn_of_same_data(const Round& round);
   void collect_again(Round& round);
 
   Collector& collector_;

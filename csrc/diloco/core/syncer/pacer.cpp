@@ -10,7 +10,7 @@ namespace {
 // more where replicas must be given the version, and one more where a device is just staging the fragment.
 constexpr double kFurtherStepsToAnswer = 2.0, kFurtherStepsToAdopt = 5.0;
 
-// What was queued before its link had been measured may take many intervals.
+// The first download was queued before the link had been measured, and may take many intervals.
 bool has_first_download_left(const Session& session) { return session.link.joining() || session.link.first_weights_left() > 0; }
 
 // Another version would replace the change that waits for the learner, which would then need the fragment whole.
@@ -72,7 +72,7 @@ bool Pacer::wants_half(FragmentId p) {
   return std::ranges::any_of(sessions_.live(), [&](const Session& one) { return one.waits_for_whole(p) && catches_up_by_halves(one); });
 }
 
-// Behind a download that is still queued, whole fragments would pile up.
+// A whole fragment is sent only when the link is free, so that several do not pile up in its queue.
 bool Pacer::has_room_for_whole(const Session& session) {
   if (!catches_up_in_turns(session)) return true;
   const bool free = session.downlink_idle() && !downlink_is_full(session);
@@ -80,8 +80,8 @@ bool Pacer::has_room_for_whole(const Session& session) {
   return free || (now() >= session.pacer.half_due_at_ && !has_first_download_left(session));
 }
 
-// Whole fragments take a third of the link's time, unless they are short against a step. Rounds go on in between. Half ones take all
-// the time that the changes leave, and at least 40 %, which delays rounds only once the learner has most fragments.
+// Whole fragments in f32 get a third of the link's time, unless they take less than a step. Rounds go on in between. Half versions get all
+// the time that the deltas leave, and at least 40 %. That delays rounds only once the learner has most fragments.
 void Pacer::expect_whole(Session& session, FragmentId p) {
   if (!active()) return;
   expect_adoption(session, p);
@@ -96,16 +96,16 @@ double Pacer::discount_of(const Contribution& member) {
   return late ? lag_discount(fragments_[p].state->version.n - member.begin.base.n) : 1.0;
 }
 
-// Versions for a link that lags wait in its outbox, where newer ones replace them. In the buffers of the network they would
-// only grow older. The end of a version is always acknowledged, so sending resumes.
+// Versions for a slow link should wait in the outbox, where newer ones replace them. In the network's buffers they would only grow older.
+// The end of a version is always acknowledged, so sending resumes.
 bool Pacer::downlink_is_full(const Session& session) {
   const Traffic in_flight{0, session.link.bytes_in_flight()};
   const LinkCost cost = session.catches_up() ? cost_of_catching_up(session) : session.link.cost();
   return session.publisher.awaits_acknowledgement() && in_flight.down_s(cost) > session.link.round_trip_s() + pacing().step_s();
 }
 
-// The session is waited for until then, at twice the expected time of the download. It must have begun, or an idle link would seem
-// to have been carrying it since its last transfer.
+// The estimate allows twice the expected time of the download. The transfer must have begun, or an idle link would seem to have been
+// carrying it since its last transfer.
 void Pacer::expect_adoption(Session& session, FragmentId p) {
   if (!active()) return;
   const LinkCost cost = pacing().expected(session.link.cost());
@@ -155,7 +155,7 @@ std::vector<FragmentId> Pacer::next_in_backlog(const Session& session, Seconds s
   return next;
 }
 
-// The work of the missing learners comes with a later round, and would be applied on top of a step that had already stood for all.
+// The missing learners' work is merged in a later round. If this round made a full outer step, their part of it would be applied twice.
 double Pacer::share_of(const Round& round, double members_weight) {
   const FragmentId p = round.fragment;
   double missing = 0.0;
@@ -185,7 +185,7 @@ bool Pacer::trains(const Session& session) const {
   return session.control != 0 && session.whole && session.pace.steps() > 0 && !session.link.joining() && !sessions_.stalled(session);
 }
 
-// It is made at most once in an event, and only if a round has a use for it.
+// The estimate is computed at most once in an event, and only on demand.
 const Pacing& Pacer::pacing() { return pacing_now_ ? *pacing_now_ : pacing_now_.emplace(pacing_with(nullptr)); }
 
 Pacing Pacer::pacing_with(const Session* joiner) const {
@@ -218,8 +218,9 @@ bool Pacer::missed_change(Version held, FragmentId p) const {
 
 Seconds Pacer::step_of(const Session& session) { return session.pace.step_s(pacing().step_s()); }
 
-// The extra time for a learner that has passed a boundary since then without reacting. If a round went on without it, the learners
-// would take turns from then on. One that pauses gets none, and a slow one must not stretch the interval of all.
+// Returns the extra time for a learner that has made a step since then without reacting, as devices and islands do. If a round went on
+// without it, the learners would alternate between rounds from then on. A paused learner gets no extra time, and a slow one gets a bounded
+// amount.
 Seconds Pacer::further_steps(const Session& session, TimePoint since, double steps) {
   return session.pace.last_step() > since ? steps * std::min(step_of(session), 2.0 * pacing().step_s()) : 0.0;
 }
@@ -228,7 +229,8 @@ bool Pacer::sets_pace(const Session& session) {
   return trains(session) && pacing().steps_in_time(session.pace.step_s()) && keeps_up(session);
 }
 
-// Contributions would only grow older in a queue of merges. A round needs no merger while they are still on their way.
+// Returns when a round of this fragment should open, so that the workers are free by the time its contributions have arrived. Those would
+// only grow older in a queue of merges.
 TimePoint Pacer::merger_ready_at(FragmentId p) {
   Seconds round_trip = 0.0;
   LinkCost slowest;

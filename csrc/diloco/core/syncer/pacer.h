@@ -1,6 +1,6 @@
-// grace = auto: rounds open when the learners' links have room, and wait for the uploads that make progress. The rules are in
-// quorum/pacing.h; this class applies them to the sessions. It owns the PacerNotes and the time until which a due round waits, and reads
-// the SyncRate.
+// Fits the rounds to the learners' links under grace = auto. A round opens only when the links have room for it, and stays open while
+// uploads make progress. The formulas are in quorum/pacing.h, and this class applies them to the sessions. It owns the PacerNotes and the
+// time until which a due round waits, and reads the SyncRate.
 #pragma once
 
 #include <optional>
@@ -15,7 +15,9 @@ class Pacer : Component {
  public:
   Pacer(const Component& base, const SyncRate& rate) : Component(base), rate_(rate) {}
 
+  // Whether the settings ask for pacing.
   bool active() const;
+  // Drops the cached estimate of the links. Call it before each event.
   void begin_event() { pacing_now_.reset(); }
   Seconds step_s() { return pacing().step_s(); }
   Traffic traffic_per_sync() const;  // of the fragments of this shard
@@ -23,28 +25,35 @@ class Pacer : Component {
   // Rounds wait for a learner that sets the pace. One that lags has a link that is too slow for that.
   bool sets_pace(const Session& session);
   bool lags(const Session& session);
-  void note_who_keeps_up();  // at the end of a round
+  // Remembers which links are fast enough, so that a borderline one does not change sides in every round. Call it when a round closes.
+  void note_who_keeps_up();
 
-  void look_again();                            // before rounds are opened
-  bool links_delay(FragmentId p);               // whether its round must wait for the links, or for earlier merges
-  bool has_delayed(TimePoint due_since) const;  // whether a round that has been due since then had to
+  // Forgets the last delay. Call it before rounds are opened.
+  void look_again();
+  // Whether a round of this fragment must wait for the links, or for earlier merges.
+  bool links_delay(FragmentId p);
+  // Whether a round that has been due since then has had to wait for either.
+  bool has_delayed(TimePoint due_since) const;
   std::optional<TimePoint> busy_until() const { return links_busy_until_; }
   // The fragments whose rounds will probably open within one step of this learner, while rounds are overdue.
   std::vector<FragmentId> next_in_backlog(const Session& session, Seconds step) const;
-  // Keeps the round open as long as a learner that sets the pace is uploading, and at least for the adaptive window.
+  // Moves the round's deadline, so that it stays open for its grace window and for as long as a learner that sets the pace is uploading.
   void follow_uploads(Round& round);
-  double discount_of(const Contribution& member);  // the factor on its weight, which is below 1 if it lags
+  // The factor on a contribution's weight. It is below 1 if the learner lags.
+  double discount_of(const Contribution& member);
   // The members' part of the weight that a complete round would have had.
   double share_of(const Round& round, double members_weight);
 
-  bool downlink_is_full(const Session& session);         // whether more bytes would only queue in the network
-  void expect_adoption(Session& session, FragmentId p);  // after a version has begun to go out; the next round waits for it
-  // A learner that has missed a change gets whole fragments one at a time, and on a slow link as half versions.
+  bool downlink_is_full(const Session& session);  // whether more bytes would only queue in the network
+  // Estimates when the learner will have adopted the version that has just begun to go out. The fragment's next round waits until then.
+  void expect_adoption(Session& session, FragmentId p);
+  // A learner that has missed a delta gets whole fragments, one at a time. On a slow link it gets "half" versions, which are rounded to 16
+  // bits for all learners.
   bool catches_up_in_turns(const Session& session);
   bool catches_up_by_halves(const Session& session);
   bool wants_half(FragmentId p);                      // whether somebody waits for a half version of it
   bool has_room_for_whole(const Session& session);    // whether its next turn has come
-  void expect_whole(Session& session, FragmentId p);  // takes that turn
+  void expect_whole(Session& session, FragmentId p);  // records that it has had its turn
 
  private:
   Traffic traffic_of(FragmentId p) const;
@@ -60,9 +69,9 @@ class Pacer : Component {
   TimePoint links_ready_at(FragmentId p);
 
   const SyncRate& rate_;
-  std::optional<Pacing> pacing_now_;           // in this event
-  std::optional<TimePoint> links_busy_until_;  // a due round waits for the links, or for earlier merges
-  TimePoint links_busy_at_ = 0.0;              // when one last did
+  std::optional<Pacing> pacing_now_;           // the estimate of the links, for this event
+  std::optional<TimePoint> links_busy_until_;  // until when a due round is delayed
+  TimePoint links_busy_at_ = 0.0;              // when a round was last delayed
 };
 
 }  // namespace diloco::syncer_core

@@ -6,7 +6,7 @@
 
 namespace diloco::syncer_core {
 
-// "" if rounds of so many learners can end in the memory there is. In lockstep a round waits for everybody.
+// In lockstep a round waits for every learner, and otherwise only for a quorum.
 std::string PayloadMemory::shortage(std::size_t learners) const {
   const bool lockstep = settings().mode == Mode::kLockstep;
   const std::uint64_t of = lockstep ? std::max<std::uint64_t>(learners, settings().min_quorum) : settings().min_quorum;
@@ -29,8 +29,8 @@ PayloadMemory::Usage PayloadMemory::usage() const {
   return usage;
 }
 
-// Not: two contributions of each learner to each fragment, one that lies here and one that may replace it, and a quorum
-// besides. What learners that are gone have left is merged with the next round of its fragment.
+// The worst case is a quorum plus two contributions of each learner to each fragment: one that is held, and one that may replace it. What
+// disconnected learners have left is merged with its fragment's next round.
 bool PayloadMemory::scarce() const {
   std::uint64_t model = 0;
   for (FragmentId p = 0; p < fragments_.size(); ++p) model += fragments_.owns(p) ? fragments_[p].contribution.bytes : 0;
@@ -38,17 +38,17 @@ bool PayloadMemory::scarce() const {
 }
 
 bool PayloadMemory::payload_fits(const Session& session, FragmentId p) const {
-  if (settings().mode == Mode::kLockstep) return true;  // round_fits has seen to it
+  if (settings().mode == Mode::kLockstep) return true;  // round_fits() has reserved room for everybody.
   const std::uint64_t needed = usage().reserved + fragments_[p].contribution.bytes;
   if (needed > options().payload_memory_bytes) return false;
   if (settings().trigger == Trigger::kArrival || !scarce()) return true;
-  if (!session.account->mailbox[p] && quorum_lacks(p) > 0) return true;  // it was promised
+  if (!session.account->mailbox[p] && quorum_lacks(p) > 0) return true;  // The round's quorum was promised this room.
   const auto [quorums, lacking] = promised();
   const std::uint64_t quorum = settings().min_quorum * fragments_.largest_contribution();
   return needed + lacking + (quorum - std::min(quorum, quorums)) <= options().payload_memory_bytes;
 }
 
-// In lockstep everybody contributes to every open round; the earliest one always may open.
+// In lockstep, every learner contributes to every open round, and one round may always be open.
 bool PayloadMemory::round_fits(FragmentId p) const {
   const std::uint64_t bytes = fragments_[p].contribution.bytes;
   if (settings().mode == Mode::kDecoupled) {
@@ -59,14 +59,14 @@ bool PayloadMemory::round_fits(FragmentId p) const {
   return rounds_.all().empty() || sessions_.live_count() * open <= options().payload_memory_bytes;
 }
 
-// Contributions that a quorum of fragment p lacks, those on their way count as there.
+// Returns how many contributions the fragment's quorum lacks. Requested ones count as present.
 std::size_t PayloadMemory::quorum_lacks(FragmentId p) const {
   std::size_t there = 0;
   for (const auto& [incarnation, account] : ledger_.accounts()) there += account.mailbox[p].has_value();
   for (const auto& [id, session] : sessions_.all()) {
     there += session.control != 0 && session.pulls.has(p) && !session.account->mailbox[p];
   }
-  for (const auto& [job, info] : rounds_.jobs()) {  // who is being screened is not asked meanwhile
+  for (const auto& [job, info] : rounds_.jobs()) {  // A learner whose upload is being validated is not asked again.
     there += info.fragment == p && info.contribution.payload && !ledger_.account(info.contribution.incarnation).mailbox[p];
   }
   return settings().min_quorum - std::min<std::size_t>(there, settings().min_quorum);

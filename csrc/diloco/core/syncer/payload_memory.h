@@ -1,6 +1,6 @@
-// Payload memory: how many contributions may be on their way, held or merged at once. An open round is promised what its quorum still
-// lacks, and whatever comes beyond a quorum leaves room for the quorum of the largest fragment; so a round that is open can be filled, and
-// when none is open one can be opened. It owns no state, and calls no component.
+// Keeps the contributions that the syncer has requested or holds within payload_memory_bytes. Each open round is promised room for what its
+// quorum still lacks. A contribution beyond a quorum must leave room for a quorum of the largest fragment. So an open round can always be
+// filled, and if none is open, one can be opened. It owns no state, and calls no component.
 #pragma once
 
 #include <cstdint>
@@ -22,10 +22,14 @@ class PayloadMemory : Component {
 
   explicit PayloadMemory(const Component& base) : Component(base) {}
 
+  // Returns why the rounds of so many learners cannot fit into the memory, or "" if they can.
   std::string shortage(std::size_t learners) const;
   Usage usage() const;
+  // Whether the memory might not hold all that the connected learners could send.
   bool scarce() const;
+  // Whether this learner may be asked for a contribution to the fragment now.
   bool payload_fits(const Session& session, FragmentId p) const;
+  // Whether a round of the fragment may be opened now.
   bool round_fits(FragmentId p) const;
 
  private:

@@ -12,9 +12,10 @@ namespace diloco::syncer_core {
 
 namespace {
 
-constexpr std::uint64_t kChangeTag = 1ull << 63;  // | fragment: tag of a change's transfer
+constexpr std::uint64_t kChangeTag = 1ull << 63;  // A transfer's tag is its fragment, with these bits for its kind.
 constexpr std::uint64_t kOwnTag = 1ull << 62;
-// Who takes less than a credit window in this time hardly loads the link: it is served on, and the next one has its turn.
+// A learner that receives less than one credit window in this time hardly loads the link. Its download goes on, but no longer counts
+// towards max_full_transfers.
 constexpr Seconds kTurnS = 5.0;
 
 }  // namespace
@@ -29,14 +30,13 @@ void Publisher::persist(FragmentId p, SavedFragment saved) {
   emit(std::move(action));
 }
 
-// To everybody, or with trigger = arrival to the one whose work made it; the others get it with their own answer.
 void Publisher::publish(FragmentId p, std::uint64_t round, Clock clock, Incarnation only) {
   FragmentSlot& slot = fragments_[p];
   Begin begin;
   begin.fragment = p;
   begin.round = round;
   begin.base = slot.state->version;
-  begin.clock = settings().trigger == Trigger::kArrival ? 0 : clock;  // there everybody counts its own steps
+  begin.clock = settings().trigger == Trigger::kArrival ? 0 : clock;  // With trigger = arrival, each learner keeps its own clock.
   begin.merged = ledger_.merged_table(p);
   begin.digest = digest_of(slot.image, slot.image_layout);
   const auto offer = [&](PayloadKind kind) {
@@ -62,8 +62,7 @@ void Publisher::publish(FragmentId p, std::uint64_t round, Clock clock, Incarnat
   }
 }
 
-// Versions that nobody works from any more: no contribution held or asked for is a change against them, and no learner
-// within max_staleness has them.
+// A version is needed while a held or requested contribution is based on it, or while a learner within max_staleness has it.
 void Publisher::prune_retained(FragmentId p) {
   FragmentSlot& slot = fragments_[p];
   if (slot.retained.empty()) return;
@@ -92,27 +91,28 @@ void Publisher::queue_image(Session& session, FragmentId p) {
   if (gives_way) withdraw(session, p);
 }
 
-// Drops the version that is queued. Of an island some ranks may have all of it: it is finished there, or they would never adopt the same.
+// A transfer that has begun for any rank of an island is finished for all, because the ranks must adopt the same version.
 void Publisher::withdraw(Session& session, FragmentId p) {
   if (!session.has_unbegun(p)) return;
   for (BulkLane& lane : session.lanes) lane.downlink.drop(p);
   session.publisher.sent_[p] = session.adopted[p];
 }
 
-// Whether the newest version can be sent as a change.
-bool Publisher::follows(const Session& session, FragmentId p) const {
+// Whether the learner has the version before the newest one, and so needs only the delta.
+bool Publisher::can_send_delta(const Session& session, FragmentId p) const {
   const FragmentSlot& slot = fragments_[p];
   return slot.change && slot.change->previous == session.adopted[p];
 }
 
 // Whether the version is the weights that the learner started with. A tiny model is sent all the same, which measures the link.
-bool Publisher::has_already(const Session& session, FragmentId p) const {
+bool Publisher::started_with_it(const Session& session, FragmentId p) const {
   const std::vector<Digest>& first = fragments_[p].own_weights;
   const bool untouched = session.adopted[p].none() && fragments_[p].gave_way.none();
   return untouched && !first.empty() && first == session.own_weights() && fragments_.layout()->numel() >= kTinyModel;
 }
 
-// Null unless the learner has brought these weights from an earlier epoch, and they are the newest or one change short of them.
+// Returns this epoch's first version if the learner already holds its weights from an earlier epoch, and it is at most one delta behind the
+// newest. The learner then needs only the new version number. Returns null otherwise.
 const Publisher::Renaming* Publisher::renaming_for(const Session& session, FragmentId p) const {
   const auto found = renamings_.find(p);
   if (found == renamings_.end() || p >= session.digests.size() || session.adopted[p].epoch >= epoch()) return nullptr;
@@ -123,7 +123,7 @@ const Publisher::Renaming* Publisher::renaming_for(const Session& session, Fragm
   return of_use && first.digest != 0 && first.digest == session.digests[p] ? &first : nullptr;
 }
 
-void Publisher::say_other_weights(const Session& session, FragmentId p) {
+void Publisher::log_other_weights(const Session& session, FragmentId p) {
   const FragmentSlot& slot = fragments_[p];
   if (slot.merged_here || session.adopted[p] != slot.origin || p >= session.digests.size() || session.digests[p] == 0) return;
   if (session.digests[p] == renamings_[p].digest || std::exchange(said_other_weights_, true)) return;
@@ -135,7 +135,7 @@ void Publisher::say_other_weights(const Session& session, FragmentId p) {
 
 // Whether the learner needs the fragment whole, and catch_up() decides when.
 bool Publisher::waits_its_turn(const Session& session, FragmentId p) {
-  if (follows(session, p) || renaming_for(session, p) || !fragments_[p].merged_here) return false;
+  if (can_send_delta(session, p) || renaming_for(session, p) || !fragments_[p].merged_here) return false;
   return session.adopted[p].epoch == epoch() ? pacer_.catches_up_in_turns(session) : pacer_.catches_up_by_halves(session);
 }
 
@@ -149,8 +149,8 @@ void Publisher::enqueue(Session& session, FragmentId p) {
   if (session.island() || settings().sends_changes()) session.publisher.sent_[p] = transfer.version;
   session.publisher.held_back_.erase(p);
   if (transfer.version < slot.version()) session.publisher.held_back_.insert(p);
-  if (!renaming && session.publisher.replaced_.insert(p).second) say_other_weights(session, p);
-  const bool change = follows(session, p), own = renaming || has_already(session, p);
+  if (!renaming && session.publisher.replaced_.insert(p).second) log_other_weights(session, p);
+  const bool change = can_send_delta(session, p), own = renaming || started_with_it(session, p);
   const Image& whole = change ? slot.change->bytes : slot.half.bytes ? slot.half : slot.image;
   const PayloadLayout& layout = change ? slot.change_as(slot.change->narrow) : slot.half.bytes ? slot.half_layout : slot.image_layout;
   transfer.tag = p | (change ? kChangeTag : 0) | (own ? kOwnTag : 0);
@@ -168,11 +168,10 @@ void Publisher::enqueue(Session& session, FragmentId p) {
         map->gather(bytes->data(), offset, out);
       };
     }
-    if (!lane.downlink.push(transfer)) session.link.queued(transfer.total);  // else it has replaced one
+    if (!lane.downlink.push(transfer)) session.link.queued(transfer.total);  // Otherwise it has replaced a queued version.
   }
 }
 
-// What was on its way has been adopted: whatever came meanwhile follows.
 void Publisher::send_held_back(Session& session, FragmentId p) {
   if (!session.whole || !fragments_[p].state || session.publisher.sent(p) > session.adopted[p] ||
       session.publisher.held_back_.erase(p) == 0)
@@ -182,7 +181,6 @@ void Publisher::send_held_back(Session& session, FragmentId p) {
   pacer_.expect_adoption(session, p);
 }
 
-// Learners that have missed a change are sent one whole fragment at a time.
 void Publisher::catch_up() {
   if (!settings().sends_changes()) return;
   for (Session& session : sessions_.live()) {
@@ -196,7 +194,7 @@ void Publisher::catch_up() {
   }
 }
 
-// The newest version, since it stays the newest for longest.
+// Chooses the next fragment to send whole. It is the one that was merged last, since that stays current for longest.
 std::optional<FragmentId> Publisher::next_whole(const Session& session) {
   const bool halves = pacer_.catches_up_by_halves(session);
   std::optional<FragmentId> found;
@@ -218,7 +216,6 @@ void Publisher::pump(Session& session) {
   }
 }
 
-// Under bandwidth_cap_bytes_per_s: a chunk to each learner that can take one, in turn, until there have been enough for now.
 void Publisher::pump_by_turns() {
   for (std::size_t idle = 0; idle < sessions_.size() && context().down_cap().open(now());) {
     Session& next = sessions_.after(served_);
@@ -239,8 +236,6 @@ void Publisher::on_credit(Session& session, BulkLane& lane, const Header& header
   give_turns();
 }
 
-// Learners that lack much of the model when they come are sent it max_full_transfers at a time, in the order of their coming:
-// a crowd then takes a bounded share of the link from those who train, and its first members train early.
 void Publisher::line_up(Session& session) {
   std::uint64_t lacks = 0;
   for (FragmentId p = 0; p < session.fragments(); ++p) {
@@ -279,7 +274,7 @@ TimePoint Publisher::turns_end_at() const {
   return at;
 }
 
-// Bytes of the chunks sent: as many as the learner's credit allows, and no more once there are `at_most`.
+// Sends chunks until the learner's credit is used up or `at_most` bytes are reached, and returns the bytes sent.
 std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
   if (session.control == 0 || !session.whole || session.publisher.waits_for_turn_) return 0;
   std::uint64_t bytes = 0;
@@ -309,7 +304,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
   return bytes;
 }
 
-// CREDIT tells how far the receiver has read: the first learner that has a version ends xi_sync.
+// A CREDIT message tells how far the learner has read. A version counts as delivered when the first learner has all of it.
 void Publisher::note_delivery(Session& session, std::uint64_t received) {
   std::erase_if(session.publisher.delivered_at_byte_, [&](const auto& entry) {
     if (received < entry.second) return false;

@@ -33,7 +33,7 @@ void RoundTable::record_opening(const Round& round, const std::set<std::string>&
                         {"next_due", fragments_[round.fragment].due}});
 }
 
-// For learners that have answered that they have nothing to bring, and for outliers.
+// A quorum is lowered for learners that have nothing to contribute, and for outliers.
 void RoundTable::lower_quorum(Round& round, std::size_t quorum) {
   if (quorum >= round.quorum) return;
   round.quorum = static_cast<std::uint32_t>(quorum);
@@ -50,7 +50,7 @@ void RoundTable::clear() {
   jobs_.clear();
 }
 
-// Without those that wait for learners which have added what others have.
+// Counts the open rounds, except those of added fragments that too few learners have yet.
 std::size_t RoundTable::under_way() const {
   return static_cast<std::size_t>(std::ranges::count_if(rounds_, [this](const auto& entry) {
     const Round& round = entry.second;
@@ -70,7 +70,8 @@ bool RoundTable::is_screening(const Account& account, FragmentId p) const {
 RoundView RoundTable::view_of(const Round& round) const {
   RoundView view;
   view.quorum = round.quorum;
-  const bool lockstep = settings().mode == Mode::kLockstep && !budget_.run_is_ending();  // then nobody need reach a clock
+  // At the end of a run, nobody has to reach the round's clock.
+  const bool lockstep = settings().mode == Mode::kLockstep && !budget_.run_is_ending();
   for (const auto& [incarnation, account] : ledger_.accounts()) {
     const auto& held = account.mailbox[round.fragment];
     view.complete += held.has_value();
@@ -92,13 +93,13 @@ JobId RoundTable::start_job(JobInfo info) {
   return next_job_++;
 }
 
-// None if the job belongs to a run that has been forgotten.
+// Returns nothing if the job belongs to a run that the syncer has forgotten.
 std::optional<JobInfo> RoundTable::end_job(JobId job) {
   auto found = jobs_.extract(job);
   return found ? std::optional(std::move(found.mapped())) : std::nullopt;
 }
 
-// Incarnations with a session, or with a contribution that is held.
+// Returns the incarnations that have a session or a held contribution.
 std::set<Incarnation> RoundTable::incarnations_in_use() const {
   std::set<Incarnation> used;
   for (const auto& [id, session] : sessions_.all()) used.insert(session.account->incarnation);

@@ -25,12 +25,12 @@ struct Round {
   std::uint32_t quorum = 1;
   RoundPhase phase = RoundPhase::kCollecting;
   std::optional<TimePoint> quorum_at, deadline;
-  TimePoint window_end = 0.0;  // of the window that was set at the quorum; grace = auto moves the deadline beyond it
+  TimePoint window_end = 0.0;  // the end of the grace window; grace = auto may move the deadline beyond it
   bool capped = false;
-  Incarnation only = 0;            // trigger = arrival: whose contribution made it, who is answered
-  std::set<SessionId> waiting;     // pulled and not delivered
+  Incarnation only = 0;            // with trigger = arrival, its only member, which alone is sent the result
+  std::set<SessionId> waiting;     // the sessions that were asked and have not answered
   std::set<std::string> pulled;    // learner ids, for reports
-  std::set<std::string> idle;      // lockstep: of them, those whose window had no tokens
+  std::set<std::string> idle;      // in lockstep, those of them whose steps had no tokens
   std::set<Incarnation> left_out;  // as outliers
   TimePoint closed_at = 0.0;
   std::string reason;
@@ -38,19 +38,19 @@ struct Round {
   std::vector<double> weights;
   double share = 1.0;    // MergeJob::share
   bool as_sent = false;  // MergeJob::as_sent
-  // What it is merged with. An order or the Fitter may change these meanwhile.
+  // The parameters of its merge. They are copied, because a control command or the Fitter may change the settings meanwhile.
   OuterOptions outer;
   IsoPlan iso;
   float retraction = 0.0F;
   std::optional<double> extrapolation, agreement;  // as in rule/rule.h
-  bool narrow = false;                             // its change
+  bool narrow = false;                             // Its delta is sent in the codec for slow links.
   MergeResult result;
 };
 
 struct JobInfo {
   FragmentId fragment = 0;
   std::uint64_t round = 0;
-  Contribution contribution;  // screen
+  Contribution contribution;  // the contribution that the job validates, if it is no merge
 };
 
 class RoundTable : InContext {
@@ -77,7 +77,7 @@ class RoundTable : InContext {
   std::optional<JobInfo> end_job(JobId job);
   std::set<Incarnation> incarnations_in_use() const;
 
-  // Every contribution held here: in mailboxes, being screened, being merged.
+  // Visits every contribution that the syncer holds, whether it is being validated, in a mailbox, or being merged.
   template <class F>
   void for_each_held(const F& visit) const {
     for (const auto& [incarnation, account] : ledger_.accounts()) {

@@ -24,7 +24,7 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
     return violation(session, "a learner may not send images");
   }
   if (!lane.part.empty() && &lane != &session.lanes.front()) return gather(session, lane, header, begin, true);
-  if (lane.peers.size() > 1 && lane.uplink.arriving(p, begin.kind)) {  // one lane alone finds that out by itself
+  if (lane.peers.size() > 1 && lane.uplink.arriving(p, begin.kind)) {  // With a single connection, the reassembly detects this.
     return violation(session, fmt::format("fragment {} is begun twice", p));
   }
   bool keep = true;
@@ -43,7 +43,7 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
   }
   if (!lane.part.empty()) return gather(session, lane, header, begin, keep);
   const PayloadLayout& expected = fragments_[p].upload(begin);
-  arrivals_.keep_at_least(sessions_.live_count() * fragments_[p].contribution.bytes);  // what a round gives back the next one takes
+  arrivals_.keep_at_least(sessions_.live_count() * fragments_[p].contribution.bytes);  // The next round reuses the buffers of this one.
   Reassembly::Sink sink;
   if (begin.kind == PayloadKind::kContribution) {
     const auto screen = std::make_shared<ArrivalScreen>(expected);
@@ -53,7 +53,6 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
   on_transfer(session, lane, header, lane.uplink.begin(header, begin, expected.bytes, keep, arrivals_, std::move(sink)));
 }
 
-// True if a transfer has ended or failed.
 bool Uploads::on_chunk(Session& session, BulkLane& lane, const Header& header, Bytes payload) {
   lane.uplink_credit.receive(payload.size());
   session.link.uploaded(header.fragment, payload.size(), now());
@@ -65,8 +64,7 @@ bool Uploads::on_chunk(Session& session, BulkLane& lane, const Header& header, B
   return ends;
 }
 
-// In place of the BEGIN asked for. What is held of this learner is merged first; if it is held no more, the learner has
-// been told meanwhile and can be asked again.
+// If the mailbox has a contribution of this learner, the round merges that. Otherwise the learner may be asked again.
 void Uploads::on_miss(Session& session, const BulkLane& lane, FragmentId p, bool idle) {
   if (&lane != &session.lanes.front()) {  // a rank no longer has the copy that the others send
     for (const auto kind : {PayloadKind::kContribution, PayloadKind::kAnchor}) {
@@ -123,7 +121,7 @@ void Uploads::on_screen_done(const ScreenDone& done) {
         contribution, fmt::format("its base version {} is too far behind {} (max_staleness)", to_string(contribution.begin.base),
                                   fragments_[p].state ? to_string(fragments_[p].state->version) : "what is coming"));
   }
-  // What a merge under way takes with it counts as merged: it is, unless the merge fails.
+  // Tokens in a running merge count as merged, which they will be unless that merge fails.
   std::uint64_t merged_to = account.merged_to[p];
   for (const auto& [number, round] : rounds_.all()) {
     if (round.fragment != p) continue;
@@ -134,7 +132,8 @@ void Uploads::on_screen_done(const ScreenDone& done) {
   if (contribution.begin.from < merged_to) {
     return verdicts_.refuse_stale(contribution, fmt::format("tokens before {} are merged already", merged_to));
   }
-  // Only now: a second answer to an earlier PULL has an old anchor, too, and is no accident of its learner.
+  // This check comes after those for staleness. A repeated answer to an earlier request has an old anchor too, and is not the learner's
+  // fault.
   if (const Implausible what = implausible(contribution); !what.text.empty()) {
     return verdicts_.refuse(contribution, DiscardReason::kRefused, what.text, what.cause);
   }
@@ -154,14 +153,13 @@ void Uploads::on_screen_done(const ScreenDone& done) {
   held = std::move(contribution);
 }
 
-// Under bandwidth_cap_bytes_per_s a learner gets more credit when what has come would have been through.
 void Uploads::grant(Session& session, BulkLane& lane) {
   if (!context().up_cap().open(now())) return;
-  // With a window below two chunks, half a window may still be too little for the next chunk: both would wait.
+  // Credit is normally renewed at half the window. If that is less than a chunk, sender and receiver would wait for each other.
   ReceiverCredit& credit = lane.uplink_credit;
-  const bool dry = credit.left() < settings().chunk_bytes;
+  const bool is_out_of_credit = credit.left() < settings().chunk_bytes;
   const bool first = &lane == &session.lanes.front();
-  if (const auto total = dry ? credit.grant_now() : credit.announce()) {
+  if (const auto total = is_out_of_credit ? credit.grant_now() : credit.announce()) {
     send(first ? session.control : lane.first(), MessageType::kCredit, &session, {}, 0, *total);
   }
 }
@@ -193,7 +191,8 @@ void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header
   emit(RunScreen{job, std::move(screen), std::move(outcome.bytes)});
 }
 
-// One part of an upload begins. The leader's says which copy it is, and the other ranks are asked for the same.
+// Begins one rank's part of an island's upload. The leader's part comes first and names the copy, and the other ranks are then asked for
+// their parts of the same copy.
 void Uploads::gather(Session& session, BulkLane& lane, const Header& header, const Begin& begin, bool keep) {
   const FragmentId p = begin.fragment;
   const auto part = static_cast<std::size_t>(&lane - session.lanes.data());
@@ -236,7 +235,7 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
                                             session.account->incarnation, to_string(first.base), first.step, first.c_steps));
     }
   }
-  if (whole) whole->begun[part] = true;  // null: nobody wants it any more, its bytes are counted and dropped
+  if (whole) whole->begun[part] = true;  // If the upload is no longer wanted, its bytes are only counted.
   if (whole) lane.filling[header.transfer] = whole;
   const auto map = parted ? nullptr : std::make_shared<const PartMap>(lane.map(*fragments_.layout(), payload));
   Reassembly::Sink sink;
@@ -271,7 +270,7 @@ void Uploads::give_up_gathering(Session& session, FragmentId p, PayloadKind kind
   }
 }
 
-// Finite, and still nothing that a learner of this run would send.
+// Returns why a finite contribution cannot come from a healthy learner of this run. The text is empty if it can.
 Uploads::Implausible Uploads::implausible(const Contribution& contribution) const {
   const Begin& begin = contribution.begin;
   if (begin.base < contribution.asked_from) {
@@ -291,7 +290,7 @@ Uploads::Implausible Uploads::implausible(const Contribution& contribution) cons
                               norm, largest_tensor(contribution), begin.c_steps, most, settings().max_norm_ratio)};
 }
 
-// ", most of all in 'NAME'"; the first tensor that is not finite, if one is not.
+// Returns ", in 'NAME'" for the first tensor that is not finite, or else for the one with the largest norm.
 std::string Uploads::largest_tensor(const Contribution& contribution) const {
   const auto& norms = contribution.norms;
   const auto less = [](double a, double b) { return std::isfinite(a) && !(b <= a); };

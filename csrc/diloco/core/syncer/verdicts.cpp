@@ -14,14 +14,15 @@ void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, co
   const std::string& learner = account.learner;
   const Begin& begin = contribution.begin;
   if (reason != DiscardReason::kStale && begin.clock > account.bad_until) {
-    // What was staged before the learner heard of it is the same accident, not a further one.
+    // Contributions that were staged before the learner heard of the refusal belong to the same incident, and count once.
     ++account.bad_payloads;
     account.bad_until = std::max(account.clock, begin.clock);
   }
   log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning, "contribution-refused",
       fmt::format("refused learner '{}' on fragment {}, tokens {} to {}: {}", learner, begin.fragment, begin.from, begin.to, text));
-  const Session* session = tell(contribution, reason, text, cause.empty() ? reason_name(reason) : cause);
-  const std::uint32_t accidents = account.rereads ? (account.bad_payloads + 1) / 2 : account.bad_payloads;  // A bad batch strikes twice.
+  const Session* session = send_verdict(contribution, reason, text, cause.empty() ? reason_name(reason) : cause);
+  // A learner that reads refused batches again fails twice on each bad one.
+  const std::uint32_t accidents = account.rereads ? (account.bad_payloads + 1) / 2 : account.bad_payloads;
   if (!session || accidents < settings().max_bad_payloads) return;
   const std::string why =
       fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); look at its loss, then start it again", learner,
@@ -30,7 +31,7 @@ void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, co
 }
 
 // Returns the session that was told, if the learner has one.
-Session* Verdicts::tell(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause) {
+Session* Verdicts::send_verdict(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause) {
   const std::string& learner = contribution.learner;
   const Begin& begin = contribution.begin;
   const bool readopt = reason != DiscardReason::kStale;
@@ -59,15 +60,14 @@ Session* Verdicts::tell(const Contribution& contribution, DiscardReason reason, 
   if (!session) return nullptr;
   const Verdict verdict{begin.fragment, begin.from, begin.to, reason, readopt, text};
   send(session->control, MessageType::kVerdict, session, encode(verdict), begin.fragment);
-  if (readopt) session->finish.write_off_all();  // it has nothing else
+  if (readopt) session->finish.write_off_all();  // It drops all its unmerged work.
   return session;
 }
 
 void Verdicts::refuse_outlier(Account& account, FragmentId p, const std::string& text) {
-  if (const auto held = std::exchange(account.mailbox[p], std::nullopt)) tell(*held, DiscardReason::kRefused, text, "outlier");
+  if (const auto held = std::exchange(account.mailbox[p], std::nullopt)) send_verdict(*held, DiscardReason::kRefused, text, "outlier");
 }
 
-// As stale; nothing if nothing is held.
 void Verdicts::refuse_held(Account& account, FragmentId p, const std::string& text) {
   auto& held = account.mailbox[p];
   if (!held) return;
@@ -75,20 +75,18 @@ void Verdicts::refuse_held(Account& account, FragmentId p, const std::string& te
   held.reset();
 }
 
-// A life that may not come back. What is held of it will never be merged.
 void Verdicts::expel(const Session& session, const Reject& reject, const std::string& why_it_left) {
   Account& account = *session.account;
   if (reject.code == "ejected" && settings().readmit_after_s > 0.0) sent_away_[account.learner] = now() + settings().readmit_after_s;
   account.tombstoned = true;
   account.tombstone = reject.text;
   for (auto& held : account.mailbox) held.reset();
-  for (auto& [number, round] : rounds_.all()) round.pulled.erase(account.learner);  // its next life is asked again
+  for (auto& [number, round] : rounds_.all()) round.pulled.erase(account.learner);  // Its next incarnation is asked again.
   send(session.control, MessageType::kReject, &session, encode(reject));
   evictions_.end_session(session.id, why_it_left, true);
 }
 
-// For how long nobody may join under this id.
-std::optional<Seconds> Verdicts::keeps_out(const std::string& learner) {
+std::optional<Seconds> Verdicts::barred_for(const std::string& learner) {
   std::erase_if(sent_away_, [this](const auto& entry) { return now() >= entry.second; });
   const auto away = sent_away_.find(learner);
   return away == sent_away_.end() ? std::nullopt : std::optional(away->second - now());
