@@ -84,7 +84,7 @@ class AuditError(Exception):
 
 
 @dataclass(frozen=True)
-class Ledger:
+class LedgerFile:
     """One ledger file: one incarnation's own account."""
 
     path: Path
@@ -105,7 +105,7 @@ class Ledger:
             yield from ENTRY.iter_unpack(raw)
 
 
-def read_ledger(path: Path) -> Ledger:
+def read_ledger(path: Path) -> LedgerFile:
     """Reads the header of one ledger file; raises AuditError if it is not one."""
     with path.open("rb") as file:
         raw = file.read(HEADER.size)
@@ -117,7 +117,7 @@ def read_ledger(path: Path) -> Ledger:
     if HEADER.size + entries * ENTRY.size > (size := path.stat().st_size):
         raise AuditError(f"{path.name}: promises {entries} entries but has {size} bytes")
     name = learner.rstrip(b"\0").decode("utf-8", "replace")
-    return Ledger(path, name, f"{incarnation:016x}", tokens, fragments, state == 1, pid, entries)
+    return LedgerFile(path, name, f"{incarnation:016x}", tokens, fragments, state == 1, pid, entries)
 
 
 def was_begun(path: Path) -> bool:
@@ -127,7 +127,7 @@ def was_begun(path: Path) -> bool:
     return any(magic) or bool(tokens)
 
 
-def read_ledgers(directory: Path) -> list[Ledger]:
+def read_ledgers(directory: Path) -> list[LedgerFile]:
     """Reads all ledger files of a folder, sorted by name, without those that were never begun."""
     if not directory.is_dir():
         raise AuditError(f"{directory}: no such directory; give the learners' ledger_dir")
@@ -399,14 +399,14 @@ class History:
         lineage = self._lineages.get(merge["fragment"])
         return lineage.fate(version_of(merge)) if lineage else "merged"
 
-    def state(self, ledger: Ledger) -> str:
+    def state(self, ledger: LedgerFile) -> str:
         """Returns "closed", "running", or "lost" if the syncer saw it leave unclosed or saw its successor join."""
         own = ledger.incarnation
         replaced = own in self.joined and self._newest.get(ledger.learner, own) != own
         return "closed" if ledger.closed else "lost" if replaced or own in self._left else "running"
 
 
-class Spans(list[int]):
+class TokenSpans(list[int]):
     """A set of tokens, as the ascending starts and ends of intervals that do not touch."""
 
     __slots__ = ()
@@ -448,9 +448,9 @@ class Errors:
 class Track:
     """The tokens of one incarnation on one fragment."""
 
-    settled: Spans = field(default_factory=Spans)  # These are merged, abandoned or discarded, each only once.
-    void: Spans = field(default_factory=Spans)
-    explained: Spans = field(default_factory=Spans)  # These are settled, void, or declared as sent.
+    settled: TokenSpans = field(default_factory=TokenSpans)  # These are merged, abandoned or discarded, each only once.
+    void: TokenSpans = field(default_factory=TokenSpans)
+    explained: TokenSpans = field(default_factory=TokenSpans)  # These are settled, void, or declared as sent.
     next_entry: int = 0  # Earlier entries of the ledger file are booked.
     merged: bool = False
 
@@ -461,7 +461,7 @@ class Account:
     Its ledger file is read in step with its merges, since discards fill the holes between them.
     """
 
-    def __init__(self, ledger: Ledger, errors: Errors) -> None:
+    def __init__(self, ledger: LedgerFile, errors: Errors) -> None:
         self._ledger, self._errors = ledger, errors
         self._tracks: dict[int, Track] = defaultdict(Track)
         self._sums: Counter[str] = Counter()
@@ -571,7 +571,7 @@ def book_merges(
     return counts
 
 
-def report_of(events: Iterable[Event], history: History, ledgers: list[Ledger], notes: list[str]) -> dict[str, Any]:
+def report_of(events: Iterable[Event], history: History, ledgers: list[LedgerFile], notes: list[str]) -> dict[str, Any]:
     errors = Errors()
     for text in history.missing_shards:
         errors.add(text)
@@ -611,7 +611,7 @@ def report_of(events: Iterable[Event], history: History, ledgers: list[Ledger], 
 
 
 @fields_required()
-def audit(events: list[Event], ledgers: list[Ledger], notes: Iterable[str] = ()) -> dict[str, Any]:
+def audit(events: list[Event], ledgers: list[LedgerFile], notes: Iterable[str] = ()) -> dict[str, Any]:
     """Audits a run, and returns a report with ok, errors, ledger (summed over fragments), learners and rounds."""
     return report_of(events, History(events), ledgers, list(notes))
 

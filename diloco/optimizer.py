@@ -32,7 +32,6 @@ from diloco._model.nested_optimizers import (
 )
 from diloco._model.optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
 from diloco._model.optim.inner_state import InnerReset, is_initialising_call
-from diloco._model.optim.outer_state import OuterState
 from diloco._model.optim.scaler import caller, refuse_second_division
 from diloco._model.parameters import Named, added, named_tensors, of_optimizer, repeatable
 from diloco._model.state.state import Recovery, Stateful
@@ -563,3 +562,20 @@ def _check_one(optimizer: Any) -> None:
             f"this {type(optimizer).__name__} is wrapped already, by learner '{holder.learner.learner_id}'; "
             "use that DiLoCoOptimizer, or close() it first"
         )
+
+
+class OuterState:
+    """Lets torch.distributed.checkpoint save and load a learner, as in dcp.save({"outer": opt.outer_state()}).
+
+    It is no part of the optimizer's own state, because loading casts that to the parameters' dtypes.
+    """
+
+    def __init__(self, save: Callable[[], dict[str, Any]], load: Callable[[dict[str, Any]], None]) -> None:
+        self._save, self._load = save, load
+
+    def state_dict(self) -> dict[str, Any]:
+        # Loading writes into the tensors that this gives: not into the model's own, before anything has been checked.
+        return self._save()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._load(state_dict)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from diloco._lab.workload.transformer import Block, Shape, Transformer
+from diloco._lab.workload.transformer import Block, ModelShape, Transformer
 
 VOCABULARY, CONTEXT, HEADS = 128, 48, 2
 BATCH = 8  # sequences in one step of one learner
@@ -42,7 +42,7 @@ class Task:
     width: int
     depth: int
     vocabulary: int = VOCABULARY
-    block: Callable[[Shape], nn.Module] = Block
+    block: Callable[[ModelShape], nn.Module] = Block
 
 
 BYTES = Task(python_sources, width=48, depth=3)
@@ -53,12 +53,12 @@ class Model(Transformer):
 
     def __init__(self, task: Task, seed: int) -> None:
         torch.manual_seed(seed)
-        shape = Shape(task.vocabulary, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
+        shape = ModelShape(task.vocabulary, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
         super().__init__(shape, task.block)
         for table in (self.embed, self.wpe):
             nn.init.normal_(table.weight, std=0.1)
 
-    def add_positions(self, shape: Shape) -> None:
+    def add_positions(self, shape: ModelShape) -> None:
         self.wpe = nn.Embedding(shape.context, shape.width)
 
     def with_positions(self, x: Tensor) -> Tensor:

@@ -113,7 +113,7 @@ std::pair<std::string, std::string> key_pair_in(const std::string& text, const s
 }
 
 auto stored(const std::filesystem::path& directory) {
-  const StoredState state = stored_state(directory);
+  const DirectoryState state = stored_state(directory);
   return std::tuple(state.steps, state.tokens, state.ordered);
 }
 

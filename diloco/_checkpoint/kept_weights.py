@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from diloco._base.light import light
 from diloco._base.safetensors import read_head
-from diloco._checkpoint.export.model_file import ModelFile, Spec
+from diloco._checkpoint.export.model_file import ExportedTensor, ModelFile
 from diloco._checkpoint.export.to_file import drafted
 from diloco._checkpoint.manifest import WEIGHTS, Checkpoint
 
@@ -45,7 +45,7 @@ class KeptWeights:
 def export(copy: Checkpoint, file: Path) -> None:
     """Writes the file that `diloco export` would have got from the syncer."""
     tensors, fixed, _ = light.model_in(copy.metadata["outline"])
-    model, kept = ModelFile([Spec(*one) for one in tensors], fixed), KeptWeights(copy)
+    model, kept = ModelFile([ExportedTensor(*one) for one in tensors], fixed), KeptWeights(copy)
     with drafted(model, file, copy.path.parents[1]) as draft:
         for name in model.specs:
             draft.write_f32(name, 0, kept.tensor(name).tobytes())

@@ -16,7 +16,7 @@ from diloco._checkpoint.client import Client
 _PATIENCE_S = 120.0
 
 
-class Source(Protocol):
+class FileSource(Protocol):
     """Has files that never change in place. `manifest` has their stamps by name, in the order in which to copy them."""
 
     manifest: dict[str, int]
@@ -24,7 +24,7 @@ class Source(Protocol):
     def copy(self, name: str, draft: Path) -> None: ...
 
 
-def copy_missing(source: Source, target: Path, names: Iterable[str] | None = None) -> None:
+def copy_missing(source: FileSource, target: Path, names: Iterable[str] | None = None) -> None:
     """Gives a folder those of the objects, or of the named ones, that it lacks. Each appears whole or not at all."""
     for name in source.manifest if names is None else names:
         if not ((file := target / name).exists() and light.file_stamp(file.resolve()) == source.manifest[name]):
@@ -50,7 +50,7 @@ class OnDisk:
             shutil.copyfile(self._files[name], draft)
 
 
-def weights_in(folder: Path) -> Source:
+def weights_in(folder: Path) -> FileSource:
     """Opens one shard's state directory, or a snapshot. Its manifest comes last, and so commits a copy.
 
     Raises ValueError if no version of some fragment is there.

@@ -21,7 +21,7 @@ class RingOptions(NamedTuple):
     with_kernels: bool
 
 
-class Placement:
+class DevicePlacement:
     """Makes the staging ring when the model reaches its device.
 
     A learner gets only one ring. In collective mode, which has no `options`, it gets none after the start.

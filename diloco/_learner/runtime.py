@@ -24,14 +24,14 @@ from diloco._learner.data import unattached
 from diloco._learner.inner_step import InnerStep
 from diloco._learner.late_load import LateLoads
 from diloco._learner.parts.context import LearnerContext
-from diloco._learner.placement import Placement, RingOptions
+from diloco._learner.placement import DevicePlacement, RingOptions
 from diloco._learner.recovery.donor import Donor
-from diloco._learner.recovery.keeper import Keeper
+from diloco._learner.recovery.keeper import SiteCopyKeeper
 from diloco._learner.recovery.load import Replay, load, wait_for_weights
 from diloco._learner.recovery.positions import continue_loaders
 from diloco._learner.recovery.recover import check_serialisable, recover
 from diloco._learner.recovery.save import Copies, account_of_rank, save, save_together
-from diloco._learner.script import Script
+from diloco._learner.script import ScriptReporter
 from diloco._learner.starting_over import warn_if_starting_over
 from diloco._learner.template.writer import leave_template
 from diloco._model.claimed import refuse_claimed
@@ -93,11 +93,11 @@ class Runtime:
         self.loads = LateLoads(session, replica)
         self.closing = Closing(context, self.loads)
         if donor and (run := of_this_learner()) and run.is_of_a_joined_site:
-            self.closing.keeper = Keeper(session, replica, donor, run)
+            self.closing.keeper = SiteCopyKeeper(session, replica, donor, run)
         self.completed_sync = self.is_mid_step = self.may_lack_weights = False
         self.tokens_to_repeat, self.expects_steps = 0, True
-        self._script, self._constants = Script(session, replica.state), constants
-        self._placement = Placement(session, replica, ring)
+        self._script, self._constants = ScriptReporter(session, replica.state), constants
+        self._placement = DevicePlacement(session, replica, ring)
         self.inner_step = InnerStep(  # A refusal can replace the native learner.
             lambda: NEUTRAL if session.closed else session.native.inner_scale(),
             lambda *traits: None if session.closed else session.native.report_optimizer(*traits),

@@ -20,7 +20,7 @@ _STEPS = 4  # show whether all have the same number of tokens
 _MOST, _LONGEST = 16, 200  # The protocol limits the number of texts and their length.
 
 
-class Script:
+class ScriptReporter:
     """Reports the script's settings after its first steps. Only rank 0 of a learner with a syncer does."""
 
     def __init__(self, session: Session, state: State) -> None:

@@ -13,7 +13,7 @@ from torch.optim import LBFGS, Optimizer
 from diloco._model.parameters import describe_tensor
 
 
-class _States(MutableMapping[Tensor, Any]):
+class _CombinedStates(MutableMapping[Tensor, Any]):
     """The state of every optimizer, by parameter."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
@@ -63,7 +63,7 @@ class Several(Optimizer):
 
     @property
     def state(self) -> Any:  # type: ignore[override]
-        return _States(self._optimizers)
+        return _CombinedStates(self._optimizers)
 
     @property
     def defaults(self) -> dict[str, Any]:  # type: ignore[override]

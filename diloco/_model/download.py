@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 
-class Download:
+class HostCopy:
     """Copies to the host the values that the tensors have at this point of their devices' current streams."""
 
     def __init__(self, tensors: list[Tensor]) -> None:

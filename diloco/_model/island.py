@@ -22,7 +22,6 @@ from torch.distributed import ProcessGroup
 
 from diloco._base.errors import Advised, log_warning, name_list
 from diloco._model.dist.groups import Group, group_of
-from diloco._model.dist.island_buffers import IslandBuffers
 from diloco._model.dist.island_model import Box, Copy, Holding, IslandModel, Spec, collision
 from diloco._model.dist.parallelism import box_of, real_box_of, refuse_fsdp1, stage_indices
 from diloco._model.dist.rendezvous import Meeting, gather
@@ -317,3 +316,25 @@ def _native(
         held=split.boxes if split else kinds[part] if parts > 1 else (),
         split=split.native if split else None,
     )
+
+
+class IslandBuffers:
+    """Puts the buffers of an island together from what each rank says that it holds. It does not communicate.
+
+    Ranks that hold the same elements may have different values of them. The first one's count, as under DDP.
+    """
+
+    def __init__(self, holdings: list[Holding], stage_of: list[int]) -> None:
+        held = [dict(zip(holding.specs, holding.boxes, strict=True)) for holding in holdings]
+        forms: dict[str, dict[Spec, None]] = {}
+        for spec in (spec for own in held for spec in own):
+            forms.setdefault(spec.name, {})[spec] = None
+        self.specs: list[Spec] = []
+        self.unequal: list[str] = []  # in shape or dtype, or missing on some ranks of a stage
+        for name, (spec, *others) in forms.items():
+            firsts = (held[stage_of.index(stage)] for stage in stage_of)
+            if others or any((spec in own) != (spec in first) for own, first in zip(held, firsts, strict=True)):
+                self.unequal.append(name)
+            else:
+                self.specs.append(spec)
+        self.boxes: list[tuple[Box | None, ...]] = [tuple(own.get(spec) for spec in self.specs) for own in held]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
-from rich.console import Console, Group, RenderableType
-from rich.live import Live
+from rich.console import Group, RenderableType
 from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
@@ -18,7 +18,7 @@ from rich.text import Text
 from diloco._base import shard_status
 from diloco._base.display import units
 from diloco._base.display.metrics import metrics_text
-from diloco._base.display.terminal import LiteralConsole
+from diloco._base.display.terminal import LiteralConsole, StatusScreen
 from diloco._base.light import light
 
 View = dict[str, Any]
@@ -38,8 +38,10 @@ _LINE_EVERY_S = 10.0
 def watch_status(syncer: str, timeout_s: float, keys: tuple[str, str]) -> None:
     """Runs until Ctrl-C. ConnectionError if no shard answers at first; ValueError for a wrong address or key file."""
     console = LiteralConsole()
-    with suppress(KeyboardInterrupt):
-        (_redraw if console.is_interactive else _print_lines)(_views(syncer, timeout_s, keys), console)
+    with suppress(KeyboardInterrupt), closing(StatusScreen(console, _LINE_EVERY_S, transient=False)) as screen:
+        for view in _views(syncer, timeout_s, keys):
+            drawing = partial(picture, view, ascii_only=console.options.ascii_only)
+            screen.show(drawing, partial(_line, view), state=(_states(view), view["limit"]["cause"]))
 
 
 def _views(syncer: str, timeout_s: float, keys: tuple[str, str]) -> Iterator[View]:
@@ -56,23 +58,15 @@ def _views(syncer: str, timeout_s: float, keys: tuple[str, str]) -> Iterator[Vie
             answers = [shard_status.Answer(syncer, {}, str(error))]
 
 
-def _redraw(views: Iterator[View], console: Console) -> None:
-    with Live(console=console, auto_refresh=False) as live:
-        for view in views:
-            live.update(picture(view, ascii_only=console.options.ascii_only), refresh=True)
+def _states(view: View) -> str:
+    return ", ".join(f"{learner['id']} {learner['state']}" for learner in view["learners"])
 
 
-def _print_lines(views: Iterator[View], console: Console) -> None:
-    """Prints a line for a log when the limit or a learner's state changes, and otherwise every ten seconds."""
-    before, due = None, 0.0
-    for view in views:
-        states = ", ".join(f"{learner['id']} {learner['state']}" for learner in view["learners"])
-        if (states, view["limit"]["cause"]) != before or time.monotonic() >= due:
-            before, due = (states, view["limit"]["cause"]), time.monotonic() + _LINE_EVERY_S
-            rates = (f"{name} {text}" for name, text, _ in _metrics(view))
-            metrics = [_progress(view), view.get("reported"), *rates, states]
-            known = "; ".join(filter(None, metrics)) + ". " if view["shards"] else ""
-            console.print(f"{time.strftime('%T')} {known}{view['limit']['sentence']}", soft_wrap=True)
+def _line(view: View) -> str:
+    rates = (f"{name} {text}" for name, text, _ in _metrics(view))
+    metrics = [_progress(view), view.get("reported"), *rates, _states(view)]
+    known = "; ".join(filter(None, metrics)) + ". " if view["shards"] else ""
+    return f"{time.strftime('%T')} {known}{view['limit']['sentence']}"
 
 
 def picture(view: View, *, ascii_only: bool = False) -> RenderableType:

@@ -19,7 +19,7 @@ with atheris.instrument_imports(include=["audit", "rounds"]):
     import rounds
 
 TAPE = Path(f"/proc/self/fd/{os.memfd_create('tape')}")
-LEDGERS = [audit.Ledger(Path("a.ledger"), "a", "0a", tokens=64, fragments=0, closed=False, pid=1, entries=0)]
+LEDGERS = [audit.LedgerFile(Path("a.ledger"), "a", "0a", tokens=64, fragments=0, closed=False, pid=1, entries=0)]
 ODD_VALUES = [None, True, -1, 0, 1, 2, 2**64, 10**400, 0.5, 1e308, "", "a", "b", "\ud800", [], [1], [2, 1], [[]], {}]
 
 

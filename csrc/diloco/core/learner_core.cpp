@@ -7,8 +7,8 @@ namespace diloco {
 
 struct LearnerCore::Impl {
   explicit Impl(LearnerCoreOptions options) : tables(std::move(options)) {}
-  learner_core::Tables tables;
-  learner_core::Machine machine{tables};
+  learner_core::LearnerTables tables;
+  learner_core::LearnerMachine machine{tables};
 };
 
 LearnerCore::LearnerCore(LearnerCoreOptions options) {

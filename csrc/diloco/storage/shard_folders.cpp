@@ -102,8 +102,8 @@ std::uint64_t written_off_in(const std::string& data) {
   return found != record.end() && found->is_number_unsigned() ? found->get<std::uint64_t>() : 0;
 }
 
-StoredState state_of(const std::vector<Folder>& folders) {
-  StoredState state;
+DirectoryState state_of(const std::vector<Folder>& folders) {
+  DirectoryState state;
   std::map<FragmentId, const Folder*> holders;
   for (const Folder& folder : folders) {
     if (folder.shard.count == folders.front().shard.count)
@@ -182,7 +182,7 @@ std::map<std::string, std::string> stored_settings(const std::string& directory,
   return folders.front().manifest.settings;
 }
 
-StoredState stored_state(const std::string& directory) {
+DirectoryState stored_state(const std::string& directory) {
   std::string failed;
   while (true) {
     try {

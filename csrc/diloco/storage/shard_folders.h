@@ -29,14 +29,14 @@ GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_pt
 // The settings that the run in a state directory or a snapshot last had; empty if there is no run.
 std::map<std::string, std::string> stored_settings(const std::string& directory, Shard shard);
 
-struct StoredState {
+struct DirectoryState {
   std::map<FragmentId, std::uint64_t> steps;  // outer steps of each fragment's newest version
   std::uint64_t tokens = 0;                   // that the run had trained on; a snapshot leaves out what was written off
   std::map<std::string, std::string> ordered;
 };
 // Reads only manifests and headers, also while a syncer writes. It is empty if nothing is stored. Throws StorageError if something is
 // there and cannot be read.
-StoredState stored_state(const std::string& directory);
+DirectoryState stored_state(const std::string& directory);
 
 // All fragments or the wanted ones, for a reader that is no syncer.
 GatheredRun read_whole_run(const std::string& directory, const Wanted& wanted = {});

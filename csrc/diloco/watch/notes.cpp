@@ -58,7 +58,7 @@ std::vector<std::string> data_notes(const std::string& records) {
   return notes;
 }
 
-void Differences::update(const RunState& run) {
+void LearnerDifferences::update(const RunState& run) {
   std::erase_if(losses_, [&](const auto& one) { return !run.learners.contains(one.first) || !run.learners.at(one.first).trains(); });
   for (const auto& [id, row] : run.learners) {
     if (!row.trains() || !row.loss || !std::isfinite(*row.loss)) continue;
@@ -71,7 +71,7 @@ void Differences::update(const RunState& run) {
   }
 }
 
-std::vector<std::string> Differences::notes(const RunState& run) const {
+std::vector<std::string> LearnerDifferences::notes(const RunState& run) const {
   std::map<std::string, std::map<std::string, std::vector<std::string>>> holders;
   for (const auto& [id, row] : run.learners) {
     if (!row.trains()) continue;
@@ -89,7 +89,7 @@ std::vector<std::string> Differences::notes(const RunState& run) const {
 }
 
 // The reference is the lower median, so of two learners the one with the higher loss is named.
-std::vector<std::string> Differences::far_losses() const {
+std::vector<std::string> LearnerDifferences::far_losses() const {
   constexpr double kShare = 0.25, kNoises = 3.0;
   std::vector<std::pair<std::string, Loss>> known;
   std::ranges::copy_if(losses_, std::back_inserter(known), [](const auto& one) { return one.second.reports == kTellingReports; });

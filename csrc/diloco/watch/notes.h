@@ -12,7 +12,7 @@ namespace diloco::watch {
 // It takes the `data` of a status as JSON text, and says how much of the newest datasets has been read.
 std::vector<std::string> data_notes(const std::string& records);
 
-class Differences {
+class LearnerDifferences {
  public:
   void update(const RunState& run);
   std::vector<std::string> notes(const RunState& run) const;

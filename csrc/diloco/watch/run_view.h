@@ -57,7 +57,7 @@ class RunView {
   std::optional<TimePoint> began_;
   Point resumed_;  // the last one of an earlier view, which times and counts are added to
   Rates rates_;
-  Differences differences_;
+  LearnerDifferences differences_;
   Curves curves_;
   std::vector<Point> history_;  // the last point is the present one
   Seconds spacing_ = 0.0;       // between the other points, at least

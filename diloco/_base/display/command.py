@@ -65,7 +65,7 @@ def settings_from(option: str, pairs: Iterable[str]) -> dict[str, str]:
     return settings
 
 
-class Progress:
+class ProgressLine:
     """Prints a line with the time left every PROGRESS_S."""
 
     def __init__(self, total: float) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from diloco._base.errors import log_warning, name_list
 from diloco._base.safetensors import DTYPES
 from diloco._checkpoint.export.model_file import ModelFile
-from diloco._checkpoint.export.splice import Stored, metadata_of, splice, tensors_in
+from diloco._checkpoint.export.splice import StoredTensor, metadata_of, splice, tensors_in
 
 # The largest bit pattern without its sign that is no NaN.
 _LARGEST = {
@@ -24,7 +24,7 @@ _LARGEST = {
 
 def apply_constants(export: Path, model: ModelFile, files: Iterable[Path]) -> None:
     """Rewrites the export. A file that is damaged, or has more than buffers and masks, is left out with a warning."""
-    changed: dict[str, Stored] = {}
+    changed: dict[str, StoredTensor] = {}
     dropped: set[str] = set()
     for file in files:
         try:
@@ -38,7 +38,7 @@ def apply_constants(export: Path, model: ModelFile, files: Iterable[Path]) -> No
         splice(export, kept, {alias: name for alias, name in metadata_of(export).items() if name in kept})
 
 
-def _checked(file: Path, model: ModelFile) -> tuple[dict[str, Stored], set[str]]:
+def _checked(file: Path, model: ModelFile) -> tuple[dict[str, StoredTensor], set[str]]:
     """Returns the file's tensors, and the names that it drops. Their shapes may be new, as with a longer context."""
     tensors, dropped = tensors_in(file), json.loads(metadata_of(file).get("dropped", "[]"))
     if not (isinstance(dropped, list) and all(isinstance(name, str) for name in dropped)):
@@ -51,7 +51,7 @@ def _checked(file: Path, model: ModelFile) -> tuple[dict[str, Stored], set[str]]
     return tensors, set(dropped)
 
 
-def _check_values(name: str, tensor: Stored, *, is_buffer: bool) -> None:
+def _check_values(name: str, tensor: StoredTensor, *, is_buffer: bool) -> None:
     import numpy as np
 
     dtype, (place,) = "float32" if tensor.dtype == "complex64" else tensor.dtype, tensor.ranges

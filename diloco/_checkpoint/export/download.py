@@ -18,7 +18,7 @@ from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
 from diloco._base.safetensors import DTYPES
 from diloco._checkpoint.client import Client, Request
-from diloco._checkpoint.export.model_file import Spec
+from diloco._checkpoint.export.model_file import ExportedTensor
 
 _FLUSH_EVERY_S = 0.5
 PIECE_ELEMENTS = light.PIECE_BYTES // 4
@@ -30,7 +30,7 @@ class Sink(NamedTuple):
     Each shard's thread calls `held` and `write` with a tensor's name and a byte in it.
     """
 
-    specs: Mapping[str, Spec]
+    specs: Mapping[str, ExportedTensor]
     held: Callable[[str, int, int], bytes]  # so many bytes that may be right already, or none
     write: Callable[[str, int, bytes], None]
     flush: Callable[[], None] = lambda: None  # It is called meanwhile, and at the end.
@@ -91,7 +91,7 @@ class Download:
 class _Piece(NamedTuple):
     fragment: int
     in_fragment: int  # its first element
-    spec: Spec
+    spec: ExportedTensor
     in_tensor: int
     numel: int
 
@@ -117,7 +117,7 @@ class _Shard:
         if not (run := self._client.read("run")):
             raise ConnectionError(f"{addresses[index]} has no weights yet: no learner has joined")
         (tensors, self.fixed, self._fragments), self.outline = light.decode_run(run, len(addresses))
-        self.specs = [Spec(*tensor) for tensor in tensors]
+        self.specs = [ExportedTensor(*tensor) for tensor in tensors]
         self.versions: dict[int, tuple[int, int]] = {}
         self.reused = self.fetched = 0
 
@@ -147,7 +147,7 @@ class _Shard:
                     yield _Piece(fragment, before + at, sink.specs[name], first + at, count)
                 before += numel
             if before == 0:  # An empty fragment has a version too.
-                yield _Piece(fragment, 0, Spec("", [0], "float32", [], False), 0, 0)
+                yield _Piece(fragment, 0, ExportedTensor("", [0], "float32", [], False), 0, 0)
 
     def _ask(self, piece: _Piece, sink: Sink) -> None:
         """Requests a piece. What is held is written at once, because its file may change before the answer comes."""

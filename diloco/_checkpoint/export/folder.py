@@ -16,7 +16,7 @@ from pathlib import Path
 from diloco._base.errors import name_list
 from diloco._base.light import light
 from diloco._checkpoint.atomic import move, replace_text, sync
-from diloco._checkpoint.export.splice import Stored, metadata_of, splice, tensors_in
+from diloco._checkpoint.export.splice import StoredTensor, metadata_of, splice, tensors_in
 from diloco._checkpoint.export.template import Entry, read_template, untrained_file
 
 _LIST = ".diloco-files"  # It names the files that the next export may replace or remove.
@@ -98,7 +98,7 @@ def fill(
     return f"{remark}Load the model with {template.load.replace('PATH', path)}"
 
 
-def _part_of(stored: Stored | None, entry: Entry) -> Stored:
+def _part_of(stored: StoredTensor | None, entry: Entry) -> StoredTensor:
     if stored is None or not (entry.part or stored.shape == entry.shape):
         got = stored.shape if stored else "none"
         raise ValueError(f"expected a tensor '{entry.source}' of shape {entry.shape} among the weights, got {got}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from diloco._base.light import light
-from diloco._checkpoint.export.model_file import ModelFile, Spec
+from diloco._checkpoint.export.model_file import ExportedTensor, ModelFile
 from diloco._checkpoint.export.to_file import drafted
 
 
@@ -17,7 +17,7 @@ class StoredWeights:
     def __init__(self, folder: Path) -> None:
         self._folder = str(folder)
         tensors, fixed, self._fragments = light.stored_model(self._folder)
-        self.model = ModelFile([Spec(*one) for one in tensors], fixed)
+        self.model = ModelFile([ExportedTensor(*one) for one in tensors], fixed)
         self.versions: list[tuple[int, int]] = []  # of the last export, by fragment
         self.damage: list[str] = []  # what that had to leave out
 

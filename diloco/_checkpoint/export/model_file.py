@@ -9,7 +9,7 @@ from typing import NamedTuple
 from diloco._base.safetensors import DTYPES, lay_out
 
 
-class Spec(NamedTuple):
+class ExportedTensor(NamedTuple):
     """A tensor as the syncer describes it. A last dimension has an integer's bytes, or a complex number's parts."""
 
     name: str
@@ -58,7 +58,7 @@ class Spec(NamedTuple):
 class ModelFile:
     """Lays out the same file as `write_safetensors` makes. Raises ValueError for a buffer in an unknown form."""
 
-    def __init__(self, specs: Iterable[Spec], fixed: Mapping[str, str]) -> None:
+    def __init__(self, specs: Iterable[ExportedTensor], fixed: Mapping[str, str]) -> None:
         self.specs = {spec.name: spec for spec in specs}
         for spec in self.specs.values():
             if spec.dtype not in DTYPES or spec.dtype.startswith("float8") or not _fills_its_place(spec):
@@ -83,7 +83,7 @@ class ModelFile:
         self.parameters = sum(math.prod(spec.shape) for spec in self.specs.values() if not spec.buffer)
 
 
-def _fills_its_place(spec: Spec) -> bool:
+def _fills_its_place(spec: ExportedTensor) -> bool:
     return math.prod(spec.shape) * spec.number_bytes == math.prod(spec.file_shape) * DTYPES[spec.dtype].itemsize
 
 

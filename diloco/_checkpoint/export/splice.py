@@ -15,7 +15,7 @@ _PIECE = 4 << 20
 _NAMES = {dtype.code: name for name, dtype in DTYPES.items()}
 
 
-class Stored(NamedTuple):
+class StoredTensor(NamedTuple):
     dtype: str
     shape: list[int]
     file: Path
@@ -31,18 +31,20 @@ def metadata_of(file: Path) -> dict[str, str]:
         raise ValueError(f"{file} is damaged ({error}); remove it, and the next training writes it again") from None
 
 
-def tensors_in(file: Path) -> dict[str, Stored]:
+def tensors_in(file: Path) -> dict[str, StoredTensor]:
     metadata_of(file)
     head, begin = read_head(file)
     if unknown := {one["dtype"] for one in head.values()} - _NAMES.keys():
         raise ValueError(f"expected the dtypes of a model in {file}, got {min(unknown)}")
     return {
-        name: Stored(_NAMES[one["dtype"]], one["shape"], file, [range(*(begin + at for at in one["data_offsets"]))])
+        name: StoredTensor(
+            _NAMES[one["dtype"]], one["shape"], file, [range(*(begin + at for at in one["data_offsets"]))]
+        )
         for name, one in head.items()
     }
 
 
-def splice(file: Path, tensors: Mapping[str, Stored], metadata: Mapping[str, str]) -> None:
+def splice(file: Path, tensors: Mapping[str, StoredTensor], metadata: Mapping[str, str]) -> None:
     """Writes the tensors. The file is replaced atomically, so it may be one of the sources."""
     head, places = lay_out({name: (one.dtype, one.shape) for name, one in tensors.items()}, metadata)
     with replacing(file) as draft, draft.open("wb") as out:

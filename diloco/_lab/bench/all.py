@@ -81,7 +81,7 @@ PARTS = (
 
 
 @dataclass
-class Found:
+class AllResults:
     """Holds the reports by verb, their rows, and a sentence about each thing that is missing."""
 
     reports: dict[str, dict[str, Any]] = field(default_factory=dict)
@@ -89,10 +89,10 @@ class Found:
     problems: list[str] = field(default_factory=list)
 
 
-def measure(parts: Iterable[Part], quick: bool, say: Callable[[str], None]) -> Found:
+def measure(parts: Iterable[Part], quick: bool, say: Callable[[str], None]) -> AllResults:
     """Runs the parts in order. `say` hears what comes next and about how long the rest takes."""
     parts = list(parts)
-    found = Found()
+    found = AllResults()
     for number, part in enumerate(parts):
         rest = sum(other.seconds[0 if quick else 1] for other in parts[number:])
         say(f"[{number + 1}/{len(parts)}] diloco bench {part.verb}, about {rest:.0f} s to go")

@@ -21,7 +21,7 @@ _MEMORY_LEARNERS = 8
 
 
 @dataclass(frozen=True)
-class Options:
+class FleetOptions:
     """Chooses what is measured. `learners` and `parameters` are those of the largest fleet."""
 
     learners: int = 200
@@ -72,7 +72,7 @@ class Options:
 
 
 @dataclass
-class Found:
+class FleetResults:
     cost: Cost
     fleets: list[tuple[Cell, Stretch]]
     sizes: list[tuple[Cell, Stretch | None]]  # None: too large for this machine
@@ -84,7 +84,7 @@ class Found:
         return self.fleets[-1]
 
 
-def run(options: Options, available_bytes: int, say: Callable[[str], None]) -> Found:
+def run(options: FleetOptions, available_bytes: int, say: Callable[[str], None]) -> FleetResults:
     """Measures all cells, within options.memory_bytes(). `say` hears what is being measured."""
     say("what a message, a byte on the wire and a byte of memory cost")
     cost = calibrate(1.5 if options.quick else 3.0, options.megabytes)
@@ -104,13 +104,13 @@ def run(options: Options, available_bytes: int, say: Callable[[str], None]) -> F
     say("the virtual cluster")
     events = 100_000 if options.quick else 300_000
     rates = [json.loads(_C_lab.simulate(events, seed, False))["events_per_s_per_core"] for seed in (1, 1001, 2001)]
-    return Found(cost, fleets, sizes, memory, rates)
+    return FleetResults(cost, fleets, sizes, memory, rates)
 
 
 # ---- rows ----
 
 
-def rows(found: Found) -> list[Row]:
+def rows(found: FleetResults) -> list[Row]:
     cell, stretch = found.largest
     return [
         _rounds(cell, stretch),
@@ -185,7 +185,7 @@ def quantile(values: list[float], q: float) -> float:
     return sorted(values)[min(len(values) - 1, int(q * len(values)))] if values else float("nan")
 
 
-def tables(found: Found) -> str:
+def tables(found: FleetResults) -> str:
     cells = [*found.fleets, *((cell, stretch) for cell, stretch in found.sizes if stretch), found.memory]
     lines = [
         f"{'learners':>8} {'params':>7} {'rounds':>7} {'wire':>7} {'load':>5} {'a round costs the syncer':>25} "
@@ -221,7 +221,7 @@ def _millions(cell: Cell) -> str:
     return f"{cell.parameters / 1e6:.3g} M"
 
 
-def _conclusions(found: Found) -> list[str]:
+def _conclusions(found: FleetResults) -> list[str]:
     cell, stretch = found.largest
     name, share = stretch.busiest()
     lines = [
@@ -236,7 +236,7 @@ def _conclusions(found: Found) -> list[str]:
     return lines
 
 
-def values(found: Found) -> dict[str, Any]:
+def values(found: FleetResults) -> dict[str, Any]:
     """Returns the costs and the cells for the report."""
     return {
         "cost": {"wire_bytes_per_s": found.cost.transport, "memory_bytes_per_s": found.cost.memory,

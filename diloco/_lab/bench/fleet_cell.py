@@ -15,8 +15,7 @@ from typing import Any
 
 import diloco
 from diloco._lab.testing.child import Process
-from diloco._lab.testing.processes import syncer_program
-from diloco._lab.workload.syncer import start_syncer
+from diloco._lab.testing.processes import start_syncer, syncer_program
 
 LEARNERS_PER_PROCESS = 8  # FleetOptions::kMostLearners
 _JOIN_S = 90.0

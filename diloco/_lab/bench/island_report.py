@@ -6,7 +6,7 @@ import statistics
 from typing import Any
 
 from diloco._lab.bench.island_rank import LAYERS, VARIANTS, width_of
-from diloco._lab.bench.islands import FRAGMENTS, SYNC_EVERY, TURN, Measured, Options
+from diloco._lab.bench.islands import FRAGMENTS, SYNC_EVERY, TURN, IslandOptions, Measured
 from diloco._tools.report import common
 
 SCHEMA = "diloco.bench.islands.1"
@@ -20,7 +20,7 @@ HEAD = (
 )
 
 
-def build(options: Options, measured: list[Measured], command: str) -> dict[str, Any]:
+def build(options: IslandOptions, measured: list[Measured], command: str) -> dict[str, Any]:
     """Returns the report as JSON values. `ok` says that FSDP2's ranks share the memory, and ignores speed."""
     islands = [island(one) for one in measured]
     checks = memory_checks(islands)

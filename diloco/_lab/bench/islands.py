@@ -33,7 +33,7 @@ ANSWER_S = 180.0
 
 
 @dataclass(frozen=True)
-class Options:
+class IslandOptions:
     shardings: tuple[str, ...] = SHARDINGS
     ranks: tuple[int, ...] = (1, 2, 4)
     parameters: int = 1_500_000
@@ -61,7 +61,7 @@ def nobody() -> Iterator[str]:
         yield f"127.0.0.1:{held.getsockname()[1]}"
 
 
-class Ranks:
+class RankProcesses:
     """The processes of one island."""
 
     def __init__(self, forks: ForkServer, jobs: list[Job]) -> None:
@@ -119,7 +119,7 @@ def _ended(process: Process) -> ProcessError:
     return ProcessError(f"{process.name} has ended\n{process.tail()}")
 
 
-def sync(island: Ranks, syncer: SyncerProcess) -> None:
+def sync(island: RankProcesses, syncer: SyncerProcess) -> None:
     """Trains until every fragment has been merged, and adopted: then a rank has had in memory all that it ever has."""
     deadline = time.monotonic() + FIRST_SYNCS_S
     while syncer.status()["rounds_merged"] < FRAGMENTS:
@@ -145,7 +145,7 @@ def turns(least: int, syncer: SyncerProcess) -> Iterator[int]:
         yield turn
 
 
-def measure_all(options: Options, say: Callable[[str], None]) -> list[Measured]:
+def measure_all(options: IslandOptions, say: Callable[[str], None]) -> list[Measured]:
     """Measures each kind of island, and tells `say` which. Raises ProcessError if a rank ends or is silent."""
     out = []
     with ForkServer(end_quickly=[Job.__module__]) as forks:
@@ -156,14 +156,14 @@ def measure_all(options: Options, say: Callable[[str], None]) -> list[Measured]:
     return out
 
 
-def measure(forks: ForkServer, options: Options, sharding: str, ranks: int) -> Measured:
+def measure(forks: ForkServer, options: IslandOptions, sharding: str, ranks: int) -> Measured:
     out = Measured(sharding, ranks)
     with (
         tempfile.TemporaryDirectory() as folder,
         nobody() as absent,
         SyncerProcess(sync_every=SYNC_EVERY, num_fragments=FRAGMENTS) as syncer,
     ):
-        islands: dict[str, Ranks] = {}
+        islands: dict[str, RankProcesses] = {}
         try:
             for variant in VARIANTS:
                 address = syncer.endpoint if variant == "joined" else absent
@@ -172,7 +172,7 @@ def measure(forks: ForkServer, options: Options, sharding: str, ranks: int) -> M
                     Job(sharding, variant, r, ranks, width_of(options.parameters), options.seed, address, store)
                     for r in range(ranks)
                 ]
-                islands[variant] = Ranks(forks, jobs)
+                islands[variant] = RankProcesses(forks, jobs)
             for island in islands.values():
                 island.answers()
             for variant, island in islands.items():

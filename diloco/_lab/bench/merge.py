@@ -24,7 +24,7 @@ _TYPES = {False: torch.float32, True: torch.bfloat16}
 
 
 @dataclass(frozen=True)
-class Shape:
+class MergeCase:
     """Gives the size of the tensors, and how many times as fast as torch's the merge must be."""
 
     tensor: int
@@ -42,19 +42,19 @@ class Shape:
         return f"{tensors}, {self.dtype}"
 
 
-def shapes(elements: int) -> list[Shape]:
+def shapes(elements: int) -> list[MergeCase]:
     return [
-        Shape(10**6, "1m", False, 2.0),
-        Shape(10**6, "1m", True, 4.0),
-        Shape(16 * 10**3, "16k", True, 10.0),
-        Shape(elements, "one", True, 20.0),
+        MergeCase(10**6, "1m", False, 2.0),
+        MergeCase(10**6, "1m", True, 4.0),
+        MergeCase(16 * 10**3, "16k", True, 10.0),
+        MergeCase(elements, "one", True, 20.0),
     ]
 
 
 class TorchMerge:
     """Does the same merge in place with eager torch: norms, RDA of each tensor, Nesterov and the outgoing copy."""
 
-    def __init__(self, elements: int, shape: Shape) -> None:
+    def __init__(self, elements: int, shape: MergeCase) -> None:
         sizes = [min(shape.tensor, elements - at) for at in range(0, elements, shape.tensor)]
         dtype = _TYPES[shape.bf16]
         generator = torch.Generator().manual_seed(1)
@@ -102,7 +102,7 @@ def measure(elements: int, megabytes: int, turns: int, threads: int, say: Callab
     return rows
 
 
-def _rows(elements: int, megabytes: int, turns: int, threads: int, shape: Shape) -> Iterator[Row]:
+def _rows(elements: int, megabytes: int, turns: int, threads: int, shape: MergeCase) -> Iterator[Row]:
     native = _C_lab.BenchWorkloads(threads)
     native.add_memory(megabytes)
     native.add_merge(elements, shape.tensor, MEMBERS, shape.bf16)

@@ -30,7 +30,7 @@ ELEMENTS, TENSOR = 16_000_000, 1_000_000  # of the fragment that is staged besid
 
 
 @dataclass(frozen=True)
-class Options:
+class OverheadOptions:
     """Chooses what is measured. A cycle synchronises every fragment once, and one more warms up."""
 
     cycles: int = 3
@@ -56,7 +56,7 @@ class Killed:
     start_s: float  # interpreter and model
 
 
-def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
+def measure(options: OverheadOptions, say: Callable[[str], None]) -> list[Row]:
     """Measures all rows, and tells `say` which. Raises ProcessError if a process ends or is silent."""
     say("staging of a fragment beside the triad")
     rows = list(_staging_rows(options))
@@ -66,7 +66,7 @@ def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
     return [*rows, _launched_row(options)]
 
 
-def _launched_row(options: Options) -> Row:
+def _launched_row(options: OverheadOptions) -> Row:
     steps = (1 + options.cycles) * SYNC_EVERY
     settings = f"--setting=num_fragments={FRAGMENTS}", f"--setting=sync_every={SYNC_EVERY}"
     script = "-m", "diloco._lab.bench.overhead_launched", steps, "pairs.json"
@@ -86,7 +86,7 @@ def _share_row(name: str, text: str, cycles: list[list[Event]]) -> Row:
     return Row.beside(name, text, each, "ms", step, "% of a bare step", ratios(blocked, bare, 100), "<=", 0.25)
 
 
-def _staging_rows(options: Options) -> Iterator[Row]:
+def _staging_rows(options: OverheadOptions) -> Iterator[Row]:
     """Measures staging on one thread, which is its default."""
     native = _C_lab.BenchWorkloads(1)
     native.add_memory(options.megabytes)
@@ -97,7 +97,7 @@ def _staging_rows(options: Options) -> Iterator[Row]:
     yield speed_row("overhead_diff_bf16", text, ours, triad, "triad, one thread", 0.9)
 
 
-def _run_rows(options: Options, syncer: SyncerProcess, say: Callable[[str], None]) -> list[Row]:
+def _run_rows(options: OverheadOptions, syncer: SyncerProcess, say: Callable[[str], None]) -> list[Row]:
     learners = {name: _start(syncer, name, seed) for seed, name in enumerate((STAYS, VICTIM))}
     try:
         say("two learners that start, and a first synchronisation of every fragment")
@@ -196,5 +196,5 @@ def _kill_rows(calm: list[Event], kills: list[Killed]) -> Iterator[Row]:
     yield Row.beside("overhead_rejoin", text, statistics.median(back), "s", step, "a step of its loop", over, "<=", 3.0)
 
 
-def details(options: Options) -> dict[str, Any]:
+def details(options: OverheadOptions) -> dict[str, Any]:
     return {"cycles": options.cycles, "kills": options.kills, "num_fragments": FRAGMENTS, "sync_every": SYNC_EVERY}

@@ -17,9 +17,9 @@ import torch
 
 from diloco._lab.native import _C_lab
 from diloco._lab.workload.paired import Pair
-from diloco._lab.workload.transformer import Shape, Transformer
+from diloco._lab.workload.transformer import ModelShape, Transformer
 
-SHAPE = Shape(vocabulary=2048, context=64, width=320, depth=8, heads=5)  # 11.20 M parameters in 101 tensors
+SHAPE = ModelShape(vocabulary=2048, context=64, width=320, depth=8, heads=5)  # 11.20 M parameters in 101 tensors
 BATCH = 4
 COPY_EVERY = 4  # pairs between two looks at how fast memory is
 COPY_MEGABYTES = 48  # of each array: more than caches hold

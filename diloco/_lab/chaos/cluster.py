@@ -15,13 +15,13 @@ from functools import partial
 
 from diloco._lab.chaos import job
 from diloco._lab.chaos.disk import Disk
-from diloco._lab.chaos.learner import LearnerConfig
+from diloco._lab.chaos.learner import ChaosLearnerConfig
 from diloco._lab.chaos.log import LiveLog
 from diloco._lab.chaos.network import Network
-from diloco._lab.chaos.record import Record, Violated, Violation
+from diloco._lab.chaos.record import ChaosRecord, Violated, Violation
 from diloco._lab.chaos.script import SYNCER
 from diloco._lab.testing import ForkServer, Process
-from diloco._lab.workload.syncer import start_syncer
+from diloco._lab.testing.processes import start_syncer
 
 PATIENCE_S = 60.0  # far above what anything takes: a slow machine violates nothing
 POLL_S = 0.01
@@ -51,7 +51,7 @@ class Incarnation:
 
 
 @dataclass
-class Shard:
+class ChaosShard:
     """Follows one shard of the syncer, or all of it, through its restarts."""
 
     index: int
@@ -66,14 +66,16 @@ def _has_merged(log: LiveLog, pid: int, times: int) -> bool:
     return log.merges[pid] >= times
 
 
-class Cluster:
+class ChaosCluster:
     """Starts the syncer at once. Whatever waits raises Violated if it waits in vain or a process ends by itself."""
 
-    def __init__(self, record: Record, forks: ForkServer, network: Network, seed: int, speed_variance: float) -> None:
+    def __init__(
+        self, record: ChaosRecord, forks: ForkServer, network: Network, seed: int, speed_variance: float
+    ) -> None:
         record.ledgers.mkdir(parents=True)
         self.record, self.network = record, network
         self.disk = Disk(record.state, record.shards)
-        self.shards = [Shard(index, LiveLog(path)) for index, path in enumerate(record.event_logs)]
+        self.shards = [ChaosShard(index, LiveLog(path)) for index, path in enumerate(record.event_logs)]
         self.learners: dict[str, Incarnation] = {}  # the newest incarnation of each
         self.syncer_stays_up = asyncio.Lock()  # no shard is killed while another fault holds it
         self._forks = forks
@@ -109,10 +111,10 @@ class Cluster:
     def _ports(self) -> list[int]:
         return [shard.port for shard in self.shards]
 
-    def _name(self, shard: Shard) -> str:
+    def _name(self, shard: ChaosShard) -> str:
         return SYNCER if len(self.shards) == 1 else f"{SYNCER}-{shard.index}"
 
-    def start_syncer(self, shard: Shard) -> None:
+    def start_syncer(self, shard: ChaosShard) -> None:
         count = len(self.shards)
         turn = shard.incarnations if count == 1 else self._seed  # the shards of a run must have the same settings
         options = job.settings(self.record.preset) | {
@@ -127,7 +129,7 @@ class Cluster:
         shard.process, endpoint = start_syncer(options, *bind, name=self._name(shard), place=self.network.syncer_host)
         shard.up, shard.port = True, int(endpoint.rsplit(":", 1)[1])
 
-    def kill_syncer(self, shard: Shard) -> None:
+    def kill_syncer(self, shard: ChaosShard) -> None:
         """Kills a shard if it still runs, and keeps its output."""
         if not shard.up:
             return
@@ -145,7 +147,7 @@ class Cluster:
         if name not in self._routes:
             self._routes[name] = await self.network.route(name, self._ports())
         address, host = self._routes[name]
-        config = LearnerConfig(
+        config = ChaosLearnerConfig(
             learner=name,
             incarnation=self._starts[name],
             seed=self._seed,

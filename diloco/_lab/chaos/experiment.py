@@ -6,12 +6,12 @@ import asyncio
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from diloco._base.display.command import Progress
+from diloco._base.display.command import ProgressLine
 from diloco._lab.chaos import job
-from diloco._lab.chaos.cluster import Cluster
+from diloco._lab.chaos.cluster import ChaosCluster
 from diloco._lab.chaos.faults import carry_out
 from diloco._lab.chaos.network import Network
-from diloco._lab.chaos.record import Record, Violated, Violation
+from diloco._lab.chaos.record import ChaosRecord, Violated, Violation
 from diloco._lab.chaos.script import Fault
 from diloco._lab.testing import ForkServer, ProcessError
 
@@ -26,27 +26,29 @@ async def run_both(
     folder: Path,
     shards: int,
     preset: str | None,
-) -> tuple[Record, Record | None]:
+) -> tuple[ChaosRecord, ChaosRecord | None]:
     """Makes the disturbed run, and its reference unless the first broke.
 
     Raises ProcessError or HostError if they cannot be set up. No process is left, however it ends.
     """
-    disturbed, reference = (Record(folder / name, shards=shards, preset=preset) for name in ("disturbed", "reference"))
+    disturbed, reference = (
+        ChaosRecord(folder / name, shards=shards, preset=preset) for name in ("disturbed", "reference")
+    )
     with ExitStack() as stack:
         forks = stack.enter_context(ForkServer())
         network = Network(namespaces, stack)
         forks.wait_ready()  # The clock of a run does not count that.
-        with closing(Cluster(disturbed, forks, network, seed, speed_variance)) as first:
+        with closing(ChaosCluster(disturbed, forks, network, seed, speed_variance)) as first:
             await run(first, script, job.LEAST_TOKENS)
         if disturbed.violations:
             return disturbed, None
         print(f"the reference: {first.tokens:,.0f} tokens without faults", flush=True)
-        with closing(Cluster(reference, forks, network, seed, speed_variance)) as second:
+        with closing(ChaosCluster(reference, forks, network, seed, speed_variance)) as second:
             await run(second, [], first.tokens)
     return disturbed, reference
 
 
-async def run(cluster: Cluster, script: list[Fault], tokens: float) -> None:
+async def run(cluster: ChaosCluster, script: list[Fault], tokens: float) -> None:
     """Runs until the script is over, everybody is back, and `tokens` are merged.
 
     What ends it earlier is in the record.
@@ -70,9 +72,9 @@ async def run(cluster: Cluster, script: list[Fault], tokens: float) -> None:
     record.seconds = record.seconds or cluster.now()
 
 
-async def train_to(cluster: Cluster, tokens: float) -> None:
+async def train_to(cluster: ChaosCluster, tokens: float) -> None:
     before = cluster.tokens
-    progress = Progress(tokens - before)
+    progress = ProgressLine(tokens - before)
     while cluster.tokens < tokens:
         progress.at(cluster.tokens - before, f"{cluster.tokens / tokens:.0%} of the tokens")
         await cluster.next_round()

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 from diloco._lab.chaos import job
-from diloco._lab.chaos.cluster import POLL_S, Cluster, Shard
+from diloco._lab.chaos.cluster import POLL_S, ChaosCluster, ChaosShard
 from diloco._lab.chaos.learner import REPORT_EVERY, SPOILERS
 from diloco._lab.chaos.record import Hit, Violated
 from diloco._lab.chaos.script import FINITE_FAULTS, NETWORK_FAULTS, SILENCES, SYNCER, Fault
@@ -19,7 +19,7 @@ DELAY_MS = 150.0  # one way
 SPOIL_ATTEMPTS = 3  # a learner that is cut off meanwhile drops the spoilt weights by itself
 
 
-async def carry_out(cluster: Cluster, script: list[Fault]) -> None:
+async def carry_out(cluster: ChaosCluster, script: list[Fault]) -> None:
     """Returns when the last fault is over. Raises the first Violated."""
 
     async def in_turn(faults: list[Fault]) -> None:
@@ -39,7 +39,7 @@ async def carry_out(cluster: Cluster, script: list[Fault]) -> None:
 
 
 @contextmanager
-def logged(cluster: Cluster, kind: str, target: str, shard: int = 0) -> Iterator[None]:
+def logged(cluster: ChaosCluster, kind: str, target: str, shard: int = 0) -> Iterator[None]:
     """Prints and records a fault that lasts as long as the block."""
     cluster.look()
     if target == SYNCER:
@@ -62,7 +62,7 @@ def logged(cluster: Cluster, kind: str, target: str, shard: int = 0) -> Iterator
         hit.until_s = round(cluster.now(), 3)
 
 
-async def train_on(cluster: Cluster, names: Iterable[str], fault: Fault) -> None:
+async def train_on(cluster: ChaosCluster, names: Iterable[str], fault: Fault) -> None:
     """Lets a fault last its time, and then until these learners, if they are training, have made further steps."""
     await asyncio.sleep(fault.lasts_s)
     cluster.look()
@@ -75,7 +75,7 @@ async def train_on(cluster: Cluster, names: Iterable[str], fault: Fault) -> None
     )
 
 
-async def kill_learner(cluster: Cluster, fault: Fault) -> None:
+async def kill_learner(cluster: ChaosCluster, fault: Fault) -> None:
     async def kill() -> None:
         with logged(cluster, "kill", fault.target):
             await cluster.end_learner(fault.target, signal.SIGKILL)
@@ -89,14 +89,14 @@ async def kill_learner(cluster: Cluster, fault: Fault) -> None:
         await kill()
 
 
-async def stop_learner(cluster: Cluster, fault: Fault) -> None:
+async def stop_learner(cluster: ChaosCluster, fault: Fault) -> None:
     with logged(cluster, "stop", fault.target):
         cluster.learners[fault.target].send(signal.SIGSTOP)
         await asyncio.sleep(fault.lasts_s)
         cluster.learners[fault.target].send(signal.SIGCONT)
 
 
-async def poison(cluster: Cluster, fault: Fault) -> None:
+async def poison(cluster: ChaosCluster, fault: Fault) -> None:
     await cluster.merged(fault.target)
     incarnation = cluster.learners[fault.target]
     with logged(cluster, "nan", fault.target):
@@ -110,7 +110,7 @@ async def poison(cluster: Cluster, fault: Fault) -> None:
         await cluster.merged(fault.target, more=2)  # one may have been sent before the NaN
 
 
-async def spoil(cluster: Cluster, fault: Fault) -> None:
+async def spoil(cluster: ChaosCluster, fault: Fault) -> None:
     """Spoils a learner's update, and expects a refusal.
 
     Outliers are found by comparison, so the syncer must have seen other learners since it started.
@@ -131,21 +131,21 @@ async def spoil(cluster: Cluster, fault: Fault) -> None:
             raise Violated("quarantine", f"the {fault.kind} of {fault.target} was not refused")
 
 
-async def degrade_link(cluster: Cluster, fault: Fault) -> None:
+async def degrade_link(cluster: ChaosCluster, fault: Fault) -> None:
     with logged(cluster, fault.kind, fault.target):
         cluster.network.shape(fault.target, **({"loss": LOSS} if fault.kind == "loss" else {"delay_ms": DELAY_MS}))
         await asyncio.sleep(fault.lasts_s)
         cluster.network.shape(fault.target)
 
 
-async def partition(cluster: Cluster, fault: Fault) -> None:
+async def partition(cluster: ChaosCluster, fault: Fault) -> None:
     with logged(cluster, "partition", fault.target):
         cluster.network.links[fault.target].unplug()
         await train_on(cluster, [fault.target], fault)
         cluster.network.links[fault.target].plug()
 
 
-async def silence_connection(cluster: Cluster, fault: Fault) -> None:
+async def silence_connection(cluster: ChaosCluster, fault: Fault) -> None:
     """Silences a bulk connection.
 
     Nothing ends this fault: the learner has to connect again. Its kills wait until it has.
@@ -161,7 +161,7 @@ async def silence_connection(cluster: Cluster, fault: Fault) -> None:
         await cluster.merged(fault.target, more=job.FRAGMENTS)
 
 
-async def stop_syncer(cluster: Cluster, fault: Fault) -> None:
+async def stop_syncer(cluster: ChaosCluster, fault: Fault) -> None:
     with logged(cluster, "stop", SYNCER, fault.shard):
         cluster.shards[fault.shard].process.pause()
         await train_on(cluster, cluster.learners, fault)
@@ -169,7 +169,7 @@ async def stop_syncer(cluster: Cluster, fault: Fault) -> None:
 
 
 @asynccontextmanager
-async def killed_in_a_round(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
+async def killed_in_a_round(cluster: ChaosCluster, fault: Fault) -> AsyncIterator[None]:
     """Kills a shard while a round is open. The block begins once the learners have trained on without the shard."""
     shard = cluster.shards[fault.shard]
 
@@ -190,7 +190,7 @@ async def killed_in_a_round(cluster: Cluster, fault: Fault) -> AsyncIterator[Non
         yield
 
 
-async def others_merge_on(cluster: Cluster) -> None:
+async def others_merge_on(cluster: ChaosCluster) -> None:
     """Waits until every shard that is up has ended a round.
 
     A new learner needs all shards to join, so that cannot be expected once nobody trains any more.
@@ -206,7 +206,7 @@ async def others_merge_on(cluster: Cluster) -> None:
 
 
 @asynccontextmanager
-async def disk_full(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
+async def disk_full(cluster: ChaosCluster, fault: Fault) -> AsyncIterator[None]:
     """Keeps all shards from storing a version. The block begins once the one that is hit has complained."""
 
     async def keep_full() -> None:
@@ -230,24 +230,24 @@ async def disk_full(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
     )
 
 
-def cannot_store(shard: Shard) -> bool:
+def cannot_store(shard: ChaosShard) -> bool:
     """Returns whether the shard's last message about its storage reports a failure."""
     said = [line for line in shard.process.stderr_lines if line.endswith(("[storage-failed]", "[storage-recovered]"))]
     return bool(said) and said[-1].endswith("[storage-failed]")
 
 
-async def fill_disk(cluster: Cluster, fault: Fault) -> None:
+async def fill_disk(cluster: ChaosCluster, fault: Fault) -> None:
     async with disk_full(cluster, fault):
         await train_on(cluster, cluster.learners, fault)
 
 
-async def kill_syncer(cluster: Cluster, fault: Fault) -> None:
+async def kill_syncer(cluster: ChaosCluster, fault: Fault) -> None:
     async with cluster.syncer_stays_up, killed_in_a_round(cluster, fault):
         await others_merge_on(cluster)
     cluster.start_syncer(cluster.shards[fault.shard])
 
 
-async def kill_on_full_disk(cluster: Cluster, fault: Fault) -> None:
+async def kill_on_full_disk(cluster: ChaosCluster, fault: Fault) -> None:
     async with cluster.syncer_stays_up, disk_full(cluster, fault), killed_in_a_round(cluster, fault):
         pass
     cluster.start_syncer(cluster.shards[fault.shard])

@@ -8,7 +8,7 @@ import torch
 
 from diloco._lab.chaos import job
 from diloco._lab.chaos.learner import SPOILERS
-from diloco._lab.chaos.outcome import Outcome
+from diloco._lab.chaos.outcome import ChaosOutcome
 from diloco._lab.chaos.record import Violation
 from diloco._model.native import _C
 
@@ -29,11 +29,11 @@ INVARIANTS = {
 OF_SHARDS = {"one_run": "after the faults the shards show one run in the status, with every fragment and learner"}
 
 
-def ledger(run: Outcome) -> Iterator[str]:
+def ledger(run: ChaosOutcome) -> Iterator[str]:
     yield from run.audit["errors"]
 
 
-def versions(run: Outcome) -> Iterator[str]:
+def versions(run: ChaosOutcome) -> Iterator[str]:
     epoch, newest, shard = 0, {}, None
     for event in run.events:
         if event["event"] == "start" and event.get("shard") != shard:  # the next log: every shard has its own epochs
@@ -51,7 +51,7 @@ def versions(run: Outcome) -> Iterator[str]:
             newest[event["fragment"]] = event["version"][1]
 
 
-def durability(run: Outcome) -> Iterator[str]:
+def durability(run: ChaosOutcome) -> Iterator[str]:
     durable, promised = False, {}
     for event in run.events:
         if event["event"] == "start":
@@ -63,7 +63,7 @@ def durability(run: Outcome) -> Iterator[str]:
             yield f"fragment {fragment} went on from {event['version']} after {promised[fragment]} published steps"
 
 
-def quarantine(run: Outcome) -> Iterator[str]:
+def quarantine(run: ChaosOutcome) -> Iterator[str]:
     pids = {event["incarnation"]: event["pid"] for event in run.events if event["event"] == "join"}
     poisoned = {hit.pid for hit in run.record.hits if hit.kind in SPOILERS}
     refused = {
@@ -77,12 +77,12 @@ def quarantine(run: Outcome) -> Iterator[str]:
     yield from (f"{name} is not finite" for name, tensor in run.weights.items() if not tensor.isfinite().all())
 
 
-def replay(run: Outcome) -> Iterator[str]:
+def replay(run: ChaosOutcome) -> Iterator[str]:
     if run.replay_trouble:
         yield run.replay_trouble
 
 
-def storage(run: Outcome) -> Iterator[str]:
+def storage(run: ChaosOutcome) -> Iterator[str]:
     try:
         stored, _, damage = _C.read_stored_weights(str(run.record.state))
     except (OSError, ValueError) as error:
@@ -99,12 +99,12 @@ def loss(end: float, undisturbed: float) -> Iterator[str]:
         yield f"{end:.4f} under faults, {undisturbed:.4f} without: {end / undisturbed - 1:+.1%}"
 
 
-def violations_of(run: Outcome) -> list[Violation]:
+def violations_of(run: ChaosOutcome) -> list[Violation]:
     checks = (ledger, versions, durability, quarantine, replay, storage)
     return run.record.violations + [Violation(check.__name__, text) for check in checks for text in check(run)]
 
 
-def violations(disturbed: Outcome, reference: Outcome | None) -> list[Violation]:
+def violations(disturbed: ChaosOutcome, reference: ChaosOutcome | None) -> list[Violation]:
     """Lists the violations in both runs and between them."""
     found = violations_of(disturbed)
     if reference is None:

@@ -27,7 +27,7 @@ REPORT_EVERY = 4  # steps
 
 
 @dataclass(frozen=True)
-class LearnerConfig:
+class ChaosLearnerConfig:
     learner: str
     incarnation: int
     seed: int
@@ -45,7 +45,7 @@ def spoil(model: ByteModel, number: int) -> None:
         model.lm_head.weight.data[0, 0] = math.nan if number == SPOILERS["nan"] else job.SPOILT
 
 
-def train(config: LearnerConfig) -> None:
+def train(config: ChaosLearnerConfig) -> None:
     if config.host:
         enter(config.host)
     dice = random.Random(f"{config.seed} {config.learner} {config.incarnation}")
@@ -75,12 +75,12 @@ def train(config: LearnerConfig) -> None:
 
 
 def main() -> None:
-    """Runs a learner, whose argument is a LearnerConfig as JSON."""
+    """Runs a learner, whose argument is a ChaosLearnerConfig as JSON."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     print(json.dumps({"event": "born"}), flush=True)
     torch.set_num_threads(1)
     log_to_stderr()
-    train(LearnerConfig(**json.loads(sys.argv[1])))
+    train(ChaosLearnerConfig(**json.loads(sys.argv[1])))
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import torch
 from diloco import audit
 from diloco._lab.chaos import job
 from diloco._lab.chaos.log import tokens_of
-from diloco._lab.chaos.record import Record
+from diloco._lab.chaos.record import ChaosRecord
 from diloco._lab.testing.child import Event
 from diloco._lab.workload import data
 from diloco._lab.workload.model import held_out_loss
@@ -25,8 +25,8 @@ POINTS = 60  # of a curve
 
 
 @dataclass
-class Outcome:
-    record: Record
+class ChaosOutcome:
+    record: ChaosRecord
     events: list[Event]  # the logs of all shards, one after the other
     audit: dict[str, Any]
     replay_trouble: str = ""  # about the first version that is not made again bit for bit
@@ -47,7 +47,7 @@ class Outcome:
 class Tape:
     """A replay of the logs of all shards, one log after the other."""
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: ChaosRecord) -> None:
         self._replay = _C.Replay(str(record.capture), 1)
         self._shard = 0
         self._begun: dict[int, set[int]] = {}  # by shard: fragments that have weights in its newest incarnation
@@ -68,20 +68,20 @@ class Tape:
         return {name: tensor for name, tensor, *_ in self._replay.weights()} if is_complete else {}
 
 
-def weights_as_of(record: Record, events: list[Event], at: int) -> dict[str, torch.Tensor]:
+def weights_as_of(record: ChaosRecord, events: list[Event], at: int) -> dict[str, torch.Tensor]:
     """Returns the weights of all shards when the event at `at` was written. That takes a replay of its own."""
     tape = Tape(record)
     return {} if any(map(tape.take, as_of(events, at))) else tape.weights()
 
 
-def read_back(record: Record, until_tokens: float = math.inf) -> Outcome:
+def read_back(record: ChaosRecord, until_tokens: float = math.inf) -> ChaosOutcome:
     """Audits and replays a run.
 
     Its curve ends with the merge that reaches `until_tokens`, or with the last. Raises AuditError if a file is
     unreadable.
     """
     events, notes = audit.read_events(record.event_logs)
-    outcome = Outcome(record, events, audit.audit(events, audit.read_ledgers(record.ledgers), notes))
+    outcome = ChaosOutcome(record, events, audit.audit(events, audit.read_ledgers(record.ledgers), notes))
     history = audit.History(events)
     merges = [event for event in events if event["event"] == "merge" and history.fate(event) == "merged"]
     if record.shards > 1:

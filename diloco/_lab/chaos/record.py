@@ -34,7 +34,7 @@ class Hit:
 
 
 @dataclass
-class Record:
+class ChaosRecord:
     folder: Path
     hits: list[Hit] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)  # seen while it ran

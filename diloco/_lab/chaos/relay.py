@@ -12,7 +12,7 @@ RETRANSMISSION_S = 0.2  # the shortest timeout of Linux
 
 
 @dataclass(eq=False)
-class _Way:
+class _Direction:
     """One direction of a connection."""
 
     carried: int = 0  # bytes
@@ -30,7 +30,7 @@ class Relay:
         self._plugged.set()
         self._servers: list[asyncio.Server] = []
         self._connections: set[asyncio.Task[None]] = set()
-        self._open: list[tuple[_Way, _Way]] = []  # up and down
+        self._open: list[tuple[_Direction, _Direction]] = []  # up and down
 
     async def listen(self, target_port: int) -> int:
         """Relays to this port of 127.0.0.1 from now on, beside others; returns its own."""
@@ -66,7 +66,7 @@ class Relay:
             task.cancel()
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
-        up, down = _Way(), _Way()
+        up, down = _Direction(), _Direction()
         self._open.append((up, down))
         try:
             await self._plugged.wait()
@@ -77,7 +77,7 @@ class Relay:
             self._open.remove((up, down))
             writer.close()
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: _Way) -> None:
+    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: _Direction) -> None:
         under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
 
         async def take() -> None:

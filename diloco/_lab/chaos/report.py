@@ -22,14 +22,14 @@ from dataclasses import asdict
 from typing import Any
 
 from diloco._lab.chaos.invariants import INVARIANTS, OF_SHARDS, violations
-from diloco._lab.chaos.outcome import Outcome
+from diloco._lab.chaos.outcome import ChaosOutcome
 from diloco._lab.chaos.script import SYNCER
 
 SCHEMA = "diloco.chaos.1"
 SHOWN = 5  # violations of one invariant on the screen
 
 
-def build(disturbed: Outcome, reference: Outcome | None) -> dict[str, Any]:
+def build(disturbed: ChaosOutcome, reference: ChaosOutcome | None) -> dict[str, Any]:
     """Returns the report's measurements, with NaN where there is no reference to compare with."""
     record = disturbed.record
     versions = {e["fragment"]: e["version"] for e in disturbed.events if e["event"] in ("init", "published")}

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from diloco._lab.demo.plan import FREE_STEPS
-from diloco._lab.demo.record import Kill, ProcessRecord, Record, Step
+from diloco._lab.demo.record import DemoRecord, KillRecord, ProcessRecord, Step
 
 # Share by which the held-out loss may exceed that of data-parallel training. The baseline learns from every token, also
 # from those that the kill destroyed and those that were not merged yet at the end.
@@ -19,7 +19,7 @@ LEAST_MERGED = 0.60  # of the slowest learner's tokens
 
 
 @dataclass(frozen=True)
-class Check:
+class DemoCheck:
     name: str
     ok: bool
     value: float | int | None
@@ -27,7 +27,7 @@ class Check:
     text: str
 
 
-def run_checks(record: Record) -> list[Check]:
+def run_checks(record: DemoRecord) -> list[DemoCheck]:
     """Runs all checks, in the order of the report."""
     return [
         matches_data_parallel(record),
@@ -40,12 +40,12 @@ def run_checks(record: Record) -> list[Check]:
     ]
 
 
-def above_data_parallel(record: Record) -> float:
+def above_data_parallel(record: DemoRecord) -> float:
     """Returns the share by which the global weights' loss exceeds that of data-parallel training."""
     return record.losses.end / record.losses.data_parallel - 1
 
 
-def matches_data_parallel(record: Record) -> Check:
+def matches_data_parallel(record: DemoRecord) -> DemoCheck:
     losses = record.losses
     limit = losses.data_parallel * (1 + MOST_ABOVE_DATA_PARALLEL)
     text = (
@@ -55,34 +55,34 @@ def matches_data_parallel(record: Record) -> Check:
     same = record.data_parallel_tokens == record.tokens()
     if not same:
         text += f"; the learners processed {record.tokens()} tokens, so this is no comparison"
-    return Check("matches_data_parallel", same and losses.end <= limit, losses.end, limit, text)
+    return DemoCheck("matches_data_parallel", same and losses.end <= limit, losses.end, limit, text)
 
 
-def better_than_alone(record: Record) -> Check:
+def better_than_alone(record: DemoRecord) -> DemoCheck:
     losses = record.losses
     reference = len(record.steps_of(record.reference))
     same = record.alone_steps == reference
     text = f"held-out loss {losses.end:.3f}, one learner alone {losses.alone:.3f} after {record.alone_steps} steps"
     if not same:
         text += f"; the fastest learner made {reference} steps, so this is no comparison"
-    return Check("better_than_alone", same and losses.end < losses.alone, losses.end, losses.alone, text)
+    return DemoCheck("better_than_alone", same and losses.end < losses.alone, losses.end, losses.alone, text)
 
 
-def slowest(record: Record) -> str:
+def slowest(record: DemoRecord) -> str:
     return max(record.processes, key=lambda process: process.slowdown).learner
 
 
-def nobody_starved(record: Record) -> Check:
+def nobody_starved(record: DemoRecord) -> DemoCheck:
     name = slowest(record)
     audited = record.audit.get("learners", {}).get(name, {})
     share = float(audited.get("merged_fraction", 0.0))
     merged = {r.fragment for r in record.rounds if any(m.learner == name and m.tokens > 0 for m in r.members)}
     ok = record.fragments > 0 and len(merged) == record.fragments and share >= LEAST_MERGED
     text = f"slowest learner {name}: merged in {len(merged)} of {record.fragments} fragments, {share:.1%} of its tokens"
-    return Check("nobody_starved", ok, share, LEAST_MERGED, text)
+    return DemoCheck("nobody_starved", ok, share, LEAST_MERGED, text)
 
 
-def peers_steps(record: Record, kill: Kill, during: bool) -> list[Step]:
+def peers_steps(record: DemoRecord, kill: KillRecord, during: bool) -> list[Step]:
     """Returns the steps of the learners that were not killed, during the outage or before it."""
     steps = (step for process in record.processes if process.learner != kill.learner for step in process.steps)
     return [step for step in steps if (kill.at_s <= step.t <= kill.back_at_s if during else step.t < kill.at_s)]
@@ -96,7 +96,7 @@ def longest_gap(steps: Iterable[Step]) -> float:
     return max((step.gap_s for step in steps), default=math.nan)
 
 
-def peers_ratio(record: Record) -> float:
+def peers_ratio(record: DemoRecord) -> float:
     if record.kill is None:
         return math.nan
     before = longest_call(peers_steps(record, record.kill, during=False))
@@ -104,14 +104,14 @@ def peers_ratio(record: Record) -> float:
     return during / before if before > 0 else math.nan
 
 
-def rounds_between(record: Record, start: float, end: float) -> int:
+def rounds_between(record: DemoRecord, start: float, end: float) -> int:
     return sum(start <= r.t < end for r in record.rounds)
 
 
-def kill_unnoticed(record: Record) -> Check:
+def kill_unnoticed(record: DemoRecord) -> DemoCheck:
     kill = record.kill
     if kill is None:
-        return Check("kill_unnoticed", False, None, record.fragments, "no learner was killed")
+        return DemoCheck("kill_unnoticed", False, None, record.fragments, "no learner was killed")
     others = [process for process in record.processes if process.learner != kill.learner]
     fewest = min(record.fragments_with(process, kill.at_s, kill.back_at_s) for process in others)
     stood = [
@@ -124,26 +124,26 @@ def kill_unnoticed(record: Record) -> Check:
         f" {fewest} of {record.fragments} fragments"
     )
     text += f"; {', '.join(stood)} made no step" if stood else ""
-    return Check("kill_unnoticed", fewest == record.fragments and not stood, fewest, record.fragments, text)
+    return DemoCheck("kill_unnoticed", fewest == record.fragments and not stood, fewest, record.fragments, text)
 
 
-def came_back(record: Record) -> Check:
+def came_back(record: DemoRecord) -> DemoCheck:
     kill = record.kill
     if kill is None:
-        return Check("came_back", False, None, 1, "no learner was killed")
+        return DemoCheck("came_back", False, None, 1, "no learner was killed")
     again = len(record.rounds_with(kill.back_incarnation))
     killed = kill.wait_status == kill.signal
     text = f"learner {kill.learner}, pid {kill.pid}, signal {kill.signal}, wait status {kill.wait_status}: "
     text += f"killed at {kill.at_s:.1f} s, back at {kill.back_at_s:.1f} s, merged {again} times since"
     if not killed:
         text += "; it did not die of that signal"
-    return Check("came_back", killed and again >= 1, again, 1, text)
+    return DemoCheck("came_back", killed and again >= 1, again, 1, text)
 
 
-def ledger_exact(record: Record) -> Check:
+def ledger_exact(record: DemoRecord) -> DemoCheck:
     audit = record.audit
     if not audit:
-        return Check("ledger_exact", False, None, 0, "the audit did not run")
+        return DemoCheck("ledger_exact", False, None, 0, "the audit did not run")
     errors = list(audit["errors"])
     if audit["rounds"] != len(record.rounds):
         errors.append(f"the audit counts {audit['rounds']} rounds, the demo saw {len(record.rounds)}")
@@ -151,7 +151,7 @@ def ledger_exact(record: Record) -> Check:
     tokens = ledger["processed"] // max(1, record.fragments)
     text = f"each of {tokens} tokens is accounted for exactly once in every fragment"
     text = errors[0] if errors else text
-    return Check("ledger_exact", bool(audit["ok"]) and not errors and ledger["processed"] > 0, len(errors), 0, text)
+    return DemoCheck("ledger_exact", bool(audit["ok"]) and not errors and ledger["processed"] > 0, len(errors), 0, text)
 
 
 def blocked_share(processes: Iterable[ProcessRecord]) -> float:
@@ -161,7 +161,7 @@ def blocked_share(processes: Iterable[ProcessRecord]) -> float:
     return sum(step.inside_s for step in steps) / busy if busy else math.nan
 
 
-def blocked(record: Record) -> Check:
+def blocked(record: DemoRecord) -> DemoCheck:
     made = record.paired.free_steps
     text = f"a learner made {made} of {FREE_STEPS} steps while its syncer was stopped"
-    return Check("blocked", made == FREE_STEPS, FREE_STEPS - made, 0, text)
+    return DemoCheck("blocked", made == FREE_STEPS, FREE_STEPS - made, 0, text)

@@ -18,7 +18,7 @@ from diloco._checkpoint.atomic import replace_text
 from diloco._lab.demo.plan import PRESET, REFERENCE, SLOWDOWN
 from diloco._lab.demo.record import DataParallelConfig, LearnerConfig, ProcessRecord
 from diloco._lab.testing import ForkServer, Process, ProcessError
-from diloco._lab.workload.syncer import start_syncer
+from diloco._lab.testing.processes import start_syncer
 
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
 
@@ -29,7 +29,7 @@ def last_words(child: Process) -> str:
     return "\n".join(child.stderr_lines[-12:])
 
 
-class Cluster:
+class DemoCluster:
     """Starts the processes of a run in `folder`; knows where each of them writes."""
 
     def __init__(self, folder: Path, seed: int, forks: ForkServer | None) -> None:

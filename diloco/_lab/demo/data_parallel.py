@@ -15,7 +15,7 @@ from pathlib import Path
 
 import torch
 
-from diloco._lab.demo.learner_process import Progress, save_weights
+from diloco._lab.demo.learner_process import ProgressFile, save_weights
 from diloco._lab.demo.plan import LEARNING_RATE, SLOWDOWN, WEIGHTS_EVERY
 from diloco._lab.demo.record import DataParallelConfig
 from diloco._lab.workload import data
@@ -46,7 +46,7 @@ def average_gradients(model: ByteModel, inputs: torch.Tensor, targets: torch.Ten
 
 
 def train(config: DataParallelConfig) -> None:
-    progress = Progress(config.progress)
+    progress = ProgressFile(config.progress)
     model = ByteModel(config.model_seed)
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
     tokens = 0

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import diloco
 from diloco._base.display.command import CommandError, handling
-from diloco._lab.demo.cluster import ONE_THREAD, Cluster, last_words
+from diloco._lab.demo.cluster import ONE_THREAD, DemoCluster, last_words
 from diloco._lab.demo.evaluate import CurveThread, Evaluator, Place, weight_files
 from diloco._lab.demo.plan import REFERENCE, SLOWDOWN, VICTIM
-from diloco._lab.demo.record import Kill, LossPoint, Paired, Record
-from diloco._lab.demo.table import Phase, Screen
+from diloco._lab.demo.record import DemoRecord, KillRecord, LossPoint, Paired
+from diloco._lab.demo.table import DemoPhase, DemoScreen
 from diloco._lab.demo.watch import StatusPoller, Watcher
 from diloco._lab.testing import ForkServer, Process, ProcessError
 from diloco._lab.workload.tail import Tail
@@ -32,8 +32,8 @@ BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both ba
 
 
 def run_experiment(
-    seed: int, steps: int, quick: bool, folder: Path, screen: Screen, all_baselines: bool = True
-) -> Record:
+    seed: int, steps: int, quick: bool, folder: Path, screen: DemoScreen, all_baselines: bool = True
+) -> DemoRecord:
     """Makes one run, and returns its record. Whatever happens, no child is alive afterwards.
 
     Without `whole`, the data-parallel baseline and the paired run are left out.
@@ -41,7 +41,7 @@ def run_experiment(
     if (folder / "events.jsonl").exists():  # its steps and rounds would be read as this run's
         raise CommandError(f"--keep: {folder} has the files of an earlier run; name a new directory")
     with ForkServer(env=ONE_THREAD) as forks:
-        experiment = Experiment(seed, steps, quick, folder, screen, forks)
+        experiment = DemoExperiment(seed, steps, quick, folder, screen, forks)
         try:
             return experiment.run(all_baselines)
         finally:
@@ -69,12 +69,12 @@ class Baseline:
                 self.steps, self.tokens = line["step"], line["tokens"]
 
 
-class Experiment:
-    def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: Screen, forks: ForkServer) -> None:
+class DemoExperiment:
+    def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: DemoScreen, forks: ForkServer) -> None:
         self.quick = quick
         self.screen = screen
-        self.record = Record(seed=seed, steps=steps, reference=REFERENCE)
-        self.cluster = Cluster(folder, seed, forks)
+        self.record = DemoRecord(seed=seed, steps=steps, reference=REFERENCE)
+        self.cluster = DemoCluster(folder, seed, forks)
         self.watcher = Watcher(self.record, self.cluster.events)
         self.threads: list[StatusPoller | CurveThread] = []
 
@@ -84,7 +84,7 @@ class Experiment:
         self.threads.append(thread)
         return thread
 
-    def run(self, all_baselines: bool) -> Record:
+    def run(self, all_baselines: bool) -> DemoRecord:
 
         record = self.record
         syncer, self.cluster.endpoint = self.cluster.start_syncer("syncer", "--event-log", str(self.cluster.events))
@@ -161,7 +161,7 @@ class Experiment:
             self.watcher.poll()
             self.tell_pace()
             self.record.status = poller.latest
-            self.screen.show(self.record, Phase(text, self.reference_steps(), self.record.steps, self.rest_s()))
+            self.screen.show_run(self.record, DemoPhase(text, self.reference_steps(), self.record.steps, self.rest_s()))
             time.sleep(POLL_S)
 
     def tell_pace(self) -> None:
@@ -182,7 +182,7 @@ class Experiment:
         at = self.watcher.now()
         status = self.cluster.kill(process)
         process.ended_s, process.state = at, "killed"
-        self.record.kill = Kill(name, process.pid, int(signal.SIGKILL), status, at, at)
+        self.record.kill = KillRecord(name, process.pid, int(signal.SIGKILL), status, at, at)
         self.screen.say(f"{name} (pid {process.pid}) is killed with SIGKILL after {at:.0f} s")
 
     def complete_kill(self) -> None:
@@ -242,7 +242,7 @@ class Experiment:
                 one.poll()
             done = min(one.steps for one in running)
             rest = (time.monotonic() - began) / done * (steps - done) if done else None
-            self.screen.show(self.record, Phase(text, done, steps, rest))
+            self.screen.show_run(self.record, DemoPhase(text, done, steps, rest))
             time.sleep(POLL_S)
         for one in baselines:
             one.poll()
@@ -253,7 +253,7 @@ class Experiment:
         pairs = QUICK_PAIRS if self.quick else PAIRS
         child, out = self.cluster.start_paired(pairs)
         while not self.has_ended(child, "the paired run"):
-            self.screen.show(self.record, Phase(f"wrapped and bare steps in turn, {pairs} pairs", 0, 0))
+            self.screen.show_run(self.record, DemoPhase(f"wrapped and bare steps in turn, {pairs} pairs", 0, 0))
             time.sleep(POLL_S)
         values = json.loads(out.read_text())
         self.record.paired = Paired(free_steps=values.pop("free_steps"), **{k: tuple(v) for k, v in values.items()})

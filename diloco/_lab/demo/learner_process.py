@@ -24,7 +24,7 @@ from diloco._lab.workload.model import BATCH, CONTEXT, ByteModel, loss_of
 from diloco._lab.workload.timed import TimedAdamW, step_optimizer
 
 
-class Progress:
+class ProgressFile:
     """Writes one JSON line per event, flushed at once; the parent tails it. `t` is the machine's monotonic clock."""
 
     def __init__(self, path: str) -> None:
@@ -43,7 +43,7 @@ def save_weights(weights: dict[str, Any], folder: str, step: int, tokens: int) -
 def train(config: LearnerConfig) -> None:
 
     torch.set_num_threads(1)
-    progress = Progress(config.progress)
+    progress = ProgressFile(config.progress)
     text = data.load_part(config.shard, len(SLOWDOWN))
     batches = data.batches(text, config.data_seed, BATCH, CONTEXT)
     model = ByteModel(config.model_seed)

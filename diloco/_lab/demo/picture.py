@@ -7,14 +7,14 @@ from typing import Any
 
 import numpy as np
 
-from diloco._lab.demo.record import Kill, LossPoint, ProcessRecord, Record
+from diloco._lab.demo.record import DemoRecord, KillRecord, LossPoint, ProcessRecord
 from diloco._tools.report import save_picture
 
 COLOURS = ("#2a6fbb", "#d1495b", "#3a9e78", "#8d6ab8", "#c98b2b", "#5a6672")
 GLOBAL, DATA_PARALLEL, ALONE, FEWER, MARK = "#1b263b", "#1f9bb0", "#9aa5b1", "#c98b2b", "#d1495b"
 
 
-def draw(record: Record, path: str) -> None:
+def draw(record: DemoRecord, path: str) -> None:
     """Writes the picture; the format follows the name's ending (png if it has none)."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
@@ -40,12 +40,12 @@ def draw(record: Record, path: str) -> None:
         save_picture(figure, path)
 
 
-def title(record: Record) -> str:
+def title(record: DemoRecord) -> str:
     count = len(record.learners())
     return f"{count} learners that never wait, {len(record.rounds)} rounds, one SIGKILL: seed {record.seed}"
 
 
-def mark_kill(axis: Any, kill: Kill, x_killed: float, x_back: float) -> None:
+def mark_kill(axis: Any, kill: KillRecord, x_killed: float, x_back: float) -> None:
     axis.axvspan(x_killed, x_back, color=MARK, alpha=0.09, lw=0)
     low, high = axis.get_ylim()
     for x, text, align in ((x_killed, f"{kill.learner} killed ", "right"), (x_back, f" {kill.learner} back", "left")):
@@ -54,7 +54,7 @@ def mark_kill(axis: Any, kill: Kill, x_killed: float, x_back: float) -> None:
 
 
 def loss_lines(
-    axis: Any, record: Record, x: Callable[[LossPoint], float], baseline_x: Callable[[LossPoint], float]
+    axis: Any, record: DemoRecord, x: Callable[[LossPoint], float], baseline_x: Callable[[LossPoint], float]
 ) -> None:
     losses = record.losses
     for curve, x_of, colour, width, label in (
@@ -73,7 +73,7 @@ def loss_lines(
     axis.legend(frameon=False, loc="upper right")
 
 
-def over_time(axis: Any, record: Record) -> None:
+def over_time(axis: Any, record: DemoRecord) -> None:
     axis.set_title("Loss over time")
     loss_lines(axis, record, lambda p: p.t, lambda p: time_of_step(record, p.step))
     if record.kill:
@@ -81,7 +81,7 @@ def over_time(axis: Any, record: Record) -> None:
     axis.set_xlabel("seconds; the baselines are aligned by step")
 
 
-def time_of_step(record: Record, step: int) -> float:
+def time_of_step(record: DemoRecord, step: int) -> float:
     """Returns when the fastest learner had made `step` steps: the scale on which the baselines are drawn."""
     steps = record.steps_of(record.reference)
     if not steps or step <= 0:
@@ -89,7 +89,7 @@ def time_of_step(record: Record, step: int) -> float:
     return steps[min(step, len(steps)) - 1].t
 
 
-def over_tokens(axis: Any, record: Record) -> None:
+def over_tokens(axis: Any, record: DemoRecord) -> None:
     axis.set_title("Loss over tokens")
     loss_lines(axis, record, lambda p: p.tokens / 1e6, lambda p: p.tokens / 1e6)
     if record.kill:
@@ -103,7 +103,7 @@ def tokens_near(curve: list[LossPoint], t: float) -> float:
     return float(np.interp(t, [p.t for p in curve], [p.tokens for p in curve])) if curve else 0.0
 
 
-def timeline(axis: Any, record: Record) -> None:
+def timeline(axis: Any, record: DemoRecord) -> None:
     """Draws a bar for each incarnation, a dot for each merged contribution, and all rounds on the syncer's line."""
     names = record.learners()
     axis.set_title("Learners and rounds: each dot is a contribution that was merged")
@@ -135,7 +135,7 @@ def timeline(axis: Any, record: Record) -> None:
     axis.tick_params(axis="y", length=0)
 
 
-def kill_marks(axis: Any, record: Record, names: list[str]) -> None:
+def kill_marks(axis: Any, record: DemoRecord, names: list[str]) -> None:
     kill = record.kill
     if kill is None:
         return
@@ -146,7 +146,7 @@ def kill_marks(axis: Any, record: Record, names: list[str]) -> None:
     axis.text(middle, row, f"SIGKILL, {kill.back_at_s - kill.at_s:.0f} s away", color=MARK, ha="center", va="center")
 
 
-def label_of(record: Record, name: str) -> str:
+def label_of(record: DemoRecord, name: str) -> str:
     slowdown = record.processes_of(name)[0].slowdown
     return name if slowdown == 1 else f"{name} ({slowdown:g}x slower)"
 
@@ -157,5 +157,5 @@ def process_end(process: ProcessRecord) -> float:
     return process.steps[-1].t if process.steps else process.started_s
 
 
-def spread(fragment: int, record: Record) -> float:
+def spread(fragment: int, record: DemoRecord) -> float:
     return (fragment / max(1, record.fragments - 1) - 0.5) * 0.46

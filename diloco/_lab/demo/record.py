@@ -70,7 +70,7 @@ class ProcessRecord:
 
 
 @dataclass(frozen=True)
-class Member:
+class RoundMember:
     learner: str
     incarnation: str
     tokens: int
@@ -85,12 +85,12 @@ class Round:
     number: int
     fragment: int
     version: tuple[int, int]
-    members: tuple[Member, ...]
+    members: tuple[RoundMember, ...]
     wait_s: float
 
 
 @dataclass(frozen=True)
-class Kill:
+class KillRecord:
     learner: str
     pid: int
     signal: int
@@ -133,7 +133,7 @@ class Paired:
 
 
 @dataclass
-class Record:
+class DemoRecord:
     """Everything about one run."""
 
     seed: int
@@ -142,7 +142,7 @@ class Record:
     reference: str = ""  # the fastest learner
     processes: list[ProcessRecord] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
-    kill: Kill | None = None
+    kill: KillRecord | None = None
     losses: Losses = field(default_factory=Losses)
     audit: dict[str, Any] = field(default_factory=dict)
     paired: Paired = field(default_factory=Paired)

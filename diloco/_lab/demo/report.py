@@ -10,7 +10,7 @@ from typing import Any
 from diloco._base.display.units import ledger_shares
 from diloco._base.errors import counted
 from diloco._lab.demo.checks import (
-    Check,
+    DemoCheck,
     above_data_parallel,
     blocked_share,
     longest_call,
@@ -19,13 +19,13 @@ from diloco._lab.demo.checks import (
     peers_steps,
 )
 from diloco._lab.demo.plan import LEARNING_RATE, PRESET
-from diloco._lab.demo.record import Paired, Record
+from diloco._lab.demo.record import DemoRecord, Paired
 from diloco._tools.report import common, finite
 
 SCHEMA = "diloco.demo.1"
 
 
-def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
+def build(record: DemoRecord, checks: list[DemoCheck], command: str) -> dict[str, Any]:
     """Returns the whole report as JSON values."""
     kill = record.kill
     overhead, error = paired_overhead(record.paired)
@@ -76,7 +76,7 @@ def paired_overhead(paired: Paired) -> tuple[float, float]:
     return statistics.fmean(kept) / bare, error / bare
 
 
-def kill_values(record: Record) -> dict[str, Any] | None:
+def kill_values(record: DemoRecord) -> dict[str, Any] | None:
     kill = record.kill
     if kill is None:
         return None
@@ -91,7 +91,7 @@ def kill_values(record: Record) -> dict[str, Any] | None:
     }
 
 
-def learner_values(record: Record, name: str) -> dict[str, Any]:
+def learner_values(record: DemoRecord, name: str) -> dict[str, Any]:
     processes = record.processes_of(name)
     return {
         "learner": name,

@@ -9,14 +9,14 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NoReturn
 
 from diloco._base.display.command import CommandError, exits, handling
 from diloco._lab.demo import picture, report
 from diloco._lab.demo.plan import LEAST_STEPS, DemoOptions
-from diloco._lab.demo.table import make_screen
+from diloco._lab.demo.table import DemoScreen
 from diloco._lab.testing import ProcessError
 from diloco._tools.report import check_outputs, write_json
 
@@ -71,7 +71,7 @@ def run_once(options: DemoOptions, folder: Path) -> int:
     from diloco._lab.demo.checks import run_checks
     from diloco._lab.demo.experiment import run_experiment
 
-    with make_screen(options.plain) as screen:
+    with closing(DemoScreen(options.plain)) as screen:
         record = run_experiment(options.seed, options.step_count(), options.quick, folder, screen)
     checks = run_checks(record)
     values = report.build(record, checks, options.command())

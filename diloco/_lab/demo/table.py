@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import sys
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 from rich.console import Group
-from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from diloco._base.display.terminal import LiteralConsole
-from diloco._lab.demo.record import LossPoint, ProcessRecord, Record
+from diloco._base.display.terminal import LiteralConsole, StatusScreen
+from diloco._lab.demo.record import DemoRecord, LossPoint, ProcessRecord
 
 ROUNDS_SHOWN = 8
-PLAIN_EVERY_S = 5.0
+PLAIN_EVERY_S, REDRAW_EVERY_S = 5.0, 0.25
 RATE_OVER_STEPS = 16
 
 
 @dataclass(frozen=True)
-class Phase:
+class DemoPhase:
     """Says that `done` of `of` units of work are over. `rest_s` estimates the rest, if that is known."""
 
     text: str
@@ -50,7 +45,7 @@ def shown_state(process: ProcessRecord, status: dict[str, Any]) -> str:
     return process.state
 
 
-def progress_text(phase: Phase) -> str:
+def progress_text(phase: DemoPhase) -> str:
     if not phase.of:
         return phase.text
     share = min(1.0, phase.done / phase.of)
@@ -62,40 +57,28 @@ def latest_loss(curve: list[LossPoint]) -> str:
     return f"{curve[-1].loss:.3f}" if curve else "-"
 
 
-class PlainScreen:
-    """Prints one line every few seconds, and one per event."""
+class DemoScreen(StatusScreen):
+    """Shows a table of the learners and one of the latest rounds, or with `plain` a line every few seconds."""
 
-    def __init__(self) -> None:
-        self._last = 0.0
+    def __init__(self, plain: bool) -> None:
+        super().__init__(LiteralConsole(), PLAIN_EVERY_S, redraw_every_s=REDRAW_EVERY_S, plain=plain)
 
-    def say(self, text: str) -> None:
-        print(text, flush=True)
-
-    def show(self, record: Record, phase: Phase) -> None:
-        if time.monotonic() - self._last < PLAIN_EVERY_S:
-            return
-        self._last = time.monotonic()
-        text = progress_text(phase)
-        if not record.trained_s:
-            steps = " ".join(f"{n}:{len(record.steps_of(n))}" for n in record.learners())
-            text += f"; held-out loss {latest_loss(record.losses.curve)}; rounds {len(record.rounds)}; steps {steps}"
-        print(text, flush=True)
+    def show_run(self, record: DemoRecord, phase: DemoPhase) -> None:
+        self.show(
+            lambda: Group(header(record, phase), learner_table(record), round_table(record)),
+            lambda: plain_line(record, phase),
+        )
 
 
-class RichScreen:
-    """Shows a table per learner and one of the latest rounds, redrawn in place."""
-
-    def __init__(self, live: Live) -> None:
-        self._live = live
-
-    def say(self, text: str) -> None:
-        self._live.console.print(text)
-
-    def show(self, record: Record, phase: Phase) -> None:
-        self._live.update(Group(header(record, phase), learner_table(record), round_table(record)))
+def plain_line(record: DemoRecord, phase: DemoPhase) -> str:
+    text = progress_text(phase)
+    if not record.trained_s:
+        steps = " ".join(f"{n}:{len(record.steps_of(n))}" for n in record.learners())
+        text += f"; held-out loss {latest_loss(record.losses.curve)}; rounds {len(record.rounds)}; steps {steps}"
+    return text
 
 
-def header(record: Record, phase: Phase) -> Table:
+def header(record: DemoRecord, phase: DemoPhase) -> Table:
     grid = Table.grid(padding=(0, 2))
     loss = Text.assemble("held-out loss of the global weights ", (latest_loss(record.losses.curve), "bold cyan"))
     grid.add_row(Text(progress_text(phase), style="bold"), loss)
@@ -109,7 +92,7 @@ def header(record: Record, phase: Phase) -> Table:
     return grid
 
 
-def learner_table(record: Record) -> Table:
+def learner_table(record: DemoRecord) -> Table:
     table = Table(expand=False, title_justify="left")
     for column in ("learner", "speed", "state", "step", "tokens/s", "loss", "merged rounds"):
         table.add_column(column, justify="left" if column in ("learner", "state") else "right")
@@ -131,7 +114,7 @@ def learner_table(record: Record) -> Table:
     return table
 
 
-def round_table(record: Record) -> Table:
+def round_table(record: DemoRecord) -> Table:
     table = Table(expand=False)
     for column in ("round", "fragment", "version", "members (weight)", "waited"):
         table.add_column(column, justify="left" if column.startswith("members") else "right")
@@ -141,15 +124,3 @@ def round_table(record: Record) -> Table:
             str(r.number), str(r.fragment), f"{r.version[0]}.{r.version[1]}", members, f"{r.wait_s * 1e3:.0f} ms"
         )
     return table
-
-
-Screen = PlainScreen | RichScreen
-
-
-@contextmanager
-def make_screen(plain: bool) -> Iterator[Screen]:
-    if plain or not sys.stdout.isatty():
-        yield PlainScreen()
-    else:
-        with Live(console=LiteralConsole(), refresh_per_second=4, transient=True) as live:
-            yield RichScreen(live)

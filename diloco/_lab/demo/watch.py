@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import diloco
-from diloco._lab.demo.record import Member, ProcessRecord, Record, Round, Step
+from diloco._lab.demo.record import DemoRecord, ProcessRecord, Round, RoundMember, Step
 from diloco._lab.workload.tail import Tail
 
 
 class Watcher:
-    """Folds what the processes write into the Record. Times become seconds since `origin` (monotonic)."""
+    """Folds what the processes write into the DemoRecord. Times become seconds since `origin` (monotonic)."""
 
-    def __init__(self, record: Record, event_log: Path) -> None:
+    def __init__(self, record: DemoRecord, event_log: Path) -> None:
         self.record = record
         self.origin = time.monotonic()
         self._events = Tail(event_log)
@@ -68,7 +68,9 @@ class Watcher:
 
 
 def round_of(event: dict[str, Any], t: float) -> Round:
-    members = tuple(Member(m["learner"], m["incarnation"], m["to"] - m["from"], m["weight"]) for m in event["members"])
+    members = tuple(
+        RoundMember(m["learner"], m["incarnation"], m["to"] - m["from"], m["weight"]) for m in event["members"]
+    )
     version = (event["version"][0], event["version"][1])
     return Round(t, event["round"], event["fragment"], version, members, event["wait_s"])
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from diloco._lab.evidence.page import page
 from diloco._lab.evidence.runner import Unit, run_units
-from diloco._lab.evidence.table import Table
+from diloco._lab.evidence.table import EvidenceTable
 from diloco._lab.evidence.train import Result
 
 # On the machine that recorded the numbers they are equal to the last digit. Other CPUs round differently, training
@@ -30,7 +30,7 @@ def near(name: str, was: float | None, now: float) -> bool:
     return abs(now - was) <= EXACT * abs(was)
 
 
-def differences(table: Table, recorded: dict[str, Any], result: Result) -> list[str]:
+def differences(table: EvidenceTable, recorded: dict[str, Any], result: Result) -> list[str]:
     """Returns a sentence for each value of the table's check row that differs from the recorded one."""
     row = next((row for row in recorded["rows"] if row["name"] == table.check), None)
     if row is None:
@@ -44,7 +44,9 @@ def differences(table: Table, recorded: dict[str, Any], result: Result) -> list[
     return found
 
 
-def check(tables: tuple[Table, ...], folder: Path, workers: int, every: tuple[Table, ...] = ()) -> list[str]:
+def check(
+    tables: tuple[EvidenceTable, ...], folder: Path, workers: int, every: tuple[EvidenceTable, ...] = ()
+) -> list[str]:
     """Lists what differs from the record. `every` has the page's tables, if only some are made again."""
     report = json.loads((folder / "evidence.json").read_text())
     recorded = {table["name"]: table for table in report["tables"]}

@@ -13,7 +13,7 @@ from diloco._lab.evidence.check import check
 from diloco._lab.evidence.page import page
 from diloco._lab.evidence.report import build, write
 from diloco._lab.evidence.runner import results_of, run_units, units_of
-from diloco._lab.evidence.table import Table
+from diloco._lab.evidence.table import EvidenceTable
 from diloco._lab.evidence.tables import TABLES
 from diloco._lab.evidence.tables.starvation import starved
 from diloco._tools.report import check_outputs, cores
@@ -35,7 +35,7 @@ class EvidenceOptions:
     workers: int = 0
 
 
-def chosen_tables(names: tuple[str, ...]) -> tuple[Table, ...]:
+def chosen_tables(names: tuple[str, ...]) -> tuple[EvidenceTable, ...]:
     known = {table.name: table for table in TABLES}
     unknown = [name for name in names if name not in known]
     if unknown:
@@ -51,7 +51,7 @@ def default_folder() -> Path:
     return Path("docs/results" if Path("docs/results/evidence.json").is_file() else "docs")
 
 
-def recorded_tables(folder: Path) -> tuple[Table, ...]:
+def recorded_tables(folder: Path) -> tuple[EvidenceTable, ...]:
     names = {table["name"] for table in json.loads((folder / "evidence.json").read_text())["tables"]}
     return tuple(table for table in TABLES if table.name in names)
 
@@ -81,7 +81,7 @@ def run_evidence(options: EvidenceOptions) -> int:
     return run_tables(tables, options, folder, workers)
 
 
-def run_check(tables: tuple[Table, ...], folder: Path, workers: int) -> int:
+def run_check(tables: tuple[EvidenceTable, ...], folder: Path, workers: int) -> int:
     found = check(tables, folder, workers, TABLES)
     for sentence in found:
         say("evidence", sentence)
@@ -103,7 +103,7 @@ def with_tables(recorded: dict[str, Any], report: dict[str, Any]) -> dict[str, A
     return {**described, "tables": sorted(tables.values(), key=lambda table: order.index(table["name"]))}
 
 
-def run_tables(tables: tuple[Table, ...], options: EvidenceOptions, folder: Path, workers: int) -> int:
+def run_tables(tables: tuple[EvidenceTable, ...], options: EvidenceOptions, folder: Path, workers: int) -> int:
     seeds = options.seeds or (QUICK_SEEDS if options.quick else SEEDS)
     units = units_of(tables, seeds)
     say("evidence", f"{len(units)} runs of {len(tables)} tables with {seeds} seeds in {workers} processes")

@@ -60,7 +60,7 @@ def text(seed: int) -> Text:
     return Text(torch.from_numpy(np.stack(train)), torch.from_numpy(np.concatenate(held_out)))
 
 
-class Stream:
+class WindowStream:
     """A learner's endless windows of context + 1 symbols."""
 
     def __init__(self, seed: int, learner: int, learners: int, iid: bool) -> None:

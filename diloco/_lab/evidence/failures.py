@@ -19,11 +19,11 @@ LOOK_S = 20.0
 LR = 3e-3
 
 
-class Units(data.Stream):
+class Units(data.WindowStream):
     """The streams of several units side by side; a learner has those of its accelerators, whatever their grouping."""
 
     def __init__(self, seed: int, units: range) -> None:
-        self.streams = [data.Stream(seed, unit, UNITS, True) for unit in units]
+        self.streams = [data.WindowStream(seed, unit, UNITS, True) for unit in units]
 
     def next(self) -> Tensor:
         return torch.cat([stream.next() for stream in self.streams])

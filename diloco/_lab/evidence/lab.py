@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from diloco._lab.evidence.train import Result
 from diloco._lab.simulate import bandwidth, goodput, published, scavenge
 from diloco._lab.simulate.core import decoupled
-from diloco._lab.simulate.table import Table
+from diloco._lab.simulate.table import PaperTable
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class ScavengedRun:
 class BandwidthCells:
     """Computes the share of a paper's cells that are within one step of the grid. Nothing in it is random."""
 
-    table: Callable[[int, int], Table]
+    table: Callable[[int, int], PaperTable]
 
     def run(self, seed: int) -> Result:
         cells = self.table(seed, 1).cells

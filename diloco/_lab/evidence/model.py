@@ -12,7 +12,7 @@ WIDTH = 128
 BLOCKS = 3
 
 
-class Block(nn.Module):
+class TinyBlock(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.norm = nn.LayerNorm(WIDTH)
@@ -33,7 +33,7 @@ class TinyModel(nn.Module):
             torch.manual_seed(seed)
             self.embed = nn.Embedding(vocabulary, EMBED)
             self.read = nn.Linear(LOOKBACK * EMBED, WIDTH)
-            self.h = nn.ModuleList(Block() for _ in range(BLOCKS))
+            self.h = nn.ModuleList(TinyBlock() for _ in range(BLOCKS))
             self.norm = nn.LayerNorm(WIDTH)
             self.lm_head = nn.Linear(WIDTH, vocabulary, bias=False)
 

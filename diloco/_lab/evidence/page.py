@@ -9,7 +9,7 @@ from typing import Any
 
 from diloco._base.errors import counted
 from diloco._lab.evidence.stats import CONTRADICTED, NOT_RESOLVED, REPRODUCED
-from diloco._lab.evidence.table import Table
+from diloco._lab.evidence.table import EvidenceTable
 
 MARK = "<!-- Written by `diloco evidence` from evidence.json; change the code in diloco/_lab/evidence. -->"
 FITTED = "fitted"
@@ -38,7 +38,7 @@ again and compares it with [evidence.json](evidence.json), which has every numbe
 """
 
 
-def page(report: dict[str, Any], tables: tuple[Table, ...]) -> str:
+def page(report: dict[str, Any], tables: tuple[EvidenceTable, ...]) -> str:
     by_name = {table.name: table for table in tables}
     told = report["tables"]
     verdicts = Counter(label(claim) for table in told for claim in table["claims"])
@@ -80,7 +80,7 @@ def cell(text: str) -> str:
     return text.replace("|", "\\|")
 
 
-def row_lines(table: Table, values: dict[str, Any]) -> list[str]:
+def row_lines(table: EvidenceTable, values: dict[str, Any]) -> list[str]:
     columns = table.columns
     lines = ["| row | " + " | ".join(column.heading for column in columns) + " |", "|---" * (len(columns) + 1) + "|"]
     for row in values["rows"]:
@@ -97,7 +97,7 @@ def row_lines(table: Table, values: dict[str, Any]) -> list[str]:
     return lines
 
 
-def table_lines(table: Table, values: dict[str, Any], usual_seeds: int) -> list[str]:
+def table_lines(table: EvidenceTable, values: dict[str, Any], usual_seeds: int) -> list[str]:
     lines = [f"## {table.title}", "", table.intro]
     if values["seeds"] != usual_seeds:
         lines += ["", f"This table has {counted(values['seeds'], 'seed')}."]

@@ -9,14 +9,14 @@ from typing import Any
 
 from diloco._lab.evidence.runner import seeds_of
 from diloco._lab.evidence.stats import LEVEL
-from diloco._lab.evidence.table import Claim, Results, Table
+from diloco._lab.evidence.table import Claim, EvidenceTable, Results
 from diloco._tools.report import common
 
 SCHEMA = "diloco.evidence.1"
 DIGITS = 8  # significant ones of what is recorded
 
 
-def build(parts: list[tuple[Table, Results]], seeds: int, wall_s: float, command: str) -> dict[str, Any]:
+def build(parts: list[tuple[EvidenceTable, Results]], seeds: int, wall_s: float, command: str) -> dict[str, Any]:
     return {
         **common(SCHEMA, command, 0),
         "seeds": seeds,
@@ -26,7 +26,7 @@ def build(parts: list[tuple[Table, Results]], seeds: int, wall_s: float, command
     }
 
 
-def table_values(table: Table, results: Results, seeds: int) -> dict[str, Any]:
+def table_values(table: EvidenceTable, results: Results, seeds: int) -> dict[str, Any]:
     return {
         "name": table.name,
         "seeds": seeds_of(table, seeds),

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 import torch
 
-from diloco._base.display.command import Progress
-from diloco._lab.evidence.table import Results, Runnable, Table
+from diloco._base.display.command import ProgressLine
+from diloco._lab.evidence.table import EvidenceTable, Results, Runnable
 from diloco._lab.evidence.train import Config, Result
 
 
@@ -31,11 +31,11 @@ class Unit:
         return float(self.config.steps * len(self.config.speeds))
 
 
-def seeds_of(table: Table, seeds: int) -> int:
+def seeds_of(table: EvidenceTable, seeds: int) -> int:
     return min(seeds, table.seeds) if table.seeds else seeds
 
 
-def units_of(tables: Iterable[Table], seeds: int) -> list[Unit]:
+def units_of(tables: Iterable[EvidenceTable], seeds: int) -> list[Unit]:
     """Lists the runs by length and seed. Long ones come first, so that no worker is left alone at the end."""
     units = {Unit(row.config, s): None for table in tables for row in table.rows for s in range(seeds_of(table, seeds))}
     return sorted(units, key=lambda unit: (-unit.cost, unit.seed))
@@ -84,7 +84,7 @@ def _in_order(units: Sequence[Unit], workers: int) -> Iterator[Iterable[tuple[Un
 def run_units(units: Sequence[Unit], workers: int) -> dict[Unit, Result]:
     """Runs all units, and says every 10 s how far it is and how long the rest will take."""
     results: dict[Unit, Result] = {}
-    progress = Progress(sum(unit.cost for unit in units))
+    progress = ProgressLine(sum(unit.cost for unit in units))
     done = 0.0
     with _in_order(units, workers) as finished:
         for unit, result in finished:
@@ -94,7 +94,7 @@ def run_units(units: Sequence[Unit], workers: int) -> dict[Unit, Result]:
     return results
 
 
-def results_of(table: Table, results: dict[Unit, Result], seeds: int) -> Results:
+def results_of(table: EvidenceTable, results: dict[Unit, Result], seeds: int) -> Results:
     """Returns a table's results by row."""
     count = seeds_of(table, seeds)
     return {row.name: [results[Unit(row.config, seed)] for seed in range(count)] for row in table.rows}

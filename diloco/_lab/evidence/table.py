@@ -18,7 +18,7 @@ class Runnable(Protocol):
 
 
 @dataclass(frozen=True)
-class Row:
+class EvidenceRow:
     name: str
     config: Runnable
 
@@ -62,11 +62,11 @@ class Claim:
 
 
 @dataclass(frozen=True)
-class Table:
+class EvidenceTable:
     name: str
     title: str
     intro: str
-    rows: tuple[Row, ...]
+    rows: tuple[EvidenceRow, ...]
     columns: tuple[Column, ...]
     claims: tuple[Claim, ...]
     check: str  # the row that --check makes again

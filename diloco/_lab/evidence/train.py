@@ -126,7 +126,7 @@ def global_loss(cluster: VirtualCluster, model: nn.Module, seed: int) -> float:
 class Worker:
     """Trains one incarnation of a learner, with its model, optimizer and schedule."""
 
-    def __init__(self, model: nn.Module, stream: data.Stream, lr: float) -> None:
+    def __init__(self, model: nn.Module, stream: data.WindowStream, lr: float) -> None:
         self.model, self.stream, self.lr, self.steps = model, stream, lr, 0
         self.parameters = list(model.parameters())
         self.optimizer = torch.optim.AdamW(self.parameters, lr=lr, fused=True)
@@ -147,7 +147,7 @@ class Experiment:
         self.config, self.seed = config, seed
         self.learners = len(config.speeds)
         self.workers: dict[int, Worker] = {}
-        self.streams = [data.Stream(seed, i, self.learners, config.iid) for i in range(self.learners)]
+        self.streams = [data.WindowStream(seed, i, self.learners, config.iid) for i in range(self.learners)]
         self.evaluated = TinyModel(data.VOCABULARY, seed)
         self.first = pretrained(seed, config.pretrain, config.steps, config.lr)
         self.rounds = Rounds(config, self.learners)
@@ -318,7 +318,7 @@ def goodput(records: list[str], fastest_step_s: float) -> float:
 def pretrained(seed: int, steps: int, of: int, lr: float) -> dict[str, Tensor]:
     """Returns the weights a run begins with."""
     model = TinyModel(data.VOCABULARY, seed)
-    worker = Worker(model, data.Stream(seed, 10_000, 1, True), lr)
+    worker = Worker(model, data.WindowStream(seed, 10_000, 1, True), lr)
     for step in range(steps):
         worker.step(step / of)
     return model.state_dict()
@@ -327,7 +327,7 @@ def pretrained(seed: int, steps: int, of: int, lr: float) -> dict[str, Tensor]:
 def run_plain(config: Config, seed: int) -> Result:
     """Trains one learner without DiLoCo, with the same optimizer and schedule."""
     model = TinyModel(data.VOCABULARY, seed)
-    worker = Worker(model, data.Stream(seed, 0, 1, config.iid), config.lr)
+    worker = Worker(model, data.WindowStream(seed, 0, 1, config.iid), config.lr)
     for step in range(config.steps):
         worker.step(step / config.steps)
     return Result({"loss": held_out_loss(model, seed), "tokens": float(config.steps * TOKENS)})

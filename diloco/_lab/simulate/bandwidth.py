@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from diloco._lab.simulate import published
 from diloco._lab.simulate.core import Spec, bandwidth
 from diloco._lab.simulate.parameters import value
-from diloco._lab.simulate.table import Cell, Check, Table
+from diloco._lab.simulate.table import Cell, PaperTable, TableCheck
 
 STEP = (1e3 / 1e-1) ** (1 / 49)  # the papers' grid: 50 points from 0.1 to 1000 Gbit/s
 GRID = [0.1 * STEP**i for i in range(50)]
@@ -78,19 +78,19 @@ def rows_of(
     return rows
 
 
-def enough(name: str, cells: list[Cell]) -> Check:
+def enough(name: str, cells: list[Cell]) -> TableCheck:
     one = sum(abs(cell["difference"]) <= 1 for cell in cells)
     two = sum(abs(cell["difference"]) <= AT_MOST for cell in cells)
     sentence = f"{name}: {one} of {len(cells)} cells within one step of the grid, {two} within two"
-    return Check(sentence, one >= WITHIN_ONE * len(cells) and two == len(cells))
+    return TableCheck(sentence, one >= WITHIN_ONE * len(cells) and two == len(cells))
 
 
-def by_target(name: str, title: str, source: str, rows: list[tuple[str, list[Cell]]]) -> Table:
+def by_target(name: str, title: str, source: str, rows: list[tuple[str, list[Cell]]]) -> PaperTable:
     unit = "Gbit/s; ! is more than one step (a factor of 1.2068) away"
-    return Table(name, title, source, unit, tuple(f"{100 * target:.0f} %" for target in published.TARGETS), rows)
+    return PaperTable(name, title, source, unit, tuple(f"{100 * target:.0f} %" for target in published.TARGETS), rows)
 
 
-def table_bandwidth(seed: int, workers: int) -> Table:
+def table_bandwidth(seed: int, workers: int) -> PaperTable:
     del seed, workers  # nothing is drawn
     rows = rows_of("streaming", published.MODELS, METHODS, published.TABLE_4)
     title = "Bandwidth for a compute utilisation, H = 100, fragments of 3 layers"
@@ -107,7 +107,7 @@ def fragment_gbit(parameters: float, bits: float, fragments: int, overlap_steps:
     return bits * parameters / (fragments * max(1, overlap_steps) * step_s) / 1e9
 
 
-def sentence_of_five_billion(table: Table) -> list[Check]:
+def sentence_of_five_billion(table: PaperTable) -> list[TableCheck]:
     """Checks the paper's 1.7 against 104 Gbit/s for five billion parameters."""
     fragments, tau = int(value("num_fragments")), int(value("overlap_steps"))
     decoupled = fragment_gbit(5e9, 16.0, fragments, tau, 1.0)
@@ -116,7 +116,7 @@ def sentence_of_five_billion(table: Table) -> list[Check]:
     table.more["five_billion"] = {"decoupled_gbit_per_s": decoupled, "data_parallel_gbit_per_s": together}
     table.notes.append(f"Two fragments are in flight at a time then: {sustained:.1f} Gbit/s in each direction.")
     return [
-        Check(
+        TableCheck(
             f"5 billion parameters, 1 s: a fragment within tau = {tau} steps needs {decoupled:.2f} Gbit/s "
             f"({published.DECOUPLED_GBIT:g}), data-parallel at 95 % {together:.1f} ({published.DATA_PARALLEL_GBIT:g})",
             abs(steps_apart(decoupled, published.DECOUPLED_GBIT)) <= 1
@@ -125,7 +125,7 @@ def sentence_of_five_billion(table: Table) -> list[Check]:
     ]
 
 
-def table_scaling(seed: int, workers: int) -> Table:
+def table_scaling(seed: int, workers: int) -> PaperTable:
     """Tabulates data-parallel and DiLoCo by H, from the scaling laws' wall-clock section."""
     del seed, workers
     rows: list[tuple[str, list[Cell]]] = []
@@ -142,7 +142,7 @@ def table_scaling(seed: int, workers: int) -> Table:
     return table
 
 
-def table_eager(seed: int, workers: int) -> Table:
+def table_eager(seed: int, workers: int) -> PaperTable:
     del seed, workers
     rows = rows_of("eager", published.MODELS, EAGER, published.TABLE_EAGER)
     title = "Bandwidth for a compute utilisation, eager updates, FP4"

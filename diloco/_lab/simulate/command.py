@@ -13,7 +13,7 @@ from diloco._lab.simulate.goodput import Switches, decoupled_spec, table_1a, tab
 from diloco._lab.simulate.hetero import table_hetero
 from diloco._lab.simulate.parameters import PARAMETERS
 from diloco._lab.simulate.scavenge import table_scavenge
-from diloco._lab.simulate.table import Table, text
+from diloco._lab.simulate.table import PaperTable, text
 from diloco._tools.report import (
     check_outputs,
     finite,
@@ -26,7 +26,7 @@ SCHEMA = "diloco.simulate.table.1"
 
 @dataclass(frozen=True)
 class Made:
-    make: Callable[..., Table]  # seed, processes; with switches if it is `switched`
+    make: Callable[..., PaperTable]  # seed, processes; with switches if it is `switched`
     key: str  # of a cell, to be shown
     digits: int
     switched: bool = False
@@ -46,7 +46,7 @@ PLAIN = Switches()
 SWITCHED = [name for name, made in TABLES.items() if made.switched]
 
 
-def report_of(table: Table, wall_s: float) -> dict[str, Any]:
+def report_of(table: PaperTable, wall_s: float) -> dict[str, Any]:
 
     return {
         "table": table.name,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from typing import Any
 
-from diloco._base.display.command import Progress
+from diloco._base.display.command import ProgressLine
 from diloco._lab.native import _C_lab
 from diloco._tools.report import cores
 
@@ -56,7 +56,7 @@ def run_all(specs: Sequence[Spec], workers: int = 0) -> list[Spec]:
     Ctrl-C waits for those that run.
     """
     order = sorted(range(len(specs)), key=lambda i: -cost(specs[i]))
-    progress = Progress(sum(map(cost, specs)))
+    progress = ProgressLine(sum(map(cost, specs)))
     results: list[Spec] = [{}] * len(specs)
     done = 0.0
     pool = ThreadPoolExecutor(max_workers=workers or cores())

@@ -9,7 +9,15 @@ from typing import Any
 from diloco._lab.simulate import published
 from diloco._lab.simulate.core import Spec, goodput, percents, run_all
 from diloco._lab.simulate.parameters import failures, settings, value
-from diloco._lab.simulate.table import Cell, Check, Table, compared, largest_difference, mean_difference, within
+from diloco._lab.simulate.table import (
+    Cell,
+    PaperTable,
+    TableCheck,
+    compared,
+    largest_difference,
+    mean_difference,
+    within,
+)
 
 POINTS, MEAN_POINTS = 5.0, 1.5  # percent points: of a cell, and of all of them on average
 LEAST_HOURS, LEAST_FAILURES = 4.0, 100.0
@@ -118,30 +126,30 @@ def chips_text(chips: float) -> str:
     return f"{chips / 1e6:g}M" if chips >= 1e6 else f"{chips / 1e3:g}k"
 
 
-def sums(table: Table) -> list[Check]:
+def sums(table: PaperTable) -> list[TableCheck]:
     cells = table.cells
     failed = sum(not cell["pass"] for cell in cells)
     return [
-        Check(f"{len(cells) - failed} of {len(cells)} cells within {POINTS:g} points", failed == 0),
+        TableCheck(f"{len(cells) - failed} of {len(cells)} cells within {POINTS:g} points", failed == 0),
         within("largest difference", largest_difference(cells), POINTS, "points"),
         within("mean absolute difference", mean_difference(cells), MEAN_POINTS, "points"),
     ]
 
 
-def long_enough(table: Table) -> Check:
+def long_enough(table: PaperTable) -> TableCheck:
     hours, drawn = (min(cell[key] for cell in table.cells) for key in ("hours", "failures"))
-    return Check(
+    return TableCheck(
         f"every cell has at least {hours:g} h and {drawn} failures, wanted {LEAST_HOURS:g} and {LEAST_FAILURES:g}",
         hours >= LEAST_HOURS and drawn >= LEAST_FAILURES,
     )
 
 
-def by_chips(rows: Rows, made: Sequence[list[Cell]], name: str, title: str, source: str, unit: str) -> Table:
+def by_chips(rows: Rows, made: Sequence[list[Cell]], name: str, title: str, source: str, unit: str) -> PaperTable:
     named = [(name_of(*key), row) for key, row in zip(rows, made, strict=True)]
-    return Table(name, title, source, unit, tuple(map(chips_text, published.CHIPS)), named)
+    return PaperTable(name, title, source, unit, tuple(map(chips_text, published.CHIPS)), named)
 
 
-def table_1a(seed: int, workers: int, switches: Switches = Switches()) -> Table:
+def table_1a(seed: int, workers: int, switches: Switches = Switches()) -> PaperTable:
     rows = {key: tuple(zip(published.CHIPS, row, strict=True)) for key, row in published.TABLE_1A.items()}
     made = cells(rows, seed, workers, switches)
     table = by_chips(rows, made, "1a", "Goodput under failures", f"table 1a of {published.DECOUPLED}", OF_THE_FLEET)
@@ -159,7 +167,7 @@ def table_1a(seed: int, workers: int, switches: Switches = Switches()) -> Table:
     return table
 
 
-def outer_progress_sentence(table: Table) -> str:
+def outer_progress_sentence(table: PaperTable) -> str:
     least = min((cell for cell in table.cells if "outer_progress" in cell), key=lambda cell: cell["outer_progress"])
     where = f"{name_of(least['system'], least['learners'])} at {chips_text(least['chips'])} chips"
     return (
@@ -167,14 +175,14 @@ def outer_progress_sentence(table: Table) -> str:
     )
 
 
-def core_sentence(table: Table) -> str:
+def core_sentence(table: PaperTable) -> str:
     driven = [cell for cell in table.cells if "core_events" in cell]
     events = sum(cell["core_events"] for cell in driven) / 1e6
     hours = sum(cell["hours"] for cell in driven)
     return f"{len(driven)} cells are run by the production cores: {events:.1f} million events in {hours:.0f} virtual h"
 
 
-def rule_of_thumb(table: Table) -> Check:
+def rule_of_thumb(table: PaperTable) -> TableCheck:
     """Checks that the goodput of M learners on N chips is about that of one elastic job on N / M chips."""
     one = {cell["chips"]: cell["goodput"] for cell in table.cells if cell["system"] == "elastic"}
     gaps = [
@@ -189,7 +197,7 @@ CONTROL_LEARNERS = 8
 CONTROL_CHIPS = (1_200_000, 2_400_000)
 
 
-def controls(table: Table, seed: int, workers: int) -> list[Check]:
+def controls(table: PaperTable, seed: int, workers: int) -> list[TableCheck]:
     """Checks that a quorum of all learners changes the results, and so do slices that do not come back."""
     checks = []
     specs = [decoupled_spec(chips, CONTROL_LEARNERS, seed, LEAST_HOURS, CONTROL_LEARNERS) for chips in CONTROL_CHIPS]
@@ -201,7 +209,7 @@ def controls(table: Table, seed: int, workers: int) -> list[Check]:
             {"learners": CONTROL_LEARNERS, "chips": chips, "min_quorum": CONTROL_LEARNERS, "outer_progress": progress}
         )
         checks.append(
-            Check(
+            TableCheck(
                 f"control: K = M = {CONTROL_LEARNERS} at {chips_text(chips)} chips lowers outer progress from "
                 f"{one['outer_progress']:.0f} % to {progress:.0f} %",
                 progress < one["outer_progress"] - POINTS,
@@ -211,7 +219,7 @@ def controls(table: Table, seed: int, workers: int) -> list[Check]:
     broken = sum(not cell["pass"] for cell in gone)
     table.more["without_returns"] = gone
     checks.append(
-        Check(
+        TableCheck(
             f"control: if slices never come back, {broken} of {len(gone)} cells are more than {POINTS:g} points off "
             f"(mean {mean_difference(gone):.1f})",
             broken > 0 and mean_difference(gone) > MEAN_POINTS,
@@ -234,7 +242,7 @@ def without_returns(cell: Cell, seed: int) -> Cell:
     }
 
 
-def table_1b(seed: int, workers: int, switches: Switches = Switches()) -> Table:
+def table_1b(seed: int, workers: int, switches: Switches = Switches()) -> PaperTable:
     rows = {key: tuple(zip(published.CHIPS, row, strict=True)) for key, row in published.TABLE_1B.items()}
     made = cells(rows, seed, workers, switches)
     promised = []
@@ -249,7 +257,7 @@ def table_1b(seed: int, workers: int, switches: Switches = Switches()) -> Table:
     table = by_chips(rows, made, "1b", "Uptime under failures", source, unit)
     least = min(cell["uptime"] for cell in promised)
     table.checks = [
-        Check(
+        TableCheck(
             f"from {published.UPTIME_LEARNERS} learners on uptime is at least {least:.2f} %, wanted {100 * UPTIME:g}",
             least >= 100.0 * UPTIME,
         )
@@ -257,12 +265,12 @@ def table_1b(seed: int, workers: int, switches: Switches = Switches()) -> Table:
     return table
 
 
-def table_11(seed: int, workers: int, switches: Switches = Switches()) -> Table:
+def table_11(seed: int, workers: int, switches: Switches = Switches()) -> PaperTable:
     chips = 1_200_000
     rows = {("decoupled", m): ((chips, paper),) for m, paper in published.TABLE_11.items()}
     made = cells(rows, seed, workers, switches)
     row = [one[0] for one in made]
-    table = Table(
+    table = PaperTable(
         "11",
         "Goodput at 1.2 million chips by number of learners",
         f"table 11 of {published.DECOUPLED}",

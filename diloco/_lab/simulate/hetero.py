@@ -7,7 +7,7 @@ from typing import Any
 from diloco._lab.simulate import published
 from diloco._lab.simulate.core import run_all
 from diloco._lab.simulate.parameters import settings, value
-from diloco._lab.simulate.table import Table, compared, largest_difference, within
+from diloco._lab.simulate.table import PaperTable, compared, largest_difference, within
 
 POINTS = 4.0
 LEARNERS = 8
@@ -20,7 +20,7 @@ RULES: dict[str, dict[str, Any]] = {
 }
 
 
-def table_hetero(seed: int, workers: int) -> Table:
+def table_hetero(seed: int, workers: int) -> PaperTable:
     specs = [
         {
             "settings": settings(**rule),
@@ -46,7 +46,7 @@ def table_hetero(seed: int, workers: int) -> Table:
         }
         for name, result in zip(RULES, run_all(specs, workers), strict=True)
     ]
-    table = Table(
+    table = PaperTable(
         "hetero",
         "4 fast learners and 4 that are 18 % slower, every step +-10 %",
         f"the section on heterogeneous learners of {published.DECOUPLED}",

@@ -9,74 +9,76 @@ YEAR_S = 365.25 * 86400.0
 
 
 @dataclass(frozen=True)
-class Parameter:
+class Assumption:
     value: float
     unit: str
     origin: str  # published | calibrated | chosen
     reason: str
 
 
-PARAMETERS: dict[str, Parameter] = {
-    "mtbi_chip_s": Parameter(
+PARAMETERS: dict[str, Assumption] = {
+    "mtbi_chip_s": Assumption(
         YEAR_S, "s", "published", "Decoupled DiLoCo, chaos experiments: a chip is interrupted once a year"
     ),
-    "slice_chips": Parameter(
+    "slice_chips": Assumption(
         256, "chips", "chosen", "the paper takes away whole slices and does not say their size; a slice of v5e has 256"
     ),
-    "downscale_s": Parameter(
+    "downscale_s": Assumption(
         8,
         "s",
         "calibrated",
         "not published; with upscale_s fitted to table 1a, where an elastic failure costs 20 s "
         "(2.4 million chips) to 35 s (few chips)",
     ),
-    "upscale_s": Parameter(22, "s", "calibrated", "see downscale_s: what comes back during a stop costs nothing"),
-    "repair_s": Parameter(
+    "upscale_s": Assumption(22, "s", "calibrated", "see downscale_s: what comes back during a stop costs nothing"),
+    "repair_s": Assumption(
         600,
         "s",
         "calibrated",
         "mean time until a slice is back, exponential; not published. With it 0.5 % of the slices are away, "
         "which is the loss that table 1a has with few chips",
     ),
-    "restart_s": Parameter(
+    "restart_s": Assumption(
         78,
         "s",
         "calibrated",
         "a job without elasticity, from failure to training again; fitted to the first row of table 1a, "
         "which implies 60 to 86 s",
     ),
-    "jitter": Parameter(
+    "jitter": Assumption(
         0.1, "of a step", "published", "Decoupled DiLoCo, heterogeneous learners: variance of 10 % that was injected"
     ),
-    "step_s": Parameter(4, "s", "chosen", "goodput hardly depends on it; longer steps are fewer events of the core"),
-    "sync_every": Parameter(24, "steps", "published", "Decoupled DiLoCo: H = P = 24"),
-    "num_fragments": Parameter(24, "", "published", "Decoupled DiLoCo: P = 24"),
-    "overlap_steps": Parameter(2, "steps", "published", "Decoupled DiLoCo: tau = 2"),
-    "heartbeat_interval_s": Parameter(
+    "step_s": Assumption(4, "s", "chosen", "goodput hardly depends on it; longer steps are fewer events of the core"),
+    "sync_every": Assumption(24, "steps", "published", "Decoupled DiLoCo: H = P = 24"),
+    "num_fragments": Assumption(24, "", "published", "Decoupled DiLoCo: P = 24"),
+    "overlap_steps": Assumption(2, "steps", "published", "Decoupled DiLoCo: tau = 2"),
+    "heartbeat_interval_s": Assumption(
         4, "s", "chosen", "no connection breaks in these simulations, so that fewer heartbeats give the same merges"
     ),
-    "heartbeat_timeout_s": Parameter(20, "s", "chosen", "as many intervals as by default"),
-    "hetero_slower": Parameter(1.18, "of a step", "published", "Decoupled DiLoCo, heterogeneous learners: 18 % slower"),
-    "payload_share": Parameter(
+    "heartbeat_timeout_s": Assumption(20, "s", "chosen", "as many intervals as by default"),
+    "hetero_slower": Assumption(
+        1.18, "of a step", "published", "Decoupled DiLoCo, heterogeneous learners: 18 % slower"
+    ),
+    "payload_share": Assumption(
         0.85,
         "of the parameters",
         "calibrated",
         "share of the nominal parameters that is reduced, from table 4 of Streaming DiLoCo: with 1 every cell is "
         "half a grid step high. The paper does not say how it counts",
     ),
-    "scavenged_tokens": Parameter(
+    "scavenged_tokens": Assumption(
         0.5,
         "of the tokens",
         "calibrated",
         "part of a run that has the extra compute: with one half, the decoupled row is 1/2 + 1/2 / (1 + extra)",
     ),
-    "scavenged_churn_s": Parameter(
+    "scavenged_churn_s": Assumption(
         54,
         "s",
         "calibrated",
         "time between two changes of the extra compute worth one learner; fitted to the data-parallel row",
     ),
-    "scavenged_gather_s": Parameter(
+    "scavenged_gather_s": Assumption(
         16,
         "s",
         "calibrated",

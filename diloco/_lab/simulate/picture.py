@@ -11,7 +11,7 @@ from matplotlib.patches import Patch
 from diloco._lab.simulate import published
 from diloco._lab.simulate.bandwidth import GRID, METHODS, job, utilisations
 from diloco._lab.simulate.core import Spec, timeline
-from diloco._lab.simulate.table import Cell, Table
+from diloco._lab.simulate.table import Cell, PaperTable
 
 COLOURS = {"trains": "#4c9f70", "shrinks": "#c44e52", "restarts": "#c44e52", "grows": "#e0a030", "empty": "#333333"}
 TIMELINE_S = 600.0
@@ -23,7 +23,7 @@ def figure(panels: int, width: float = 6.5) -> tuple[Figure, list[Axes]]:
     return made, [made.add_subplot(1, panels, i + 1) for i in range(panels)]
 
 
-def draw_goodput(axes: Axes, table: Table, key: str) -> None:
+def draw_goodput(axes: Axes, table: PaperTable, key: str) -> None:
     """Draws our values as lines, and the paper's as crosses."""
     for name, cells in table.rows:
         chips = [cell["chips"] for cell in cells]
@@ -59,7 +59,7 @@ def draw_utilisation(axes: Axes, size: str) -> None:
     axes.legend(fontsize="small")
 
 
-def draw_rows(axes: Axes, table: Table, key: str) -> None:
+def draw_rows(axes: Axes, table: PaperTable, key: str) -> None:
     for name, cells in table.rows:
         places = range(len(cells))
         (line,) = axes.plot(places, [cell[key] for cell in cells], marker="o", label=name)
@@ -69,7 +69,7 @@ def draw_rows(axes: Axes, table: Table, key: str) -> None:
     axes.legend(fontsize="small")
 
 
-def of_table(table: Table, key: str, learners: list[Spec]) -> Figure:
+def of_table(table: PaperTable, key: str, learners: list[Spec]) -> Figure:
     cells: list[Cell] = table.cells
     if "gbit_per_s" in cells[0]:
         made, panels = figure(len(published.MODELS))

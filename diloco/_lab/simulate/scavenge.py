@@ -14,7 +14,7 @@ from itertools import pairwise
 from diloco._lab.simulate import published
 from diloco._lab.simulate.core import goodput, run_all
 from diloco._lab.simulate.parameters import settings, value
-from diloco._lab.simulate.table import Cell, Check, Table, compared, largest_difference
+from diloco._lab.simulate.table import Cell, PaperTable, TableCheck, compared, largest_difference
 
 WITHIN = 0.1
 LEARNERS = 4
@@ -81,7 +81,7 @@ def decoupled_spec(extra: float, seed: int) -> dict[str, object]:
     }
 
 
-def table_scavenge(seed: int, workers: int) -> Table:
+def table_scavenge(seed: int, workers: int) -> PaperTable:
     extras = published.SCAVENGE_EXTRA
     runs = run_all([decoupled_spec(extra, seed) for extra in extras], workers)
     rows: list[tuple[str, list[Cell]]] = []
@@ -102,7 +102,7 @@ def table_scavenge(seed: int, workers: int) -> Table:
             if system == "decoupled":
                 cells[-1]["core_events"] = runs[place]["core_events"]
         rows.append((name, cells))
-    table = Table(
+    table = PaperTable(
         "scavenge",
         "Extra compute that comes and goes, beside 4 learners",
         f"the section on scavenging of {published.DECOUPLED}",
@@ -113,13 +113,13 @@ def table_scavenge(seed: int, workers: int) -> Table:
     elastic, decoupled = ([cell["time"] for cell in cells] for _, cells in rows)
     largest = largest_difference(table.cells)
     table.checks = [
-        Check(f"largest difference {largest:.3f}, at most {WITHIN:g}", largest <= WITHIN),
-        Check(
+        TableCheck(f"largest difference {largest:.3f}, at most {WITHIN:g}", largest <= WITHIN),
+        TableCheck(
             "decoupled: more compute is always less time",
             all(a > b for a, b in pairwise(decoupled)),
         ),
-        Check("data-parallel: +25 % and +50 % make it slower", elastic[1] > 1.0 and elastic[2] > 1.0),
-        Check(
+        TableCheck("data-parallel: +25 % and +50 % make it slower", elastic[1] > 1.0 and elastic[2] > 1.0),
+        TableCheck(
             "decoupled is faster wherever there is extra compute",
             all(d < e for d, e in zip(decoupled[1:], elastic[1:], strict=True)),
         ),

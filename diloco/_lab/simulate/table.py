@@ -9,7 +9,7 @@ Cell = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Check:
+class TableCheck:
     """A sentence with a number that says whether it holds."""
 
     text: str
@@ -17,14 +17,14 @@ class Check:
 
 
 @dataclass
-class Table:
+class PaperTable:
     name: str
     title: str
     source: str
     unit: str
     columns: tuple[str, ...]  # headings of the cells of a row
     rows: list[tuple[str, list[Cell]]]
-    checks: list[Check] = field(default_factory=list)
+    checks: list[TableCheck] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     more: dict[str, Any] = field(default_factory=dict)  # of the JSON report
 
@@ -54,11 +54,11 @@ def largest_difference(cells: list[Cell]) -> float:
     return max((abs(float(cell["difference"])) for cell in cells if cell["difference"] is not None), default=0.0)
 
 
-def within(name: str, number: float, limit: float, unit: str) -> Check:
-    return Check(f"{name} {number:.2f} {unit}, at most {limit:g}".replace("  ", " "), number <= limit)
+def within(name: str, number: float, limit: float, unit: str) -> TableCheck:
+    return TableCheck(f"{name} {number:.2f} {unit}, at most {limit:g}".replace("  ", " "), number <= limit)
 
 
-def text(table: Table, key: str, digits: int) -> str:
+def text(table: PaperTable, key: str, digits: int) -> str:
     """Formats each cell as "sampled | closed form (paper)", with a mark if they are too far apart."""
 
     both = key in ("goodput", "time")  # of which there is a closed form

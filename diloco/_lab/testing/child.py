@@ -33,7 +33,7 @@ class ProcessError(AssertionError):
     """A process ended, or did not say in time what was waited for."""
 
 
-class Place(Protocol):
+class CommandPlace(Protocol):
     """Turns a command into one that runs elsewhere, as hosts.Host does."""
 
     def command(self, argv: Sequence[str]) -> list[str]: ...
@@ -65,7 +65,7 @@ class Forks(Protocol):
         argv: Sequence[str],
         env: Mapping[str, str] | None,
         cwd: str | os.PathLike[str] | None,
-        place: Place | None,
+        place: CommandPlace | None,
         pass_fds: Sequence[int],
     ) -> Started | None: ...
 
@@ -103,7 +103,7 @@ class Process:
         name: str,
         env: Mapping[str, str] | None = None,
         cwd: str | os.PathLike[str] | None = None,
-        place: Place | None = None,
+        place: CommandPlace | None = None,
         event_copy: str | os.PathLike[str] | None = None,
         stderr_copy: str | os.PathLike[str] | None = None,
         pass_fds: Sequence[int] = (),

@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Self
 
-from diloco._lab.testing.child import DEADLINE_S, Place, Process, ProcessError, child_environment
+from diloco._lab.testing.child import DEADLINE_S, CommandPlace, Process, ProcessError, child_environment
 from diloco._lab.testing.hosts import Host
 
 # Variables that begin so are read when the interpreter starts or torch is loaded, which for a fork is in the past.
@@ -75,7 +75,7 @@ class ForkServer:
         argv: Sequence[str],
         env: Mapping[str, str] | None,
         cwd: str | os.PathLike[str] | None,
-        place: Place | None,
+        place: CommandPlace | None,
         pass_fds: Sequence[int],
     ) -> Fork | None:
         """Starts a fork for a Process, or returns None if `argv` needs an ordinary start."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from diloco._lab.testing.child import DEADLINE_S, Event, Forks, Place, Process, ProcessError, describe_exit
+from diloco._lab.testing.child import DEADLINE_S, CommandPlace, Event, Forks, Process, ProcessError, describe_exit
 from diloco._lab.testing.keys import Keys
 
 _PACKAGE_ROOT = Path(__file__).resolve().parents[3]
@@ -23,6 +23,29 @@ def syncer_program() -> str:
     if found is None:
         raise FileNotFoundError(f"no diloco-syncer: expected {inside} or one on PATH; run `make setup` first")
     return found
+
+
+def start_syncer(settings: Mapping[str, object], *options: str, **process: Any) -> tuple[Process, str]:
+    """Starts a syncer whose event log, unlike that of a SyncerProcess, does not pass through this process.
+
+    Returns the process and its "host:port" once it listens. `process` has keywords of Process.
+    """
+    child = Process([syncer_program(), *_flags(settings), *options], **process)
+    return child, _await_endpoint(child, DEADLINE_S)
+
+
+def _flags(settings: Mapping[str, object]) -> list[str]:
+    return [word for name, value in settings.items() for word in ("--" + name.replace("_", "-"), str(value))]
+
+
+def _await_endpoint(syncer: Process, timeout_s: float) -> str:
+    """Returns the address on which a new syncer listens, or ends its process and raises ProcessError."""
+    try:
+        line = syncer.wait_line("listening on ", stream="stdout", timeout_s=timeout_s)
+    except BaseException:
+        syncer.close()
+        raise
+    return line.split("listening on ")[1].strip().removeprefix("tcp://")
 
 
 class SyncerProcess(Process):
@@ -43,7 +66,7 @@ class SyncerProcess(Process):
         program: Sequence[str] | None = None,
         name: str = "syncer",
         env: Mapping[str, str] | None = None,
-        place: Place | None = None,
+        place: CommandPlace | None = None,
         timeout_s: float = DEADLINE_S,
         **settings: object,
     ) -> None:
@@ -53,19 +76,12 @@ class SyncerProcess(Process):
         if insecure:
             argv.append("--insecure")
         argv += keys.syncer_options() if keys else []
-        for setting, value in settings.items():
-            argv += ["--" + setting.replace("_", "-"), str(value)]
-        argv += options
+        argv += [*_flags(settings), *options]
         super().__init__(argv, name=name, env=env, place=place, event_copy=event_log)
         self._again: dict[str, Any] = {"insecure": insecure, "keys": keys, "event_log": event_log}
         self._again |= {"options": options, "program": program, "name": name, "env": env, "place": place}
         self._again |= {"timeout_s": timeout_s, **settings}
-        try:
-            line = self.wait_line("listening on ", stream="stdout", timeout_s=timeout_s)
-        except ProcessError:
-            self.close()
-            raise
-        self.endpoint = line.split("listening on ")[1].strip().removeprefix("tcp://")
+        self.endpoint = _await_endpoint(self, timeout_s)
 
     @property
     def port(self) -> int:
@@ -118,7 +134,7 @@ class LearnerProcess(Process):
         code: str | None = None,
         name: str = "learner",
         env: Mapping[str, str] | None = None,
-        place: Place | None = None,
+        place: CommandPlace | None = None,
         cwd: str | os.PathLike[str] | None = None,
         forks: Forks | None = None,
     ) -> None:
@@ -138,7 +154,7 @@ class TinyLearner(LearnerProcess):
         learner_id: str,
         *,
         env: Mapping[str, str] | None = None,
-        place: Place | None = None,
+        place: CommandPlace | None = None,
         forks: Forks | None = None,
         **options: object,
     ) -> None:

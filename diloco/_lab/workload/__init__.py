@@ -1,1 +1,1 @@
-"""What the demo, chaos and the benchmarks train and time, and how they start and follow a syncer."""
+"""What the demo, chaos and the benchmarks train and time, and how they follow an event log."""

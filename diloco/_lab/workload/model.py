@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from diloco._lab.workload.transformer import Shape, Transformer
+from diloco._lab.workload.transformer import ModelShape, Transformer
 
 VOCABULARY = 256
 CONTEXT = 128
@@ -23,7 +23,9 @@ class ByteModel(Transformer):
     def __init__(self, seed: int = 0, width: int = 96, blocks: int = 2, heads: int = 3, alibi: bool = True) -> None:
         with torch.random.fork_rng():
             torch.manual_seed(seed)
-            super().__init__(Shape(VOCABULARY, CONTEXT, width, blocks, heads, activation=functional.gelu, alibi=alibi))
+            super().__init__(
+                ModelShape(VOCABULARY, CONTEXT, width, blocks, heads, activation=functional.gelu, alibi=alibi)
+            )
 
 
 def loss_of(model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

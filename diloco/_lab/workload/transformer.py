@@ -11,7 +11,7 @@ from torch.nn import functional
 
 
 @dataclass(frozen=True)
-class Shape:
+class ModelShape:
     vocabulary: int
     context: int
     width: int
@@ -36,7 +36,7 @@ def alibi_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
 
 
 class Block(nn.Module):
-    def __init__(self, shape: Shape) -> None:
+    def __init__(self, shape: ModelShape) -> None:
         super().__init__()
         self.shape, width, bias = shape, shape.width, shape.bias
         self.norm1, self.norm2 = nn.LayerNorm(width, bias=bias), nn.LayerNorm(width, bias=bias)
@@ -61,7 +61,7 @@ class Block(nn.Module):
 class Transformer(nn.Module):
     """Maps tokens to the logits of the next ones. It draws its weights from torch's global generator."""
 
-    def __init__(self, shape: Shape, block: Callable[[Shape], nn.Module] = Block) -> None:
+    def __init__(self, shape: ModelShape, block: Callable[[ModelShape], nn.Module] = Block) -> None:
         super().__init__()
         self.embed = nn.Embedding(shape.vocabulary, shape.width)
         self.add_positions(shape)
@@ -69,7 +69,7 @@ class Transformer(nn.Module):
         self.norm: nn.Module = nn.LayerNorm(shape.width, bias=shape.bias)
         self.lm_head = nn.Linear(shape.width, shape.vocabulary, bias=False)
 
-    def add_positions(self, shape: Shape) -> None:
+    def add_positions(self, shape: ModelShape) -> None:
         self.position_embed = nn.Parameter(torch.randn(shape.context, shape.width) * 0.02)
 
     def with_positions(self, x: Tensor) -> Tensor:

@@ -183,7 +183,7 @@ _OfModel = WriteModel | ModelFromCopy | LeaveWithCopy | WriteFolder
 Action = _OfState | _OfModel | Open | Begin | Start | Terminate | Kill | Command | Cancel | Say | Exit
 
 
-class Found(NamedTuple):
+class FoundOnDisk(NamedTuple):
     """What the site's directory held when the launch began."""
 
     first_state: bool = False  # of a site that had the syncer
@@ -207,7 +207,7 @@ class Observation(NamedTuple):
     served: Collection[str] = ()  # the sites that got the stored weights from an earlier launch
     displaced: bool = False  # whether a shard stores its weights outside --out
     kept: Mapping[str, Steps] = {}  # of a joined site's copy from before this launch, by its timeline
-    found: Found = Found()
+    found: FoundOnDisk = FoundOnDisk()
     snapshot_age_s: float = 0.0  # of the newest one, while the launch is starting
     uploaded: int = 0  # bytes so far of an export template that has not arrived completely
     new_model: object = None  # It identifies model.safetensors, if this launch has written that.

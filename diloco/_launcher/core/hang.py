@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from diloco._base.display import units
-from diloco._launcher.core.view import Member, View
+from diloco._launcher.core.view import LearnerView, View
 
 BUSY_FACTOR = 12  # an evaluation, a checkpoint or a compilation may take this many times `hang_s`
 _SLOW_STEPS = 10
@@ -63,7 +63,7 @@ class HangJudge:
         return stepped or (view.lockstep and member.connected and not self.spent and _is_held(member, view))
 
 
-def _is_held(member: Member, view: View) -> bool:
+def _is_held(member: LearnerView, view: View) -> bool:
     """Whether the learner waits in lockstep for the slowest one or for the syncer."""
     clocks = [one.clock for one in view.members.values() if one.connected]
     return view.paused or view.rounds_wait or len(clocks) < view.quorum or member.clock > min(clocks)

@@ -22,7 +22,7 @@ from diloco._launcher.core.events import (
 )
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.opening import START_S
-from diloco._launcher.core.process import Process, State
+from diloco._launcher.core.process import ProcessState, Supervised
 from diloco._launcher.core.view import View, lacking
 
 _FETCHES = 6  # that may fail while the syncer answers
@@ -44,7 +44,7 @@ class JoinedSite:
         self._away, self._no_holder, self._obstructed = context.timer(), context.timer(), context.timer()
         self._pods_leave, self._confirming = Departure(context), context.timer()
         self._others_finish, self._no_end = context.timer(), context.timer()
-        self._fetch, self._fetch_errors = Process(FETCH, context), 0
+        self._fetch, self._fetch_errors = Supervised(FETCH, context), 0
         self._fetch_patience = Patience(PAUSE_S)
         self._fetched_at = View()  # the answer with which the last fetch began
         self._final_label = self._confirmed = ""
@@ -54,7 +54,7 @@ class JoinedSite:
 
     @property
     def is_current(self) -> bool:
-        return self._fetch.state is State.DONE and not self._is_outdated
+        return self._fetch.state is ProcessState.DONE and not self._is_outdated
 
     @property
     def is_over(self) -> bool:
@@ -81,7 +81,7 @@ class JoinedSite:
 
     @property
     def _can_fetch(self) -> bool:
-        return self._wants_model and self._has_model and self._fetch.state is not State.FAILED
+        return self._wants_model and self._has_model and self._fetch.state is not ProcessState.FAILED
 
     @property
     def _leaves_alone(self) -> bool:
@@ -96,7 +96,7 @@ class JoinedSite:
             self._adopted[context.view.timeline] = max(adopted, self._adopted.get(context.view.timeline, 0))
         if self._from_copy and self._from_copy in context.seen.results:
             self._writes_from_copy = False
-            self._fetch.state = State.DONE if context.seen.succeeded(self._from_copy) else State.STOPPED
+            self._fetch.state = ProcessState.DONE if context.seen.succeeded(self._from_copy) else ProcessState.STOPPED
         self.merged = self.merged or (self._begun and any(member.merged for member in members))
         self.trained = self.trained or self.merged
         self._run_trained |= any(context.view.steps.values()) or context.view.awaits_weights
@@ -307,7 +307,7 @@ class JoinedSite:
         needs_copy = self._wants_model or self._lost or (self._begun and self._context.view.awaits_weights)
         if self._wants_model:
             text = f"the model was not fetched, so {self._options.model} may lack the last rounds"
-            self._context.fail("model-not-fetched", text, FETCH if self._fetch.state is State.FAILED else "")
+            self._context.fail("model-not-fetched", text, FETCH if self._fetch.state is ProcessState.FAILED else "")
         if needs_copy and not (self.is_current or at_once):
             self._context.do(ModelFromCopy())
         return Phase.EXPORTING
@@ -333,8 +333,8 @@ class JoinedSite:
     def _fetch_ended(self, outcome: Outcome) -> None:
         self._fetch_errors += outcome is Outcome.FAILED
         if outcome is Outcome.FINISHED:
-            self._fetch.state = State.DONE
+            self._fetch.state = ProcessState.DONE
         elif self._fetch_errors >= _FETCHES:
-            self._fetch.state = State.FAILED
+            self._fetch.state = ProcessState.FAILED
         else:
             self._fetch.restart_after(_FETCH_AGAIN_S)

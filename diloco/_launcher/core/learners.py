@@ -9,9 +9,9 @@ from diloco._base.patience import Patience
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Command, Outcome, Say
-from diloco._launcher.core.process import IN_A_ROW, Process, State
+from diloco._launcher.core.process import IN_A_ROW, ProcessState, Supervised
 from diloco._launcher.core.ranks import CUT_SHORT, HALTED
-from diloco._launcher.core.view import Member
+from diloco._launcher.core.view import LearnerView
 
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _DRAIN_AGAIN_S = 5.0
@@ -21,7 +21,7 @@ _EXPLAIN_S = 15.0  # After this wait for the syncer, the same error may have end
 class Learners:
     def __init__(self, context: Context) -> None:
         self._context = context
-        self.processes: dict[str, Process] = {}  # empty where the cluster starts them
+        self.processes: dict[str, Supervised] = {}  # empty where the cluster starts them
         self.finished: set[str] = set()
         self.drained_at: dict[str, float] = {}  # by incarnation
         self.cut_short = False  # whether a stop has ended a script that had finished training
@@ -36,7 +36,7 @@ class Learners:
         self._stopping = context.timer()
         self._patience: dict[str, Patience] = {}  # by learner that is sent home
 
-    def member(self, name: str) -> Member | None:
+    def member(self, name: str) -> LearnerView | None:
         """Returns what the syncer knows of the learner's present process."""
         member = self._context.view.members.get(name)
         return member if member and member.incarnation != self._earlier.get(name) else None
@@ -56,7 +56,7 @@ class Learners:
 
     @property
     def failed(self) -> list[str]:
-        return [name for name, one in self.processes.items() if one.state is State.FAILED]
+        return [name for name, one in self.processes.items() if one.state is ProcessState.FAILED]
 
     @property
     def lack_files(self) -> bool:
@@ -73,13 +73,13 @@ class Learners:
     def start(self) -> None:
         context, names = self._context, self._context.options.names
         for name in [] if context.in_pod else names:
-            process = self.processes[name] = Process(name, context)
+            process = self.processes[name] = Supervised(name, context)
             if context.spent and name != names[0]:
-                process.state = State.DONE
+                process.state = ProcessState.DONE
                 continue
             has_trained = context.spent or name in context.seen.finished
             if has_trained and not (self.must_end_script and name == names[0]):
-                process.state, self.nothing_to_do, self.skipped = State.DONE, True, True
+                process.state, self.nothing_to_do, self.skipped = ProcessState.DONE, True, True
                 text = f"{name} finished its training in an earlier launch, so its script is not started again."
                 advice = f"To start it, remove {context.options.directory.endings} and launch again."
                 context.do(Say(f"{text} {advice}", "finished-earlier"))
@@ -110,10 +110,10 @@ class Learners:
                 process.cancel_restart()
             elif context.spent and any(one.running for one in self.processes.values()):
                 pass  # Another learner may still leave the files.
-            elif process.state is State.RESTARTING and context.answer and context.answer.can_seed:
+            elif process.state is ProcessState.RESTARTING and context.answer and context.answer.can_seed:
                 self._disown(name)
                 process.restart_if_due()
-            process.awaits_syncer.run_while(process.state is State.RESTARTING and not context.answer)
+            process.awaits_syncer.run_while(process.state is ProcessState.RESTARTING and not context.answer)
             if process.awaits_syncer.elapsed_s > _EXPLAIN_S:
                 text = f"{name} is restarted only when the syncer answers"
                 context.say_once((name, "waits", process.restarts), text, "restarted", log_of=name)
@@ -205,11 +205,13 @@ class Learners:
         if member := self._context.view.members.get(name):
             self._earlier[name] = member.incarnation
 
-    def _ended(self, process: Process, outcome: Outcome, trained: bool) -> None:
+    def _ended(self, process: Supervised, outcome: Outcome, trained: bool) -> None:
         context, name = self._context, process.name
         finished, own_fault = name in self.finished, outcome in (Outcome.FAILED, Outcome.HUNG)
         if outcome in (Outcome.FINISHED, Outcome.STOPPED):
-            process.state = State.STOPPED if context.stopping and outcome is Outcome.STOPPED else State.DONE
+            process.state = (
+                ProcessState.STOPPED if context.stopping and outcome is Outcome.STOPPED else ProcessState.DONE
+            )
             self.nothing_to_do |= bool(trained and self.member(name) and not process.progress)
             if context.full_answer and not (self.member(name) or process.progress or context.stopping):
                 advice = "It needs a diloco.DiLoCoOptimizer, or a launch with --trainer."
@@ -218,7 +220,7 @@ class Learners:
             context.do(Say(f"The run has gone back to earlier weights, so {name} is restarted on them."))
             process.restart_after(0)
         elif process.terminated or context.seen.signals or (context.stopping and not finished):
-            process.state = State.FAILED if process.killed or finished else State.STOPPED
+            process.state = ProcessState.FAILED if process.killed or finished else ProcessState.STOPPED
             self.cut_short |= finished
         elif context.spent and self._owes_files(name) and not (finished or own_fault):
             process.failed(outcome, patient=False)
@@ -228,7 +230,7 @@ class Learners:
             if finished or outcome is Outcome.FAILED:
                 context.fail("failed-after-training", f"{name} {why}", name)
         elif outcome is Outcome.FAILED and not trained and context.full_answer:
-            process.state = State.FAILED
+            process.state = ProcessState.FAILED
             context.fail("failed-before-training", f"{name} failed before the first round", name)
             context.stop(f"{name} failed")
         else:

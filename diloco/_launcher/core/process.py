@@ -15,7 +15,7 @@ HOPELESS_S = 6 * 3600.0  # without a merge in the whole run, after which an erro
 _PAUSES_S = (0.5, 2.0, 8.0, 30.0, 60.0, 120.0, 300.0)
 
 
-class State(enum.StrEnum):
+class ProcessState(enum.StrEnum):
     RUNNING = "running"
     RESTARTING = "restarting"
     DONE = "done"
@@ -23,10 +23,10 @@ class State(enum.StrEnum):
     FAILED = "failed"
 
 
-class Process:
+class Supervised:
     def __init__(self, name: str, context: Context) -> None:
         self.name, self._context = name, context
-        self.state = State.STOPPED
+        self.state = ProcessState.STOPPED
         self.restarts = 0
         self.progress = 0.0  # of this incarnation
         self.terminated = self.killed = False
@@ -37,14 +37,14 @@ class Process:
 
     @property
     def running(self) -> bool:
-        return self.state is State.RUNNING
+        return self.state is ProcessState.RUNNING
 
     @property
     def active(self) -> bool:
-        return self.state in (State.RUNNING, State.RESTARTING)
+        return self.state in (ProcessState.RUNNING, ProcessState.RESTARTING)
 
     def start(self) -> None:
-        self.state, self.progress, self.terminated, self.killed = State.RUNNING, 0.0, False, False
+        self.state, self.progress, self.terminated, self.killed = ProcessState.RUNNING, 0.0, False, False
         self.since_terminated.stop()
         self._context.do(Start(self.name))
 
@@ -75,11 +75,11 @@ class Process:
         return True
 
     def give_up(self, why: str) -> None:
-        self.state = State.FAILED
+        self.state = ProcessState.FAILED
         self._context.do(Say(f"{self.name} {why}; see {self._context.options.log(self.name)}", "given-up"))
 
     def restart_after(self, pause_s: float | None = None) -> None:
-        self.state = State.RESTARTING
+        self.state = ProcessState.RESTARTING
         self._due_at = self._context.now + (self._pause_s() if pause_s is None else pause_s)
 
     def forgive(self) -> None:
@@ -87,13 +87,13 @@ class Process:
         self._in_a_row, self._due_at = 0, 0.0
 
     def restart_if_due(self) -> None:
-        if self.state is State.RESTARTING and self._context.now >= self._due_at:
+        if self.state is ProcessState.RESTARTING and self._context.now >= self._due_at:
             self.restarts += 1
             self.start()
 
     def cancel_restart(self) -> None:
-        if self.state is State.RESTARTING:
-            self.state = State.STOPPED
+        if self.state is ProcessState.RESTARTING:
+            self.state = ProcessState.STOPPED
 
     def terminate(self) -> None:
         """Sends SIGTERM, but only once, since a second signal would cut the delivery short."""

@@ -13,7 +13,7 @@ UNDELIVERED = (
 HALTED = "has stopped without finishing the step under way. diloco's loaders will read that step's samples again"
 
 
-class Ranks:
+class RankTracker:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = self._have_left = self._undelivered = False

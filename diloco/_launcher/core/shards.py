@@ -5,7 +5,7 @@ from __future__ import annotations
 from diloco._base.errors import counted
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Say
-from diloco._launcher.core.process import Process, State
+from diloco._launcher.core.process import ProcessState, Supervised
 from diloco._launcher.core.view import Steps, lacking
 
 _LAST_LOOK_S = 0.5  # in which shard 0 asks the others once more, for the report
@@ -15,7 +15,7 @@ class Shards:
     def __init__(self, context: Context) -> None:
         self._context, options = context, context.options
         names = options.shard_names[: 1 if context.in_pod and options.shard_nodes else None]  # the others are pods
-        self._processes = [Process(name, context) for name in names]
+        self._processes = [Supervised(name, context) for name in names]
         self.newest: dict[int, int] = {}  # as last seen in a shard
         self.stored: Steps = {}
         self.unsure = False  # whether a shard may have taken newer weights than those with it
@@ -41,7 +41,7 @@ class Shards:
 
     def started(self) -> None:
         for process in self._processes:
-            process.state = State.RUNNING
+            process.state = ProcessState.RUNNING
 
     def forgive(self) -> None:
         for process in self._processes:
@@ -72,7 +72,7 @@ class Shards:
             if ending := context.seen.ended.get(process.name):
                 self.unsure |= not self.settled and not process.terminated
                 if process.terminated:
-                    process.state = State.STOPPED
+                    process.state = ProcessState.STOPPED
                 elif not wanted:
                     process.give_up(ending.text)
                 elif not process.failed(ending.text, patient=patient) and needed:

@@ -25,7 +25,7 @@ def choose_timeline(
     return Timeline(unused)
 
 
-class Lineage:
+class TimelineGuard:
     """Keeps a joined site away from a syncer whose weights would replace trained ones, unless a user has decided so."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ def site_of(learner: str) -> str:
     return learner.partition(".")[0] if "." in learner else ""
 
 
-class Member(NamedTuple):
+class LearnerView(NamedTuple):
     """The newest incarnation of a learner."""
 
     incarnation: str
@@ -39,7 +39,7 @@ class Member(NamedTuple):
 
 
 class View(NamedTuple):
-    members: Mapping[str, Member] = {}
+    members: Mapping[str, LearnerView] = {}
     tokens: int = 0
     budget: int = 0
     quorum: int = 1
@@ -142,8 +142,8 @@ def view_of(status: Status) -> View:
     )
 
 
-def _member(row: Status) -> Member:
+def _member(row: Status) -> LearnerView:
     flags = row["state"] != "gone", row["finished"], row["merged_fraction"] > 0
     pace = row["clock"], row["step_s"], row["upload_s_per_sync"]
     outer_steps = sum(steps for _, steps in row["versions"])
-    return Member(row["incarnation"], row["step"], *flags, row["last_contact_s"], row["host"], *pace, outer_steps)
+    return LearnerView(row["incarnation"], row["step"], *flags, row["last_contact_s"], row["host"], *pace, outer_steps)

@@ -29,7 +29,7 @@ from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
-from diloco._launcher.core.ranks import CUT_SHORT, HALTED, UNDELIVERED, Ranks
+from diloco._launcher.core.ranks import CUT_SHORT, HALTED, UNDELIVERED, RankTracker
 from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.gpus import claim_gpus
@@ -39,7 +39,7 @@ from diloco._launcher.node.tied import tied
 from diloco._launcher.node.watchdog import Watchdog
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
-from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF, Report, Reports, task_of
+from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF, EndingReport, Reports, task_of
 
 _LIMITS = {"hang": 0, "stop": 60, "alone": 0}  # in seconds, for the manifests of a release that lacks one
 _LEDGER_BYTES = 1 << 20
@@ -194,7 +194,7 @@ def main() -> int:
         _say("the run is ending or this learner has finished, so the script is not started")
         return 0
 
-    def report(ranks: Ranks, outcome: Outcome | None = None) -> None:
+    def report(ranks: RankTracker, outcome: Outcome | None = None) -> None:
         nonlocal failed_at
         lost_state = outcome is not None and ranks.were_cut_short  # Until the end, some may still close.
         if ranks.first_failure and not failed_at:  # at once, since srun kills this process when another host fails
@@ -202,7 +202,7 @@ def main() -> int:
         finished = ranks.finished or outcome is Outcome.FINISHED or (outcome is Outcome.FAILED and ranks.lost_work)
         done = task if finished and not (ranks.saw_the_budget or ranks.lost_work) else ""
         at = failed_at or time.time()
-        reports.write(hosts.rank, Report(finished, done, outcome or "", at, lost_state, ranks.gave_up_step))
+        reports.write(hosts.rank, EndingReport(finished, done, outcome or "", at, lost_state, ranks.gave_up_step))
 
     rewrite = client.tunnel.with_real_addresses if own.get("--proxy") else None
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, relayed_output(rewrite):

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from diloco._base.rank_reports import PIPE_VARIABLE
-from diloco._launcher.core.ranks import Ranks
+from diloco._launcher.core.ranks import RankTracker
 from diloco._launcher.node.processes import kill_descendants
 
 _STOPS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -21,8 +21,8 @@ class Listener:
     """Reads the ranks' reports. Make it on the main thread. `changed` is called on another, when the ranks have
     finished or one has failed."""
 
-    def __init__(self, scratch: str, changed: Callable[[Ranks], None]) -> None:
-        self.ranks = Ranks()
+    def __init__(self, scratch: str, changed: Callable[[RankTracker], None]) -> None:
+        self.ranks = RankTracker()
         self.pulses: dict[int, float] = {}  # by process, when it last ran Python
         self.waits = 0  # It grows while a transfer that a rank waits for makes progress.
         self.pipe = os.environ[PIPE_VARIABLE] = os.path.join(scratch, "reports")

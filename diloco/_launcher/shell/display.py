@@ -10,14 +10,13 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from rich.console import Group, RenderableType
-from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
 from diloco._base.display import units
 from diloco._base.display.metrics import metrics_text
-from diloco._base.display.terminal import LiteralConsole
+from diloco._base.display.terminal import LiteralConsole, StatusScreen
 from diloco._base.light import light
 from diloco._base.shard_status import IN_BATCHES, Status
 from diloco._launcher.core.learners import Learners
@@ -29,7 +28,7 @@ _LINE_EVERY_S = 30.0
 _CONTROL = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
-class Row(NamedTuple):
+class LearnerRow(NamedTuple):
     name: str
     state: str
     step: int
@@ -37,7 +36,7 @@ class Row(NamedTuple):
     restarts: int
 
 
-def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[Row]:
+def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[LearnerRow]:
     """Returns a row for each learner. The first site also shows the learners of the others."""
     known, rows = {row["id"]: row for row in status["learners"]}, []
     for name in dict.fromkeys([*options.names, *(sorted(known) if options.listen else ())]):
@@ -45,7 +44,9 @@ def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[
         state = process.state if process and not process.running else _state(name, row, learners)
         state = "failed afterwards" if name in learners.finished and name in learners.failed else state
         rate = row["tokens_per_s"] if row and row["state"] == "live" else 0.0
-        rows.append(Row(name, state, known.get(name, {}).get("step", 0), rate, process.restarts if process else 0))
+        rows.append(
+            LearnerRow(name, state, known.get(name, {}).get("step", 0), rate, process.restarts if process else 0)
+        )
     return rows
 
 
@@ -118,32 +119,27 @@ class Display:
     """Shows the run's progress. A terminal that goes away does not keep the run from being saved."""
 
     def __init__(self) -> None:
-        self._console = _Console()
-        self._live = Live(console=self._console, auto_refresh=False, transient=True)
+        self._screen = StatusScreen(_Console(), _LINE_EVERY_S)
         self._tokens, self._plan = _Rate(), _Rate()
-        self._line_at, self._states = 0.0, [""]
 
     def say(self, text: str) -> None:
         with suppress(OSError):
-            self._console.print(Text(_CONTROL.sub("", text)), soft_wrap=True)
+            self._screen.say(_CONTROL.sub("", text))
 
     def show(
-        self, tokens: int, budget: int, waiting: str, rows: list[Row], details: str = "", of_plan: float = 0.0
+        self, tokens: int, budget: int, waiting: str, rows: list[LearnerRow], details: str = "", of_plan: float = 0.0
     ) -> None:
         headline = "; ".join(filter(None, [self._headline(tokens, budget, of_plan), _CONTROL.sub("", details)]))
-        states = [row.state for row in rows]
-        if self._console.is_interactive:
-            with suppress(OSError):
-                self._live.start()
-                self._live.update(_picture(headline, tokens, budget, waiting, rows), refresh=True)
-        elif states != self._states or time.monotonic() >= self._line_at:
-            self._line_at, self._states = time.monotonic() + _LINE_EVERY_S, states
-            parts = [headline, ", ".join(f"{row.name} {row.state}" for row in rows), waiting and f"waiting: {waiting}"]
-            self.say(time.strftime("%T ") + "; ".join(filter(None, parts)))
+        with suppress(OSError):
+            self._screen.show(
+                lambda: _picture(headline, tokens, budget, waiting, rows),
+                lambda: _line(headline, waiting, rows),
+                state=[row.state for row in rows],
+            )
 
     def close(self) -> None:
         with suppress(OSError):
-            self._live.stop()
+            self._screen.close()
 
     def _headline(self, tokens: int, budget: int, of_plan: float) -> str:
         parts = [units.tokens_of_budget(tokens, budget)]
@@ -156,7 +152,12 @@ class Display:
         return ", ".join(parts)
 
 
-def _picture(headline: str, tokens: int, budget: int, waiting: str, rows: list[Row]) -> RenderableType:
+def _line(headline: str, waiting: str, rows: list[LearnerRow]) -> str:
+    parts = [headline, ", ".join(f"{row.name} {row.state}" for row in rows), waiting and f"waiting: {waiting}"]
+    return _CONTROL.sub("", time.strftime("%T ") + "; ".join(filter(None, parts)))
+
+
+def _picture(headline: str, tokens: int, budget: int, waiting: str, rows: list[LearnerRow]) -> RenderableType:
     table = Table("learner", "state", "step", "tokens/s", "restarts", box=None, pad_edge=False)
     for row in rows:
         table.add_row(row.name, row.state, f"{row.step:,}", f"{row.tokens_per_s:,.0f}", str(row.restarts))

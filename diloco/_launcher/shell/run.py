@@ -26,7 +26,7 @@ from diloco._launcher.shell.notices import Notices
 from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.strays import no_process_left
-from diloco._launcher.shell.syncer import Syncer
+from diloco._launcher.shell.syncer import LaunchedSyncer
 from diloco._launcher.shell.tasks import Task, Tasks, in_thread
 from diloco._launcher.shell.waits import DeadlineCheck, Waits
 from diloco._launcher.sites.client import SyncerClient
@@ -56,14 +56,23 @@ def run(options: LaunchOptions, placement: Placement) -> int:
             display.say(warning)
         check_role(options)
         found = survey(options)
-        syncer = None if options.join else stack.enter_context(closing(Syncer(options, placement, found, display.say)))
+        syncer = (
+            None
+            if options.join
+            else stack.enter_context(closing(LaunchedSyncer(options, placement, found, display.say)))
+        )
         options.directory.result_file.unlink(missing_ok=True)
         return _Shell(options, placement, syncer, display, signals).run(found)
 
 
 class _Shell:
     def __init__(
-        self, options: LaunchOptions, placement: Placement, syncer: Syncer | None, display: Display, signals: list[int]
+        self,
+        options: LaunchOptions,
+        placement: Placement,
+        syncer: LaunchedSyncer | None,
+        display: Display,
+        signals: list[int],
     ) -> None:
         self._options, self._placement, self._syncer = options, placement, syncer
         self._display, self._signals, self._notices = display, signals, Notices()
@@ -80,7 +89,7 @@ class _Shell:
         self._waits, self._deadline = Waits(options, display.say), DeadlineCheck(options, placement.on_cluster)
         self._began, self._working_directory = time.monotonic(), str(Path.cwd())
 
-    def run(self, found: events.Found) -> int:
+    def run(self, found: events.FoundOnDisk) -> int:
         options = self._options
         if options.join and self._placement.keys:
             key_file = secrets_of(self._placement.keys) / "learner.secret"
@@ -160,7 +169,7 @@ class _Shell:
             case _ if syncer:
                 self._carry_out_at_first_site(action, syncer)
 
-    def _carry_out_at_first_site(self, action: Action, syncer: Syncer) -> None:
+    def _carry_out_at_first_site(self, action: Action, syncer: LaunchedSyncer) -> None:
         tasks = self._tasks
         match action:
             case events.TakeOver():
@@ -182,7 +191,7 @@ class _Shell:
             case events.Forget(timeline):
                 syncer.forget(timeline)
 
-    def _open(self, syncer: Syncer) -> Task:
+    def _open(self, syncer: LaunchedSyncer) -> Task:
         yield from syncer.open()
         self._children |= {child.name: child for child in syncer.shards.children}
         self._connect(syncer.shards.client)

@@ -90,7 +90,7 @@ def _endpoint_file(options: LaunchOptions, index: int) -> Path:
     return Path(options.out, f".endpoint-{index}")
 
 
-class Shards:
+class ShardProcesses:
     """The processes of the syncer. A shard that is restarted takes its first port again."""
 
     def __init__(self, options: LaunchOptions, placement: Placement) -> None:

@@ -17,12 +17,12 @@ from diloco._checkpoint.links import target_of
 from diloco._checkpoint.snapshot import taken_at
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import Ending, Found, Observation, Outcome, WriteModel
+from diloco._launcher.core.events import Ending, FoundOnDisk, Observation, Outcome, WriteModel
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
-from diloco._launcher.shell.display import Row
-from diloco._launcher.shell.shards import Shards, event_log
+from diloco._launcher.shell.display import LearnerRow
+from diloco._launcher.shell.shards import ShardProcesses, event_log
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.sites.admission import invited_sites, record_address
@@ -45,11 +45,13 @@ from diloco._launcher.state.roles import take_over_state, with_run_settings
 from diloco._launcher.state.timeline_files import enter_timeline
 
 
-class Syncer:
-    shards: Shards  # from open() on
+class LaunchedSyncer:
+    shards: ShardProcesses  # from open() on
     snapshots: Snapshots  # from begin() on
 
-    def __init__(self, options: LaunchOptions, placement: Placement, found: Found, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, options: LaunchOptions, placement: Placement, found: FoundOnDisk, say: Callable[[str], None]
+    ) -> None:
         self._placement, self._say, self._found = placement, say, found
         self._options = options if self._found.joined_state else with_run_settings(options)
         self._places = SparePlaces(options, lasting_host=not placement.in_pod)
@@ -111,7 +113,7 @@ class Syncer:
                 placement = replace(placement, allow_list=allow_list_of(placement.keys))
             self._about_the_state += clear_untrained(self._options, self._undo)
             expect_extra_files(self._options, in_pod=self._placement.in_pod)
-            self.shards = Shards(self._options, placement)
+            self.shards = ShardProcesses(self._options, placement)
             yield from self.shards.start()
             if self._options.listen and not self._placement.in_pod:
                 record_address(self._options.keys, self.shards.public_address)
@@ -171,7 +173,7 @@ class Syncer:
         if forgotten and timeline and not self._awaits_weights:
             directory.remembered_timeline.unlink(missing_ok=True)
 
-    def summary(self, first: Status, last: Status, rows: list[Row], seconds: float) -> tuple[str, str]:
+    def summary(self, first: Status, last: Status, rows: list[LearnerRow], seconds: float) -> tuple[str, str]:
         """Returns the lines about the run, and those about its files."""
         self._running.close()
         if self._about_the_model is None:

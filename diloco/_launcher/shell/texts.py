@@ -13,10 +13,10 @@ from diloco._base.shard_status import Status, has_stopped_early, written_off
 from diloco._launcher.clusters.cores import Cores
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.events import Exit
-from diloco._launcher.core.process import State
+from diloco._launcher.core.process import ProcessState
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.display import Row
-from diloco._launcher.shell.shards import Shards
+from diloco._launcher.shell.display import LearnerRow
+from diloco._launcher.shell.shards import ShardProcesses
 from diloco._launcher.state.event_logs import EventLog
 
 _NO_PRESET = (
@@ -26,7 +26,12 @@ _NO_PRESET = (
 
 
 def opening(
-    options: LaunchOptions, placement: Placement, shards: Shards, status: Status, trains: bool, changes: Iterable[str]
+    options: LaunchOptions,
+    placement: Placement,
+    shards: ShardProcesses,
+    status: Status,
+    trains: bool,
+    changes: Iterable[str],
 ) -> Iterator[str]:
     if not trains:
         yield (
@@ -94,7 +99,12 @@ def _where_to_watch(urls: list[str], public: bool, placement: Placement) -> str:
 
 
 def summary(
-    first: Status, last: Status, rows: list[Row], seconds: float, logs: list[EventLog] | None, restarted: bool = True
+    first: Status,
+    last: Status,
+    rows: list[LearnerRow],
+    seconds: float,
+    logs: list[EventLog] | None,
+    restarted: bool = True,
 ) -> str:
     """Returns the run's summary. It needs `logs` if learners may have outlived a syncer and its ledger."""
     tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
@@ -127,7 +137,7 @@ def summary(
         lines.append(f"Learners that were named as outliers: {', '.join(named)}. The syncer's log has the details.")
     if device := last.get("merge_device"):
         lines.append(f"Merges: {units.device_merges(device)}.")
-    if failed := [row.name for row in rows if row.state == State.FAILED]:
+    if failed := [row.name for row in rows if row.state == ProcessState.FAILED]:
         lines.append(f"Learners that did not finish: {', '.join(failed)}.")
     return "\n".join(lines)
 
@@ -143,7 +153,9 @@ def _undelivered(status: Status) -> Iterator[str]:
         yield f"The last steps of {', '.join(lost)} were not delivered, so the weights lack them."
 
 
-def site_summary(options: LaunchOptions, status: Status, rows: list[Row], seconds: float, end: Exit) -> tuple[str, str]:
+def site_summary(
+    options: LaunchOptions, status: Status, rows: list[LearnerRow], seconds: float, end: Exit
+) -> tuple[str, str]:
     """Returns the lines about the run, and the one about the model."""
     own = sum(tokens for name, tokens in status["counted_tokens"].items() if name.startswith(f"{options.site}."))
     restarts = counted(sum(row.restarts for row in rows), "learner restart")

@@ -9,7 +9,7 @@ from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.events import Silence
-from diloco._launcher.core.timeline import Lineage
+from diloco._launcher.core.timeline import TimelineGuard
 from diloco._launcher.core.view import view_of
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.state.presence import write_record
@@ -27,7 +27,7 @@ class FollowingClient(SyncerClient):
     def __init__(self, address: str, key_file: Path | str | None, proxy: str, site: RunDirectory | None) -> None:
         super().__init__(address, key_file, proxy=proxy)
         self._site = site
-        self._lineage = Lineage()
+        self._lineage = TimelineGuard()
 
     def status(self) -> Status | Silence:
         """Asks for the status. A syncer that would replace trained weights against the user's will is silent."""

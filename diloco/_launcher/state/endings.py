@@ -32,7 +32,7 @@ _CONFIGURATIONS = (".yaml", ".yml", ".toml", ".json", ".jsonnet", ".ini", ".cfg"
 _HASHED_BYTES = 1 << 20  # of each, since a file with such a name may hold data
 
 
-class Report(NamedTuple):
+class EndingReport(NamedTuple):
     finished: bool = False
     task: str = ""  # that it has finished, unless the budget ended its training
     how: str = ""  # empty while it runs
@@ -58,7 +58,7 @@ class Reports:
     def __init__(self, run: RunDirectory, learner: str, nodes: int) -> None:
         self._files = [run.endings / f"{learner}.{node}.json" for node in range(nodes)]
 
-    def write(self, node: int, report: Report) -> None:
+    def write(self, node: int, report: EndingReport) -> None:
         with suppress(OSError):  # the exit status stands in for it
             self._files[node].parent.mkdir(exist_ok=True)
             with open(os.open(self._files[node], os.O_WRONLY | os.O_CREAT | os.O_SYNC, 0o666), "w") as file:
@@ -79,12 +79,12 @@ class Reports:
 
     def reset(self) -> None:
         for node, file in enumerate(self._files):
-            self.write(node, Report())
-            if _read(file) != Report():
+            self.write(node, EndingReport())
+            if _read(file) != EndingReport():
                 with suppress(OSError):
                     file.unlink()
 
-    def read(self) -> list[Report]:
+    def read(self) -> list[EndingReport]:
         return [report for report in map(_read, self._files) if report]
 
     def has_finished(self, task: str) -> bool:
@@ -117,7 +117,7 @@ class Reports:
         return next((outcome for outcome, status in STATUS_OF.items() if status == returncode), Outcome.KILLED)
 
 
-def _read(file: Path) -> Report | None:
+def _read(file: Path) -> EndingReport | None:
     with suppress(OSError, ValueError, TypeError):
-        return Report(**json.loads(file.read_text()))
+        return EndingReport(**json.loads(file.read_text()))
     return None

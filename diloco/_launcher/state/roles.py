@@ -21,7 +21,7 @@ from diloco._checkpoint.atomic import move, replace_text
 from diloco._checkpoint.export.extra_files import copy_extra_files
 from diloco._checkpoint.manifest import Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
-from diloco._launcher.core.events import Found
+from diloco._launcher.core.events import FoundOnDisk
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.admission import has_joined, invited_sites
@@ -40,14 +40,14 @@ def check_role(options: LaunchOptions) -> None:
         raise CommandError(f"this job is from before a take-over, and no longer fits {options.out}; launch it again")
 
 
-def survey(options: LaunchOptions) -> Found:
+def survey(options: LaunchOptions) -> FoundOnDisk:
     """Looks at what the site's directory holds, for the machine to decide on."""
     try:
         wants_snapshot = wanted_snapshot(options) is not None
     except CommandError:  # Going back then fails with it, so that the launch leaves its result.
         wants_snapshot = True
     folder = present_timeline(options.directory) or options.directory
-    return Found(
+    return FoundOnDisk(
         first_state=options.directory.timeline_file.exists(),
         joined_state=bool(options.site and options.directory.timelines()),
         rescued_weights=bool(rescue_links(options)),

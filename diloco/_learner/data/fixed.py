@@ -13,7 +13,7 @@ from diloco._learner.data.cutter import Cutter, Position
 from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.share_reports import ShareReports, cursor_of_share
-from diloco._learner.data.source import Data, Record, Source
+from diloco._learner.data.source import Data, DataRecord, Source
 from diloco._learner.parts.trained import earlier_tokens, tokens_of_incarnation
 
 _AGREE_EVERY = 16  # steps, after which the ranks of an island hear whether they must go back
@@ -47,7 +47,7 @@ class FixedShare(Source):
     def _state_text(self) -> str:
         return ""
 
-    def _part_of(self, record: Record) -> int:
+    def _part_of(self, record: DataRecord) -> int:
         """Returns this share's part of what the run has read under another division, or 0."""
         return 0
 
@@ -111,7 +111,9 @@ class FixedShare(Source):
     def _slot(self) -> Hashable:
         return id(self)
 
-    def _continue(self, client: LeaseClient | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
+    def _continue(
+        self, client: LeaseClient | None, record: DataRecord, cutter: Cutter, kept: Mapping[str, Any]
+    ) -> None:
         name, is_obeyed = self._session.learner_id, self._is_loaded
         self._reports = ShareReports(client, name, knows_record=record.answered or is_obeyed) if client else None
         self._of_run = cursor_of_share(record.cursors, self._number, name)
@@ -121,7 +123,7 @@ class FixedShare(Source):
             self._go_to_record(record, cutter)
         self._start = self._cursor()
 
-    def _go_to_record(self, record: Record, cutter: Cutter) -> None:
+    def _go_to_record(self, record: DataRecord, cutter: Cutter) -> None:
         self._catch_up()
         if part := self._part_of(record):
             if part > self.samples_read(cutter) and (record.read or not self._of_run):

@@ -15,7 +15,7 @@ from diloco._learner.data.journal import Cursor
 from diloco._learner.data.leased_steps import LeasedSteps
 from diloco._learner.data.order import permutation
 from diloco._learner.data.sampled import SampledBatches
-from diloco._learner.data.source import Data, Record
+from diloco._learner.data.source import Data, DataRecord
 from diloco._learner.data.spans import Spans
 
 
@@ -109,7 +109,7 @@ class IndexedShare(FixedShare):
         per_epoch = cutter.used(len(self._own(0)))
         self._previous = self._now = divmod(samples, per_epoch) if per_epoch else (0, samples)
 
-    def _part_of(self, record: Record) -> int:
+    def _part_of(self, record: DataRecord) -> int:
         others = record._replace(cursors=[cursor for cursor in record.cursors if cursor.at >> 32 != self._share[1]])
         return max(len(record.read), others.read_in_shares(len(self._samples))) // self._share[1]
 
@@ -156,7 +156,7 @@ class IndexedLease(LeasedSteps):
     def ends_epoch(self) -> bool:
         return self._epoch_of(0) > self._epoch
 
-    def _read_in_shares(self, record: Record) -> Spans:
+    def _read_in_shares(self, record: DataRecord) -> Spans:
         return Spans.below(record.read_in_shares(len(self._samples)))
 
     def _prefetched_steps(self) -> int:

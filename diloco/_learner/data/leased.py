@@ -13,7 +13,7 @@ from diloco._base.errors import Advised, coded, with_code
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.lease import Lease
 from diloco._learner.data.lease_client import LeaseClient
-from diloco._learner.data.source import Data, Record, Source
+from diloco._learner.data.source import Data, DataRecord, Source
 from diloco._learner.data.spans import Spans
 
 _L = TypeVar("_L", bound=Lease)
@@ -35,17 +35,17 @@ class Leased(Source, Generic[_L]):
         return super().__getstate__() | {"_lease": None}
 
     @abstractmethod
-    def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> _L: ...
+    def _new_lease(self, client: LeaseClient, record: DataRecord, cutter: Cutter) -> _L: ...
 
     @abstractmethod
-    def _begin(self, record: Record, cutter: Cutter) -> None:
+    def _begin(self, record: DataRecord, cutter: Cutter) -> None:
         """Draws for the first time."""
 
-    def _read_in_shares(self, record: Record) -> Spans:
+    def _read_in_shares(self, record: DataRecord) -> Spans:
         self._begins_again("the run has read this stream in fixed shares so far, which leases cannot continue")
         return Spans()
 
-    def _expect_record(self, record: Record) -> None:
+    def _expect_record(self, record: DataRecord) -> None:
         """Warns if a trained run has no record of a stream, whose position cannot be derived from tokens."""
         if record.knows_no_data and self._session.progress.trained_before and not self.moved:
             self._begins_again("the run has no record of them")
@@ -112,7 +112,9 @@ class Leased(Source, Generic[_L]):
             self._lease.put_back()
             self._lease.note_loaded(self._read)
 
-    def _continue(self, client: LeaseClient | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
+    def _continue(
+        self, client: LeaseClient | None, record: DataRecord, cutter: Cutter, kept: Mapping[str, Any]
+    ) -> None:
         if cutter.ranks > self._session.ranks.size:
             raise ValueError(
                 f"the loader has ranks={cutter.rank, cutter.ranks}; expected at most the learner's "

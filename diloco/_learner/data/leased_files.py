@@ -23,9 +23,9 @@ from diloco._learner.data.lease import FileLease
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.leased import Leased
 from diloco._learner.data.order import permutation
-from diloco._learner.data.source import Data, Record
+from diloco._learner.data.source import Data, DataRecord
 from diloco._learner.data.spans import Spans
-from diloco._learner.data.strand import Piece, Strand, collated
+from diloco._learner.data.strand import PlacedBatch, Strand, collated
 from diloco._learner.data.stream_position import Place
 
 _FILES_PER_READER = 20  # Then at most 5 % of an epoch is unfinished when the first reader begins the next one.
@@ -56,7 +56,7 @@ class LeasedFiles(Leased[FileLease]):
         self._ended = Spans()  # The loop has the last batch of these, and the run does not know that yet.
         self._before = self._cursors, self._ended  # the cursors before the last batch, and the files that it ended
         self._turns: list[deque[int]] = []  # by rank, the files that it reads
-        self._readers: dict[int, Iterator[Piece]] = {}
+        self._readers: dict[int, Iterator[PlacedBatch]] = {}
         self._rest: list[Any] = []
         self._reported: dict[int, Cursor] = {}  # the cursors as the journal has them
         self._names: dict[int, str] = {}  # on rank 0, by index in the dataset
@@ -85,11 +85,11 @@ class LeasedFiles(Leased[FileLease]):
         self._cursors, self._ended = self._before = cursors, Spans()
         self._turns, self._readers = [deque() for _ in self._turns], {}
 
-    def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> FileLease:
+    def _new_lease(self, client: LeaseClient, record: DataRecord, cutter: Cutter) -> FileLease:
         self._expect_record(record)
         return FileLease(client, self._read)
 
-    def _begin(self, record: Record, cutter: Cutter) -> None:
+    def _begin(self, record: DataRecord, cutter: Cutter) -> None:
         self._turns, self._readers, self._per_rank = [deque() for _ in range(cutter.ranks)], {}, 1
         self._may_inherit, self._reported = record.other_data, {}
         if self._lease is not None:
@@ -254,7 +254,7 @@ class LeasedFiles(Leased[FileLease]):
             )
         return self._names[index]
 
-    def _check_files(self, record: Record) -> None:
+    def _check_files(self, record: DataRecord) -> None:
         """Warns if a file that the record names has left its place. With identity=, the script vouches for them."""
         named = [one for one in record.cursors if one.name and not one.at >> 32 and self._data.identity is None]
         probed = named[::-1][:: len(named) // 2 + 1]  # Two are enough for a shift, and each costs a file's opening.

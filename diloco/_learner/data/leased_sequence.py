@@ -12,7 +12,7 @@ from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease import SampleLease, SequenceLease
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.leased_steps import LeasedSteps
-from diloco._learner.data.source import FEWEST_LEASED_FILES, Data, Record
+from diloco._learner.data.source import FEWEST_LEASED_FILES, Data, DataRecord
 from diloco._learner.data.spans import Spans
 from diloco._learner.data.strand import collated
 from diloco._learner.data.stream import Stream
@@ -80,12 +80,12 @@ class LeasedSequence(LeasedSteps):
         super()._load(saved)
         self._reader.go_to(Cursor(taken=saved.get("cursor", 0), state=saved.get("state", "")))
 
-    def _read_in_shares(self, record: Record) -> Spans:
+    def _read_in_shares(self, record: DataRecord) -> Spans:
         if traits.files_of(self._data.dataset) > 1 or any(cursor.epoch for cursor in record.cursors):
             return super()._read_in_shares(record)
         return Spans.below(record.read_in_shares(0))
 
-    def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> SampleLease:
+    def _new_lease(self, client: LeaseClient, record: DataRecord, cutter: Cutter) -> SampleLease:
         self._expect_record(record)
         if self._due_warning and record.other_data and traits.files_of(self._data.dataset) > 1:
             code, text = self._due_warning
@@ -95,7 +95,7 @@ class LeasedSequence(LeasedSteps):
             self._due_warning = code, f"{text}. {limit}"
         return SequenceLease(client, self._read, cutter.step)
 
-    def _begin(self, record: Record, cutter: Cutter) -> None:
+    def _begin(self, record: DataRecord, cutter: Cutter) -> None:
         """Begins at the earliest cursor that is within reach. Nobody will go back to what lies before that."""
         cursors = [self._reader.cursor, *(cursor for cursor in record.cursors if cursor.at == 0)]
         front = max(cursor.taken for cursor in cursors) - _REACH_STEPS * cutter.step * len(cursors)

@@ -13,7 +13,7 @@ from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease import SampleLease
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.leased import Leased
-from diloco._learner.data.source import Data, Record
+from diloco._learner.data.source import Data, DataRecord
 from diloco._learner.data.spans import Spans
 
 
@@ -47,13 +47,13 @@ class LeasedSteps(Leased[SampleLease]):
         self._last = Spans()
         self._drawn.clear()
 
-    def _new_lease(self, client: LeaseClient, record: Record, cutter: Cutter) -> SampleLease:
+    def _new_lease(self, client: LeaseClient, record: DataRecord, cutter: Cutter) -> SampleLease:
         tokens = self._tokens_of_a_sample(cutter) if record.knows_no_data or not callable(self._tokens) else 0.0
         if record.knows_no_data and not tokens:
             self._lacks_record()
         return SampleLease(client, self._read, cutter.step, self._prefetched_steps(), tokens)
 
-    def _begin(self, record: Record, cutter: Cutter) -> None:
+    def _begin(self, record: DataRecord, cutter: Cutter) -> None:
         self._step, self._last = cutter.step, Spans()
         self._drawn.clear()
         if self._lease is not None:

@@ -28,7 +28,7 @@ _ENDLESS = 1 << 56
 _MEASURED_BATCHES = 32
 
 
-class Kind(IntEnum):
+class PositionKind(IntEnum):
     """What a position counts, as `DatasetKind` of the protocol."""
 
     INDEXED = 0
@@ -49,24 +49,24 @@ class Data:
     files_end: bool = True
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> PositionKind:
         if not isinstance(self.dataset, IterableDataset):
-            return Kind.INDEXED
+            return PositionKind.INDEXED
         by_file = traits.divides_by_file(self.dataset) and traits.files_of(self.dataset) >= FEWEST_LEASED_FILES
-        return Kind.FILES if by_file and self.files_end else Kind.SEQUENCE
+        return PositionKind.FILES if by_file and self.files_end else PositionKind.SEQUENCE
 
     def described(self) -> dict[str, Any]:
         """Returns the fields that all requests about this dataset share."""
-        if self.kind is Kind.INDEXED:
+        if self.kind is PositionKind.INDEXED:
             size, order = len(self.dataset), f"seed {self.seed}" if self.shuffle else "shuffle=False"
         else:
             files = traits.files_of(self.dataset)
-            size, order = files if self.kind is Kind.FILES else _ENDLESS, f"{files} files"
+            size, order = files if self.kind is PositionKind.FILES else _ENDLESS, f"{files} files"
         digests = digests_of(self.dataset, self.identity, self.options)
         return {"name": self.name, "kind": int(self.kind), "samples": size, "order": order, "digests": digests}
 
 
-class Record(NamedTuple):
+class DataRecord(NamedTuple):
     """What is merged or under way of a dataset. `other_data` says that the learner has trained on another one."""
 
     read: Spans
@@ -154,7 +154,9 @@ class Source(ABC):
         """Returns the key under which this source replaces an earlier one of its learner."""
 
     @abstractmethod
-    def _continue(self, client: LeaseClient | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
+    def _continue(
+        self, client: LeaseClient | None, record: DataRecord, cutter: Cutter, kept: Mapping[str, Any]
+    ) -> None:
         """Goes to the run's place. Only rank 0 has a `client`."""
 
     @abstractmethod
@@ -216,7 +218,7 @@ class Source(ABC):
         )
         read, cursors, other_data, *rest = session.ranks.of_leader(lambda: _recall(client))
         record, self._due_warning = (
-            Record(Spans(read), [Cursor(*cursor) for cursor in cursors], other_data, *rest),
+            DataRecord(Spans(read), [Cursor(*cursor) for cursor in cursors], other_data, *rest),
             None,
         )
         if record.is_empty and other_data and session.progress.trained_before and not session.progress.steps:
@@ -239,7 +241,7 @@ class Source(ABC):
     def _is_tolerant(self) -> bool:
         """Whether samples may differ, as in 0.2, which had no identity=, recover(data=) or leased streams."""
         tolerant = not self.follows_run if self.tolerant is None else self.tolerant
-        return tolerant and self.leases and self._data.kind is Kind.INDEXED and self._data.identity is None
+        return tolerant and self.leases and self._data.kind is PositionKind.INDEXED and self._data.identity is None
 
     def _has_counted_steps(self) -> bool:
         """Whether the script may have planned its schedule by len(), so that further batches could overrun it."""

@@ -23,7 +23,7 @@ _COMPARED_SAMPLES = 4
 _END = object()
 
 
-class Piece(NamedTuple):
+class PlacedBatch(NamedTuple):
     """A batch with its place, since a worker runs ahead. A strand that has nothing left gives no samples."""
 
     batch: Any
@@ -33,7 +33,7 @@ class Piece(NamedTuple):
 
 
 @dataclass
-class Strand(IterableDataset[Piece]):
+class Strand(IterableDataset[PlacedBatch]):
     dataset: Any
     share: tuple[int, int]  # which of its samples are kept
     worker: tuple[int, int]  # what get_worker_info() tells it
@@ -43,7 +43,7 @@ class Strand(IterableDataset[Piece]):
     options: dict[str, Any]  # of the DataLoader
     first_state: str = ""  # that of the unread dataset
 
-    def pieces(self) -> Iterator[Piece]:
+    def pieces(self) -> Iterator[PlacedBatch]:
         """Returns the batches. Each strand has a DataLoader, so that their places decide which comes next."""
         workers = int(self.options.get("num_workers", 0) > 0 or self.worker[1] > 1)
         own = {"collate_fn": _unchanged, "num_workers": workers, "worker_init_fn": None, "persistent_workers": False}
@@ -51,7 +51,7 @@ class Strand(IterableDataset[Piece]):
         self.options = {name: self.options.get(name) for name in ("collate_fn", "worker_init_fn")}  # may be pickled
         return iter(DataLoader(self, batch_size=None, **options))
 
-    def __iter__(self) -> Iterator[Piece]:
+    def __iter__(self) -> Iterator[PlacedBatch]:
         pieces = self._pieces()
         while True:
             with without_pause():
@@ -60,7 +60,7 @@ class Strand(IterableDataset[Piece]):
                 return
             yield piece
 
-    def _pieces(self) -> Iterator[Piece]:
+    def _pieces(self) -> Iterator[PlacedBatch]:
         become_worker(self.dataset, self.worker, self.options["worker_init_fn"])
         (index, shares), taken = self.share, self.start.taken
         self._yielded, self._states = self.start.state_at, deque[tuple[str, int]]()
@@ -72,10 +72,10 @@ class Strand(IterableDataset[Piece]):
             while self._states and self._states[0][1] <= cut.taken * shares:  # the cutter reads ahead
                 state = self._states.popleft()
             batch = (self.options["collate_fn"] or default_collate)(cut.samples)
-            yield Piece(batch, len(cut.samples), Place(cut.taken, cut.after[0] > 0, *state), digest)
+            yield PlacedBatch(batch, len(cut.samples), Place(cut.taken, cut.after[0] > 0, *state), digest)
             digest = ""
         if cut is None:
-            yield Piece(None, 0, Place(len(range(index, self._yielded, shares)), ended=True), digest)
+            yield PlacedBatch(None, 0, Place(len(range(index, self._yielded, shares)), ended=True), digest)
 
     def _samples(self) -> Iterator[Any]:
         yield from self._one_pass()
@@ -117,5 +117,5 @@ def collated(samples: list[Any], options: dict[str, Any]) -> Any:
     return pin_memory(batch) if pins else batch  # type: ignore[no-untyped-call]
 
 
-def _unchanged(piece: Piece) -> Piece:
+def _unchanged(piece: PlacedBatch) -> PlacedBatch:
     return piece

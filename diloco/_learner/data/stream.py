@@ -15,7 +15,7 @@ from typing import Any
 
 from diloco._base.errors import Advised
 from diloco._learner.data.cutter import Cutter
-from diloco._learner.data.strand import Piece
+from diloco._learner.data.strand import PlacedBatch
 from diloco._learner.data.stream_position import Place, StreamPosition, loaded_position
 from diloco._learner.data.stream_ranks import StreamRanks, UnsendableError, can_talk
 from diloco._learner.data.stream_source import StreamSource
@@ -28,7 +28,7 @@ class Stream:
         self._files = 0 if per_rank or self._source.why_not_by_file() else self._source.files
         self.position = StreamPosition(files=self._files)
         self.previous = self.position  # before the last batch
-        self._readers: dict[int, Iterator[Piece]] = {}  # by strand; they outlive a loop that is left
+        self._readers: dict[int, Iterator[PlacedBatch]] = {}  # by strand; they outlive a loop that is left
         self._open_for: Cutter | None = None
         self._others: StreamRanks | None = None
         self._apart = False
@@ -176,7 +176,7 @@ class Stream:
         node = node_of(self._source.dataset)
         return ranks if self._others and node is not None and len(set(self._others.gather(node))) == ranks else 0
 
-    def _advance(self, cutter: Cutter) -> Piece | None:
+    def _advance(self, cutter: Cutter) -> PlacedBatch | None:
         """Makes one step. Returns None if the epoch has none left."""
         before, places = self.position, list(self.position.places)
         piece, samples = self._step_apart(cutter, places) if self._apart else self._step_together(places)
@@ -194,7 +194,7 @@ class Stream:
         self.position = after
         return piece
 
-    def _step_together(self, places: list[Place]) -> tuple[Piece | None, int]:
+    def _step_together(self, places: list[Place]) -> tuple[PlacedBatch | None, int]:
         """Returns this rank's batch, and the samples of all ranks. It updates `places`."""
         for index in _in_turn(places):
             piece, taken = next(self._readers[index]), places[index].taken
@@ -228,9 +228,9 @@ class Stream:
                 ),
             )
 
-    def _step_apart(self, cutter: Cutter, places: list[Place]) -> tuple[Piece | None, int]:
+    def _step_apart(self, cutter: Cutter, places: list[Place]) -> tuple[PlacedBatch | None, int]:
         assert self._others is not None
-        served: dict[int, Piece] = {}  # by rank
+        served: dict[int, PlacedBatch] = {}  # by rank
         while (waiting := [rank for rank in range(cutter.ranks) if rank not in served]) and (turn := _in_turn(places)):
             own, spare = {index % cutter.ranks: index for index in reversed(turn)}, cycle(turn)
             strand_of = {rank: own[rank] if rank in own else next(spare) for rank in waiting}
@@ -261,5 +261,5 @@ def _in_turn(places: list[Place]) -> list[int]:
     return sorted((index for index, place in enumerate(places) if not place.ended), key=lambda at: places[at].taken)
 
 
-def _moved(place: Place, piece: Piece) -> Place:
+def _moved(place: Place, piece: PlacedBatch) -> Place:
     return piece.after if piece.after.state or piece.after.ended else place._replace(taken=piece.after.taken)

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from diloco._model.download import Download
+from diloco._model.download import HostCopy
 from diloco._model.parameters import Named, has_plain_storage
 
 _STEPS = 4
@@ -36,7 +36,7 @@ class FirstInputs:
         self.active = bool(self._watched)
         self._level = 0
         self._calls: list[list[object]] = []
-        self._steps: list[Download] = []
+        self._steps: list[HostCopy] = []
         self._hooks = ExitStack()
         weakref.finalize(self, self._hooks.close)
 
@@ -65,7 +65,7 @@ class FirstInputs:
         self._calls.clear()
         if len(tensors) < len(leaves):  # The learners may differ only in what cannot be read.
             return self.close()
-        self._steps.append(Download([_spread(tensor) for tensor in tensors if tensor.numel()]))
+        self._steps.append(HostCopy([_spread(tensor) for tensor in tensors if tensor.numel()]))
         if len(self._steps) == _STEPS:
             self._hooks.close()
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from diloco._model.download import Download
+from diloco._model.download import HostCopy
 
 _EVERY_S = 0.5
 
@@ -45,7 +45,7 @@ class LossMean:
         self._sum: float | Tensor = 0.0
         self._count = 0
         self._read_at = -math.inf
-        self._reading: Download | None = None
+        self._reading: HostCopy | None = None
 
     def add(self, loss: float | Tensor) -> float | None:
         """Returns the next mean, or None if it is not due or has not arrived yet."""
@@ -59,7 +59,7 @@ class LossMean:
         self._sum, self._count, self._read_at = 0.0, 0, now
         if not isinstance(mean, Tensor):
             return mean
-        self._reading = Download([mean])
+        self._reading = HostCopy([mean])
         return arrived if self._reading.queued else self._take()
 
     def _take(self) -> float:

@@ -14,20 +14,20 @@ from diloco._checkpoint.manifest import OPTIMIZER, Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import learner_checkpoint, read_index
 from diloco._checkpoint.store import Store
-from diloco._learner.recovery.plan import Stored, run_version
+from diloco._learner.recovery.plan import StoredLearner, run_version
 from diloco._model.state.serialise import unpack
 
 
-def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: Warn) -> list[Stored]:
+def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: Warn) -> list[StoredLearner]:
     """Lists the learner's checkpoints. One that has never stored its optimizer also gets those of its site's others.
 
     `trained` is the syncer's count of the learner's tokens, if the syncer has answered.
     """
     timeline, launch = variable("DILOCO_RUN_ID"), run.launch_id()
 
-    def described(checkpoint: Checkpoint, whose: str) -> Stored:
+    def described(checkpoint: Checkpoint, whose: str) -> StoredLearner:
         metadata = checkpoint.metadata
-        return Stored(
+        return StoredLearner(
             str(checkpoint.path),
             whose,
             metadata["step"],
@@ -64,7 +64,7 @@ def snapshot_folders(run: RunDirectory | None, named: Path | None, warn: Warn) -
     return [*reversed(taken), *([origin.folder] if origin else [])], False
 
 
-def in_snapshots(folders: Sequence[Path], learner: str, status: Status) -> Iterator[Stored]:
+def in_snapshots(folders: Sequence[Path], learner: str, status: Status) -> Iterator[StoredLearner]:
     """Yields the learner's state in each snapshot, or else that of the snapshot's first learner."""
     has_trained = any(row["id"] == learner and row["ledger"]["processed"] for row in status["learners"])
     for folder in folders:
@@ -78,7 +78,7 @@ def in_snapshots(folders: Sequence[Path], learner: str, status: Status) -> Itera
                 step = unpack(learner_checkpoint(folder, whose).objects(OPTIMIZER)[0].file)["account"]["steps"]
             is_current = whose == learner and status["snapshot"]["began_from"] == index["id"] and not has_trained
             version = run_version(index["versions"])
-            yield Stored(str(folder), whose, step, version, is_current=is_current, is_snapshot=True)
+            yield StoredLearner(str(folder), whose, step, version, is_current=is_current, is_snapshot=True)
 
 
 def check_named(folder: Path, syncer: str, status: Status, versions: Sequence[Sequence[int]], warn: Warn) -> None:

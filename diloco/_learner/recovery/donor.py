@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import base64
 import json
+import mmap
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from threading import Thread
 from typing import Any
 
 import torch
@@ -19,7 +21,6 @@ from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.recovery.pool import Pool, byte_count
 from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, quantise, quantised_bytes
 from diloco._learner.recovery.rounded import rounded_entries
-from diloco._learner.recovery.warm_buffers import WarmBuffers
 from diloco._model.dist.island_model import Box
 from diloco._model.dist.parallelism import real_box_of
 from diloco._model.dtensor import is_sharded
@@ -273,3 +274,30 @@ def _together(values: dict[str, Any], budget: int) -> list[list[str]]:
     if byte_count(values) <= budget or any(isinstance(value, list) for value in values.values()):
         return [list(values)]
     return [[key] for key in values]
+
+
+class WarmBuffers:
+    """Provides memory for the state that a donor sends.
+
+    The page faults of a fresh buffer take five times as long as the copy into it. So buffers are reused, and a fresh
+    one is touched by another thread than the one that trains.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size, self._pool = size, _C.BufferPool(size)
+        self._touching: Thread | None = None
+
+    def ready(self) -> bool:
+        """Returns whether take() costs nothing now. If not, it prepares a buffer in the background."""
+        if self._pool.idle_bytes() > 0:
+            return True
+        if not (self._touching and self._touching.is_alive()):
+            self._touching = Thread(target=self._touch, name="diloco-buffers")
+            self._touching.start()
+        return False
+
+    def take(self, size: int) -> _C.Buffer:
+        return self._pool.make(size, self._size)
+
+    def _touch(self) -> None:
+        as_tensor(self.take(self._size))[:: mmap.PAGESIZE].zero_()

@@ -36,7 +36,7 @@ _AGREE_EVERY = 4  # steps
 Job = Callable[[], None]
 
 
-class Keeper:
+class SiteCopyKeeper:
     """Decides when a site's copy is due.
 
     All ranks make it and call it together. A step only copies to host memory, and a thread writes. While the syncer is

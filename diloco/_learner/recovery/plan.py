@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 
-class Stored(NamedTuple):
+class StoredLearner(NamedTuple):
     """The state of one learner, in a checkpoint of its own or in a snapshot. All fields are plain JSON."""
 
     path: str
@@ -30,7 +30,7 @@ class Live(enum.Enum):
     SCRIPT = enum.auto()  # The state stays as the script has made or loaded it.
 
 
-Source = Stored | Live
+Source = StoredLearner | Live
 
 
 class Need(enum.Enum):
@@ -43,7 +43,7 @@ class Need(enum.Enum):
 
 class Situation(NamedTuple):
     learner: str
-    stored: Sequence[Stored] = ()  # Of two that are equally far, the earlier in this list counts.
+    stored: Sequence[StoredLearner] = ()  # Of two that are equally far, the earlier in this list counts.
     run_is_new: bool = False
     resumed_at: int = 0  # the step of a checkpoint that the script's framework has loaded
     may_have_donors: bool = True
@@ -53,7 +53,9 @@ class Situation(NamedTuple):
 class RestorePlan(NamedTuple):
     optimizer: Source
     schedule: Source  # The step and the `shared` objects come with it.
-    own: Sequence[Stored]  # Each own object, such as a framework's state, comes from the first of these that has it.
+    own: Sequence[
+        StoredLearner
+    ]  # Each own object, such as a framework's state, comes from the first of these that has it.
 
 
 def plan_restore(situation: Situation) -> RestorePlan:
@@ -64,7 +66,7 @@ def plan_restore(situation: Situation) -> RestorePlan:
     own = [one for one in own if one.has_objects]
 
     def plan(optimizer: Source, schedule: Source) -> RestorePlan:
-        if isinstance(optimizer, Stored) and optimizer.is_named:
+        if isinstance(optimizer, StoredLearner) and optimizer.is_named:
             return RestorePlan(optimizer, schedule, [one for one in own if one.is_named or not one.has_optimizer])
         # A job script may go on naming a snapshot that is long outdated.
         return RestorePlan(optimizer, schedule, [one for one in own if not one.is_named])
@@ -88,7 +90,7 @@ def need_of(plan: RestorePlan, situation: Situation) -> Need:
     return Need.NEWER_STATE if has_state else Need.ANY_STATE
 
 
-def last_known_step(situation: Situation) -> Stored | None:
+def last_known_step(situation: Situation) -> StoredLearner | None:
     """Returns the newest checkpoint of a learner that was killed before any optimizer state was stored.
 
     Stored state that does not fit is of an earlier stage, whose steps the script does not continue.
@@ -98,7 +100,7 @@ def last_known_step(situation: Situation) -> Stored | None:
     return next((one for one in _ranked(situation) if one.learner == situation.learner), None)
 
 
-def _ranked(situation: Situation) -> list[Stored]:
+def _ranked(situation: Situation) -> list[StoredLearner]:
     """Sorts the best to the front: the learner's own, and then by timeline, by the run's step and by the learner's.
 
     The run's step comes first, because a learner's own count can go back when it takes a donor's.
@@ -109,10 +111,10 @@ def _ranked(situation: Situation) -> list[Stored]:
     return _newest_first(own) + _newest_first(others)
 
 
-def _newest_first(stored: list[Stored]) -> list[Stored]:
+def _newest_first(stored: list[StoredLearner]) -> list[StoredLearner]:
     has_versions = all(one.version for one in stored)
 
-    def rank(one: Stored) -> tuple[object, ...]:
+    def rank(one: StoredLearner) -> tuple[object, ...]:
         return one.is_current, one.of_this_timeline, has_versions and one.version, one.step
 
     return sorted(stored, key=rank, reverse=True)

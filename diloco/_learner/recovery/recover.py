@@ -18,7 +18,15 @@ from diloco._learner.recovery import candidates
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.from_donor import Donated, all_are_far, load_from_donors
 from diloco._learner.recovery.load import Replay, wait_for_weights
-from diloco._learner.recovery.plan import Live, RestorePlan, Situation, Stored, last_known_step, need_of, plan_restore
+from diloco._learner.recovery.plan import (
+    Live,
+    RestorePlan,
+    Situation,
+    StoredLearner,
+    last_known_step,
+    need_of,
+    plan_restore,
+)
 from diloco._learner.recovery.roll_call import RollCall
 from diloco._learner.recovery.stored import StateLoader, UnusableError, place_of
 from diloco._learner.recovery.unmerged import restore_unmerged
@@ -38,7 +46,7 @@ class Recovered(NamedTuple):
 class _Survey(NamedTuple):
     """Holds what rank 0 has found on the disk and in the syncer's status."""
 
-    stored: list[Stored]
+    stored: list[StoredLearner]
     fault: str = ""  # It keeps the learner from starting.
     trained: int = 0  # tokens of this learner's id
     written_off: int = 0  # of those
@@ -56,7 +64,7 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     survey = _Survey(*ranks.of_leader(lambda: _survey(session, run, named, patience_s)))
     if survey.fault:
         raise ValueError(survey.fault)
-    stored = [Stored(*one) for one in survey.stored]
+    stored = [StoredLearner(*one) for one in survey.stored]
     situation = Situation(
         session.learner_id,
         stored,
@@ -67,7 +75,7 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     )
     plan, donated, stored_offset = _load(learner, situation, patience_s)
     source, replay, at_close = plan.optimizer, None, ExitStack()
-    if isinstance(source, Stored) and source.is_snapshot and source.is_current:
+    if isinstance(source, StoredLearner) and source.is_snapshot and source.is_current:
         checkpoint = learner_checkpoint(Path(source.path), source.learner)
         # Like the outer momentum, the unmerged work was made at the old learning rate.
         keeps_work = not survey.momentum_cleared
@@ -87,7 +95,9 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     result = _origin(session, state, plan, donated, fresh_step)
     if counted is not None:
         # A snapshot that the script names gives it the `own` objects of that step too.
-        if isinstance(old := plan.schedule, Stored) and not (old.is_current or old.is_named or stored_offset is None):
+        if isinstance(old := plan.schedule, StoredLearner) and not (
+            old.is_current or old.is_named or stored_offset is None
+        ):
             step = max(result.step, counted.get(old.learner, 0) + stored_offset)
             advance(state.shared, scheduler_steps(state.shared), result.step, step)
             result = result._replace(step=step)
@@ -105,7 +115,7 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
     while True:
         plan = plan_restore(situation)
         try:
-            if isinstance(plan.optimizer, Stored):
+            if isinstance(plan.optimizer, StoredLearner):
                 schedule = loader.load_optimizer(plan.optimizer)
         except UnusableError as error:
             if error.source.is_named:
@@ -113,7 +123,7 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
             candidates.warn_of_unusable(session.warn, error)
             situation = situation._replace(stored=[one for one in situation.stored if not error.rules_out(one)])
             continue
-        if isinstance(plan.schedule, Stored):
+        if isinstance(plan.schedule, StoredLearner):
             loader.load_schedule(plan.schedule, schedule)
         elif plan.schedule is Live.DONORS:
             donated = load_from_donors(session, state, patience_s, adopt, need_of(plan, situation))
@@ -130,9 +140,9 @@ def _origin(session: Session, state: State, plan: RestorePlan, donated: Donated,
     source = plan.optimizer
     if donated.step is not None:
         return Recovery(
-            "donor", donated.step, ((source.learner,) if isinstance(source, Stored) else ()) + donated.donors
+            "donor", donated.step, ((source.learner,) if isinstance(source, StoredLearner) else ()) + donated.donors
         )
-    if isinstance(source, Stored):
+    if isinstance(source, StoredLearner):
         return Recovery("snapshot", source.step, (source.learner,))
     if state.resumed_at:
         return Recovery("snapshot", state.resumed_at, (session.learner_id,))
@@ -142,9 +152,9 @@ def _origin(session: Session, state: State, plan: RestorePlan, donated: Donated,
 def _warning(state: State, plan: RestorePlan, donated: Donated, fresh_step: int) -> str:
     """Says what the state lacks because no donor has given it, or returns ""."""
     source = plan.optimizer
-    if donated.step is not None or (isinstance(source, Stored) and source.is_current):
+    if donated.step is not None or (isinstance(source, StoredLearner) and source.is_current):
         return ""
-    if isinstance(source, Stored):
+    if isinstance(source, StoredLearner):
         return (
             f"no donor ({donated.trouble}): the optimizer state is that of '{source.learner}' at "
             f"step {source.step} in {place_of(source)}, and may be outdated"
@@ -188,7 +198,7 @@ def _survey(session: Session, run: RunDirectory | None, named: Path | None, pati
 
 def _find_snapshots(
     session: Session, run: RunDirectory | None, named: Path | None, status: Status | None
-) -> list[Stored]:
+) -> list[StoredLearner]:
     """Lists the learner's states in snapshots. Raises ValueError if the one that the script names cannot be used."""
     folders, is_named = candidates.snapshot_folders(run, named, session.warn)
     if not folders:

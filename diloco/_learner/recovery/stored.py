@@ -16,7 +16,7 @@ from diloco._checkpoint.snapshot import learner_checkpoint
 from diloco._checkpoint.store import read_checkpoint
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.recovery.candidates import warn_of_unusable
-from diloco._learner.recovery.plan import Stored
+from diloco._learner.recovery.plan import StoredLearner
 from diloco._learner.recovery.positions import KeptPosition
 from diloco._learner.recovery.rounded import widened
 from diloco._model.state.placing import placed_like
@@ -30,11 +30,11 @@ _ADOPT_EVERY_S = 1.0
 class UnusableError(ValueError):
     """A source cannot be used. All ranks raise it together, before they have loaded anything from it."""
 
-    def __init__(self, text: str, source: Stored, is_intact: bool) -> None:
+    def __init__(self, text: str, source: StoredLearner, is_intact: bool) -> None:
         super().__init__(text)
         self.source, self._is_intact = source, is_intact
 
-    def rules_out(self, other: Stored) -> bool:
+    def rules_out(self, other: StoredLearner) -> bool:
         """Returns whether to skip that source.
 
         If a better one does not suit the script, snapshots are of an earlier stage.
@@ -42,7 +42,7 @@ class UnusableError(ValueError):
         return other == self.source or (self._is_intact and other.is_snapshot and not other.is_named)
 
 
-def place_of(source: Stored) -> str:
+def place_of(source: StoredLearner) -> str:
     return f"{'snapshot' if source.is_snapshot else 'checkpoint'} '{source.path}'"
 
 
@@ -54,7 +54,7 @@ class StateLoader:
         self._ranks, self._rank = ranks, ranks.rank
         self._verified: set[Object] = set()
 
-    def load_optimizer(self, source: Stored) -> dict[str, Any]:
+    def load_optimizer(self, source: StoredLearner) -> dict[str, Any]:
         """Loads the moments, and returns the schedule that belongs to them. Raises UnusableError."""
         state = self._state
         with self._on_all_ranks(source):
@@ -73,14 +73,14 @@ class StateLoader:
             self._warn("state-not-restored", shortfall)
         return schedule if source.is_snapshot else dict(schedule["schedule"])
 
-    def load_schedule(self, source: Stored, schedule: dict[str, Any]) -> None:
+    def load_schedule(self, source: StoredLearner, schedule: dict[str, Any]) -> None:
         self._state.load_schedule(schedule)
         # A checkpoint may be from inside a step, before the script had called its schedulers.
         for holder in () if source.is_snapshot else self._state.shared.values():
             if (scheduler := step_counter(holder)) and 0 < scheduler.last_epoch == source.step - 1:
                 scheduler.step()
 
-    def load_own(self, sources: Sequence[Stored]) -> None:
+    def load_own(self, sources: Sequence[StoredLearner]) -> None:
         """Gives each own object its state from the first source that has it for all ranks."""
         waiting, faults = dict(self._state.own), {}
         for source in sources:
@@ -105,7 +105,7 @@ class StateLoader:
         for name in waiting.keys() & faults.keys():
             self._warn_of_own(name, *faults[name])
 
-    def _load_one(self, name: str, saved: Any, source: Stored) -> None:
+    def _load_one(self, name: str, saved: Any, source: StoredLearner) -> None:
         holder = self._state.own[name]
         try:
             holder.load_state_dict(
@@ -116,10 +116,10 @@ class StateLoader:
                 raise
             self._warn_of_own(name, source, error)
 
-    def _warn_of_own(self, name: str, source: Stored, why: object) -> None:
+    def _warn_of_own(self, name: str, source: StoredLearner, why: object) -> None:
         self._warn("state-not-restored", f"'{name}' is not restored from {place_of(source)}: {why}")
 
-    def _read_own(self, source: Stored, names: Collection[str]) -> tuple[dict[str, Any], int]:
+    def _read_own(self, source: StoredLearner, names: Collection[str]) -> tuple[dict[str, Any], int]:
         """Returns this rank's states by name, and how many ranks the learner had then."""
         with self._on_all_ranks(source):
             checkpoint = self._open(source, {OWN, *(OWN + name for name in names)})
@@ -132,14 +132,14 @@ class StateLoader:
             files = {name: objects[OWN + name].file for name in names if OWN + name in objects}
             return {name: unpack(file.read_bytes()) for name, file in files.items()}, len(checkpoint.manifests)
 
-    def _open(self, source: Stored, names: Collection[str]) -> Checkpoint:
+    def _open(self, source: StoredLearner, names: Collection[str]) -> Checkpoint:
         """Reads a source, which can take minutes. It adopts meanwhile, or the learner would miss deltas."""
         reading = started(lambda: self._verify(source, names))
         while any(self._ranks.gather(not wait([reading], _ADOPT_EVERY_S).done)):
             self._adopt()
         return reading.result()
 
-    def _verify(self, source: Stored, names: Collection[str]) -> Checkpoint:
+    def _verify(self, source: StoredLearner, names: Collection[str]) -> Checkpoint:
         """Reads the manifests, and verifies this rank's share of the objects that have these names."""
         path = Path(source.path)
         checkpoint = learner_checkpoint(path, source.learner) if source.is_snapshot else read_checkpoint(path)
@@ -161,7 +161,7 @@ class StateLoader:
         return moments
 
     @contextmanager
-    def _on_all_ranks(self, source: Stored, *, is_intact: bool = False) -> Iterator[None]:
+    def _on_all_ranks(self, source: StoredLearner, *, is_intact: bool = False) -> Iterator[None]:
         """Turns an error of any rank into an UnusableError on all."""
         fault = ""
         try:

@@ -17,7 +17,7 @@ from torch.distributed import ProcessGroup
 
 from diloco._base.errors import Advised, name_list
 from diloco._model.dist.island_model import KEEP_NAMES, Copy
-from diloco._model.download import Download
+from diloco._model.download import HostCopy
 from diloco._model.parameters import Parameter
 
 _EVERY = 16  # steps between two checks, after checks at steps 1, 2, 4 and 8
@@ -52,7 +52,7 @@ class ReplicaCheck:
         self._moved = self._projection.new_zeros(len(copies))
         self._began_apart = self._projection.new_zeros(len(copies))
         self._steps = self._checks = 0
-        self._read: list[tuple[int, list[int], Download]] = []
+        self._read: list[tuple[int, list[int], HostCopy]] = []
         self._pending: list[tuple[int, list[int], Tensor, dist.Work]] = []
 
     def differing(self) -> list[Copy]:
@@ -99,10 +99,10 @@ class ReplicaCheck:
             )
 
     @torch.no_grad()
-    def _sums(self, rows: list[int]) -> Download:
-        return Download([_column_sums(self._own[row].real) for row in rows if row in self._own])
+    def _sums(self, rows: list[int]) -> HostCopy:
+        return HostCopy([_column_sums(self._own[row].real) for row in rows if row in self._own])
 
-    def _compare(self, rows: list[int], sums: Download) -> tuple[Tensor, dist.Work]:
+    def _compare(self, rows: list[int], sums: HostCopy) -> tuple[Tensor, dist.Work]:
         """Starts the all-reduce of the sketches.
 
         Values that are not finite are left out: the syncer refuses those, and all ranks then start anew.

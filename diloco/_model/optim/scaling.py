@@ -32,7 +32,7 @@ NEUTRAL = Scale()
 LONGEST_BETA2 = 0.999
 
 
-class Kind(NamedTuple):
+class OptimizerKind(NamedTuple):
     """What an optimizer's settings mean.
 
     Attributes:
@@ -47,17 +47,17 @@ class Kind(NamedTuple):
     sums: bool = False
 
 
-ADAM, LION, _SGD = Kind(corrects=(0, 1)), Kind(), Kind(has_betas=False, sums=True)
+ADAM, LION, _SGD = OptimizerKind(corrects=(0, 1)), OptimizerKind(), OptimizerKind(has_betas=False, sums=True)
 # The key is the package and the class that define step(), so a subclass counts only if it inherits that method.
 KINDS = {
     "torch.Adam": ADAM,
     "torch.RAdam": ADAM,
     "torch.SparseAdam": ADAM,
-    "torch.NAdam": Kind(corrects=(1,)),
-    "torch.Adamax": Kind(corrects=(0,)),
+    "torch.NAdam": OptimizerKind(corrects=(1,)),
+    "torch.Adamax": OptimizerKind(corrects=(0,)),
     "torch.SGD": _SGD,
     "torch.RMSprop": _SGD,
-    "torch.Muon": Kind(has_betas=False),
+    "torch.Muon": OptimizerKind(has_betas=False),
     "apex.FusedAdam": ADAM,
     "lion_pytorch.Lion": LION,
 }
@@ -84,7 +84,7 @@ def _weights(optimizers: list[Optimizer]) -> int:
     return sum(tensor.numel() for one in optimizers for tensor in tensors_of(one) if tensor.requires_grad)
 
 
-def _kind_of(optimizer: Optimizer) -> Kind | None:
+def _kind_of(optimizer: Optimizer) -> OptimizerKind | None:
     module, method = (str(getattr(type(optimizer).step, key, "")) for key in ("__module__", "__qualname__"))
     name = f"{module.partition('.')[0]}.{method.removesuffix('.step')}"
     if name == "bitsandbytes.Optimizer8bit":

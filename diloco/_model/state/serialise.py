@@ -43,7 +43,7 @@ class Rounded:
     is_consumed: bool = False
 
 
-class _Entry(NamedTuple):
+class _StoredEntry(NamedTuple):
     tensor: Tensor
     dtype: torch.dtype
     is_consumed: bool = False
@@ -106,10 +106,10 @@ def stream(tree: Any) -> tuple[int, Iterator[bytes | memoryview]]:
     return len(head) + max(place.stop for place in places.values()), pieces()
 
 
-def _laid_out(tree: Any) -> tuple[bytes, dict[str, slice], dict[str, _Entry]]:
-    entries: dict[str, _Entry] = {}
+def _laid_out(tree: Any) -> tuple[bytes, dict[str, slice], dict[str, _StoredEntry]]:
+    entries: dict[str, _StoredEntry] = {}
     text = json.dumps(_encode(tree, entries)).encode()
-    entries["tree"] = _Entry(as_tensor(bytearray(text)), torch.uint8)
+    entries["tree"] = _StoredEntry(as_tensor(bytearray(text)), torch.uint8)
     return *lay_out({name: (one.dtype, one.tensor.shape) for name, one in entries.items()}, {}), entries
 
 
@@ -160,7 +160,7 @@ def tensors_in(tree: Any) -> Iterator[Tensor]:
             yield from tensors_in(value)
 
 
-def _encode(value: Any, entries: dict[str, _Entry], within: Rounded | None = None) -> Any:
+def _encode(value: Any, entries: dict[str, _StoredEntry], within: Rounded | None = None) -> Any:
     """Keeps JSON's scalars as they are, and turns all else into [kind, content...]."""
 
     def node(kind: str, *content: Any) -> list[Any]:
@@ -185,7 +185,9 @@ def _encode(value: Any, entries: dict[str, _Entry], within: Rounded | None = Non
             return node("complex", torch.view_as_real(value))
         case Tensor() if has_plain_storage(value) and value.dtype in TORCH_DTYPES:
             name = str(len(entries))
-            entries[name] = _Entry(value, torch.bfloat16, within.is_consumed) if within else _Entry(value, value.dtype)
+            entries[name] = (
+                _StoredEntry(value, torch.bfloat16, within.is_consumed) if within else _StoredEntry(value, value.dtype)
+            )
             return node("tensor", name)
         case Rounded():
             return _encode(value.value, entries, value)

@@ -22,7 +22,7 @@ from diloco._model.span import Span
 from diloco._model.state.placing import strided_like
 from diloco._model.state.schedules import SCHEDULED, has_stepped, plain, restore
 from diloco._model.state.serialise import Wrapped, tensors_in
-from diloco._model.values.copies import Copies
+from diloco._model.values.copies import MasterCopies
 
 Moments = dict[str, dict[str, Any]]  # optimizer.state by parameter name; keys like "base/step" are of a nested one
 RESETS = "#resets"  # the key, beside donated moments, of how often the donor's state had been reset
@@ -82,7 +82,7 @@ class State:
     """Reads and loads the optimizer's moments, the shared schedule and the script's own objects."""
 
     parameters: list[Parameter]
-    copies: Copies
+    copies: MasterCopies
     optimizer: Optimizer | None = None
     shared: Mapping[str, Stateful] = field(default_factory=dict)  # alike on all learners: schedulers
     own: Mapping[str, Stateful] = field(default_factory=dict)  # this process's alone: the position in its data

@@ -26,7 +26,7 @@ _GIVEN = "masters="
 _FIRST_STEPS = 4  # each of them is followed by a search; later only the steps whose number is a power of two
 
 
-class Copies:
+class MasterCopies:
     """Finds and updates an optimizer's master weights.
 
     A place holds masters if everything in it rounds to its parameter.

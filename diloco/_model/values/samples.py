@@ -7,7 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from diloco._model.download import Download
+from diloco._model.download import HostCopy
 from diloco._model.native import _C
 from diloco._model.parameters import Parameter
 
@@ -29,7 +29,7 @@ def window(values: Tensor, like: Tensor) -> Tensor:
 class Sample(NamedTuple):
     """The windows of all parameters at one moment."""
 
-    parts: Download  # one for each device and dtype
+    parts: HostCopy  # one for each device and dtype
     layout: list[tuple[int, int]]  # the index of the parameter and the length of each window, in the order of `parts`
 
     def flat(self) -> Tensor:
@@ -54,7 +54,7 @@ class Sampler:
     def take(self) -> Sample:
         while len(self._layout) != len(self._parameters) or (parts := self._windows.take()) is None:
             self._locate()
-        return Sample(Download(parts), self._layout)
+        return Sample(HostCopy(parts), self._layout)
 
     def _locate(self) -> None:
         tensors = [parameter.real for parameter in self._parameters]

@@ -18,7 +18,7 @@ from diloco._model.nested_optimizers import groups_with_modes, in_eval_mode, ten
 from diloco._model.parameters import Named, Parameter, has_plain_storage
 from diloco._model.values import masters as _masters
 from diloco._model.values.buffers import Buffer, Buffers
-from diloco._model.values.copies import Copies
+from diloco._model.values.copies import MasterCopies
 from diloco._model.values.samples import Sample, Sampler
 from diloco._model.values.swapped import SwapGuard
 from diloco._model.values.undone import UndoWatch, join_undone
@@ -52,7 +52,7 @@ class Weights:
         self._model, self._parameters, self._anchors, self._warn = model, parameters, anchors, warn
         self._mastered = [parameter for parameter in parameters if parameter.working is not None]
         _masters.check_agreement(self._mastered, "before the first step")
-        self.copies = Copies(parameters)
+        self.copies = MasterCopies(parameters)
         self._sampler = Sampler(parameters)
         self._guard = SwapGuard(parameters, self._sampler)
         self._undo: UndoWatch | None = UndoWatch()  # None once it has warned

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from diloco._base.display.command import Progress
+from diloco._base.display.command import ProgressLine
+from diloco._base.safetensors import lay_out
+from diloco._checkpoint.atomic import replacing
 from diloco._model.native import _C
 from diloco._model.parameters import dtype_name
-from diloco._model.values.forms import restored
+from diloco._model.values.forms import Stored, restored
 from diloco._tools.replay.rounds import Event
-from diloco._tools.weights_file import write_safetensors
 
 
 def replay(
@@ -28,7 +30,7 @@ def replay(
     machine = _C.Replay(capture, threads)
     report: dict[str, Any] = {"versions": 0, "lives": 0, "missing": 0, "trouble": None, "cosines": None}
     events = events if until is None else events[: until + 1]
-    progress = Progress(len(events))
+    progress = ProgressLine(len(events))
     for at, event in enumerate(events):
         report["lives"] += event["event"] == "start" and event.get("shard", [0])[0] == 0
         kind, why, cosines = machine.take(json.dumps(event), at == explained)
@@ -76,3 +78,20 @@ def save_weights(machine: _C.Replay, path: Path) -> None:
     if path.suffix == ".safetensors":
         return write_safetensors(path, made)
     torch.save({name: tensor for own, tensor, aliases, _ in made for name in (own, *aliases)}, path)
+
+
+def write_safetensors(path: Path, weights: Iterable[Stored]) -> None:
+    """Writes each tensor once, in its parameter's dtype.
+
+    Other names of a tied one are in the metadata, as `safetensors.torch.save_model` has them and `load_model` wants
+    them. One tensor at a time is in memory twice.
+    """
+    by_name = {name: (tensor, getattr(torch, dtype), aliases) for name, tensor, aliases, dtype in restored(weights)}
+    head, places = lay_out(
+        {name: (dtype, tensor.shape) for name, (tensor, dtype, _) in by_name.items()},
+        {alias: name for name, (_, _, aliases) in by_name.items() for alias in aliases},
+    )
+    with replacing(path) as draft, draft.open("wb") as out:
+        out.write(head)
+        for tensor, dtype, _ in (by_name[name] for name in places):
+            out.write(tensor.to(dtype).reshape(-1).view(torch.uint8).numpy().data)

@@ -46,11 +46,11 @@ def _islands(
 ) -> int:
     """Measure the time and peak memory of each rank of an island, against the same island without diloco."""
     from diloco._lab.bench import island_report
-    from diloco._lab.bench.islands import Options, measure_all
+    from diloco._lab.bench.islands import IslandOptions, measure_all
 
-    options = Options(
-        shardings=tuple(dict.fromkeys(one.value for one in sharding or ())) or Options.shardings,
-        ranks=tuple(dict.fromkeys(ranks or ())) or Options.ranks,
+    options = IslandOptions(
+        shardings=tuple(dict.fromkeys(one.value for one in sharding or ())) or IslandOptions.shardings,
+        ranks=tuple(dict.fromkeys(ranks or ())) or IslandOptions.ranks,
         parameters=int(million * 1e6),
         steps=steps,
         seed=seed,
@@ -244,7 +244,7 @@ def _fleet(
     from diloco._lab.bench import fleet
     from diloco._tools.doctor.machine import memory
 
-    options = fleet.Options(learners=learners, parameters=int(million * 1e6), quick=quick)
+    options = fleet.FleetOptions(learners=learners, parameters=int(million * 1e6), quick=quick)
     _check(json_file, options.memory_bytes())
     measured = fleet.run(options, memory().available, _say)
     rows = fleet.rows(measured)
@@ -265,11 +265,11 @@ def _overhead(
     """Measure how long a learner of 11.2 M parameters blocks its training thread, and how a kill affects the other
     learner. Exits with 1 if a goal is missed.
     """
-    from diloco._lab.bench.overhead import Options, details, measure
+    from diloco._lab.bench.overhead import OverheadOptions, details, measure
 
     if quick:
         cycles, kills, turns, megabytes = min(cycles, 1), min(kills, 1), min(turns, 3), min(megabytes, 128)
-    options = Options(cycles=cycles, kills=kills, turns=turns, megabytes=megabytes)
+    options = OverheadOptions(cycles=cycles, kills=kills, turns=turns, megabytes=megabytes)
     _check(json_file, options.memory_bytes())
     rows = measure(options, _say)
     found = report("overhead", rows, **details(options))

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from diloco._base.config import document
-from diloco._base.display.command import Progress, exits
+from diloco._base.display.command import ProgressLine, exits
 from diloco._tools.report import check_outputs, command_line, common, write_json
 from diloco.cli.counts import CountsGroup
 from diloco.cli.options import JsonFile
@@ -124,7 +124,7 @@ def many(events: int, seed: int, values: bool) -> dict[str, Any]:
     """Simulates scenarios until there are enough events, in chunks, so that Ctrl-C ends it within about a second."""
     from diloco._lab.native import _C_lab
 
-    progress = Progress(events)
+    progress = ProgressLine(events)
     total: dict[str, Any] = {}
     while not total or total["events"] < events:
         done = total.get("events", 0)

@@ -22,7 +22,7 @@ from diloco._base.light import light
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
-from diloco._launcher.shell.display import Display, Row, details_of
+from diloco._launcher.shell.display import Display, LearnerRow, details_of
 from diloco._launcher.shell.texts import summary
 from diloco._launcher.state import presence
 from diloco.sim import LearnerSpec, VirtualCluster
@@ -254,7 +254,10 @@ def test_each_learner_gets_its_share_of_the_gpus(monkeypatch: pytest.MonkeyPatch
 def test_a_terminal_shows_tokens_rate_time_left_and_every_learner(monkeypatch, capsys) -> None:
     for name, value in {"FORCE_COLOR": "1", "TERM": "xterm", "COLUMNS": "120"}.items():
         monkeypatch.setenv(name, value)
-    display, rows = Display(), [Row("learner-0", "training", 1200, 50.0, 0), Row("learner-1", "restarting", 7, 0, 2)]
+    display, rows = (
+        Display(),
+        [LearnerRow("learner-0", "training", 1200, 50.0, 0), LearnerRow("learner-1", "restarting", 7, 0, 2)],
+    )
     for now, tokens in ((0.0, 0), (50.0, 100), (60.0, 1100)):  # the first 50 s are the start of the learners
         with monkeypatch.context() as patch:
             patch.setattr("time.monotonic", lambda now=now: now)
@@ -274,7 +277,7 @@ def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, 
         with monkeypatch.context() as patch:
             patch.setattr("time.monotonic", lambda poll=poll: poll / 4)
             # 64 tokens/s, always with 100 s to go. A new state makes it print a line.
-            display.show(64 * step_s * steps, 64 * (step_s * steps + 100), "", [Row("a", str(steps), 0, 0, 0)])
+            display.show(64 * step_s * steps, 64 * (step_s * steps + 100), "", [LearnerRow("a", str(steps), 0, 0, 0)])
         if "left" in (said := capsys.readouterr().out):
             break
     assert "64 tokens/s, 100.0 s left" in said

@@ -8,7 +8,7 @@ from diloco._base.config import argument
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Exit, Observation, Say
 from diloco._launcher.core.machine import Machine
-from diloco._launcher.core.view import Member, View
+from diloco._launcher.core.view import LearnerView, View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.waits import short_deadline
 
@@ -61,7 +61,7 @@ def test_a_site_whose_copy_is_ahead_of_the_syncer():
 
 
 def test_a_deadline_that_is_shorter_than_a_step(tmp_path):
-    view = View({"learner-0": Member("1", 9, True, False, True, step_s=90)}, size=1000)
+    view = View({"learner-0": LearnerView("1", 9, True, False, True, step_s=90)}, size=1000)
     assert "[short-stop]" in short_deadline(LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60), view, False)
 
 

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.view import View
-from diloco._launcher.state.endings import Report, Reports, task_of
+from diloco._launcher.state.endings import EndingReport, Reports, task_of
 from diloco._launcher.state.presence import await_result
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]
@@ -192,16 +192,17 @@ def test_the_rank_that_ends_first_decides_and_takes_the_others_along(end, code, 
 def test_the_host_that_ends_first_decides(hosts, returncode, how, tmp_path):
     reports = Reports(RunDirectory(tmp_path), "a", 2)
     for node, (its_end, time) in enumerate(hosts):
-        reports.write(node, Report(how=its_end, time=time))
+        reports.write(node, EndingReport(how=its_end, time=time))
     assert reports.outcome(returncode) is how
 
 
 @pytest.mark.parametrize(
-    ("first", "has_finished"), [(Report(True, "task"), True), (Report(), True), (Report(True, ""), False)]
+    ("first", "has_finished"),
+    [(EndingReport(True, "task"), True), (EndingReport(), True), (EndingReport(True, ""), False)],
 )
 def test_a_learner_on_two_hosts_runs_again_if_the_first_has_not_delivered(first, has_finished, tmp_path):
     reports = Reports(RunDirectory(tmp_path), "a", 2)
-    reports.write(0, first), reports.write(1, Report(True, "task"))
+    reports.write(0, first), reports.write(1, EndingReport(True, "task"))
     assert reports.has_finished("task") == has_finished and not reports.has_finished("another")
 
 

@@ -10,11 +10,11 @@ from diloco._launcher.clusters import local
 from diloco._launcher.core import retention
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Observation
-from diloco._launcher.core.process import HOPELESS_S, Process
+from diloco._launcher.core.process import HOPELESS_S, Supervised
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.islands import Islands
-from diloco._launcher.state.endings import Report, Reports, task_of
+from diloco._launcher.state.endings import EndingReport, Reports, task_of
 
 OPTIONS = LaunchOptions([], "run", 1, 1, 1, 0, None, 60)
 
@@ -35,9 +35,9 @@ def test_a_finished_script_runs_again_when_its_configuration_is_edited(words):
 
     assert not finished_after_writing("a.yaml", "epochs: 1")
     reports, task = Reports(options.directory, "learner-0", 1), task_of(options.program, View())
-    reports.write(0, Report(True, task))
+    reports.write(0, EndingReport(True, task))
     assert finished_after_writing("last.pt", "its result") and not finished_after_writing("a.yaml", "epochs: 2")
-    reports.write(0, Report(True, task[:64]))  # as version 0.3 did
+    reports.write(0, EndingReport(True, task[:64]))  # as version 0.3 did
     assert finished_after_writing("a.yaml", "epochs: 1")
 
 
@@ -55,7 +55,7 @@ def test_going_back_keeps_the_momentum_on_request_and_in_a_job_of_version_0_2():
 @pytest.mark.parametrize(("limit", "restarts"), [(3, 3), (None, 36)])
 def test_restarts_end_at_the_given_limit_or_after_six_hours(limit, restarts):
     context, granted = Context(replace(OPTIONS, max_restarts=limit), in_pod=False), 0
-    process = Process("learner-0", context)
+    process = Supervised("learner-0", context)
     for now in range(0, 2 * int(HOPELESS_S), 600):
         context.observe(Observation(), now)
         granted += process.failed("died", patient=True)

@@ -13,8 +13,8 @@ from launched import SCRIPT, logs, training, until
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Observation
 from diloco._launcher.core.hang import HangJudge
-from diloco._launcher.core.process import Process
-from diloco._launcher.core.view import Member, View
+from diloco._launcher.core.process import Supervised
+from diloco._launcher.core.view import LearnerView, View
 from diloco._launcher.options import LaunchOptions
 
 
@@ -22,7 +22,7 @@ def pauses(most: int | None, *lives_s: float, trained: bool = False) -> list[flo
     """Each life takes long to start, works for its time, and then hangs for long. No round is merged meanwhile."""
     context, found = Context(LaunchOptions([], "", 1, 1, 1, None, most, 60), in_pod=False), []
     context.observe(Observation(answer=View()), 0)
-    process = Process("a", context)
+    process = Supervised("a", context)
     for life_s in lives_s:
         for steps, seconds in ((0, 0), (1, 500), (2, life_s), (2, 900)):
             context.now += seconds
@@ -71,9 +71,9 @@ def test_a_signal_after_the_end_leaves_the_status(program, nobody, tmp_path: Pat
 
 def hangs_at(*, busy: bool = False, spent_at: int = 10**6, away: bool = False, **changes: Any) -> int | None:
     """The learner makes its last step at second 10. `hang_s` is 100, and `stop_s` 5."""
-    judge, own = HangJudge("a", 100, 5, View()), {key: changes.pop(key) for key in changes.keys() & Member._fields}
+    judge, own = HangJudge("a", 100, 5, View()), {key: changes.pop(key) for key in changes.keys() & LearnerView._fields}
     for now in range(3000):
-        member = Member("1", min(now, 10), True, False, True, clock=10, step_s=1)
+        member = LearnerView("1", min(now, 10), True, False, True, clock=10, step_s=1)
         view = View({"a": member._replace(**own), "b": member}, tokens=now, budget=spent_at, **changes)
         if judge.verdict(None if away and now > 20 else view, now, busy=busy, finished=False):
             return now

@@ -32,9 +32,9 @@ from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.opening import Opening
-from diloco._launcher.core.process import Process
+from diloco._launcher.core.process import Supervised
 from diloco._launcher.core.snapshots import SnapshotSchedule
-from diloco._launcher.core.view import Member, View
+from diloco._launcher.core.view import LearnerView, View
 from diloco._launcher.options import LaunchOptions
 
 BATCH, SLOW_BATCH, SOAK_BATCHES = 2000, 200, 50
@@ -353,7 +353,7 @@ MISTAKES = {
         [(0, "TRAINING", 2, "script_fails_in_training", 1)],
     ),
     three_restarts_are_the_last: (
-        (Process, "failed"),
+        (Supervised, "failed"),
         "a passing error ended a trained run",
         (0, 2, 1, "ignores", 5, False, None, False),
         [(1, "FINALISING", 0, "script_fails_before_training", 2), (1, "TRAINING", 6, "run_goes_back", 0)],
@@ -427,7 +427,7 @@ def test_snapshots_keep_their_interval_across_launches_and_a_failed_one_is_soon_
     (schedule := SnapshotSchedule(context)).begin()
     results = {700: Outcome.REFUSED, 1100: Outcome.FINISHED}
     for now in range(100, 5100, 100):
-        view = View({"learner-0": Member("1", now, True, False, True)}, tokens=now, rounds_merged=now)
+        view = View({"learner-0": LearnerView("1", now, True, False, True)}, tokens=now, rounds_merged=now)
         context.observe(
             Observation(answer=view, results={TakeSnapshot(): Ending(results[now])} if now in results else {}), now
         )
@@ -441,7 +441,7 @@ def test_snapshots_keep_their_interval_across_launches_and_a_failed_one_is_soon_
 def test_a_learner_that_ignores_a_long_stop_leaves_the_time_for_saving(reachable, killed_at):
     context = Context(LaunchOptions([], "run", 1, 1, 1, None, None, stop_s=240), in_pod=False)
     learners = Learners(context)
-    process = learners.processes["learner-0"] = Process("learner-0", context)
+    process = learners.processes["learner-0"] = Supervised("learner-0", context)
     process.start()
     process.note(1)
     for now in range(killed_at + 1):
@@ -455,7 +455,7 @@ def test_the_error_of_a_learner_that_waits_for_the_syncer_is_shown_once():
     context = Context(LaunchOptions([], "run", 1, 1, 1, None, None, 60), in_pod=False)
     learners, actions = Learners(context), []
     context.do = actions.append
-    learners.processes["learner-0"] = Process("learner-0", context)
+    learners.processes["learner-0"] = Supervised("learner-0", context)
     learners.processes["learner-0"].restart_after()
     for now in range(100):
         context.observe(Observation(), now)

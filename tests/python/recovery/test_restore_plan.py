@@ -4,18 +4,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from diloco._learner.recovery.plan import Live, Situation, Stored, plan_restore
+from diloco._learner.recovery.plan import Live, Situation, StoredLearner, plan_restore
 
 DONORS, SCRIPT = Live.DONORS, Live.SCRIPT
-EXIT = Stored("exit", "a", 100, [1, 20])
+EXIT = StoredLearner("exit", "a", 100, [1, 20])
 CURRENT = EXIT._replace(is_current=True)
-SNAPSHOT = Stored("snapshot", "a", 200, [2, 40], is_snapshot=True)
+SNAPSHOT = StoredLearner("snapshot", "a", 200, [2, 40], is_snapshot=True)
 NAMED = SNAPSHOT._replace(is_named=True, version=[1, 5])
 ORIGIN = SNAPSHOT._replace(is_current=True)
-SYNC = Stored("sync", "a", 150, [2, 50], has_optimizer=False)  # It has taken the step of a slower donor.
-PEER = Stored("peer", "b", 300, [2, 60])
-PAST = Stored("from before a take-over", "a", 900, [7, 90], of_this_timeline=False)
-RELEASED = Stored("released", "a", 250)
+SYNC = StoredLearner("sync", "a", 150, [2, 50], has_optimizer=False)  # It has taken the step of a slower donor.
+PEER = StoredLearner("peer", "b", 300, [2, 60])
+PAST = StoredLearner("from before a take-over", "a", 900, [7, 90], of_this_timeline=False)
+RELEASED = StoredLearner("released", "a", 250)
 ALONE, FAR = {"may_have_donors": False}, {"donors_are_far": True}
 
 

@@ -3,7 +3,17 @@
 from __future__ import annotations
 
 from diloco._lab.demo.plan import FREE_STEPS
-from diloco._lab.demo.record import Kill, Losses, LossPoint, Member, Paired, ProcessRecord, Record, Round, Step
+from diloco._lab.demo.record import (
+    DemoRecord,
+    KillRecord,
+    Losses,
+    LossPoint,
+    Paired,
+    ProcessRecord,
+    Round,
+    RoundMember,
+    Step,
+)
 
 FRAGMENTS, STEPS, TOKENS = 4, 60, 1024
 KILLED_S, BACK_S = 20.0, 32.0
@@ -33,7 +43,7 @@ def rounds_of(processes: list[ProcessRecord]) -> list[Round]:
     rounds = []
     for i in range(2, 61):
         members = tuple(
-            Member(one.learner, one.incarnation, 100, 0.25)
+            RoundMember(one.learner, one.incarnation, 100, 0.25)
             for one in processes
             if one.steps[0].t < i <= one.steps[-1].t
         )
@@ -41,7 +51,7 @@ def rounds_of(processes: list[ProcessRecord]) -> list[Round]:
     return rounds
 
 
-def good_record() -> Record:
+def good_record() -> DemoRecord:
     processes = [
         process("learner-0", 1, 0.0, 60.0, 1.0),
         process("learner-1", 2, 0.0, KILLED_S, 1.0, -9),
@@ -54,14 +64,14 @@ def good_record() -> Record:
     together = [LossPoint(70.0 + t, t, 3 * t * TOKENS, 2.19 + 3.4 * 0.92**t) for t in range(0, 61, 4)]
     rounds = rounds_of(processes)
     fractions = {"learner-0": 0.99, "learner-1": 0.9, "learner-2": 0.98, "learner-3": 0.94}
-    return Record(
+    return DemoRecord(
         seed=0,
         steps=STEPS,
         fragments=FRAGMENTS,
         reference="learner-0",
         processes=processes,
         rounds=rounds,
-        kill=Kill("learner-1", 102, 9, 9, KILLED_S, BACK_S, f"{5:016x}", 34.0),
+        kill=KillRecord("learner-1", 102, 9, 9, KILLED_S, BACK_S, f"{5:016x}", 34.0),
         losses=Losses(5.5, 2.22, 2.31, 2.2, curve, alone, together),
         audit={
             "ok": True,

@@ -23,7 +23,7 @@ from sites_rules import FIRST, Ending, Evidence, Steps
 
 from diloco._lab.workload.tail import Tail
 from diloco._model.native import _C
-from diloco._tools.weights_file import write_safetensors
+from diloco._tools.replay.replay import write_safetensors
 from diloco.testing import Host, Link, Process, connect
 
 SETTINGS = 'num_fragments = 4\nweights = "equal"\n'  # Beside the large last steps, others would be rounded away.

@@ -19,7 +19,7 @@ from diloco._base.light import light
 from diloco._checkpoint import kept_weights
 from diloco._checkpoint.export.download import PIECE_ELEMENTS as PIECE
 from diloco._checkpoint.export.held import Held
-from diloco._checkpoint.export.model_file import ModelFile, Spec
+from diloco._checkpoint.export.model_file import ExportedTensor, ModelFile
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.shell.notices import Notices
 from diloco._launcher.state import fetch, site_copy
@@ -122,7 +122,7 @@ def test_a_model_whose_copy_cannot_be_written_is_announced_and_outranks_the_olde
 
 
 def test_a_forged_head_of_the_reused_file_gives_whole_pieces_or_none(tmp_path):
-    model, draw, sizes = ModelFile([Spec("w", [4], "float32", [], False)], {}), random.Random(0), set()
+    model, draw, sizes = ModelFile([ExportedTensor("w", [4], "float32", [], False)], {}), random.Random(0), set()
     odd = [None, -1, 2**70, 1.5, "F32", [], {}, [4], [-9, 7], [2**70, 0], ["0", 16], [8, 24]]
     for _ in range(500):
         entry = {"dtype": "F32", "shape": [4], "data_offsets": [0, 16]}

@@ -21,8 +21,7 @@ from toys import QUICK, small_model
 
 import diloco
 from diloco._model.native import _C
-from diloco._tools.replay.replay import replay
-from diloco._tools.weights_file import write_safetensors
+from diloco._tools.replay.replay import replay, write_safetensors
 from diloco.audit import read_events
 from diloco.cli.export import run_export
 from diloco.testing import ProcessError

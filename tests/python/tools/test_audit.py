@@ -320,7 +320,7 @@ def test_abandoned_work_is_checked_like_any_other(tmp_path: Path) -> None:
 def test_spans_behave_like_a_set_of_tokens() -> None:
     dice = random.Random(0)
     for _ in range(300):
-        spans, tokens = audit.Spans(), set()
+        spans, tokens = audit.TokenSpans(), set()
         for start in dice.choices(range(40), k=10):
             new = range(start, start + dice.randint(1, 8))
             assert spans.covers(start, new.stop) == tokens.issuperset(new)

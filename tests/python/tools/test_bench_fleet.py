@@ -25,7 +25,7 @@ ROWS = ["fleet_rounds", "fleet_fairness", "fleet_tail", "fleet_cost", "fleet_mem
 SMALL = Cell(learners=3, parameters=20_000, fragments=2, step_s=0.01, sync_every=4, seconds=0.5, spread=1.0)
 
 
-class SmallOptions(fleet.Options):
+class SmallOptions(fleet.FleetOptions):
     def fleets(self) -> list[Cell]:
         return [replace(SMALL, learners=1), SMALL]
 
@@ -37,7 +37,7 @@ class SmallOptions(fleet.Options):
 
 
 def test_the_syncer_keeps_its_memory_bound_while_its_threads_replace_the_weights() -> None:
-    cell = fleet.Options().memory_cell()
+    cell = fleet.FleetOptions().memory_cell()
     stretch = measure(cell)
     assert fleet.STATE_BYTES * cell.parameters < stretch.peak_bytes <= fleet.memory_bound(cell, stretch)
 
@@ -106,11 +106,11 @@ def stretch(**changes: Any) -> Stretch:
 
 
 def rows_of(**changes: Any) -> dict[str, bool]:
-    cell = fleet.Options().fleet(200)
+    cell = fleet.FleetOptions().fleet(200)
     one = stretch(**changes)
     cost = Cost(transport=3e9, memory=2e10, message_s=1e-5)
     small = replace(cell, learners=8, parameters=16 << 20, fragments=24)
-    found = fleet.Found(cost, [(cell, one)], [], (small, one), [changes.get("rate", 3e5)])
+    found = fleet.FleetResults(cost, [(cell, one)], [], (small, one), [changes.get("rate", 3e5)])
     return {row.name: row.reached for row in fleet.rows(found)}
 
 

@@ -13,7 +13,7 @@ from warm_starts import relayed_to
 
 from diloco._lab.bench import island_report
 from diloco._lab.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
-from diloco._lab.bench.islands import TURN, Measured, Options, Ranks, measure_all
+from diloco._lab.bench.islands import TURN, IslandOptions, Measured, RankProcesses, measure_all
 from diloco.cli import app
 from diloco.testing import ProcessError
 
@@ -88,7 +88,7 @@ def invented(ranks: int, above_bare: int) -> Measured:
 
 def test_memory_that_is_not_shared_out_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     good = [invented(1, 100 * MIB), invented(2, 69 * MIB), invented(4, 38 * MIB)]
-    report = island_report.build(Options(), good, "diloco bench islands")
+    report = island_report.build(IslandOptions(), good, "diloco bench islands")
     assert report["ok"] and len(report["checks"]) == 2
     assert report["islands"][0]["ratios"]["joined_to_bare"]["median"] == 1.0
     assert report["islands"][0]["step_s"]["joined"] == pytest.approx(0.6 / TURN)
@@ -113,7 +113,7 @@ def test_a_file_that_cannot_be_written_is_refused_at_once(monkeypatch: pytest.Mo
 
 def test_a_rank_that_ends_is_named(tmp_path: Path) -> None:
     job = Job("ddp", "bare", 0, 1, -1, 0, "127.0.0.1:1", str(tmp_path / "store"))  # -1: no width of a layer
-    ranks = Ranks(forks(), [job])
+    ranks = RankProcesses(forks(), [job])
     try:
         with pytest.raises(ProcessError, match=r"rank 0 of 1 \(ddp, bare\) has ended(.|\n)*negative dimension"):
             ranks.answers()

@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 
 from diloco._lab.chaos import cluster, command, experiment, faults, invariants, job
 from diloco._lab.chaos.network import Network
-from diloco._lab.chaos.outcome import Outcome, read_back
-from diloco._lab.chaos.record import Hit, Record, Violated
+from diloco._lab.chaos.outcome import ChaosOutcome, read_back
+from diloco._lab.chaos.record import ChaosRecord, Hit, Violated
 from diloco._lab.chaos.relay import Relay
 from diloco._lab.chaos.script import SYNCER, FailureModel, Fault, draw
 from diloco.cli import app
@@ -95,8 +95,8 @@ def test_a_relay_passes_nothing_while_unplugged_and_everything_afterwards():
     asyncio.run(talk())
 
 
-def outcome_of(*events, hits=()) -> Outcome:
-    return Outcome(Record(Path(), list(hits)), list(events), {})
+def outcome_of(*events, hits=()) -> ChaosOutcome:
+    return ChaosOutcome(ChaosRecord(Path(), list(hits)), list(events), {})
 
 
 def about(event: str, epoch: int, n: int) -> dict:
@@ -151,7 +151,7 @@ def test_a_crash_or_a_standstill_is_a_violation(tmp_path, monkeypatch):
             await waiting
         return caught.value.violation.invariant
 
-    async def break_things(run: cluster.Cluster):
+    async def break_things(run: cluster.ChaosCluster):
         await run.start_learner(name)
         await run.until(lambda: run.learners[name].steps > 0, "a step")
         run.learners[name].send(signal.SIGSTOP)
@@ -166,7 +166,10 @@ def test_a_crash_or_a_standstill_is_a_violation(tmp_path, monkeypatch):
         run.shards[0].process.kill()
         assert await violated(run.next_round()) == "no_crash"
 
-    with ExitStack() as stack, closing(cluster.Cluster(Record(tmp_path), forks(), Network(False, stack), 0, 0)) as run:
+    with (
+        ExitStack() as stack,
+        closing(cluster.ChaosCluster(ChaosRecord(tmp_path), forks(), Network(False, stack), 0, 0)) as run,
+    ):
         asyncio.run(break_things(run))
 
 
@@ -189,10 +192,10 @@ def test_a_run_without_root_is_reported_and_damage_to_its_files_is_found(tmp_pat
     assert report["goodput"] > 0 and report["ledger"]["merged"] > 0 and set(report["loss"]) == {"end", "undisturbed"}
     assert picture.read_bytes().startswith(b"\x89PNG")
 
-    def violated(run: Outcome) -> set[str]:
+    def violated(run: ChaosOutcome) -> set[str]:
         return {one.invariant for one in invariants.violations_of(run)}
 
-    record = Record(folder / "reference")
+    record = ChaosRecord(folder / "reference")
     run = read_back(record)
     assert violated(run) == set()
     run.weights["lm_head.weight"][0, 0] = math.nan
@@ -221,7 +224,7 @@ def test_shards_are_killed_one_at_a_time_and_checked_as_one_run(tmp_path, monkey
     assert (report["shards"], report["kills_of_syncer_in_round"], len(report["fragment_versions"])) == (2, 2, 4)
     assert report["curves"]["disturbed"][-1][0] == report["merged_tokens"]
 
-    record = Record(folder / "reference", shards=2)
+    record = ChaosRecord(folder / "reference", shards=2)
     assert invariants.violations_of(read_back(record)) == []
     shutil.rmtree(record.state / "shard-1-of-2")
     record.event_logs[1].write_text("")

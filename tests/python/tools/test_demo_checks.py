@@ -10,7 +10,7 @@ import pytest
 from demo_record import BACK_S, KILLED_S, good_record
 
 from diloco._lab.demo import checks
-from diloco._lab.demo.record import Record
+from diloco._lab.demo.record import DemoRecord
 
 
 def test_all_hold_on_a_good_run() -> None:
@@ -22,96 +22,96 @@ def test_all_hold_on_a_good_run() -> None:
     assert all(check.text for check in results)
 
 
-def slow_call(record: Record, learner: int, at: float, seconds: float) -> None:
+def slow_call(record: DemoRecord, learner: int, at: float, seconds: float) -> None:
     process = record.processes[learner]
     index = min(range(len(process.steps)), key=lambda i: abs(process.steps[i].t - at))
     process.steps[index] = replace(process.steps[index], inside_s=seconds)
 
 
-def no_kill(record: Record) -> None:
+def no_kill(record: DemoRecord) -> None:
     record.kill = None
 
 
-def worse(record: Record) -> None:
+def worse(record: DemoRecord) -> None:
     record.losses.end = record.losses.alone
 
 
-def unknown_loss(record: Record) -> None:
+def unknown_loss(record: DemoRecord) -> None:
     record.losses.end = float("nan")
 
 
-def behind_data_parallel(record: Record) -> None:
+def behind_data_parallel(record: DemoRecord) -> None:
     record.losses.end = 1.021 * record.losses.data_parallel
 
 
-def data_parallel_diverged(record: Record) -> None:
+def data_parallel_diverged(record: DemoRecord) -> None:
     record.losses.data_parallel = float("nan")
 
 
-def data_parallel_saw_less(record: Record) -> None:
+def data_parallel_saw_less(record: DemoRecord) -> None:
     record.data_parallel_tokens -= 1
 
 
-def data_parallel_saw_more(record: Record) -> None:
+def data_parallel_saw_more(record: DemoRecord) -> None:
     record.data_parallel_tokens += 1
 
 
-def alone_too_short(record: Record) -> None:
+def alone_too_short(record: DemoRecord) -> None:
     record.alone_steps -= 1
 
 
-def starved(record: Record) -> None:
+def starved(record: DemoRecord) -> None:
     record.audit["learners"]["learner-3"]["merged_fraction"] = 0.599
 
 
-def one_fragment_never(record: Record) -> None:
+def one_fragment_never(record: DemoRecord) -> None:
     record.rounds = [
         replace(r, members=tuple(m for m in r.members if m.learner != "learner-3" or r.fragment != 2))
         for r in record.rounds
     ]
 
 
-def stood_still(record: Record) -> None:
+def stood_still(record: DemoRecord) -> None:
     record.processes[2].steps = [step for step in record.processes[2].steps if not KILLED_S <= step.t <= BACK_S]
 
 
-def rounds_stopped(record: Record) -> None:
+def rounds_stopped(record: DemoRecord) -> None:
     record.rounds = [r for r in record.rounds if not KILLED_S <= r.t < BACK_S]
 
 
-def rounds_nearly_stopped(record: Record) -> None:
+def rounds_nearly_stopped(record: DemoRecord) -> None:
     during = [r for r in record.rounds if KILLED_S <= r.t < BACK_S]
     record.rounds = [r for r in record.rounds if r not in during[2:]]
 
 
-def never_merged_again(record: Record) -> None:
+def never_merged_again(record: DemoRecord) -> None:
     record.rounds = [
         replace(r, members=tuple(m for m in r.members if m.incarnation != f"{5:016x}")) for r in record.rounds
     ]
 
 
-def died_otherwise(record: Record) -> None:
+def died_otherwise(record: DemoRecord) -> None:
     assert record.kill
     record.kill = replace(record.kill, wait_status=256)
 
 
-def inexact(record: Record) -> None:
+def inexact(record: DemoRecord) -> None:
     record.audit.update(ok=False, errors=["gap [1, 2)"])
 
 
-def no_audit(record: Record) -> None:
+def no_audit(record: DemoRecord) -> None:
     record.audit = {}
 
 
-def rounds_missing_in_audit(record: Record) -> None:
+def rounds_missing_in_audit(record: DemoRecord) -> None:
     record.audit["rounds"] -= 1
 
 
-def nothing_processed(record: Record) -> None:
+def nothing_processed(record: DemoRecord) -> None:
     record.audit["ledger"]["processed"] = 0
 
 
-def blocking(record: Record) -> None:
+def blocking(record: DemoRecord) -> None:
     record.paired = replace(record.paired, free_steps=3)
 
 
@@ -142,7 +142,7 @@ def blocking(record: Record) -> None:
         (blocking, "blocked", "made 3 of"),
     ],
 )
-def test_each_check_can_fail(spoil: Callable[[Record], None], name: str, words: str) -> None:
+def test_each_check_can_fail(spoil: Callable[[DemoRecord], None], name: str, words: str) -> None:
     record = good_record()
     spoil(record)
     check = next(check for check in checks.run_checks(record) if check.name == name)

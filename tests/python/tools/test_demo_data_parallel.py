@@ -15,7 +15,7 @@ import torch
 from demo_record import good_record
 
 from diloco._lab.demo import data_parallel, learner_process
-from diloco._lab.demo.cluster import Cluster
+from diloco._lab.demo.cluster import DemoCluster
 from diloco._lab.demo.evaluate import weight_files
 from diloco._lab.demo.record import DataParallelConfig, LearnerConfig
 from diloco._lab.workload import data
@@ -27,8 +27,8 @@ Configs = tuple[list[LearnerConfig], DataParallelConfig]
 @pytest.fixture
 def configs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Configs]:
     """What a run tells two learners, one of them restarted, and its baseline. No process is started."""
-    monkeypatch.setattr(Cluster, "start", lambda *_: SimpleNamespace(pid=0))
-    cluster = Cluster(tmp_path, 7, None)
+    monkeypatch.setattr(DemoCluster, "start", lambda *_: SimpleNamespace(pid=0))
+    cluster = DemoCluster(tmp_path, 7, None)
     processes = [("learner-0", 0), ("learner-1", 0), ("learner-1", 1)]
     for name, restarts in processes:
         cluster.start_learner(name, restarts, 0.0)

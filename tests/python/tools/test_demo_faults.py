@@ -12,9 +12,9 @@ from launch import forks
 
 import diloco
 from diloco._lab.demo import checks, experiment, paired
-from diloco._lab.demo.cluster import Cluster
-from diloco._lab.demo.record import Paired, Record
-from diloco._lab.demo.table import PlainScreen
+from diloco._lab.demo.cluster import DemoCluster
+from diloco._lab.demo.record import DemoRecord, Paired
+from diloco._lab.demo.table import DemoScreen
 from diloco.testing import Process
 
 
@@ -30,14 +30,14 @@ def test_a_learner_that_waits_for_its_syncer_is_blocked(
     optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, syncer=server.endpoint)
     made = paired.steps_without_syncer(optimizer, server.pid)
     optimizer.close()
-    assert checks.blocked(Record(0, 0, paired=Paired(free_steps=made))).ok == holds
+    assert checks.blocked(DemoRecord(0, 0, paired=Paired(free_steps=made))).ok == holds
 
 
 @pytest.mark.timeout(400)
 def test_faults_of_a_real_run_fail_their_checks(nobody: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Merges hardly move the weights, the slowest and the restarted learner reach no syncer, and a ledger is lost."""
 
-    class Faulty(Cluster):
+    class Faulty(DemoCluster):
         def start_syncer(self, name: str, *options: str) -> tuple[Process, str]:
             return super().start_syncer(name, *options, "--outer-lr", "1e-4")
 
@@ -48,11 +48,11 @@ def test_faults_of_a_real_run_fail_their_checks(nobody: str, tmp_path: Path, mon
                 config["ledger_dir"] = str(tmp_path)
             return super().start_python(name, module, config)
 
-    monkeypatch.setattr(experiment, "Cluster", Faulty)
+    monkeypatch.setattr(experiment, "DemoCluster", Faulty)
     monkeypatch.setattr(experiment, "ForkServer", lambda env: nullcontext(forks()))
     monkeypatch.setattr(experiment, "MERGE_PATIENCE_S", 0.0)
     monkeypatch.setattr(experiment, "QUICK_PAIRS", 1)
-    record = experiment.run_experiment(0, 36, True, tmp_path, PlainScreen())
+    record = experiment.run_experiment(0, 36, True, tmp_path, DemoScreen(plain=True))
     found = {check.name: check for check in checks.run_checks(record)}
     assert [name for name, check in found.items() if check.ok] == ["blocked"], found
     assert record.rounds and record.losses.end == pytest.approx(record.losses.start, rel=0.05)

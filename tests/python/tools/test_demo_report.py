@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,11 +15,11 @@ from matplotlib.image import imread
 from diloco._lab.demo import checks, picture, report, table
 from diloco._lab.demo.margin import summary
 from diloco._lab.demo.plan import FREE_STEPS
-from diloco._lab.demo.record import Paired, Record
+from diloco._lab.demo.record import DemoRecord, Paired
 from diloco._lab.demo.run import DemoOptions, check_options, run_demo
 
 
-def built(record: Record) -> dict[str, Any]:
+def built(record: DemoRecord) -> dict[str, Any]:
     return json.loads(json.dumps(report.build(record, checks.run_checks(record), "diloco demo"), allow_nan=False))
 
 
@@ -68,7 +69,7 @@ def test_an_outlier_does_not_move_the_paired_overhead() -> None:
 
 
 def test_the_report_of_a_broken_run_is_still_json() -> None:
-    record = replace(Record(seed=0, steps=60), reference="learner-0", processes=good_record().processes)
+    record = replace(DemoRecord(seed=0, steps=60), reference="learner-0", processes=good_record().processes)
     values = built(record)
     assert values["ok"] is False and values["kills"] == 0 and values["kill"] is None
     assert values["loss"]["end"] is None
@@ -105,15 +106,14 @@ def test_the_picture_shows_both_baselines() -> None:
 
 
 def test_the_picture_of_an_empty_run_is_drawn(tmp_path: Path) -> None:
-    picture.draw(Record(seed=0, steps=60), str(tmp_path / "picture.png"))
+    picture.draw(DemoRecord(seed=0, steps=60), str(tmp_path / "picture.png"))
     assert imread(tmp_path / "picture.png")[..., :3].std() > 0
 
 
 def test_plain_lines_have_no_control_codes(capsys: pytest.CaptureFixture[str]) -> None:
-    with table.make_screen(plain=False) as screen:  # standard output is no terminal here
-        assert isinstance(screen, table.PlainScreen)
-        screen.show(replace(good_record(), trained_s=0.0), table.Phase("training", 30, 60, 42.0))
-        screen.show(good_record(), table.Phase("training", 31, 60, 41.0))  # too soon after the last
+    with closing(table.DemoScreen(plain=False)) as screen:  # standard output is no terminal here
+        screen.show_run(replace(good_record(), trained_s=0.0), table.DemoPhase("training", 30, 60, 42.0))
+        screen.show_run(good_record(), table.DemoPhase("training", 31, 60, 41.0))  # too soon after the last
         screen.say("hello")
     lines = capsys.readouterr().out.splitlines()
     assert "learner-1:48" in lines[0]  # both lives
@@ -126,7 +126,7 @@ def test_the_live_table_shows_learners_rounds_and_loss() -> None:
 
     record = good_record()
     console = Console(width=140, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-    phase = table.Phase("training", 30, 60)
+    phase = table.DemoPhase("training", 30, 60)
     console.print(Group(table.header(record, phase), table.learner_table(record), table.round_table(record)))
     text = console.export_text()
     assert "killed (signal 9)" in text and "1/1.5" in text

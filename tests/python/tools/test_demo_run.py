@@ -15,7 +15,7 @@ from ended import gone
 from launch import forks, run_diloco
 from launched import until
 
-from diloco._lab.demo.cluster import Cluster
+from diloco._lab.demo.cluster import DemoCluster
 from diloco.testing import Process
 
 
@@ -82,7 +82,7 @@ def test_unwritable_report_is_refused_before_the_run(tmp_path: Path) -> None:
 
 
 def test_end_all_reaps_even_what_ignores_sigterm(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, 0, None)
+    cluster = DemoCluster(tmp_path, 0, None)
     deaf = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf'); input()"
     child = cluster.start("deaf", [sys.executable, "-c", deaf])
     child.wait_line("deaf", stream="stdout")
@@ -92,7 +92,7 @@ def test_end_all_reaps_even_what_ignores_sigterm(tmp_path: Path) -> None:
 
 
 def test_kill_gives_the_wait_status(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, 0, forks())
+    cluster = DemoCluster(tmp_path, 0, forks())
     process, _ = cluster.start_learner("learner-1", 0, 0.0)
     status = cluster.kill(process)
     cluster.end_all()

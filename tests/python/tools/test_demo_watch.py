@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from diloco._lab.demo.record import ProcessRecord, Record
+from diloco._lab.demo.record import DemoRecord, ProcessRecord
 from diloco._lab.demo.watch import Watcher
 from diloco._lab.workload.tail import Tail
 
@@ -32,7 +32,7 @@ def test_tail_gives_whole_lines_once(tmp_path: Path) -> None:
 
 
 def watched(tmp_path: Path) -> tuple[Watcher, ProcessRecord]:
-    watcher = Watcher(Record(seed=0, steps=60), tmp_path / "events")
+    watcher = Watcher(DemoRecord(seed=0, steps=60), tmp_path / "events")
     process = ProcessRecord("a", 7, 0.0, 1.0)
     watcher.follow(process, tmp_path / "progress")
     return watcher, process

@@ -14,12 +14,23 @@ import torch
 from diloco._lab.evidence import command
 from diloco._lab.evidence.check import check, near
 from diloco._lab.evidence.command import EvidenceOptions, run_evidence
-from diloco._lab.evidence.data import CONTEXT, TOPICS, VOCABULARY, Stream, text
+from diloco._lab.evidence.data import CONTEXT, TOPICS, VOCABULARY, WindowStream, text
 from diloco._lab.evidence.page import page
 from diloco._lab.evidence.report import build, write
 from diloco._lab.evidence.runner import results_of, run_units, seeds_of, units_of
 from diloco._lab.evidence.stats import CONTRADICTED, NOT_RESOLVED, REPRODUCED, Interval, bootstrap, verdict
-from diloco._lab.evidence.table import LOSS, Claim, Row, Table, best, best_difference, difference, lower, ratio, same
+from diloco._lab.evidence.table import (
+    LOSS,
+    Claim,
+    EvidenceRow,
+    EvidenceTable,
+    best,
+    best_difference,
+    difference,
+    lower,
+    ratio,
+    same,
+)
 from diloco._lab.evidence.tables import TABLES
 from diloco._lab.evidence.tables.starvation import Starvation, starved
 from diloco._lab.evidence.train import BASE, CLASSIC_BASE, Config, Experiment, Result, goodput, run_plain
@@ -47,11 +58,11 @@ class Made:
         return Result({"loss": self.loss + 0.01 * seed}, curve=[(20.0, 2.0), (40.0, self.loss)])
 
 
-TINY = Table(
+TINY = EvidenceTable(
     name="tiny",
     title="A tiny table",
     intro="Two rows.",
-    rows=(Row("a | b", Made(1.0)), Row("worse", Made(2.0))),
+    rows=(EvidenceRow("a | b", Made(1.0)), EvidenceRow("worse", Made(2.0))),
     columns=(LOSS,),
     claims=(
         lower("a | b", "worse", "The first is better", "nobody"),
@@ -141,18 +152,18 @@ def test_quantities_are_paired_by_seed() -> None:
 def test_text_is_made_from_the_seed_and_streams_differ() -> None:
     assert text(0).train.shape[0] == TOPICS and int(text(0).train.max()) < VOCABULARY
     assert not text(0).train.equal(text(1).train)
-    first, again, other = (Stream(0, learner, 4, True) for learner in (0, 0, 1))
+    first, again, other = (WindowStream(0, learner, 4, True) for learner in (0, 0, 1))
     window = first.next()
     assert window.shape[1] == CONTEXT + 1
     assert window.equal(again.next()) and not window.equal(other.next())
 
 
 def test_shares_that_are_not_iid_prefer_their_own_topics() -> None:
-    shares = [Stream(0, learner, 4, False).shares for learner in range(4)]
+    shares = [WindowStream(0, learner, 4, False).shares for learner in range(4)]
     for learner, share in enumerate(shares):
         assert share.sum().item() == pytest.approx(1.0)
         assert share[learner].item() > 0.4 and share[(learner + 1) % 4].item() < 0.1
-    assert sum(shares).allclose(4 * Stream(0, 0, 4, True).shares)  # type: ignore[union-attr]
+    assert sum(shares).allclose(4 * WindowStream(0, 0, 4, True).shares)  # type: ignore[union-attr]
 
 
 SHORT = {"speeds": (1.0, 1.2), "steps": 48, "sync_every": 8, "num_fragments": 4}
@@ -216,7 +227,7 @@ def test_but_changes_fields_and_settings() -> None:
 
 @pytest.mark.usefixtures("warm_starts")
 def test_equal_units_are_run_once() -> None:
-    double = Table(**{**TINY.__dict__, "name": "double", "seeds": 1})
+    double = EvidenceTable(**{**TINY.__dict__, "name": "double", "seeds": 1})
     units = units_of([TINY, double], 3)
     assert len(units) == 6 and seeds_of(double, 3) == 1
     results = run_units(units, 2)
@@ -241,7 +252,7 @@ def test_a_table_renders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_one_table_is_recorded_again_and_the_others_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    other = Table(**{**TINY.__dict__, "name": "other", "title": "Another"})
+    other = EvidenceTable(**{**TINY.__dict__, "name": "other", "title": "Another"})
     folder = written(tmp_path, monkeypatch)
     before = json.loads((folder / "evidence.json").read_text())
     monkeypatch.setattr(command, "TABLES", (other, TINY))
@@ -290,12 +301,12 @@ def test_check_passes_on_what_was_recorded_and_catches_changes(tmp_path: Path, m
     assert run_evidence(options) == 0
 
     report = json.loads(recorded)
-    other = Table(**{**TINY.__dict__, "name": "other"})
+    other = EvidenceTable(**{**TINY.__dict__, "name": "other"})
     (folder / "evidence.md").write_text(page(report, (TINY, other)))
     assert check((TINY,), folder, 1, (TINY, other)) == []
     assert check((other,), folder, 1, (TINY, other)) == ["other: no such table is recorded"]
 
-    renamed = Table(**{**TINY.__dict__, "check": "gone", "rows": (*TINY.rows, Row("gone", Made(3.0)))})
+    renamed = EvidenceTable(**{**TINY.__dict__, "check": "gone", "rows": (*TINY.rows, EvidenceRow("gone", Made(3.0)))})
     assert "no row `gone` is recorded" in check((renamed,), folder, 1)[-1]
 
 

@@ -1,6 +1,6 @@
 // Applies new global weights to the learner. It decides when a version is adopted and by which formula, and records in the token ledger
 // what the version has merged and what is discarded. The shell changes the parameters on an AdoptFragment action. This class owns the count
-// of adoptions, and calls Staging and Uploads.
+// of adoptions, and calls Staging and LearnerUploads.
 #pragma once
 
 #include <cstdint>
@@ -9,9 +9,10 @@
 
 namespace diloco::learner_core {
 
-class Adoptions : Component {
+class Adoptions : LearnerComponent {
  public:
-  Adoptions(const Component& base, Staging& staging, Uploads& uploads) : Component(base), staging_(staging), uploads_(uploads) {}
+  Adoptions(const LearnerComponent& base, Staging& staging, LearnerUploads& uploads)
+      : LearnerComponent(base), staging_(staging), uploads_(uploads) {}
 
   // Records this learner's part of snapshot number `wanted`, unless it has done so already.
   void record_snapshot(std::uint32_t wanted);
@@ -50,7 +51,7 @@ class Adoptions : Component {
   AdoptFragment action_of(FragmentId p, const ReadyImage& image, const AdoptPlan& how) const;
 
   Staging& staging_;
-  Uploads& uploads_;
+  LearnerUploads& uploads_;
   std::uint64_t count_ = 0;
   std::optional<Steps> given_up_;  // the last steps that were dropped for their age
   bool said_carry_limit_ = false;

@@ -11,10 +11,10 @@
 
 namespace diloco::learner_core {
 
-class Boundaries : Component {
+class Boundaries : LearnerComponent {
  public:
-  Boundaries(const Component& base, Staging& staging, Adoptions& adoptions, IslandLead& lead)
-      : Component(base), staging_(staging), adoptions_(adoptions), lead_(lead) {}
+  Boundaries(const LearnerComponent& base, Staging& staging, Adoptions& adoptions, IslandLead& lead)
+      : LearnerComponent(base), staging_(staging), adoptions_(adoptions), lead_(lead) {}
 
   // Counts a step, and stages the fragments that need it.
   void on_boundary(const Boundary& boundary);

@@ -9,24 +9,24 @@
 namespace diloco::learner_core {
 
 // Each table may use those that are declared before it.
-struct Tables {
-  explicit Tables(LearnerCoreOptions options) : context(std::move(options)) {}
+struct LearnerTables {
+  explicit LearnerTables(LearnerCoreOptions options) : context(std::move(options)) {}
 
-  Context context;
+  LearnerContext context;
   ModelPlan model{context};
   LinkTable links{context, model};
-  FragmentTable fragments{context, model, links};
+  LearnerFragmentTable fragments{context, model, links};
 };
 
 // A component may use all tables, and the components that its constructor is given.
-class Component : protected InContext {
+class LearnerComponent : protected InLearnerContext {
  protected:
-  explicit Component(Tables& tables)
-      : InContext(tables.context), model_(tables.model), links_(tables.links), fragments_(tables.fragments) {}
+  explicit LearnerComponent(LearnerTables& tables)
+      : InLearnerContext(tables.context), model_(tables.model), links_(tables.links), fragments_(tables.fragments) {}
 
   ModelPlan& model_;
   LinkTable& links_;
-  FragmentTable& fragments_;
+  LearnerFragmentTable& fragments_;
 };
 
 }  // namespace diloco::learner_core

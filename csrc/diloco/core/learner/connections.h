@@ -7,9 +7,9 @@
 
 namespace diloco::learner_core {
 
-class Connections : Component {
+class Connections : LearnerComponent {
  public:
-  explicit Connections(const Component& base) : Component(base) {}
+  explicit Connections(const LearnerComponent& base) : LearnerComponent(base) {}
 
   void on_channel_up(ShardLink& link, Channel channel);
   void on_channel_down(ShardLink& link, const ChannelDown& down);

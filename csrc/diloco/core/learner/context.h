@@ -16,7 +16,7 @@
 
 namespace diloco::learner_core {
 
-class Context {
+class LearnerContext {
  public:
   struct Counters {
     std::uint64_t steps = 0, tokens = 0, largest_step = 0;
@@ -30,7 +30,7 @@ class Context {
     std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of
   };
 
-  explicit Context(LearnerCoreOptions options) : options_(std::move(options)) {}
+  explicit LearnerContext(LearnerCoreOptions options) : options_(std::move(options)) {}
 
   const LearnerCoreOptions& options() const { return options_; }
   void begin_preparing() { options_.prepares = true; }
@@ -92,17 +92,17 @@ class Context {
   std::vector<LearnerAction> actions_;
 };
 
-// The base of all other classes of the core: short names for what they use of the Context.
-class InContext {
+// The base of all other classes of the core: short names for what they use of the LearnerContext.
+class InLearnerContext {
  protected:
-  explicit InContext(Context& context) : context_(context) {}
+  explicit InLearnerContext(LearnerContext& context) : context_(context) {}
 
-  Context& context() const { return context_; }
+  LearnerContext& context() const { return context_; }
   const LearnerCoreOptions& options() const { return context_.options(); }
   const Settings& settings() const { return context_.settings(); }
   bool island() const { return options().island.has_value(); }
   TimePoint now() const { return context_.now(); }
-  Context::Counters& counters() const { return context_.counters(); }
+  LearnerContext::Counters& counters() const { return context_.counters(); }
   std::uint64_t steps() const { return counters().steps; }
   std::uint64_t tokens() const { return counters().tokens; }
   Clock clock() const { return counters().clock; }
@@ -111,7 +111,7 @@ class InContext {
   void log(LogLevel level, std::string_view code, std::string_view text) const { log(level, coded(code, text)); }
 
  private:
-  Context& context_;
+  LearnerContext& context_;
 };
 
 }  // namespace diloco::learner_core

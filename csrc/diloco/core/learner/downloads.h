@@ -8,9 +8,9 @@
 
 namespace diloco::learner_core {
 
-class Downloads : Component {
+class Downloads : LearnerComponent {
  public:
-  Downloads(const Component& base, Connections& connections) : Component(base), connections_(connections) {}
+  Downloads(const LearnerComponent& base, Connections& connections) : LearnerComponent(base), connections_(connections) {}
 
   // Handles the message that announces a version, before its chunks.
   void on_begin(ShardLink& link, const Header& header, const Begin& begin);

@@ -6,7 +6,7 @@
 
 namespace diloco::learner_core {
 
-std::uint64_t FragmentTable::merged_to(const ShardLink& link) const {
+std::uint64_t LearnerFragmentTable::merged_to(const ShardLink& link) const {
   std::uint64_t least = tokens();
   for (FragmentId p = 0; p < model_.plan()->cycle(); ++p) {
     const TokenLedger& ledger = fragments_[p].ledger;
@@ -16,7 +16,7 @@ std::uint64_t FragmentTable::merged_to(const ShardLink& link) const {
   return least;
 }
 
-void FragmentTable::take_plan(const Welcome& welcome) {
+void LearnerFragmentTable::take_plan(const Welcome& welcome) {
   model_.say_alone(welcome);
   const auto known = static_cast<FragmentId>(fragments_.size());
   if (model_.plan() && welcome.plan.size() <= known) return;
@@ -28,27 +28,27 @@ void FragmentTable::take_plan(const Welcome& welcome) {
   if (known > 0) log(LogLevel::kInfo, fmt::format("the run has what was added to the model: {} fragments now", model_.plan()->size()));
 }
 
-void FragmentTable::discard(const TokenLedger::Discards& discards) {
+void LearnerFragmentTable::discard(const TokenLedger::Discards& discards) {
   for (const Discard& one : discards) {
     if (one.reason != DiscardReason::kInFlight) links_.of(one.fragment).discarded[reason_name(one.reason)] += one.to - one.from;
     emit(one);
   }
 }
 
-void FragmentTable::drop_local_work(FragmentId p, DiscardReason reason) {
+void LearnerFragmentTable::drop_local_work(FragmentId p, DiscardReason reason) {
   discard(fragments_[p].ledger.drop_local_work(tokens(), steps(), reason));
   fragments_[p].staged.reset();
   miss_if_in_limbo(p);
 }
 
-void FragmentTable::miss(FragmentId p, std::uint8_t flags) {
+void LearnerFragmentTable::miss(FragmentId p, std::uint8_t flags) {
   fragments_[p].pull.reset();
   links_.send(links_.of(p), Channel::kControl, {.type = MessageType::kMiss, .flags = flags, .fragment = p});
 }
 
 // The syncer may hold a contribution that has since been overwritten here. A newer copy would not contain that work, so none is made until
 // it is merged or refused. The round must not wait for one.
-void FragmentTable::miss_if_in_limbo(FragmentId p) {
+void LearnerFragmentTable::miss_if_in_limbo(FragmentId p) {
   if (fragments_[p].pull && fragments_[p].ledger.in_limbo() && links_.of(p).up()) miss(p);
 }
 

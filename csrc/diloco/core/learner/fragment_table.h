@@ -45,9 +45,10 @@ struct LearnerFragment : HeldVersions {
   std::optional<DiscardReason> readopt;
 };
 
-class FragmentTable : InContext {
+class LearnerFragmentTable : InLearnerContext {
  public:
-  FragmentTable(Context& context, ModelPlan& model, LinkTable& links) : InContext(context), model_(model), links_(links) {}
+  LearnerFragmentTable(LearnerContext& context, ModelPlan& model, LinkTable& links)
+      : InLearnerContext(context), model_(model), links_(links) {}
 
   LearnerFragment& operator[](FragmentId p) { return fragments_[p]; }
   std::size_t size() const { return fragments_.size(); }

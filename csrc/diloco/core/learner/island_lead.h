@@ -8,9 +8,10 @@
 
 namespace diloco::learner_core {
 
-class IslandLead : Component {
+class IslandLead : LearnerComponent {
  public:
-  IslandLead(const Component& base, Staging& staging, Adoptions& adoptions) : Component(base), staging_(staging), adoptions_(adoptions) {}
+  IslandLead(const LearnerComponent& base, Staging& staging, Adoptions& adoptions)
+      : LearnerComponent(base), staging_(staging), adoptions_(adoptions) {}
 
   IslandOrders orders(bool plan_known);
   IslandReport report() const;

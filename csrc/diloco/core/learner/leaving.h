@@ -8,9 +8,9 @@
 
 namespace diloco::learner_core {
 
-class Leaving : Component {
+class Leaving : LearnerComponent {
  public:
-  Leaving(const Component& base, Boundaries& boundaries) : Component(base), boundaries_(boundaries) {}
+  Leaving(const LearnerComponent& base, Boundaries& boundaries) : LearnerComponent(base), boundaries_(boundaries) {}
 
   void on_finish(const FinishEvent& event);
   void on_finish_ack(ShardLink& link, const ChannelFrame& frame);

@@ -55,9 +55,9 @@ struct ShardLink {
   bool welcomed() const { return up() || state == State::kLaning; }
 };
 
-class LinkTable : InContext {
+class LinkTable : InLearnerContext {
  public:
-  LinkTable(Context& context, const ModelPlan& model) : InContext(context), model_(model), links_(options().shards) {
+  LinkTable(LearnerContext& context, const ModelPlan& model) : InLearnerContext(context), model_(model), links_(options().shards) {
     for (std::uint32_t shard = 0; shard < links_.size(); ++shard) links_[shard].shard = shard;
   }
 

@@ -7,7 +7,7 @@
 
 namespace diloco::learner_core {
 
-std::vector<LearnerAction> Machine::handle(const LearnerEvent& event, TimePoint time) {
+std::vector<LearnerAction> LearnerMachine::handle(const LearnerEvent& event, TimePoint time) {
   context().set_time(time);
   if (!started_) {
     started_ = true;
@@ -41,7 +41,7 @@ std::vector<LearnerAction> Machine::handle(const LearnerEvent& event, TimePoint 
   return context().take_actions();
 }
 
-TimePoint Machine::next_deadline() const {
+TimePoint LearnerMachine::next_deadline() const {
   constexpr TimePoint kNever = 1e300;
   if (context().closed()) return kNever;
   if (context().closing()) return *context().closing();
@@ -57,7 +57,7 @@ TimePoint Machine::next_deadline() const {
   return at;
 }
 
-bool Machine::joined() const {
+bool LearnerMachine::joined() const {
   if (!std::ranges::all_of(links_, &ShardLink::up)) return false;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     const LearnerFragment& fragment = fragments_[p];
@@ -68,7 +68,7 @@ bool Machine::joined() const {
   return true;
 }
 
-LearnerStats Machine::stats() const {
+LearnerStats LearnerMachine::stats() const {
   LearnerStats out;
   out.state = state();
   out.steps = steps();
@@ -101,7 +101,7 @@ LearnerStats Machine::stats() const {
   return out;
 }
 
-void Machine::on_frame(const ChannelFrame& frame) {
+void LearnerMachine::on_frame(const ChannelFrame& frame) {
   ShardLink& link = links_.at(frame.shard);
   if (context().closed() || context().out() || link.down() || link.state == ShardLink::State::kConnecting) return;
   const Header& header = frame.header;
@@ -141,7 +141,7 @@ void Machine::on_frame(const ChannelFrame& frame) {
   on_message(link, frame);
 }
 
-void Machine::on_message(ShardLink& link, const ChannelFrame& frame) {
+void LearnerMachine::on_message(ShardLink& link, const ChannelFrame& frame) {
   const Header& header = frame.header;
   std::string why;
   const auto bad = [&](const std::string& text) { connections_.broken(link, header.type, text); };
@@ -190,14 +190,14 @@ void Machine::on_message(ShardLink& link, const ChannelFrame& frame) {
   bad(why);
 }
 
-void Machine::on_time() {
+void LearnerMachine::on_time() {
   if (context().closed()) return;
   if (context().closing()) return leaving_.leave_politely();
   if (context().out() || connections_.give_up()) return;
   for (auto& link : links_) connections_.keep_up(link);
 }
 
-const char* Machine::state() const {
+const char* LearnerMachine::state() const {
   if (context().closed() || context().closing()) return "closed";
   if (context().out()) return "rejected";
   const auto joined = std::ranges::count_if(links_, [](const ShardLink& link) { return link.ever_joined; });

@@ -8,9 +8,9 @@
 
 namespace diloco::learner_core {
 
-class Machine : public Component {
+class LearnerMachine : public LearnerComponent {
  public:
-  explicit Machine(Tables& tables) : Component(tables) {}
+  explicit LearnerMachine(LearnerTables& tables) : LearnerComponent(tables) {}
 
   std::vector<LearnerAction> handle(const LearnerEvent& event, TimePoint time);
   TimePoint next_deadline() const;
@@ -28,7 +28,7 @@ class Machine : public Component {
 
   // Each component is given only those that are declared before it.
   Connections connections_{*this};
-  Uploads uploads_{*this};
+  LearnerUploads uploads_{*this};
   Downloads downloads_{*this, connections_};
   Staging staging_{*this, uploads_};
   Adoptions adoptions_{*this, staging_, uploads_};

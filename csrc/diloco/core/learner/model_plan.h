@@ -1,5 +1,5 @@
 // The run's model as this learner knows it from the WELCOMEs, and what the learner has added to its own since. Added tensors are this
-// learner's alone until the run has them too (core/syncer/growth.h). It uses the Context only.
+// learner's alone until the run has them too (core/syncer/growth.h). It uses the LearnerContext only.
 #pragma once
 
 #include <cstdint>
@@ -11,13 +11,13 @@
 
 namespace diloco::learner_core {
 
-class ModelPlan : InContext, public HeldModel {
+class ModelPlan : InLearnerContext, public HeldModel {
  public:
   struct Addition {
     std::uint32_t from = 0;               // tensors that the layout had
     std::uint64_t tokens = 0, steps = 0;  // so far
   };
-  explicit ModelPlan(Context& context) : InContext(context), HeldModel(options().layout) {}
+  explicit ModelPlan(LearnerContext& context) : InLearnerContext(context), HeldModel(options().layout) {}
 
   void add_tensors(const std::vector<TensorSpec>& tensors);
   void extend(const Welcome& welcome);

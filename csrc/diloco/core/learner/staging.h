@@ -1,6 +1,6 @@
 // Decides which fragments are staged at a step boundary, and owns the buffers for them. To stage a fragment is to compute its
 // pseudo-gradient and encode it into a copy that can be sent while training goes on. The shell does that work on a Stage action. This class
-// calls Uploads.
+// calls LearnerUploads.
 #pragma once
 
 #include <cstdint>
@@ -10,9 +10,9 @@
 
 namespace diloco::learner_core {
 
-class Staging : Component {
+class Staging : LearnerComponent {
  public:
-  Staging(const Component& base, Uploads& uploads) : Component(base), uploads_(uploads) {}
+  Staging(const LearnerComponent& base, LearnerUploads& uploads) : LearnerComponent(base), uploads_(uploads) {}
 
   // Takes the syncer's list of armed fragments. It expects to request these soon, so they are staged at every boundary until it does.
   void on_arm(const ShardLink& link, const Arm& arm);
@@ -45,7 +45,7 @@ class Staging : Component {
   static BufferPtr idle_buffer(std::vector<BufferPtr>& pool, std::uint64_t bytes);
   void warn_if_not_finite(FragmentId p, bool finite);
 
-  Uploads& uploads_;
+  LearnerUploads& uploads_;
   std::vector<Pool> pools_;  // by fragment
   std::uint64_t copies_staged_ = 0;
   bool poisoned_ = false;  // The warning about a non-finite copy has been given.

@@ -6,7 +6,7 @@
 
 namespace diloco::learner_core {
 
-void Uploads::on_pull(ShardLink& link, const Header& header, const Pull& pull) {
+void LearnerUploads::on_pull(ShardLink& link, const Header& header, const Pull& pull) {
   LearnerFragment& fragment = fragments_[pull.fragment];
   link.bulk.grant(header.offset);
   if (pull.kind == PayloadKind::kAnchor) {
@@ -27,7 +27,7 @@ void Uploads::on_pull(ShardLink& link, const Header& header, const Pull& pull) {
   fragments_.miss_if_in_limbo(pull.fragment);
 }
 
-void Uploads::on_verdict(const Verdict& verdict) {
+void LearnerUploads::on_verdict(const Verdict& verdict) {
   LearnerFragment& fragment = fragments_[verdict.fragment];
   fragments_.discard(fragment.ledger.refuse_copy(verdict.from, verdict.to, verdict.reason));
   if (!verdict.readopt) return;
@@ -42,7 +42,7 @@ void Uploads::on_verdict(const Verdict& verdict) {
                   verdict.fragment, verdict.text));
 }
 
-void Uploads::answer(FragmentId p) {
+void LearnerUploads::answer(FragmentId p) {
   LearnerFragment& fragment = fragments_[p];
   ShardLink& link = links_.of(p);
   if (!fragment.pull || !fragment.staged || !link.up() || fragment.adopting || fragment.readopt == DiscardReason::kCarryLimit) return;
@@ -64,7 +64,7 @@ void Uploads::answer(FragmentId p) {
   pump(link);
 }
 
-void Uploads::send_anchor(FragmentId p) {
+void LearnerUploads::send_anchor(FragmentId p) {
   LearnerFragment& fragment = fragments_[p];
   fragment.anchor_wanted = false;
   fragment.anchor_sending = true;
@@ -72,7 +72,7 @@ void Uploads::send_anchor(FragmentId p) {
                                  fragment.merged_table, fragment.digest);
 }
 
-void Uploads::pump(ShardLink& link) {
+void LearnerUploads::pump(ShardLink& link) {
   if (!link.up()) return;
   auto batch = link.bulk.take(links_.addressed(link), settings().chunk_bytes);
   for (auto& frame : batch.frames) {

@@ -8,9 +8,9 @@
 
 namespace diloco::learner_core {
 
-class Uploads : Component {
+class LearnerUploads : LearnerComponent {
  public:
-  explicit Uploads(const Component& base) : Component(base) {}
+  explicit LearnerUploads(const LearnerComponent& base) : LearnerComponent(base) {}
 
   // Records the request, and answers it at once if a copy is staged.
   void on_pull(ShardLink& link, const Header& header, const Pull& pull);

@@ -59,7 +59,7 @@ void Admission::on_hello(const FrameEvent& frame) {
                               hello->learner_id, frame.admitted_as));
   }
   if (header.incarnation == 0) return reject(peer, "malformed", "HELLO: the incarnation is 0");
-  if (sites_.barred_for(peer, *hello)) return;
+  if (sites_.keeps_out(peer, *hello)) return;
   if (const auto text = orders_.settings_difference(hello->settings); !text.empty()) return reject(peer, "settings", text);
 
   for (const std::string& codec : {settings().get("wire_dtype"), settings().get("downlink_dtype")}) {

@@ -7,7 +7,7 @@
 namespace diloco::syncer_core {
 
 // A timeline belongs to one run, so it may stand in place of the run_id.
-bool Sites::barred_for(PeerId peer, const Hello& hello) const {
+bool Sites::keeps_out(PeerId peer, const Hello& hello) const {
   const std::string &timeline = options().timeline, &named = hello.timeline.empty() ? hello.run_id : hello.timeline;
   if (!timeline.empty() && named != timeline) {
     const std::string text = fmt::format(

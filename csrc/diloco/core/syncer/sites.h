@@ -18,7 +18,7 @@ class Sites : Component {
   explicit Sites(const Component& base) : Component(base) {}
 
   // It turns away a learner of another run or timeline.
-  bool barred_for(PeerId peer, const Hello& hello) const;
+  bool keeps_out(PeerId peer, const Hello& hello) const;
   // It takes kStop or kFinalise, and says whether that was news.
   bool announce(Order order) { return !std::exchange(order == Order::kFinalise ? final_ : stopping_, true); }
   bool is_final() const { return final_; }

@@ -1,6 +1,6 @@
 """All tables, in the order of the page."""
 
-from diloco._lab.evidence.table import Table
+from diloco._lab.evidence.table import EvidenceTable
 from diloco._lab.evidence.tables import (
     adoption,
     asynchronous,
@@ -16,7 +16,7 @@ from diloco._lab.evidence.tables import (
     starvation,
 )
 
-TABLES: tuple[Table, ...] = (
+TABLES: tuple[EvidenceTable, ...] = (
     merge.TABLE,
     quorum.TABLE,
     schedule.INTERVALS,

@@ -1,15 +1,15 @@
 """What a learner keeps of its work when a fragment arrives; what travels together; where deltas are anchored."""
 
-from diloco._lab.evidence.table import LOSS, MERGED, Claim, Column, Row, Table, difference, lower, same
+from diloco._lab.evidence.table import LOSS, MERGED, Claim, Column, EvidenceRow, EvidenceTable, difference, lower, same
 from diloco._lab.evidence.train import BASE
 
 UNEQUAL = BASE.but(speeds=(1.0, 1.05, 1.18, 3.0))
 
-ADOPT = Table(
+ADOPT = EvidenceTable(
     name="adopt",
     title="Overwrite, blend, rebase",
     intro="Four learners take 1, 1.05, 1.18 and 3 s per step, ±5 %, with H = 24 and 8 fragments.",
-    rows=tuple(Row(adopt, UNEQUAL.but(adopt=adopt)) for adopt in ("overwrite", "blend", "rebase")),
+    rows=tuple(EvidenceRow(adopt, UNEQUAL.but(adopt=adopt)) for adopt in ("overwrite", "blend", "rebase")),
     columns=(LOSS, MERGED, Column("least_merged", "tokens merged of the worst learner", 1, percent=True)),
     claims=(
         Claim(
@@ -27,12 +27,12 @@ ADOPT = Table(
 
 SCHEMES = ("layer", "strided", "tensor", "balanced")
 TABLE_7 = "Decoupled DiLoCo, table 7"
-FRAGMENTS = Table(
+FRAGMENTS = EvidenceTable(
     name="fragments",
     title="Fragment schemes",
     intro="Four equal learners train with H = 24, and 24 tensors in 8 fragments. The largest fragment sets the peak "
     "of the traffic.",
-    rows=tuple(Row(scheme, BASE.but(fragmenter=scheme)) for scheme in SCHEMES),
+    rows=tuple(EvidenceRow(scheme, BASE.but(fragmenter=scheme)) for scheme in SCHEMES),
     columns=(LOSS, Column("largest_fragment", "elements of the largest fragment", 0)),
     claims=(
         *(
@@ -62,11 +62,11 @@ FRAGMENTS = Table(
 
 STALE = UNEQUAL.but(delay_s=1.0)
 ANCHORS = tuple(
-    Row(f"{anchor}, {adopt}", STALE.but(anchor=anchor, adopt=adopt))
+    EvidenceRow(f"{anchor}, {adopt}", STALE.but(anchor=anchor, adopt=adopt))
     for adopt in ("overwrite", "rebase")
     for anchor in ("syncer", "learner")
 )
-ANCHOR = Table(
+ANCHOR = EvidenceTable(
     name="anchor",
     title="Anchor of the outer gradient, with stale learners",
     intro="Four learners have unequal speeds and every message takes 1 s, so contributions start from outdated "

@@ -1,6 +1,6 @@
 """Momentum under asynchrony: each contribution applied on arrival, against rounds with a quorum."""
 
-from diloco._lab.evidence.table import LOSS, Claim, Column, Row, Table, best_difference, lower
+from diloco._lab.evidence.table import LOSS, Claim, Column, EvidenceRow, EvidenceTable, best_difference, lower
 from diloco._lab.evidence.train import BASE
 
 SOURCE = "Asynchronous Local-SGD, arXiv 2401.09135"
@@ -22,13 +22,13 @@ QUORUM = {
     )
 }
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="async",
     title="Asynchronous outer steps",
     intro="Four learners of speeds 1, 1.05, 1.18 and 1.5 train with H = 24, one fragment, the mean and `overwrite`. "
     "The `async` rows use `trigger = arrival`, where each contribution is its own outer step and only its "
     "sender is answered.",
-    rows=tuple(Row(name, config) for name, config in (NAIVE | DELAYED | SGD | QUORUM).items()),
+    rows=tuple(EvidenceRow(name, config) for name, config in (NAIVE | DELAYED | SGD | QUORUM).items()),
     columns=(LOSS, Column("rounds", "outer steps", 0), Column("members", "members", 2)),
     claims=(
         lower(

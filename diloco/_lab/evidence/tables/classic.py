@@ -1,6 +1,6 @@
 """The findings of DiLoCo 2023, in small: lockstep, one fragment, tau = 0, weighted mean, unless a row says more."""
 
-from diloco._lab.evidence.table import LOSS, Claim, Column, Row, Table, difference, lower, ratio, same
+from diloco._lab.evidence.table import LOSS, Claim, Column, EvidenceRow, EvidenceTable, difference, lower, ratio, same
 from diloco._lab.evidence.train import CLASSIC_BASE, STEPS, Action, Config, speeds
 
 SOURCE = "DiLoCo 2023"
@@ -41,7 +41,7 @@ ALONE = {
 START = {"pretrained 25 %": NESTEROV.but(pretrain=STEPS // 4)}
 
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="classic",
     title="Classic DiLoCo",
     intro="Unless a row says otherwise, four learners train for 40 rounds with H = 16 and plain averaging. In rows "
@@ -49,7 +49,9 @@ TABLE = Table(
     "learners. In the rows with missed rounds, the data is not iid, and each learner is disconnected with the "
     "given probability from 1.5 s before a round to 3 s after it. Its update is then merged in the next round. "
     "Both kinds of row run decoupled, with tau = 2 and 1 s of grace, because lockstep would block.",
-    rows=tuple(Row(name, config) for name, config in (SHARES | OUTER | ALONE | COMPUTE | MISSES | START).items()),
+    rows=tuple(
+        EvidenceRow(name, config) for name, config in (SHARES | OUTER | ALONE | COMPUTE | MISSES | START).items()
+    ),
     columns=(
         LOSS,
         Column("members", "members of a round", 2),

@@ -1,6 +1,6 @@
 """Contributions in fewer bits: what each codec costs, and what error feedback gives back."""
 
-from diloco._lab.evidence.table import LOSS, MERGED, Claim, Quantity, Results, Row, Table, excess
+from diloco._lab.evidence.table import LOSS, MERGED, Claim, EvidenceRow, EvidenceTable, Quantity, Results, excess
 from diloco._lab.evidence.train import BASE
 
 CODECS = ("bf16", "int8", "int4", "e3m0", "int2", "sign1", "topk")
@@ -40,18 +40,21 @@ def worse(codec: str, source: str) -> Claim:
     return Claim(text, source, excess(codec, "f32"), what, MARGIN)
 
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="codecs",
     title="Codecs",
     intro="Four learners train with H = 24 and 8 fragments. Each row sets the uplink codec, while 1-D tensors and "
     "the downlink use f32. The rows use `overwrite`, with and without error feedback, or `rebase`, where a "
     "learner keeps the encoding error.",
     rows=(
-        Row("f32", OVERWRITE),
-        *(Row(codec, OVERWRITE.but(wire_dtype=codec)) for codec in CODECS),
-        *(Row(feedback(codec), OVERWRITE.but(wire_dtype=codec, error_feedback=True)) for codec in NEED_FEEDBACK),
-        Row(rebase("f32"), BASE.but(wire_dtype="f32")),
-        *(Row(rebase(codec), BASE.but(wire_dtype=codec)) for codec in REBASED),
+        EvidenceRow("f32", OVERWRITE),
+        *(EvidenceRow(codec, OVERWRITE.but(wire_dtype=codec)) for codec in CODECS),
+        *(
+            EvidenceRow(feedback(codec), OVERWRITE.but(wire_dtype=codec, error_feedback=True))
+            for codec in NEED_FEEDBACK
+        ),
+        EvidenceRow(rebase("f32"), BASE.but(wire_dtype="f32")),
+        *(EvidenceRow(rebase(codec), BASE.but(wire_dtype=codec)) for codec in REBASED),
     ),
     columns=(LOSS, MERGED),
     claims=(

@@ -1,13 +1,24 @@
 """Quality under failures: a data-parallel job and M learners with the same accelerators, for the same time."""
 
 from diloco._lab.evidence.failures import FailureConfig
-from diloco._lab.evidence.table import GOODPUT, LOSS, MERGED, Claim, Column, Row, Table, difference, difference_of, of
+from diloco._lab.evidence.table import (
+    GOODPUT,
+    LOSS,
+    MERGED,
+    Claim,
+    Column,
+    EvidenceRow,
+    EvidenceTable,
+    difference,
+    difference_of,
+    of,
+)
 
 SOURCE = "Decoupled DiLoCo, section on chaos engineering, Fig. 5 and table 2"
 CHIPS = 1.2e6
 LEARNERS = (1, 2, 4, 8)
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="failures",
     title="Failures of 1.2 million chips",
     intro="Each of 1.2 million chips is interrupted once a year, which gives a failure every 26 s. They form one "
@@ -16,10 +27,10 @@ TABLE = Table(
     "steps of one second, at 1024 symbols per step in total, with H = 24, 8 fragments, `rebase`, outer SGD at "
     "rate 1, and one inner learning rate.",
     rows=(
-        Row("data-parallel, no failures", FailureConfig(0, 0.0)),
-        Row("data-parallel, elastic", FailureConfig(0, CHIPS)),
-        *(Row(f"M = {m}", FailureConfig(m, CHIPS)) for m in LEARNERS),
-        Row("M = 8, no failures", FailureConfig(8, 0.0)),
+        EvidenceRow("data-parallel, no failures", FailureConfig(0, 0.0)),
+        EvidenceRow("data-parallel, elastic", FailureConfig(0, CHIPS)),
+        *(EvidenceRow(f"M = {m}", FailureConfig(m, CHIPS)) for m in LEARNERS),
+        EvidenceRow("M = 8, no failures", FailureConfig(8, 0.0)),
     ),
     columns=(GOODPUT, LOSS, Column("loss_half", "loss at half of the tokens"), MERGED),
     claims=(

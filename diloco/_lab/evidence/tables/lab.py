@@ -1,7 +1,7 @@
 """Goodput, scavenging and bandwidth of the lab beside the papers, with intervals over seeds."""
 
 from diloco._lab.evidence.lab import rows
-from diloco._lab.evidence.table import GOODPUT, Claim, Column, Row, Table, difference, of
+from diloco._lab.evidence.table import GOODPUT, Claim, Column, EvidenceRow, EvidenceTable, difference, of
 from diloco._lab.simulate import published
 
 SOURCE = published.DECOUPLED
@@ -86,13 +86,13 @@ CLAIMS = (
     ),
 )
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="lab",
     title="Goodput, scavenging, bandwidth",
     intro="This table compares the models of [the lab](lab.md) with the papers' figures. Failures and step "
     "times are sampled, and the production cores merge in simulated time without training. `diloco simulate "
     "table` prints the whole tables.",
-    rows=tuple(Row(name, config) for name, config in rows().items()),
+    rows=tuple(EvidenceRow(name, config) for name, config in rows().items()),
     columns=(
         GOODPUT,
         Column("merged_goodput", "merged", 1, percent=True),

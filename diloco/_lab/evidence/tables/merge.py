@@ -1,16 +1,16 @@
 """RDA against the weighted mean, by number of learners."""
 
-from diloco._lab.evidence.table import LOSS, Claim, Column, Row, Table, difference, lower, ratio
+from diloco._lab.evidence.table import LOSS, Claim, Column, EvidenceRow, EvidenceTable, difference, lower, ratio
 from diloco._lab.evidence.train import BASE, speeds
 
 PAPER = "Decoupled DiLoCo, appendix D.2"
 ROWS = tuple(
-    Row(f"{merge}, M = {learners}", BASE.but(merge=merge, speeds=speeds(learners)))
+    EvidenceRow(f"{merge}, M = {learners}", BASE.but(merge=merge, speeds=speeds(learners)))
     for merge in ("rda", "mean")
     for learners in (2, 4, 8)
 )
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="merge",
     title="RDA against the mean",
     intro="Delta is the norm of the merged pseudo-gradient over all fragments, as the root mean square over the run. "

@@ -1,6 +1,6 @@
 """Outer optimizers, with a small sweep of their learning rate."""
 
-from diloco._lab.evidence.table import LOSS, Claim, Column, Row, Table, best_difference
+from diloco._lab.evidence.table import LOSS, Claim, Column, EvidenceRow, EvidenceTable, best_difference
 from diloco._lab.evidence.train import BASE
 
 SGD = {f"sgd, lr {lr}": BASE.but(outer_optimizer="sgd", outer_lr=lr) for lr in (0.7, 1.0, 1.4, 2.0)}
@@ -13,13 +13,13 @@ ADAM = {
     f"adam 0.9, lr {lr}": BASE.but(outer_optimizer="adam", outer_momentum=0.9, outer_lr=lr) for lr in (0.1, 0.3, 1.0)
 }
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="outer",
     title="Outer optimizers",
     intro="Four equal learners train with H = 24, 8 fragments and RDA. Each fragment gets about 26 outer steps, so "
     "momentum 0.9 only just reaches its long-run gain. Adam has DiLoCo's beta2 of 0.95 and epsilon of 0.1. "
     "That epsilon exceeds most of Delta, so Adam acts like SGD with momentum and a rate of lr / 0.1.",
-    rows=tuple(Row(name, config) for name, config in (SGD | NESTEROV | ADAM).items()),
+    rows=tuple(EvidenceRow(name, config) for name, config in (SGD | NESTEROV | ADAM).items()),
     columns=(LOSS, Column("norm", "norm of Delta")),
     claims=(
         Claim(

@@ -1,7 +1,7 @@
 """Quorum and grace with learners of unequal speed."""
 
 from diloco._base.config import SettingValue
-from diloco._lab.evidence.table import GOODPUT, LOSS, MERGED, Claim, Column, Row, Table, lower, of, same
+from diloco._lab.evidence.table import GOODPUT, LOSS, MERGED, Claim, Column, EvidenceRow, EvidenceTable, lower, of, same
 from diloco._lab.evidence.train import BASE
 
 SOURCE = "Decoupled DiLoCo, section on heterogeneous learners"
@@ -12,12 +12,12 @@ KINDS: dict[str, dict[str, SettingValue]] = {
     "K = 1, grace": {"min_quorum": 1, "grace": "adaptive"},
 }
 ROWS = tuple(
-    Row(f"{kind}, {adopt}", UNEQUAL.but(adopt=adopt, **settings))
+    EvidenceRow(f"{kind}, {adopt}", UNEQUAL.but(adopt=adopt, **settings))
     for adopt in ("overwrite", "rebase")
     for kind, settings in KINDS.items()
 )
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="quorum",
     title="Quorum and grace with unequal learners",
     intro="Four of the 8 learners are 18 % slower, every step varies by ±10 %, and all train for the same time. "

@@ -1,6 +1,6 @@
 """A syncer that comes back: from its learners' newest anchors, and from a state that is 120 steps old."""
 
-from diloco._lab.evidence.table import LOSS, Claim, Row, Table, difference, same
+from diloco._lab.evidence.table import LOSS, Claim, EvidenceRow, EvidenceTable, difference, same
 from diloco._lab.evidence.train import BASE, Action
 
 BACK, DEATH = 120, 280.0
@@ -19,7 +19,7 @@ OLD: tuple[Action, ...] = (
 )
 MARGIN = 0.03
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="restart",
     title="Restart of the syncer",
     intro=f"Four learners train with H = 24 and 8 fragments. The syncer is killed at step {DEATH:.0f} and restarted "
@@ -27,12 +27,12 @@ TABLE = Table(
     f"was suspended at step {DEATH - BACK:.0f} is the only one to reach the new syncer in its first 15 s, so the "
     "recovered weights are 120 steps old. `stopped learner` is that run without the syncer crash.",
     rows=(
-        Row("undisturbed", BASE.but(curve=True)),
-        Row("newest anchors", BASE.but(curve=True, script=CRASH)),
-        Row("stopped learner", BASE.but(curve=True, script=STOPPED)),
-        Row("120 steps back, anchor learner", BASE.but(curve=True, script=OLD, anchor="learner")),
-        Row("120 steps back, anchor syncer", BASE.but(curve=True, script=OLD, anchor="syncer")),
-        Row("120 steps fewer", BASE.but(curve=True, steps=BASE.steps - BACK)),
+        EvidenceRow("undisturbed", BASE.but(curve=True)),
+        EvidenceRow("newest anchors", BASE.but(curve=True, script=CRASH)),
+        EvidenceRow("stopped learner", BASE.but(curve=True, script=STOPPED)),
+        EvidenceRow("120 steps back, anchor learner", BASE.but(curve=True, script=OLD, anchor="learner")),
+        EvidenceRow("120 steps back, anchor syncer", BASE.but(curve=True, script=OLD, anchor="syncer")),
+        EvidenceRow("120 steps fewer", BASE.but(curve=True, steps=BASE.steps - BACK)),
     ),
     columns=(LOSS,),
     claims=(

@@ -5,8 +5,8 @@ from diloco._lab.evidence.table import (
     LOSS,
     Claim,
     Column,
-    Row,
-    Table,
+    EvidenceRow,
+    EvidenceTable,
     best_difference,
     difference,
     difference_of,
@@ -29,12 +29,12 @@ def nesterov(every: int, momentum: float) -> Config:
     return CLASSIC_BASE.but(outer_optimizer="nesterov", **settings)
 
 
-INTERVALS = Table(
+INTERVALS = EvidenceTable(
     name="interval",
     title="Steps between two rounds",
     intro="Four learners train on equal tokens in lockstep, with one fragment and plain averaging (outer SGD at rate "
     "1).",
-    rows=tuple(Row(f"H = {every}", averaging(every)) for every in EVERY),
+    rows=tuple(EvidenceRow(f"H = {every}", averaging(every)) for every in EVERY),
     columns=(LOSS, Column("rounds", "rounds", 0)),
     claims=(
         lower("H = 16", "H = 128", "Meeting less often costs quality: H = 128 is worse than H = 16", "DiLoCo 2023"),
@@ -52,7 +52,7 @@ INTERVALS = Table(
     check="H = 16",
 )
 
-MOMENTUM = Table(
+MOMENTUM = EvidenceTable(
     name="momentum",
     title="Outer momentum by steps between two rounds",
     intro="Four learners train on equal tokens in lockstep. Nesterov has rate 0.7. The first row of each H is plain "
@@ -61,8 +61,8 @@ MOMENTUM = Table(
         row
         for every in MOMENTUM_EVERY
         for row in (
-            Row(f"H = {every}, averaging", averaging(every)),
-            *(Row(f"H = {every}, momentum {mu}", nesterov(every, mu)) for mu in MOMENTA),
+            EvidenceRow(f"H = {every}, averaging", averaging(every)),
+            *(EvidenceRow(f"H = {every}, momentum {mu}", nesterov(every, mu)) for mu in MOMENTA),
         )
     ),
     columns=(LOSS, Column("norm", "norm of Delta"), Column("cosine", "cosine of outer gradients")),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from diloco._lab.evidence.table import Claim, Column, Results, Row, Table
+from diloco._lab.evidence.table import Claim, Column, EvidenceRow, EvidenceTable, Results
 from diloco._lab.evidence.train import Result
 from diloco._lab.sim import LearnerSpec, Merge, VirtualCluster
 
@@ -98,14 +98,14 @@ def account(
     }
 
 
-def rows() -> tuple[Row, ...]:
+def rows() -> tuple[EvidenceRow, ...]:
     out = []
     for learners in (4, 16):
         for quorum in sorted({1, 4, learners}):
             for transfer in (0.2, 2.0, 6.0):
                 for jitter in (0.0, 0.05, 0.1):
                     name = f"M = {learners}, K = {quorum}, transfer {transfer:g}, jitter {jitter:.0%}"
-                    out.append(Row(name, Starvation(learners, quorum, transfer, jitter)))
+                    out.append(EvidenceRow(name, Starvation(learners, quorum, transfer, jitter)))
     return tuple(out)
 
 
@@ -126,7 +126,7 @@ def starved(results: Results) -> list[str]:
     ]
 
 
-TABLE = Table(
+TABLE = EvidenceTable(
     name="starvation",
     title="Nobody is starved",
     intro=f"The learners' steps take 1, 3, 1.18, 1.5 and 1.05 times {STEP_S} s in turn. The fastest makes {STEPS} "

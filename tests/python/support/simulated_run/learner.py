@@ -2,7 +2,7 @@
 
 from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.hang import HangJudge
-from diloco._launcher.core.ranks import Ranks
+from diloco._launcher.core.ranks import RankTracker
 
 from . import rules
 
@@ -13,7 +13,7 @@ DELIVER_S, WAIT_FOR_SYNCER_S, TORCHRUN_S = 15, 600, 30
 class Learner:
     def __init__(self, site, name):
         self.site, self.name, self.world = site, name, site.world
-        self.incarnation, self.ranks, self.judge = str(next(self.world.numbers)), Ranks(), None
+        self.incarnation, self.ranks, self.judge = str(next(self.world.numbers)), RankTracker(), None
         self.stage, self.since = "starting", self.world.now  # then training, leaving, storing and afterwards
         self.step, self.held, self.sent, self.timeline = 0, {}, {}, None
         self.samples = []  # of its steps

@@ -7,9 +7,9 @@ from typing import NamedTuple
 from diloco._launcher.core import events
 from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import FETCH, Ending, Found, Observation, Outcome, Silence
+from diloco._launcher.core.events import FETCH, Ending, FoundOnDisk, Observation, Outcome, Silence
 from diloco._launcher.core.machine import Machine
-from diloco._launcher.core.timeline import Lineage
+from diloco._launcher.core.timeline import TimelineGuard
 from diloco._launcher.core.view import site_of
 from diloco._launcher.options import LaunchOptions
 
@@ -34,7 +34,7 @@ class Site:
         self.world, self.syncer, self.in_pod = world, world.syncer, world.plan.pods
         self.take_role(name, joins=bool(name))
         self.machine = self.exit = self.model = self.folder = self.fetch = self.copy = None
-        self.new_model, self.was_first, self.lineage = None, False, Lineage()
+        self.new_model, self.was_first, self.lineage = None, False, TimelineGuard()
         self.pending = {}  # by action, when its result comes
         self.learners, self.ended, self.signals, self.served = {}, {}, [], ()
         self.reports, self.has_finished = {}, {}  # the files, and the truth
@@ -70,10 +70,10 @@ class Site:
         )
         self.ended, self.results, self.signals, self.stop_asked, self.started = {}, {}, [], False, set()
         self.had_trained, self.answered, self.final = any(self.syncer.stored.values()), {}, None
-        self.heard_of, self.new_model, self.lineage = set(), None, Lineage()
+        self.heard_of, self.new_model, self.lineage = set(), None, TimelineGuard()
         self.kept = {self.copy.timeline: self.copy.weights} if self.copy and self.joins else {}
         goes_back = self.world.goes_back and self.had_trained
-        self.found = Found(
+        self.found = FoundOnDisk(
             self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back, self.unfinished_script
         )
         self.done, self.shard_deaths, self.unreachable_s = set(), Counter(), Counter()

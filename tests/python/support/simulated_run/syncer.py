@@ -3,7 +3,7 @@
 import math
 
 from diloco._launcher.core.events import Silence
-from diloco._launcher.core.view import Member, View
+from diloco._launcher.core.view import LearnerView, View
 
 from . import rules
 from .ledger import merged, samples_in
@@ -57,7 +57,7 @@ class Shard:
                 (ledger.destroyed if self.paused else ledger.delivered).update(new)  # A late learner is told so.
                 one.sent[self.index], one.held[self.index] = one.step, self.steps
             is_merged = bool(before and before.step and self.rounds)
-            self.members[one.name] = Member(
+            self.members[one.name] = LearnerView(
                 one.incarnation,
                 one.step,
                 True,
