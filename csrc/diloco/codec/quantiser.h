@@ -1,4 +1,4 @@
-// Which codecs are quantisers of kernels.h.
+// Which codecs are quantisers of kernels.h, and which a device can encode and decode.
 #pragma once
 
 #include <optional>
@@ -24,5 +24,8 @@ constexpr std::optional<kernels::Quantiser> quantiser_of(Codec codec) {
       return std::nullopt;
   }
 }
+
+// The host encodes and decodes all other codecs, also for parameters on a device.
+constexpr bool has_device_kernel(Codec codec) { return by_element(codec) || quantiser_of(codec).has_value(); }
 
 }  // namespace diloco

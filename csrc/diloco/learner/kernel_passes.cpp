@@ -65,8 +65,7 @@ std::string KernelPasses::try_kernels() {
 }
 
 bool KernelPasses::has_codecs_of(const DeviceItem& item) {
-  const auto has = [](Codec codec) { return by_element(codec) || quantiser_of(codec).has_value(); };
-  return has(item.piece.codec) && (!item.sent || has(item.sent->codec));
+  return has_device_kernel(item.piece.codec) && (!item.sent || has_device_kernel(item.sent->codec));
 }
 
 void KernelPasses::upload_anchors(const Load& load) {

@@ -22,6 +22,7 @@
 #include <utility>
 
 #include "diloco/base/errors.h"
+#include "diloco/codec/quantiser.h"
 #include "diloco/outer/outer.h"
 #include "diloco/torch/buffer_rules.h"
 #include "diloco/torch/collective/collective_numbers.h"
@@ -36,9 +37,10 @@ void expect_codecs(const CollectivePlan& plan) {
   for (const FragmentMessage& message : plan.messages) {
     for (const PayloadLayout* payload : {&message.contribution, &message.image_layout}) {
       for (const Segment& segment : payload->segments) {
-        if (segment.codec != Codec::kTopK) continue;
-        throw ConfigError("a device has no kernel for topk, got wire_dtype = topk; set wire_dtype = int4, or train on the CPU or "
-                          "with a syncer");
+        if (has_device_kernel(segment.codec)) continue;
+        const std::string& name = codec_names()[static_cast<std::size_t>(segment.codec)];
+        throw ConfigError("a device has no kernel for " + name + ", got wire_dtype = " + name +
+                          "; set wire_dtype = int4, or train on the CPU or with a syncer");
       }
     }
   }

@@ -14,6 +14,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
+#include "diloco/codec/quantiser.h"
 #include "diloco/merge/segment_merge.h"
 #include "diloco/torch/ops/iso_ops.h"
 #include "diloco/torch/ops/operators.h"
@@ -78,7 +79,7 @@ class TensorsOnDevice {
   }
 
   at::Tensor decoded(const SegmentMember& member, std::int64_t numel) const {
-    if (member.codec == Codec::kTopK) {  // no kernel reads it
+    if (!has_device_kernel(member.codec)) {
       const at::Tensor values = at::empty({numel}, at::kFloat);
       Terms alone;
       alone.add(member, 1.0F);
