@@ -130,7 +130,7 @@ class Learner:
         """
         tokens, budget = self._runtime.scheduled_tokens()
         if budget:  # A schedule that follows the budget is not repeated after a restart.
-            self._runtime.tokens_to_repeat = 0
+            self._runtime.starting_over.dismiss()
         return min(1.0, tokens / budget) if budget else 0.0
 
     @property

@@ -63,7 +63,7 @@ class DiLoCoOptimizer(Optimizer):
 
     _inner: Optimizer
     _learner: Learner | None
-    _runtime: Runtime  # the learner's; a copy has neither
+    _runtime: Runtime  # It is the learner's. A copy has neither a learner nor a runtime.
     _names: dict[int, str]
     _model: Named
     _tokens: Callable[[], int] | None
@@ -96,7 +96,7 @@ class DiLoCoOptimizer(Optimizer):
             raise TypeError(f"tokens: expected a function that returns a step's number of tokens, got {tokens!r}")
         parameters = of_optimizer(model, optimizer, paired(model, masters, optimizer))
         if optimizer.state:
-            to_train_mode(optimizer)  # joining replaces the weights that the eval mode could be left from
+            to_train_mode(optimizer)  # Eval mode could not be undone once joining has replaced the weights.
         self._adopt_inner(optimizer)
         self._model, self._rated = model, rated(optimizer)[0]
         self._tokens = tokens
@@ -115,7 +115,8 @@ class DiLoCoOptimizer(Optimizer):
             self._handles.append(one.register_step_post_hook(partial(_was_stepped, me)))
 
     def _adopt_inner(self, optimizer: Optimizer) -> None:
-        # Not Optimizer.__init__: groups and state of its own would part from the inner ones at the first load.
+        # Optimizer.__init__ is not called. It would give the wrapper groups and state of its own, which would differ
+        # from the inner optimizer's after the first load.
         self._inner = optimizer
         self._learner = None
         self._names = {}
@@ -123,15 +124,15 @@ class DiLoCoOptimizer(Optimizer):
         self._pending_tokens = 0
         self._counts_tokens = False
         self._warned_of_tokens = False
-        self._alone: set[int] = set()  # trained and not synchronised
+        self._unsynchronised: set[int] = set()  # the ids of parameters that are trained but not synchronised
         self._handles: list[Any] = []  # of the hooks on the inner optimizers
         self._stepping = False
-        self._stepped_directly = 0  # steps of an inner optimizer that did not come through here
-        self._forgotten = False  # a state without an outer one was loaded
-        self._earlier = {"steps": 0, "tokens": 0}  # of a copy: of its original
+        self._stepped_directly = 0  # the steps of an inner optimizer that have bypassed this wrapper
+        self._lacks_outer_state = False  # A state dict without the key "diloco" was loaded.
+        self._earlier = {"steps": 0, "tokens": 0}  # In a copy, these counters come from the original.
         Optimizer.__setstate__(self, {})
 
-    # ---- the inner optimizer's, always ----
+    # ---- forwarded to the inner optimizer ----
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -182,7 +183,7 @@ class DiLoCoOptimizer(Optimizer):
 
     def _synchronise_new(self, tensors: list[torch.Tensor]) -> None:
         """Synchronises the tensors that are newly trained. A warning tells, once, how many cannot be synchronised."""
-        new = [p for p in tensors if p.requires_grad and id(p) not in self._names and id(p) not in self._alone]
+        new = [p for p in tensors if p.requires_grad and id(p) not in self._names and id(p) not in self._unsynchronised]
         if not new:
             return
         groups = self._inner.param_groups
@@ -196,7 +197,7 @@ class DiLoCoOptimizer(Optimizer):
         self._runtime.add(found)
         self._names |= {id(parameter.tensor): parameter.name for parameter in found}
         alone = [p for p in new if id(p) not in self._names]
-        self._alone |= {id(p) for p in alone}
+        self._unsynchronised |= {id(p) for p in alone}
         if alone:
             log_warning(
                 "parameters-local",
@@ -211,7 +212,8 @@ class DiLoCoOptimizer(Optimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Runs the inner step, then stages due pseudo-gradients and adopts new weights. Returns the closure's loss."""
-        # Every line here runs with a cold cache, after a whole step of training: it costs ten times what it seems to.
+        # This code runs right after a training step, with cold CPU caches, so every line is about ten times as slow as
+        # in a microbenchmark.
         call = eager()
         closure, initialising = call(self._begin_step, closure)
         try:
@@ -233,9 +235,10 @@ class DiLoCoOptimizer(Optimizer):
     step.hooked = True  # type: ignore[attr-defined]
 
     def _begin_step(self, closure: Callable[[], Any] | None) -> tuple[Callable[[], Any] | None, bool]:
-        """Returns the closure to use, and whether the step only creates state.
+        """Checks that a step is allowed, and runs the pre-hooks. A step that is refused here changes nothing.
 
-        A step that is refused here changes nothing.
+        Returns the closure to use, and whether the call only makes the optimizer allocate its state, as checkpoint
+        tools do. Such a call does not count as a step.
         """
         runtime = None if self._learner is None else self._runtime
         may_only_save = runtime is not None and (runtime.session.closed or runtime.replica.weights.are_aside)
@@ -259,7 +262,7 @@ class DiLoCoOptimizer(Optimizer):
         initialising = False
         if runtime is not None and closure is None and not self._inner.state:
             initialising = is_initialising_call(self._inner.param_groups, runtime.session.ranks.island)
-            runtime.loads.due = initialising  # a checkpoint is about to be loaded
+            runtime.loads.expect_load(initialising)  # Such a call prepares for loading a checkpoint.
         if runtime is not None:
             runtime.before_update()
         self._stepping = True
@@ -274,9 +277,10 @@ class DiLoCoOptimizer(Optimizer):
         return closure
 
     def _boundary(self) -> StepResult:
+        """Reports the step to the learner, which may stage and adopt, and resets the state of refused parameters."""
         self._runtime.is_mid_step, self._stepping = True, False
         try:
-            if self._forgotten:
+            if self._lacks_outer_state:
                 self._warn_of_dropped_work()
             result = self._runtime.step(self._take_tokens(), self._lr())
         finally:
@@ -304,7 +308,7 @@ class DiLoCoOptimizer(Optimizer):
         self._synchronise_new(tensors)
 
     def _lr(self) -> float:
-        """Returns the first group's rate for the syncer to compare, or 0 if it has none that is on the host."""
+        """Returns the first group's learning rate, or 0 if reading it would wait for a device."""
         lr = self._rated.param_groups[0].get("lr", 0.0)
         if isinstance(lr, torch.Tensor):
             return float(lr) if lr.device.type == "cpu" else 0.0
@@ -435,7 +439,7 @@ class DiLoCoOptimizer(Optimizer):
         else:
             check_format(own)
             self._earlier = {"steps": int(own["steps"]), "tokens": int(own["tokens"])}
-        self._forgotten = False
+        self._lacks_outer_state = False
         of_all = own.get("rank", 0) is None
         self._pending_tokens = int(own["pending_tokens"]) if first or not of_all else 0
         self._counts_tokens |= self._pending_tokens > 0
@@ -475,7 +479,7 @@ class DiLoCoOptimizer(Optimizer):
         if own is not None:
             self._load_outer_state_dict(own)
         elif self._learner is not None:
-            self._forgotten = True  # unless outer_state() is loaded before the next step
+            self._lacks_outer_state = True  # Loading outer_state() before the next step clears this.
         for hook in self._optimizer_load_state_dict_post_hooks.values():
             hook(self)
 
@@ -494,10 +498,10 @@ class DiLoCoOptimizer(Optimizer):
             for group in groups_with_modes(self._inner):
                 group["train_mode"] = True
         replica.weights.rewritten(complete=False)
-        self._runtime.loads.due = True  # the weights of the same checkpoint may have been copied into the model
+        self._runtime.loads.expect_load()  # The script may copy the weights of the same checkpoint into the model.
 
     def _warn_of_dropped_work(self) -> None:
-        self._forgotten = False
+        self._lacks_outer_state = False
         self._runtime.session.warn(
             "work-dropped",
             "the state_dict that was loaded has no 'diloco' entry: training continues without the checkpoint's "
@@ -574,7 +578,7 @@ class OuterState:
         self._save, self._load = save, load
 
     def state_dict(self) -> dict[str, Any]:
-        # Loading writes into the tensors that this gives: not into the model's own, before anything has been checked.
+        # torch.distributed.checkpoint loads into these tensors, so they must be copies and not the model's own.
         return self._save()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -79,7 +79,8 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         if island:
             island.joined()
         runtime.may_lack_weights = config.launched() and not waits_for_all
-        runtime.tokens_to_repeat = session.progress.trained_before = tokens_before_restart(session)
+        session.progress.trained_before = tokens_before_restart(session)
+        runtime.starting_over.suspect(session.progress.trained_before)
         constants.joined(session, replica.buffers, context.uploader, fixed, has_weights=has_weights)
         runtime.loads.accept()
         warn_of_other_names(session, replica, fixed)

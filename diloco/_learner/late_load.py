@@ -1,6 +1,9 @@
-"""Weights that are loaded into a model whose learner has joined. Their difference to the global weights would count as
-its update, and set the run back. The next step decides, because a script may load other weights for an evaluation and
-then put the trained ones back, or load the learner's own state next."""
+"""Handles weights that a script loads into its model after the learner has joined.
+
+Their difference to the global weights would count as the learner's update, and set the run back. The decision is made
+at the next step, because a script may load other weights for an evaluation and then put the trained ones back, or load
+the learner's own state next.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ from diloco._learner.parts.session import Session
 from diloco._model.values.jumps import JumpWatch
 
 _ORDER = "Load the model first, then wrap the optimizer"
-_ROUNDING = 1e-2  # of a parameter's norm: what an optimizer's modes or a constraint may change before the first step
+# An optimizer's modes or a constraint may change this share of a parameter's norm before the first step.
+_ROUNDING = 1e-2
 
 
 class LateLoads:
@@ -23,10 +27,10 @@ class LateLoads:
     def __init__(self, session: Session, replica: Replica) -> None:
         self._session, self._replica = session, replica
         self._jumps = JumpWatch()
-        self._unjoined = False  # weights were loaded before the global ones came
+        self._unjoined = False  # Weights were loaded before the global ones arrived.
         self._warned_of_jump = self._merged_before = self.loaded = False
         self._expected = replica.weights.sample()  # what the next step should begin with
-        self.due = True  # settle() has to look before the next step
+        self.due = True  # Whether settle() must run before the next step. Only this class sets it.
         model, self._handles = replica.model, []
         for module in model.modules() if isinstance(model, nn.Module) else ():
             if module is model or any(one.requires_grad for one in module.parameters(recurse=False)):
@@ -40,7 +44,12 @@ class LateLoads:
             self._meet_run()
         self._expected, self.loaded, self.due = replica.weights.sample(), False, True
 
+    def expect_load(self, is_expected: bool = True) -> None:
+        """Has the next step look for weights that the script has copied into the model without load_state_dict()."""
+        self.due = is_expected
+
     def notice(self, module: nn.Module) -> None:
+        """Notes that load_state_dict() was called on a module of the model."""
         session, replica = self._session, self._replica
         if session.closed:
             return
@@ -90,7 +99,7 @@ class LateLoads:
             self._meet_run()
 
     def put_back(self) -> None:
-        """Forgets the last steps. The syncer has refused them, so a jump among them is no news."""
+        """Forgets the last steps, which the syncer has refused. A jump among them then needs no warning."""
         self._jumps = JumpWatch()
 
     def close(self) -> None:

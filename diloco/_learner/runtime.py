@@ -32,7 +32,7 @@ from diloco._learner.recovery.positions import continue_loaders
 from diloco._learner.recovery.recover import check_serialisable, recover
 from diloco._learner.recovery.save import Copies, account_of_rank, save, save_together
 from diloco._learner.script import ScriptReporter
-from diloco._learner.starting_over import warn_if_starting_over
+from diloco._learner.starting_over import StartingOver
 from diloco._learner.template.writer import leave_template
 from diloco._model.claimed import refuse_claimed
 from diloco._model.dtensor import is_sharded
@@ -70,15 +70,18 @@ class Drained(SystemExit):
 
 
 class Runtime:
-    """Orders the work of a learner. `Learner` is its public face, and `DiLoCoOptimizer` drives it directly.
+    """Runs a learner's steps, recovery and checkpoints, by calling its parts in the right order.
+
+    `Learner` is its public interface, and `DiLoCoOptimizer` calls it directly.
 
     Attributes:
-        completed_sync: Whether the last step has completed the adoption of as many fragments as there are. Checks
-            that walk over the whole model run only then.
+        completed_sync: Whether the last step has completed a sync, which is as many adoptions as there are fragments.
+            Checks that walk over the whole model run only then.
         is_mid_step: Whether the optimizer has made a step that is not yet counted. SIGTERM waits for that.
-        expects_steps: Whether steps follow a recovery. If they may not, its warning waits for the first step.
-        may_lack_weights: Whether it is a launched learner whose script has limited the wait for the weights.
-        tokens_to_repeat: The tokens of earlier incarnations, until the script shows that it knows where it was.
+        expects_steps: Whether the script is sure to train after recover(). If not, the warning about a missing donor is
+            held back until the first step.
+        may_lack_weights: Whether a launched script has limited its wait for the global weights, so that its first step
+            may come before them.
     """
 
     def __init__(
@@ -95,7 +98,7 @@ class Runtime:
         if donor and (run := of_this_learner()) and run.is_of_a_joined_site:
             self.closing.keeper = SiteCopyKeeper(session, replica, donor, run)
         self.completed_sync = self.is_mid_step = self.may_lack_weights = False
-        self.tokens_to_repeat, self.expects_steps = 0, True
+        self.starting_over, self.expects_steps = StartingOver(session), True
         self._script, self._constants = ScriptReporter(session, replica.state), constants
         self._placement = DevicePlacement(session, replica, ring)
         self.inner_step = InnerStep(  # A refusal can replace the native learner.
@@ -107,10 +110,12 @@ class Runtime:
         self._scheduled_tokens = 0
         self._adopted_in_sync = self._fragments = 0
         self._has_trained = False
-        self._state_warning = ""  # of a recovery, until it is given
-        self._carried: list[Tensor] = []  # resets that resuming brought, for the next step to tell
+        self._state_warning = ""  # the warning of recover() about a missing donor, until it is logged
+        # the parameters that a replayed step has reset, which the next real step reports
+        self._pending_resets: list[Tensor] = []
 
     def attach(self, optimizer: Optimizer, masters: Masters = None) -> None:
+        """Gives the learner its inner optimizer, whose state it then stores, donates and scales."""
         if not isinstance(optimizer, Optimizer):
             raise TypeError(f"optimizer: expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
         self.replica.state.optimizer = optimizer
@@ -125,7 +130,7 @@ class Runtime:
             self.inner_step.find(tensors, self.replica.state.optimizer)
 
     def before_update(self) -> None:
-        """Lets a scale that has arrived since the last step apply to this one. Call it before an optimizer's step."""
+        """Applies the syncer's newest scale for the learning rate and the momenta. Call it before the inner step."""
         steps = self.session.progress.steps
         if steps == 0:  # A scheduler may have been made since the optimizer was attached.
             self.inner_step.report()
@@ -133,7 +138,7 @@ class Runtime:
             self.inner_step.prepare()
 
     def scheduled_tokens(self) -> tuple[int, int]:
-        """Returns the run's highest count that the schedule has seen, and the budget."""
+        """Returns the highest token count of the run that has been seen here, and the budget. The count never falls."""
         tokens, budget = self.session.budget()
         self._scheduled_tokens = max(self._scheduled_tokens, tokens)
         return self._scheduled_tokens, budget
@@ -143,9 +148,10 @@ class Runtime:
         self.replica.state.resumed_at = step
         self.session.progress.before.steps = step - self.session.progress.steps
         if step:
-            self.tokens_to_repeat = 0
+            self.starting_over.dismiss()
 
     def add(self, parameters: list[Parameter]) -> None:
+        """Adds parameters to the synchronised ones while the run goes on."""
         if not parameters:
             return
         self.session.check_process()
@@ -159,15 +165,18 @@ class Runtime:
             leave_template(self.session, self.replica, self.context.uploader)
 
     def step(self, tokens: int, lr: float) -> StepResult:
-        """Does the work between two steps. It runs with a cold cache, so each line costs ten times what it seems to."""
+        """Crosses a step boundary: it counts the step, stages due pseudo-gradients and adopts new versions.
+
+        It raises Drained if the learner was asked to leave. It runs with cold CPU caches, so keep it short.
+        """
         start = time.perf_counter()
         self._placement.refuse_graph_capture()
         if self.session.progress.steps == 0:
             self._before_first_step()
         self._report_step()
         self._accept_step(tokens)
-        has_news, adopted = True, 1  # A boundary that raises may have logged and adopted too.
-        device_wait_s = 0.0  # for the training's own work, which is no time of ours
+        has_news, adopted = True, 1  # If the boundary raises, assume that it has logged and adopted.
+        device_wait_s = 0.0  # The wait for the training's own kernels is not counted as overhead.
         try:
             try:
                 done = self.context.boundary(tokens, lr, self._while_held)
@@ -184,7 +193,7 @@ class Runtime:
         self.inner_step.prepare()
         if leave_within_s > 0.0:
             self._leave_on_request(leave_within_s)
-        self._allow_leaving()
+        self._end_step()
         return StepResult(adopted, self._to_reset(reset))
 
     def donate_between_steps(self) -> bool:
@@ -194,7 +203,7 @@ class Runtime:
         self.donor.answer(self.session.progress.total_steps())
         return True
 
-    def _allow_leaving(self) -> None:
+    def _end_step(self) -> None:
         """Acts on a SIGTERM that has come during the step, and lets a later one act at once."""
         self.is_mid_step = False
         if exit.after_step is not None:
@@ -216,7 +225,7 @@ class Runtime:
         session = self.session
         if session.ranks.of_leader(session.ever_adopted):
             return
-        self._allow_leaving()
+        self._end_step()
         with self.context.adopting():
             wait_for_weights(self.context, RECOVERY_S)
         self.replica.weights.take_global()
@@ -240,8 +249,7 @@ class Runtime:
             self._warn_of_state()
             has_loader, restarted = bool(session.readers.attached), session.progress.trained_before > 0
             unattached.at_first_step(session.learner_id, has_loader=has_loader, restarted=restarted)
-            if self.tokens_to_repeat:
-                warn_if_starting_over(session, self.replica.state.optimizer, self.tokens_to_repeat)
+            self.starting_over.check_first_step(self.replica.state.optimizer)
         session.readers.after_step()
 
     def _warn_of_state(self) -> None:
@@ -269,8 +277,8 @@ class Runtime:
             session.ranks.island.before_boundary()
 
     def _while_held(self) -> None:
-        """Answers requests for state while lockstep holds the step, since the learner that it waits for may ask."""
-        self._allow_leaving()
+        """Serves donor requests while the step waits in lockstep, because the awaited learner may be recovering."""
+        self._end_step()
         self.session.write_log()
         if self.donor is not None and self.session.native.wanted_objects():
             self.donor.answer_while_held(self.session.progress.total_steps())
@@ -285,6 +293,7 @@ class Runtime:
             self._script.after_step()
 
     def _offer_and_store_state(self, has_news: bool) -> None:
+        """Serves requests for optimizer state, and writes the checkpoints that are due."""
         donor, closing = self.donor, self.closing
         if donor is not None and (has_news or donor.kept or donor.pool.active):
             donor.after_step(self.session.progress.total_steps(), partial(account_of_rank, self.session))
@@ -315,7 +324,7 @@ class Runtime:
 
     def _to_reset(self, refused: list[int]) -> list[Tensor]:
         """Returns the parameters whose optimizer state is stale. `refused` has their native indices."""
-        tensors, self._carried = self._carried, []
+        tensors, self._pending_resets = self._pending_resets, []
         if refused:
             self.loads.put_back()
             if self.donor is not None:
@@ -346,7 +355,7 @@ class Runtime:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         context, session, buffers = self.context, self.session, {}
-        self.tokens_to_repeat = 0
+        self.starting_over.dismiss()
         if isinstance(state_dict, dict):  # load() refuses anything else
             state_dict = dict(state_dict)
             buffers = state_dict.pop("buffers", {})
@@ -357,11 +366,12 @@ class Runtime:
             self._load_buffers(buffers if versions == replay.account["versions"] else {})
             self.loads.accept()
         self._replay(replay)
-        self.loads.due = True
+        self.loads.expect_load()
 
     def recover(
         self, shared: Mapping[str, Stateful], own: Mapping[str, Stateful], snapshot: Path | None, patience_s: float
     ) -> Recovery:
+        """Carries out `Learner.recover()`. All ranks of an island call it together."""
         context, session, closing, timing = self.context, self.session, self.closing, self.context.timing
         for name, holder in [*shared.items(), *own.items()]:
             check_serialisable(name, holder)
@@ -381,22 +391,23 @@ class Runtime:
                 self._replay(replay)
         finally:
             self.replica.weights.rewritten()
-        self.loads.due = True
+        self.loads.expect_load()
         continue_loaders(session, self.replica.state.own)
         timing.recovered(time.perf_counter() - timing.blocked_s - start)
         if result.source != "fresh" or result.step:
-            self.tokens_to_repeat = 0
+            self.starting_over.dismiss()
             session.progress.before.steps = result.step - session.progress.steps
             whose = name_list(result.learners)
             logger.info("[%s] recovered at step %d (%s: %s)", session.learner_id, result.step, result.source, whose)
         return result
 
     def _replay(self, replay: Replay) -> None:
+        """Counts the steps of restored unmerged work once more, without training, so that this work gets merged."""
         session = self.session
         self.replica.weights.rewritten()
         with self.replica.weights.replaying():
             for tokens in replay.steps:
-                self._carried = self.step(tokens if session.ranks.rank == 0 else 0, 0.0).reset
+                self._pending_resets = self.step(tokens if session.ranks.rank == 0 else 0, 0.0).reset
         uncounted = session.native.tokens_under_way(session.write_log)
         now = session.native.stats()
         session.progress.before.steps = int(replay.account["steps"]) - now["steps"]

@@ -23,21 +23,37 @@ def _is_new_or_away(session: Session) -> bool:
     return session.run_is_new() or session.native.stats()["state"] not in ("training", "joining")
 
 
-def warn_if_starting_over(session: Session, optimizer: torch.optim.Optimizer | None, tokens: int) -> None:
-    """Warns in the first step if a restarted script repeats its schedule.
+class StartingOver:
+    """Suspects a restarted script of repeating its schedule, until the script has restored its position."""
 
-    The script may have loaded its optimizer's state before it wrapped it.
-    """
-    groups = optimizer.param_groups if optimizer else []
-    if session.readers.attached and not any("initial_lr" in group for group in groups):
-        return  # Its data continue, and it has no scheduler.
-    states = optimizer.state.values() if optimizer else ()
-    steps = (state.get("step") for state in states if isinstance(state, dict))
-    if not any(isinstance(step, int | float | torch.Tensor) and (torch.as_tensor(step) > 1).any() for step in steps):
-        session.warn(
-            "schedule-restarts",
-            f"it had trained on {tokens:,} tokens and starts again at step 0, so a script that counts steps "
-            "repeats its whole schedule on the trained model. Continue from the step that recover() returns, as in "
-            "docs/guides/recovery.md, or from a checkpoint in $DILOCO_LEARNER_DIR, or use --max-tokens with "
-            "diloco.ProgressLR",
-        )
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._tokens = 0  # of earlier incarnations, or 0 without a suspicion
+
+    def suspect(self, tokens: int) -> None:
+        """Notes that earlier incarnations of this learner have trained on so many tokens."""
+        self._tokens = tokens
+
+    def dismiss(self) -> None:
+        """Notes that the script has restored its step, or has a schedule that does not count steps."""
+        self._tokens = 0
+
+    def check_first_step(self, optimizer: torch.optim.Optimizer | None) -> None:
+        """Warns if the suspicion remains. The optimizer can still clear it, by a state that was loaded beforehand."""
+        if not self._tokens:
+            return
+        groups = optimizer.param_groups if optimizer else []
+        if self._session.readers.attached and not any("initial_lr" in group for group in groups):
+            return  # Its data continue, and it has no scheduler.
+        states = optimizer.state.values() if optimizer else ()
+        steps = (state.get("step") for state in states if isinstance(state, dict))
+        if not any(
+            isinstance(step, int | float | torch.Tensor) and (torch.as_tensor(step) > 1).any() for step in steps
+        ):
+            self._session.warn(
+                "schedule-restarts",
+                f"it had trained on {self._tokens:,} tokens and starts again at step 0, so a script that counts steps "
+                "repeats its whole schedule on the trained model. Continue from the step that recover() returns, as in "
+                "docs/guides/recovery.md, or from a checkpoint in $DILOCO_LEARNER_DIR, or use --max-tokens with "
+                "diloco.ProgressLR",
+            )

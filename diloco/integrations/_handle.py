@@ -99,7 +99,8 @@ class LearnerHandle:
         Then a restart repeats no schedule, a learner may have no step left to make, and none waits for another before
         its first step.
         """
-        self._runtime.tokens_to_repeat, self._runtime.expects_steps, self._state.donors_will_step = 0, False, True
+        self._runtime.starting_over.dismiss()
+        self._runtime.expects_steps, self._state.donors_will_step = False, True
 
     def resume_at(self, step: int, shared: Mapping[str, Stateful] | None = None) -> None:
         """Notes that the framework has loaded the optimizer's state from its own checkpoint of that step.

@@ -29,20 +29,21 @@ class Context:
 
     def __init__(self, options: LaunchOptions, in_pod: bool) -> None:
         self.options, self.in_pod = options, in_pod
-        self.late_s = 5 * options.stop_s  # for which a site or a pod that has vanished is awaited
+        self.late_s = 5 * options.stop_s  # how long a site or a pod that has vanished is awaited
         self.now = 0.0
         self.seen = Observation()
-        self.answer: View | None = None  # of this moment
+        self.answer: View | None = None  # the syncer's answer in this observation, if it gave one
         self.view = View()  # the last answer
-        self.spent = False  # it stays so, although a restarted shard may know fewer tokens
-        self.tokens_of_all_shards: int | None = None  # the most that every shard has counted since then
+        self.spent = False  # whether the budget is spent, even if a restarted shard counts fewer tokens
+        # once it is spent, the tokens that even the last shard has counted
+        self.tokens_of_all_shards: int | None = None
         self.stopping = False
         self.failures: list[Say] = []
         self.failure_status = 1
         self._actions: list[Action] = []
         self._said: set[Hashable] = set()
-        self.without_merge = self.timer()  # since a round was last seen to be merged
-        self.without_weights = self.timer()  # while all shards answer, and some have no weights yet
+        self.without_merge = self.timer()  # the time since the last merge
+        self.without_weights = self.timer()  # how long the running shards have lacked weights
 
     def observe(self, seen: Observation, now: float) -> None:
         seen = seen._replace(stop_asked=True) if self.seen.stop_asked else seen
@@ -83,6 +84,7 @@ class Context:
             self.do(Say(text, code, log_of))
 
     def stop(self, why: str) -> None:
+        """Begins to stop the launch, and tells the user why."""
         self.stopping = True
         self.say_once("stop", f"stopping: {why}")
 

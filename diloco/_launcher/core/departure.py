@@ -9,13 +9,13 @@ from diloco._launcher.core.context import Context
 
 
 class Departure:
-    """Waits for `least_s`, and without a deadline for as long as the learners get further by their own pace."""
+    """Waits for at least `least_s`. Without a deadline, it waits on for as long as the learners make progress."""
 
     def __init__(self, context: Context) -> None:
         self._context, self._waited, self._patience = context, context.timer(), Patience(PAUSE_S)
 
     def hold(self) -> None:
-        """Suspends the wait's clock until the next question."""
+        """Stops the clock of the wait until the next call of is_awaited()."""
         self._waited.pause()
 
     def is_awaited(self, names: Iterable[str], least_s: float) -> bool:

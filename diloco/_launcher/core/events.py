@@ -1,4 +1,4 @@
-"""What goes into the machine of a launch, and what comes out."""
+"""The observations that go into a launch's state machine, and the actions that come out."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import NamedTuple
 from diloco._launcher.core.view import Steps, View
 
 FETCH = "fetch"  # the process that downloads the model at a joined site
-LEFT = "left"  # what a site confirms when it does not wait for the final model
-STORING = "storing"  # what it confirms while its learners store their state, and then while it fetches that model
+LEFT = "left"  # A joined site confirms this when it does not wait for the final model.
+STORING = "storing"  # It confirms this while its learners store their state, and while it fetches that model.
 
 
 class Outcome(enum.StrEnum):
@@ -27,16 +27,18 @@ class Outcome(enum.StrEnum):
 
 
 class Ending(NamedTuple):
+    """How a process or an action has ended."""
+
     outcome: Outcome
     text: str = ""
-    status: int = 1  # with which a launch ends if this ends it
+    status: int = 1  # the launch's exit status, if this ends the launch
     lost_state: bool = False  # whether a signal has ended a learner before it had closed
     gave_up_step: bool = False  # whether it has closed without the step under way
     unpublished: str = ""  # where an unchanged script's files are, if they have not reached the folders that it named
 
 
 def ending_of(returncode: int) -> Ending:
-    """Of a process that leaves no report."""
+    """Returns the ending of a process that leaves no report, from its return code."""
     if returncode < 0:
         return Ending(Outcome.KILLED, f"was killed by signal {-returncode} ({signal.strsignal(-returncode)})")
     return Ending(Outcome.FAILED if returncode else Outcome.FINISHED, f"exited with status {returncode}")
@@ -76,12 +78,12 @@ class Open:
 
 @dataclass(frozen=True)
 class AnnounceSnapshots:
-    """Say how much of the disk they will need."""
+    """Say how much of the disk the snapshots will need."""
 
 
 @dataclass(frozen=True)
 class TakeSnapshot:
-    """Make room for one and begin it. The result comes when it is complete or has failed."""
+    """Make room for a snapshot, and take it. The result comes when it is complete or has failed."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +95,7 @@ class Cancel:
 
 @dataclass(frozen=True)
 class Begin:
-    """The syncer suits this launch, so what has been set aside stays there."""
+    """The syncer has accepted this launch. Changes to the run's directory are no longer undone after an error."""
 
     trains: bool
 
@@ -115,7 +117,7 @@ class Kill:
 
 @dataclass(frozen=True)
 class Command:
-    """`subject` is the learner of "drain", and the label of "confirm"."""
+    """Send a control command to the syncer. `subject` is the learner of "drain", or the label of "confirm"."""
 
     verb: str
     subject: str = ""
@@ -128,7 +130,7 @@ class Rescue:
 
 @dataclass(frozen=True)
 class WriteModel:
-    """From the stored weights, or from the rescued ones. Only `current` weights become model.safetensors."""
+    """Write the model from the stored or the `rescued` weights. Only `current` ones become model.safetensors."""
 
     current: bool
     rescued: bool
@@ -155,12 +157,12 @@ class WriteFolder:
 class Forget:
     """Remove a state that was never trained. The corrected script may have another model or other first weights."""
 
-    timeline: bool  # Without it other sites restart their learners, which may hold weights that were never stored.
+    timeline: bool  # Whether the timeline goes too. Other sites then restart their learners.
 
 
 @dataclass(frozen=True)
 class Say:
-    """Warnings and failures have a `code`. `log_of` names a process whose last output belongs to the text."""
+    """Print a message. A warning or failure has a `code`, and `log_of` names a process whose output is quoted."""
 
     text: str
     code: str = ""
@@ -169,6 +171,8 @@ class Say:
 
 @dataclass(frozen=True)
 class Exit:
+    """End the launch with this exit status."""
+
     status: int
     failures: Sequence[Say]
     complete: bool  # whether all scripts have run to their end in this launch, so that the next may start them
@@ -194,7 +198,10 @@ class FoundOnDisk(NamedTuple):
 
 
 class Observation(NamedTuple):
-    """`ended` is read before `answer`, and that before `stored`, so each is at least as new as the one before it."""
+    """What the shell has seen in one turn of its loop.
+
+    `ended` is read before `answer`, and that before `stored`, so each is at least as new as the one before it.
+    """
 
     ended: Mapping[str, Ending] = {}  # each end of a process is observed once
     answer: View | Silence = Silence("no-answer", "")
@@ -206,9 +213,9 @@ class Observation(NamedTuple):
     invited: Sequence[str] = ()
     served: Collection[str] = ()  # the sites that got the stored weights from an earlier launch
     displaced: bool = False  # whether a shard stores its weights outside --out
-    kept: Mapping[str, Steps] = {}  # of a joined site's copy from before this launch, by its timeline
+    kept: Mapping[str, Steps] = {}  # by timeline, the outer steps of a joined site's copy before this launch
     found: FoundOnDisk = FoundOnDisk()
-    snapshot_age_s: float = 0.0  # of the newest one, while the launch is starting
+    snapshot_age_s: float = 0.0  # the age of the newest snapshot, while the launch is starting
     uploaded: int = 0  # bytes so far of an export template that has not arrived completely
     new_model: object = None  # It identifies model.safetensors, if this launch has written that.
     activity: Mapping[str, float] = {}  # It changes while a learner or the fetch computes, transfers or writes.

@@ -17,11 +17,13 @@ from diloco._launcher.core.snapshots import SnapshotSchedule
 from diloco._launcher.core.view import Steps, View, lacking
 
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
-_LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
+_LAST_ROUNDS_S = 3.0  # The last rounds are over after this long, plus three merge times, without a merge.
 _EXPLAIN_AFTER_S = 10.0
 
 
 class FirstSite:
+    """Carries out each phase at the first site. The method of a phase returns the next phase."""
+
     def __init__(self, context: Context, learners: Learners) -> None:
         self._context, self._learners, self._options = context, learners, context.options
         self._shards, self._guests = Shards(context), Guests(context)
@@ -35,14 +37,17 @@ class FirstSite:
 
     @property
     def is_over(self) -> bool:
+        """Whether the run has reached its end, so that its model is final."""
         return self._context.spent
 
     @property
     def is_current(self) -> bool:
+        """Whether this launch has written the model."""
         return self._safe.written is not None
 
     @property
     def sites(self) -> dict[str, bool]:
+        """Whether each invited site has that model."""
         return self._guests.having(self._safe.written) if self.is_current else {}
 
     @property
@@ -56,12 +61,16 @@ class FirstSite:
 
     @property
     def _serves(self) -> bool:
-        """Whether the run ends at all sites. After a signal or a failure, the others wait for this one's return."""
+        """Whether the run ends at all sites, so that the syncer must stay until they have fetched the model.
+
+        After a signal or a failure only this launch ends, and the other sites wait for its return.
+        """
         context = self._context
         ends_here = context.seen.signals or (context.stopping and not context.seen.stop_asked)
         return bool(self._options.listen) and self._begun and not ends_here
 
     def observe(self, phase: Phase) -> None:
+        """Takes in the observation, restarts shards that have ended, and takes the snapshots that are due."""
         context, shards = self._context, self._shards
         self._opening.observe(self.trained)
         if context.seen.succeeded(Open()):
@@ -76,26 +85,27 @@ class FirstSite:
         self._away_at_end.run_while(not (trains or context.full_answer))
         shards.supervise(
             wanted=trains or (self._serves and phase is not Phase.CLOSING),
-            patient=self.trained and self._away_at_end.elapsed_s < context.late_s,  # Other sites wait so long.
-            needed=trains and self.trained and self._learners.hold_weights(),
+            patient=self.trained and self._away_at_end.elapsed_s < context.late_s,  # Other sites wait no longer.
+            needed=trains and self.trained and self._learners.may_hold_newest_weights(),
         )
         if self._opening.is_done and trains and shards.lost:
             context.fail("syncer-lost", "the syncer has no restart left", shards.lost[0])
             context.stop("the syncer is lost")
         self._snapshots.advance(trains=phase is Phase.TRAINING and not (context.spent or context.stopping))
 
-    def send_home(self) -> None:
+    def dismiss_learners(self) -> None:
+        """Makes the learners leave during a stop, unless they may hold newer weights than the syncer."""
         context = self._context
-        held = not self._shards.lost and self._learners.hold_weights()
+        held = not self._shards.lost and self._learners.may_hold_newest_weights()
         self._held.run_while(held)
         if self._held.elapsed_s > _EXPLAIN_AFTER_S:
             text = "The learners may have newer weights than the syncer, so they stay until it has taken those."
             context.say_once("held", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
         if held:
-            self._learners.hold_back()
+            self._learners.suspend_dismissal()
             return
         by_user = bool(context.seen.signals or context.seen.stop_asked)
-        self._learners.send_home(by_user=by_user, reachable=not self._shards.lost)
+        self._learners.dismiss_learners(by_user=by_user, reachable=not self._shards.lost)
         if context.seen.stop_asked and (view := context.full_answer):
             if not view.stopping:  # so that other sites and pods know why their learners leave
                 context.do(Command("stop"))
@@ -103,6 +113,7 @@ class FirstSite:
                 self._learners.drain(name for name in view.connected if name not in self._learners.processes)
 
     def start(self) -> Phase:
+        """Starts the syncer, checks that it suits the options, and then starts the learners."""
         context, view = self._context, self._context.full_answer
         if context.failures or context.seen.signals:
             self._opening.cancel()
@@ -143,6 +154,7 @@ class FirstSite:
             self._learners.start()
 
     def trains(self) -> bool:
+        """Returns whether training goes on at any site. It ends the launch if too few learners are left."""
         context, learners = self._context, self._learners
         if not self._started:
             self._start_learners()
@@ -161,10 +173,11 @@ class FirstSite:
             return True
         if context.view.paused:
             context.do(Say("Warning: merging is paused, so the model lacks the work since the pause.", "work-dropped"))
-        self._shards.forgive()
+        self._shards.reset_failures()
         return False
 
     def _others_train(self) -> bool:
+        """Returns whether to wait for learners that this launcher has not started: those of other sites, and pods."""
         context, options = self._context, self._options
         if not (options.listen or context.in_pod) or context.seen.signals or self._shards.lost:
             return False
@@ -189,6 +202,7 @@ class FirstSite:
         return True
 
     def finalise(self) -> Phase:
+        """Waits for the last merges and then pauses the syncer, so that the weights change no more."""
         context, view = self._context, self._context.answer
         if not self._hears_syncer():
             return Phase.FINALISING
@@ -228,6 +242,7 @@ class FirstSite:
         return heard
 
     def save(self) -> Phase:
+        """Waits until the final weights are on a disk."""
         context, shards, view = self._context, self._shards, self._context.answer
         if not shards.settled:
             return Phase.FINALISING
@@ -241,7 +256,10 @@ class FirstSite:
         return Phase.SERVING if self._safe.secure(view) else Phase.SAVING
 
     def serve(self) -> Phase:
-        """Waits for other sites and scripts. A restarted shard merges again, so it checks the earlier phases too."""
+        """Waits until the other sites have the model, and the scripts have ended.
+
+        A shard that restarts meanwhile merges again, so this can return to an earlier phase.
+        """
         context = self._context
         if (phase := self.save()) is not Phase.SERVING:
             return phase
@@ -251,10 +269,11 @@ class FirstSite:
         if not (waits or self._learners.running):
             self._shards.end(at_once=False)
             return Phase.CLOSING
-        self._write_model()  # else it is written when the syncer has freed its memory
+        self._write_model()  # Without a wait, it is written only once the syncer has freed its memory.
         return Phase.SERVING
 
     def close(self, at_once: bool) -> Phase:
+        """Ends the shards, and then writes the model. With `at_once`, it kills them."""
         context = self._context
         self._opening.cancel()
         self._shards.end(at_once)

@@ -1,4 +1,4 @@
-"""Whom the first site waits for beside its own processes: the other sites, and learners that are pods."""
+"""Decides how long the first site waits for what it has not started: other sites, and learners that are pods."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _QUIET_S = 12.0  # a site's launcher asks for the status more often than this
 
 
 class Guests:
-    """Tracks the other sites and the pods, which a restarted syncer has forgotten."""
+    """Remembers the other sites and the pods itself, because a restarted syncer forgets them."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -23,7 +23,7 @@ class Guests:
         self._serving, self._awaiting_pods = context.timer(), context.timer()
 
     def begin(self, stored: Steps, over: bool) -> None:
-        """Notes the sites to expect: those that have trained, or in a run that is `over` all without its model."""
+        """Notes which sites to expect: those that have trained, or if the run is `over`, all that lack its model."""
         seen = self._context.seen
         self._has = dict.fromkeys(seen.served, stored)
         self._expected |= set(seen.invited if over else map(site_of, self._context.view.trained)) - set(seen.served)
@@ -55,6 +55,7 @@ class Guests:
         return any(context.view.confirmed.get(site_of(name)) != LEFT for name in recent)
 
     def having(self, model: Steps | None) -> dict[str, bool]:
+        """Returns for each invited site whether it has confirmed these weights."""
         return {site: site in self._has and self._has[site] == model for site in self._context.seen.invited}
 
     def await_pods(self) -> bool:

@@ -25,7 +25,7 @@ from diloco._launcher.core.opening import START_S
 from diloco._launcher.core.process import ProcessState, Supervised
 from diloco._launcher.core.view import View, lacking
 
-_FETCHES = 6  # that may fail while the syncer answers
+_FETCHES = 6  # So many downloads of the model may fail while the syncer answers.
 _FETCH_AGAIN_S = 2.0
 _BRIEF_S = 15.0  # a silence that is shorter than this may be one lost answer
 _SYNCS_OF_A_CRASH = 2
@@ -33,6 +33,8 @@ _WEIGHTS_LOST = f"the syncer has lost the trained weights. To go on from this si
 
 
 class JoinedSite:
+    """Carries out each phase at a joined site. It has the interface of FirstSite."""
+
     def __init__(self, context: Context, learners: Learners) -> None:
         self._context, self._learners, self._options = context, learners, context.options
         self.trained = self.merged = False  # whether this site has been merged in the run, and in this launch
@@ -156,7 +158,10 @@ class JoinedSite:
             context.stop("this site has lost the run")
 
     def _confirmation(self, phase: Phase) -> str:
-        """Returns what the first site should know. It keeps waiting for a site whose learners have failed."""
+        """Returns what this site confirms to the first: the label of its final model, STORING, LEFT or nothing.
+
+        A site whose learners have failed does not confirm LEFT, so that the first site keeps waiting for its return.
+        """
         if self._has_final:
             return self._fetched_at.label
         if self._context.view.final and (self._stores_state(self._context.view) or self._fetch_gets_further()):
@@ -164,6 +169,7 @@ class JoinedSite:
         return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ""
 
     def _follow_contact(self, phase: Phase) -> None:
+        """Reports when the syncer falls silent or returns, and gives the run up after too long a silence."""
         context, answer, was_away = self._context, self._context.seen.answer, self._away.is_running
         self._away.run_while(not context.full_answer)
         if context.full_answer:
@@ -193,16 +199,16 @@ class JoinedSite:
             return self._options.stop_s
         return self._options.alone_s if phase is Phase.TRAINING else self._context.late_s
 
-    def send_home(self) -> None:
-        """Ends the learners. This site cannot bring the syncer back, so they wait only for one that is there."""
+    def dismiss_learners(self) -> None:
+        """Makes the learners leave. Those that may hold newer weights stay only while the syncer can be reached."""
         seen, away = self._context.seen, self._lost or self._away.elapsed_s > _BRIEF_S
-        if not self._learners.hold_weights() or away:
+        if not self._learners.may_hold_newest_weights() or away:
             by_user = bool(seen.signals or seen.stop_asked or self._told_to_stop)
-            self._learners.send_home(by_user=by_user, reachable=not away)
+            self._learners.dismiss_learners(by_user=by_user, reachable=not away)
             if self._context.in_pod and seen.stop_asked:
                 self._learners.drain(self._options.names)
         else:
-            self._learners.hold_back()
+            self._learners.suspend_dismissal()
 
     def start(self) -> Phase:
         context, options, view = self._context, self._options, self._context.full_answer
@@ -323,7 +329,7 @@ class JoinedSite:
         goes_on = not (view.final or view.spent or view.stopping)
         if self._leaves_alone and goes_on and view.timeline in self._adopted and not (self._from_copy or fetch.active):
             self._from_copy, self._writes_from_copy = LeaveWithCopy(self._adopted[view.timeline]), True
-            self._fetched_at = View(timeline=view.timeline)  # It has not the label of any final weights.
+            self._fetched_at = View(timeline=view.timeline)  # Its label matches no final weights.
             self._context.do(self._from_copy)
             return
         self._context.say_once(FETCH, "Fetching the model from the syncer.")

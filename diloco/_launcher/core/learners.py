@@ -1,4 +1,4 @@
-"""The learners of a site: which of them are restarted, and how they are sent home."""
+"""Decides when the learners of a site are started, restarted and asked to leave."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from diloco._launcher.core.view import LearnerView
 
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _DRAIN_AGAIN_S = 5.0
-_EXPLAIN_S = 15.0  # After this wait for the syncer, the same error may have ended the first site.
+# After so long without the syncer, the error of a failed learner is shown. It may have ended the first site too.
+_EXPLAIN_S = 15.0
 
 
 class Learners:
@@ -28,13 +29,13 @@ class Learners:
         self.lost_state = False  # whether a stop has ended one before it had closed
         self.skipped = False  # whether one had finished in an earlier launch
         self.nothing_to_do = False  # whether a script has found its loop at the end already
-        self.unpublished: dict[str, str] = {}  # by learner whose script has run to its end, as its Ending says
-        self._earlier: dict[str, str] = {}  # by learner, the incarnation from before its process was started
+        self.unpublished: dict[str, str] = {}  # `Ending.unpublished` of each learner whose script has finished
+        self._earlier: dict[str, str] = {}  # by learner, the incarnation of its previous process
         self._step_at_budget: dict[str, int] = {}  # by incarnation
         self._given: set[str] = set()  # the learners whose process may have been sent trained weights
         self._repeats: Counter[str] = Counter()
         self._stopping = context.timer()
-        self._patience: dict[str, Patience] = {}  # by learner that is sent home
+        self._patience: dict[str, Patience] = {}  # for each learner that is asked to leave
 
     def member(self, name: str) -> LearnerView | None:
         """Returns what the syncer knows of the learner's present process."""
@@ -67,7 +68,7 @@ class Learners:
 
     @property
     def must_end_script(self) -> bool:
-        """Whether an earlier launch has left the end of an unchanged script undone, which repeats no training."""
+        """Whether an unchanged script must run again, because an earlier launch missed the code after training."""
         return self._context.seen.found.unfinished_script and not self._context.in_pod
 
     def start(self) -> None:
@@ -86,7 +87,7 @@ class Learners:
                 continue
             if has_trained:
                 context.do(Say(f"{name} runs the script again, because that has not yet run to its end."))
-            self._disown(name)
+            self._ignore_previous_process(name)
             process.start()
 
     def observe(self, trained: bool) -> None:
@@ -111,7 +112,7 @@ class Learners:
             elif context.spent and any(one.running for one in self.processes.values()):
                 pass  # Another learner may still leave the files.
             elif process.state is ProcessState.RESTARTING and context.answer and context.answer.can_seed:
-                self._disown(name)
+                self._ignore_previous_process(name)
                 process.restart_if_due()
             process.awaits_syncer.run_while(process.state is ProcessState.RESTARTING and not context.answer)
             if process.awaits_syncer.elapsed_s > _EXPLAIN_S:
@@ -136,8 +137,8 @@ class Learners:
                 at_budget = self._step_at_budget.setdefault(one.incarnation, one.step)
                 self.drain([name] if one.step >= at_budget + _STEPS_PAST_BUDGET else [])
 
-    def hold_weights(self) -> bool:
-        """Whether they may have newer weights than the syncer, which can still take those from them."""
+    def may_hold_newest_weights(self) -> bool:
+        """Whether the learners must stay because a syncer without weights may still need theirs."""
         context = self._context
         if context.full_answer and context.full_answer.has_weights:
             return False
@@ -149,14 +150,16 @@ class Learners:
         return any(map(self.may_give_weights, holders))
 
     def may_give_weights(self, name: str) -> bool:
-        """Whether a syncer without weights may still get this learner's. After a lost state it needs trained ones."""
+        """Whether a syncer without weights may still get this learner's. One that lost its state takes only trained
+        ones.
+        """
         context, member = self._context, self.member(name)
         if context.without_weights.elapsed_s < context.options.stop_s:
             return True
         needs_trained = context.full_answer and context.full_answer.awaits_weights
         return bool(member and member.connected and (member.outer_steps or not needs_trained))
 
-    def send_home(self, *, by_user: bool, reachable: bool) -> None:
+    def dismiss_learners(self, *, by_user: bool, reachable: bool) -> None:
         """Drains, terminates and at last kills the learners. Only a user ends a script that has finished training."""
         context = self._context
         self._stopping.run_while(context.has_deadline)
@@ -188,8 +191,8 @@ class Learners:
         context, member = self._context, self.member(name)
         return not (context.has_deadline and member and member.step_s > context.options.stop_s)
 
-    def hold_back(self) -> None:
-        """Suspends send_home(). This time does not count towards --stop-s."""
+    def suspend_dismissal(self) -> None:
+        """Suspends dismiss_learners(). This time does not count towards --stop-s."""
         self._stopping.pause()
         self._patience.clear()
 
@@ -201,11 +204,13 @@ class Learners:
         """Whether a learner is needed for the end of the script, even if nothing is left to train."""
         return self.lack_files and name == next(iter(self.processes))
 
-    def _disown(self, name: str) -> None:
+    def _ignore_previous_process(self, name: str) -> None:
+        """Ignores the syncer's row for the learner's previous process, which stays until the new one joins."""
         if member := self._context.view.members.get(name):
             self._earlier[name] = member.incarnation
 
     def _ended(self, process: Supervised, outcome: Outcome, trained: bool) -> None:
+        """Decides what follows the end of a learner's process: nothing, a restart, or a failure of the launch."""
         context, name = self._context, process.name
         finished, own_fault = name in self.finished, outcome in (Outcome.FAILED, Outcome.HUNG)
         if outcome in (Outcome.FINISHED, Outcome.STOPPED):
@@ -234,7 +239,8 @@ class Learners:
             context.fail("failed-before-training", f"{name} failed before the first round", name)
             context.stop(f"{name} failed")
         else:
-            # Without a budget, a script that fails behind its loop, with its learner open, would train for ever.
+            # Without a budget, a script that always fails after its loop, before it has closed its learner, would be
+            # restarted and train again for ever.
             self._repeats[name] += bool(own_fault and process.progress and not context.view.budget)
             if self._repeats[name] > IN_A_ROW and context.options.max_restarts is None:
                 process.give_up(f"{outcome}, and without a budget its script is repeated only {IN_A_ROW} times")

@@ -16,9 +16,11 @@ from diloco._launcher.options import LaunchOptions
 
 
 class Machine:
-    """Leads a launch through its phases. Every phase waits for a state that it can observe, and repeats its commands
-    until then. So a lost answer or command costs only time. What a phase waits for depends on whether the site has the
-    syncer."""
+    """Leads a launch through its phases, as a state machine without processes, files or clocks.
+
+    Every phase waits for a state that it can observe, and repeats its commands until then. So a lost answer or command
+    costs only time. `FirstSite` or `JoinedSite` says what each phase waits for.
+    """
 
     def __init__(self, options: LaunchOptions, in_pod: bool) -> None:
         self.phase = Phase.STARTING
@@ -26,7 +28,7 @@ class Machine:
         self.learners = Learners(self._context)
         self._site = (JoinedSite if options.join else FirstSite)(self._context, self.learners)
         self._folder = FolderExport(self._context)
-        self._used_signals = 1  # the first one stops the launch, and the second may have killed its learners
+        self._used_signals = 1  # The first signal stops the launch, and the second kills its learners if any still run.
         self._interrupted = False
 
     @property
@@ -39,6 +41,7 @@ class Machine:
         return self._context.options.stop_s if self._context.has_deadline else WHILE_PROGRESSING_S
 
     def handle(self, seen: Observation, now: float) -> list[Action]:
+        """Takes an observation, and returns the actions that the shell must carry out. The last one ever is Exit."""
         if self._folder.delays_stop(seen):
             seen = seen._replace(stop_asked=False)
         self._context.observe(seen, now)
@@ -63,14 +66,15 @@ class Machine:
             self._used_signals = 2
             self.learners.kill()
         elif context.stopping:
-            site.send_home()
+            site.dismiss_learners()
         self.phase = self._next_phase(insists=len(seen.signals) > self._used_signals)
-        # A time limit may come while other sites fetch the model. A script may still save under the folder's name.
+        # The model's folder is written while other sites still fetch, because a job's time limit may cut that wait
+        # short. It is not written while a script runs, which might save under the same name.
         if self.phase is Phase.SERVING and not (context.options.join or self.learners.running):
             self._folder.update()
 
     def _next_phase(self, insists: bool) -> Phase:
-        """Advances the present phase. A user who `insists` gives up whatever is not saved."""
+        """Advances the present phase, and returns the next. `insists` means a further Ctrl-C, which gives up saving."""
         site = self._site
         if insists:
             return site.close(at_once=True)

@@ -10,8 +10,8 @@ from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Kill, Say, Start, Terminate
 
 IN_A_ROW = 3
-HEALTHY_S = 60.0  # of work, which ends a row of failures
-HOPELESS_S = 6 * 3600.0  # without a merge in the whole run, after which an error no longer counts as a passing one
+HEALTHY_S = 60.0  # A process that has worked this long is no longer failing in a row.
+HOPELESS_S = 6 * 3600.0  # After this long without any merge, errors no longer count as temporary.
 _PAUSES_S = (0.5, 2.0, 8.0, 30.0, 60.0, 120.0, 300.0)
 
 
@@ -24,6 +24,8 @@ class ProcessState(enum.StrEnum):
 
 
 class Supervised:
+    """Tracks one learner, shard or download, and emits the actions that start and end its process."""
+
     def __init__(self, name: str, context: Context) -> None:
         self.name, self._context = name, context
         self.state = ProcessState.STOPPED
@@ -57,7 +59,10 @@ class Supervised:
                 self._in_a_row = 0
 
     def failed(self, outcome: str, *, patient: bool) -> bool:
-        """Whether it will be restarted. Without --max-restarts, a `patient` one goes on after the quick restarts."""
+        """Handles a failure, and returns whether the process will be restarted.
+
+        Without --max-restarts, it gets three restarts in a row. A `patient` one gets more, with growing pauses.
+        """
         context, most = self._context, self._context.options.max_restarts
         self._failures, self._in_a_row = self._failures + 1, self._in_a_row + 1
         used, limit = (self._in_a_row, IN_A_ROW) if most is None else (self._failures, most)
@@ -82,7 +87,7 @@ class Supervised:
         self.state = ProcessState.RESTARTING
         self._due_at = self._context.now + (self._pause_s() if pause_s is None else pause_s)
 
-    def forgive(self) -> None:
+    def reset_failures(self) -> None:
         """Ends the row of failures, and any pause."""
         self._in_a_row, self._due_at = 0, 0.0
 

@@ -32,7 +32,10 @@ class Safekeeping:
             context.say_once("rescue", result.text, "no-room-for-weights")
 
     def secure(self, view: View) -> bool:
-        """Whether the shards' weights are on a disk. The last ones are rounded and stored again as one version."""
+        """Returns whether the shards' weights are on a disk, and has them rescued to another if storing is stuck.
+
+        It also waits for a running write, because the syncer may store its last weights again under the same version.
+        """
         context = self._context
         if not (lacking(self._shards.stored, view.steps) and lacking(self._rescued, view.steps)):
             return not view.storing or bool(view.storage_error)
@@ -58,7 +61,7 @@ class Safekeeping:
         context, model = self._context, self._context.options.model
         if why := self._why_outdated(self.written or {}):
             context.fail("weights-lost", f"the newest weights were not stored, so there is no {model}: {why}")
-        elif self._shards.unsure and may_have_merged:
+        elif self._shards.may_have_lost_rounds and may_have_merged:
             text = f"the syncer was lost before its last rounds were seen, so {model} may lack them"
             context.fail("weights-lost", f"{text}. The same command continues from that model")
         if self._write_error:

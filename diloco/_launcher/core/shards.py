@@ -8,7 +8,7 @@ from diloco._launcher.core.events import Say
 from diloco._launcher.core.process import ProcessState, Supervised
 from diloco._launcher.core.view import Steps, lacking
 
-_LAST_LOOK_S = 0.5  # in which shard 0 asks the others once more, for the report
+_LAST_LOOK_S = 0.5  # The other shards outlive shard 0 by this long, so that its report has their last figures.
 
 
 class Shards:
@@ -16,9 +16,9 @@ class Shards:
         self._context, options = context, context.options
         names = options.shard_names[: 1 if context.in_pod and options.shard_nodes else None]  # the others are pods
         self._processes = [Supervised(name, context) for name in names]
-        self.newest: dict[int, int] = {}  # as last seen in a shard
+        self.newest: dict[int, int] = {}  # the outer steps of each fragment, as a shard last reported them
         self.stored: Steps = {}
-        self.unsure = False  # whether a shard may have taken newer weights than those with it
+        self.may_have_lost_rounds = False  # whether a shard has ended that may have had newer weights than `newest`
         self.settled = False  # whether merging has been seen to stand still at `newest`
         self._silent_pod, self._closing = context.timer(), context.timer()
 
@@ -43,12 +43,12 @@ class Shards:
         for process in self._processes:
             process.state = ProcessState.RUNNING
 
-    def forgive(self) -> None:
+    def reset_failures(self) -> None:
         for process in self._processes:
-            process.forgive()
+            process.reset_failures()
 
     def observe(self, trains_on: bool) -> None:
-        """Notes the shards' weights. Older ones of a restarted shard count only if the run `trains_on` from them."""
+        """Notes the shards' versions. A restarted shard's older ones replace the newest only if the run `trains_on`."""
         context = self._context
         if context.seen.stored is not None:
             self.stored = context.seen.stored
@@ -60,17 +60,19 @@ class Shards:
                     Say(f"Warning: the syncer continues without {counted(lost, 'merged round')}.", "progress-lost")
                 )
             self.settled &= answer.paused and newest == self.newest
-            self.newest, self.unsure = newest, self.unsure and not answer.has_weights
+            self.newest, self.may_have_lost_rounds = newest, self.may_have_lost_rounds and not answer.has_weights
             for index, process in enumerate(self._processes):
                 if process.running and index not in answer.silent:
                     process.note(process.progress + 1)
 
     def supervise(self, *, wanted: bool, patient: bool, needed: bool) -> None:
-        """Restarts shards that have ended. One that is `needed` to take the learners' weights has no limit."""
+        """Restarts shards that have ended, if they are `wanted`. One that is `needed` for the learners' weights always
+        is.
+        """
         context = self._context
         for process in self._processes:
             if ending := context.seen.ended.get(process.name):
-                self.unsure |= not self.settled and not process.terminated
+                self.may_have_lost_rounds |= not self.settled and not process.terminated
                 if process.terminated:
                     process.state = ProcessState.STOPPED
                 elif not wanted:
@@ -84,7 +86,7 @@ class Shards:
             process.restart_if_due()
 
     def are_heard(self) -> bool:
-        """Whether every shard has answered that the launcher would end. One in another pod is awaited for a while."""
+        """Whether all running shards of this launcher have answered. A shard in another pod is awaited for --stop-s."""
         context = self._context
         silent = context.answer.silent if context.answer else range(context.options.shards)
         of_others = any(index >= len(self._processes) for index in silent)
@@ -92,14 +94,14 @@ class Shards:
         if of_others and self._silent_pod.elapsed_s <= context.options.stop_s:
             return False
         heard = not any(one.active and index in silent for index, one in enumerate(self._processes))
-        self.unsure |= heard and of_others and not self.settled
+        self.may_have_lost_rounds |= heard and of_others and not self.settled
         return heard
 
     def end(self, at_once: bool) -> None:
         self._closing.start()
         for index, process in enumerate(self._processes):
             if at_once:
-                self.unsure |= process.running and not self.settled
+                self.may_have_lost_rounds |= process.running and not self.settled
                 process.kill()
             elif self._closing.elapsed_s >= (_LAST_LOOK_S if index else 0):
                 process.terminate()

@@ -56,7 +56,7 @@ class View(NamedTuple):
     paused: bool = False
     storing: bool = False
     storage_error: str = ""
-    rounds_wait: bool = False  # for the disk
+    rounds_wait: bool = False  # whether rounds are waiting for the disk
     uptime_s: float = 0.0
     stopped_early: bool = False  # whether a script has decided so for all learners
     shard_lag: int = 0  # the most of the run's tokens that any shard has not counted
@@ -92,12 +92,12 @@ class View(NamedTuple):
 
     @property
     def has_model(self) -> bool:
-        """Whether the weights are trained. Of those that a shard has only stored, nothing but the tokens tell."""
+        """Whether the weights are trained. Until a learner has joined, only the token count shows that."""
         return not self.awaits_weights and (any(self.steps.values()) or (self.tokens > 0 and not self.has_weights))
 
     @property
     def can_seed(self) -> bool:
-        """Whether a new learner would get the run's weights. Otherwise it would train alone, from its own."""
+        """Whether a new learner would get the run's weights. Otherwise it would train alone from its initial ones."""
         return not (self.silent or self.awaits_weights)
 
     def has_trained(self, site: str) -> bool:

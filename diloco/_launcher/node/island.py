@@ -74,6 +74,7 @@ def _keep_a_ledger() -> None:
 
 
 def _enter_timeline(timeline: str, joined: bool) -> None:
+    """Tells the script the run's timeline. A joined site keeps a separate directory for each."""
     if timeline:
         os.environ["DILOCO_RUN_ID"] = timeline
     if joined and (run := of_this_learner()):
@@ -94,12 +95,13 @@ def _with_own_directory(program: list[str]) -> list[str]:
 
 
 def _joining_its_trainer(program: list[str], joined: bool) -> list[str]:
+    """Returns the command that runs an unchanged script inside the adapter of --trainer."""
     os.environ.setdefault("PYTHONHASHSEED", "0")  # Scripts number their labels and words in the order of a set.
     return ["-P", "-m", "diloco.integrations._unchanged", "joined" if joined else "first", *program]
 
 
 def _wait_for_syncer(client: SyncerClient, by_service: bool) -> Status | None:
-    """Returns the syncer's status once it can seed a learner, which would otherwise train alone."""
+    """Waits until the syncer can give a learner the run's weights, and returns its status, or None after a timeout."""
     deadline, shards = time.monotonic() + _WAIT_FOR_SYNCER_S, [one.rpartition(":") for one in client.address.split(",")]
     for attempt in count():
         with suppress(socket.gaierror):
@@ -140,7 +142,8 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
     python, *arguments = tied([sys.executable, "-u", *program], signal.SIGKILL, pipe)
     own = [*hosts.torchrun_options, f"--nproc-per-node={ranks}", f"--log-dir={scratch}", "--no-python"]
     parsed = run.parse_args([*own, python])  # type: ignore[no-untyped-call]
-    # Past torchrun's parser, which takes some of a script's options for its own, and its macros, which begin with $.
+    # The script's arguments bypass torchrun's parser, which would take some of them for its own. Each $ is doubled,
+    # because torchrun expands macros.
     parsed.training_script_args = [argument.replace("$", "$$") for argument in arguments]
     for name in [name for name in logging.root.manager.loggerDict if name.startswith("torch")]:
         logging.getLogger(name).disabled = True

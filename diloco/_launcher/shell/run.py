@@ -42,7 +42,7 @@ _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
-    """Returns the exit status: 0, or 128 plus the signal that stopped the launch. CommandError for a failure."""
+    """Runs a launch to its end. Returns 0, or 128 plus the signal that stopped it. A failure raises CommandError."""
     options.make_directory()
     check_file_system(options.directory.path)
     with (
@@ -78,7 +78,7 @@ class _Shell:
         self._display, self._signals, self._notices = display, signals, Notices()
         self._machine, self._islands = Machine(options, placement.in_pod), Islands(options, placement)
         self._children: dict[str, Child] = {}
-        self._kept_texts: dict[Say, str] = {}  # They quote the log of a process that was started again afterwards.
+        self._kept_texts: dict[Say, str] = {}  # failure messages with the log that they quote, from before a restart
         self._client: SyncerClient | None = None
         self._first: Status = {}  # the status with which the launch began
         self._status: Status = {}
@@ -197,7 +197,7 @@ class _Shell:
         self._connect(syncer.shards.client)
 
     def _write_folder(self) -> None:
-        self._how_to_load = ""  # An earlier advice does not outlast a failure.
+        self._how_to_load = ""  # If the write fails, the advice for the earlier folder is void.
         self._how_to_load = write_folder(self._options)
 
     def _begin(self, trains: bool) -> None:

@@ -46,6 +46,8 @@ from diloco._launcher.state.timeline_files import enter_timeline
 
 
 class LaunchedSyncer:
+    """Carries out the machine's actions on the syncer's processes and the run's state directory."""
+
     shards: ShardProcesses  # from open() on
     snapshots: Snapshots  # from begin() on
 
@@ -70,6 +72,7 @@ class LaunchedSyncer:
             self._running.close()
 
     def add_to(self, seen: Observation, phase: Phase) -> Observation:
+        """Completes an observation with what only the first site can see, such as the stored weights."""
         if self._options.listen:
             with suppress(OSError):
                 sites = invited_sites((self._placement.allow_list or self._options.keys / "allowed").parent)
@@ -123,7 +126,7 @@ class LaunchedSyncer:
             self._served = []
 
     def begin(self, status: Status, trains: bool) -> list[str]:
-        """Returns the opening lines."""
+        """Makes the changes to the run's directory final, and returns the lines that open the launch's output."""
         options = self._options
         self._undo.pop_all()
         self._running.enter_context(maintained(self._logs))

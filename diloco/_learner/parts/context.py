@@ -27,8 +27,9 @@ _LACKS_BUFFERS = "refused-buffers"
 class LearnerContext:
     """Holds the parts of a learner, and makes the native calls that stage or adopt weights.
 
-    A syncer that comes up late may refuse the learner in any such call. `rejoin` then replaces the native learner,
-    which concerns all parts. Code that makes none of these calls takes the parts that it uses instead of this class.
+    A learner that started without its syncer may learn in any such call that it lacks some of the run's buffers.
+    `rejoin` then replaces the native learner, which concerns all parts. Code that makes none of these calls takes the
+    parts that it uses instead of this class.
     """
 
     def __init__(self, session: Session, replica: Replica, timing: Timing) -> None:
@@ -65,7 +66,7 @@ class LearnerContext:
         return done
 
     def deliver(self, within_s: float, stays: bool, while_waiting: Callable[[], None]) -> bool:
-        """Sends the rest of the work. Returns False if it could not: on another thread, or without the other ranks."""
+        """Sends the unmerged work. Returns False if it is called on another thread or without the other ranks."""
         session, island = self.session, self.session.ranks.island
         if island is not None and island.split is not None:
             island.split.outlive_group(session.native, island.talk)

@@ -19,7 +19,7 @@ from diloco._model.state.serialise import unpack
 
 
 def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: Warn) -> list[StoredLearner]:
-    """Lists the learner's checkpoints. One that has never stored its optimizer also gets those of its site's others.
+    """Lists the learner's checkpoints, and those of the site's other learners if none of its own has an optimizer.
 
     `trained` is the syncer's count of the learner's tokens, if the syncer has answered.
     """
@@ -54,7 +54,10 @@ def warn_of_unusable(warn: Warn, why: object) -> None:
 
 
 def snapshot_folders(run: RunDirectory | None, named: Path | None, warn: Warn) -> tuple[list[Path], bool]:
-    """Returns the snapshots that count, the newest first, and whether that is the one which the script has named."""
+    """Returns the snapshots to consider, newest first, and whether the list is the one that the script has named.
+
+    If the launcher has taken the run back to a snapshot, that overrides the script's choice.
+    """
     origin = run.origin() if run else None
     if named and not origin:
         return [named], True

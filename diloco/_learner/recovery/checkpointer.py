@@ -1,10 +1,11 @@
 """Writes the checkpoints of a launched learner.
 
-Its own objects are stored once in every sync, and its whole state when it ends. A joined site also stores the whole
-state with each of its copies. A checkpoint stays until all of its parts have successors.
+The script's `own` objects are stored once in every sync, and the whole state when the learner ends. A joined site also
+stores the whole state whenever it stores a copy of the global weights. A checkpoint is removed only when newer ones
+have all its objects.
 
-A site's copy can take minutes, so the own objects have their own queue. No object is in both queues, or the later of
-two commits could have its older state.
+Writing the whole state can take minutes, so the `own` objects have a separate queue. No object is in both queues,
+because the slower write could otherwise replace a newer state of it.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class Checkpointer:
             self._standby = Standby(self._save_for_failed_rank, replica.parameters[0].real.device)
 
     def after_step(self) -> None:
-        """Saves the own objects if they are due. Steps that no new weights have followed may yet be lost."""
+        """Saves the `own` objects if they are due. They await an adoption, since unmerged steps may be lost."""
         session, replica = self._session, self._replica
         if self._standby:
             self._standby.after_step()
@@ -155,7 +156,7 @@ class Checkpointer:
     # ---- on the training thread ----
 
     def _save_step(self) -> None:
-        """Stores a checkpoint without objects whenever the steps have doubled, until another one has the step."""
+        """Stores only the step count, at steps 4, 8, 16 and so on, until there is a checkpoint with objects."""
         metadata, self._step_due_at = self._metadata({}), 2 * self._session.progress.steps
 
         def write() -> None:
@@ -170,7 +171,7 @@ class Checkpointer:
             self._own_writes.put(write)
 
     def _may_replace(self) -> bool:
-        """Returns False if the learner has never had the run's weights, to which its stored state belongs."""
+        """Returns whether to replace the stored state. A learner that never got the global weights keeps it."""
         return bool(self._session.native.anchor_changes()) or not self._store.checkpoints()
 
     def _copy_own(self, names: Iterable[str]) -> Contents:
@@ -209,7 +210,7 @@ class Checkpointer:
         return island is not None and (island.model.has_shards() or bool(state.foreign) or not state.is_known())
 
     def _sequence(self) -> int:
-        """Numbers a checkpoint. Ranks that end at different steps get different numbers, and so complete none."""
+        """Returns the checkpoint's number. Ranks that end at different steps thus never complete a mixed checkpoint."""
         return self._session.progress.steps + self._saves
 
     def _metadata(self, contents: Contents) -> Metadata:

@@ -1,6 +1,6 @@
-"""Serves a learner's state to learners that return, and to snapshots.
+"""Gives a learner's optimizer state to restarted learners, and its whole state to snapshots.
 
-It only copies, on the training thread at a step boundary. The I/O thread sends.
+The state is only copied here, on the training thread at a step boundary. The I/O thread sends it.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from diloco._model.parameters import Parameter, travels
 from diloco._model.state.serialise import Rounded, Shard, as_bytes, as_tensor, pack
 from diloco._model.state.state import RESETS, Moments, State, states_of
 
-_HEAD_BYTES = 1 << 20  # of an object, beside its moments
+_HEAD_BYTES = 1 << 20  # the room for an answer's header
 _SMALL = (b"index", b"schedule")  # objects of a donation that hold no moments
 
 
 @dataclass
-class _Cut:
-    """The objects of a snapshot, until they are collected."""
+class _SnapshotPart:
+    """This learner's part of a snapshot, from the step at which it was recorded until it has been collected."""
 
     snapshot_id: int
-    objects: dict[bytes, _C.Buffer | str]  # text: why there is none
+    objects: dict[bytes, _C.Buffer | str]  # A text says why that object could not be made.
     make_state: Callable[[], Any] | None = None  # until the object `state` is copied
 
     def copy_state(self) -> None:
@@ -56,7 +56,7 @@ class Donor:
         self.use(native, island)
         self.pool = Pool(state, island)  # while it is active, after_step() is due at every step
         self._buffers: WarmBuffers | None = None  # as long as a donation lasts
-        self.kept: _Cut | None = None  # while there is one, after_step() is due at every step
+        self.kept: _SnapshotPart | None = None  # while there is one, after_step() is due at every step
         self._resets = 0
 
     def use(self, native: _C.Learner, island: Island | None) -> None:
@@ -67,12 +67,12 @@ class Donor:
         self._resets += 1
 
     def after_step(self, step: int, account: Callable[[list[int]], dict[str, Any]]) -> None:
-        """Records a snapshot's cut, and answers requests.
+        """Records this learner's part of a snapshot if one has begun, and answers requests.
 
-        `step` counts from 1. `account` returns what a snapshot keeps of the counters.
+        `step` counts from 1. `account` returns the counters that a snapshot keeps.
         """
         self.pool.after_step()
-        if self.kept and b"schedule" not in self.kept.objects:  # a step after the cut: schedulers have followed it
+        if self.kept and b"schedule" not in self.kept.objects:  # By now the schedulers have made the recorded step too.
             self.kept.objects[b"schedule"] = _packed(self._state.schedule)
         if self.kept and not self._native.snapshot_goes_on(self.kept.snapshot_id):
             self.kept = None
@@ -83,14 +83,14 @@ class Donor:
         self.answer(step)
 
     def answer_while_held(self, step: int) -> None:
-        """Answers while a boundary is blocked. The ranks cannot collect divided state then."""
+        """Answers while the step waits in lockstep. State that is divided among ranks cannot be collected then."""
         for ticket, _, snapshot_id in self._native.wanted_objects() if self.pool.divided else ():
             if snapshot_id == 0:
                 self._give(ticket, "its optimizer state is divided among ranks, which cannot collect it in lockstep")
         self.answer(step)
 
     def answer(self, step: int) -> None:
-        """Answers the open requests. It copies moments for one at most, which is all that a step pays."""
+        """Answers the open requests. It copies moments for at most one of them, which bounds the delay of a step."""
         for ticket, name, snapshot_id in self._native.wanted_objects():
             if snapshot_id == 0 and self.pool.conflict:
                 self._give(ticket, self.pool.conflict)
@@ -118,7 +118,7 @@ class Donor:
     # ---- to a learner that returns ----
 
     def _answer_together(self, step: int) -> None:
-        """Answers with divided state. Only rank 0 hears of requests, and the other ranks have most of the state."""
+        """Answers a request for state that is divided among the ranks. Only rank 0 hears it, so it tells the others."""
         wanted = [(ticket, name) for ticket, name, snapshot_id in self._native.wanted_objects() if snapshot_id == 0]
         name = self.pool.announce(wanted[0][1] if wanted else None)
         if name is None:
@@ -129,6 +129,7 @@ class Donor:
             self._give(wanted[0][0], content)
 
     def _donation(self, name: bytes, step: int, pooled: Moments | None = None) -> Any:
+        """Returns the answer to a request, which is for "index", for "schedule", or a JSON list of moments."""
         if name == b"schedule":  # asked for last
             self._buffers = None
             return self._state.schedule() | {"step": step - 1}
@@ -159,7 +160,7 @@ class Donor:
         return [values and values | {RESETS: self._resets} for values in batch]
 
     def _ready_for(self, name: bytes) -> bool:
-        """Returns whether the answer has a buffer. That is made after the index, a step before the first moments."""
+        """Returns whether a buffer is ready for the answer. The request for the index prepares the first one."""
         if name == b"schedule":
             return True
         if self._buffers is None:  # a tensor that is split among fragments is still one object
@@ -187,11 +188,12 @@ class Donor:
             moments = {}  # rank 0 has them whole
 
         if isinstance(own, str):
-            self.kept = _Cut(snapshot_id, {b"state": own})
+            self.kept = _SnapshotPart(snapshot_id, {b"state": own})
             return
         life_tokens = self._native.tokens_under_way(lambda: None) + self._native.stats()["tokens"]
         rounds = self._state.economises
-        # The launcher's snapshots leave out other sites. If one asks after all, it gets the moments of that later step.
+        # The launcher's snapshots leave out the learners of joined sites, so these copy their state only if it is
+        # requested after all. It then has the moments of that later step.
         run = of_this_learner()
         waits = rounds and run is not None and run.is_of_a_joined_site and not self.pool.divided
 
@@ -209,7 +211,7 @@ class Donor:
                 "own": own,
             }
 
-        self.kept = _Cut(snapshot_id, {}, state)
+        self.kept = _SnapshotPart(snapshot_id, {}, state)
         if not waits:
             self.kept.copy_state()
 
@@ -270,7 +272,10 @@ def _packed(make: Callable[[], Any], allocate: Callable[[int], _C.Buffer] = _C.B
 
 
 def _together(values: dict[str, Any], budget: int) -> list[list[str]]:
-    """Groups the keys that are copied at one step. All stay together if they fit, or if they are histories."""
+    """Groups one parameter's state keys by the step at which they are copied.
+
+    They stay together if they fit into the budget, or if any of them is a list, as in an optimizer's history.
+    """
     if byte_count(values) <= budget or any(isinstance(value, list) for value in values.values()):
         return [list(values)]
     return [[key] for key in values]

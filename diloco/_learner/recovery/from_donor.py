@@ -29,15 +29,17 @@ from diloco._model.state.state import RESETS, Moments, State
 
 Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
 
-_BESIDE_BYTES = 64 << 20  # An object may have so many more than its tensors were said to have.
+_BESIDE_BYTES = 64 << 20  # An answer may exceed the announced size of its tensors by this much.
 _LOOK_AGAIN_S, _LONGEST_LOOK_S = 0.05, 1.0
 _SIGN_OF_LIFE_S = 1.0
 
 
 class Donated(NamedTuple):
+    """What donors have given."""
+
     donors: tuple[str, ...] = ()
-    parameters: int = 0  # whose moments have come
-    step: int | None = None  # None if no donor has got as far as its schedule
+    parameters: int = 0  # the number of parameters whose moments have arrived
+    step: int | None = None  # It is None if no donor has sent its schedule, which comes last.
     trouble: str = ""
 
 
@@ -82,9 +84,10 @@ def _on_all_ranks(island: Island | None, donations: Donations, adopt: Callable[[
 
 
 def _accepts_quantised(state: State) -> bool:
-    """Returns whether quantised moments may stand in for another site's.
+    """Returns whether a donor at another site may send quantised moments.
 
-    Programs of version 0.2 got the exact ones. They are known by not passing `data=`, which came later.
+    Scripts that were written for release 0.2 keep getting exact ones. They are recognised by not passing `data=`, which
+    that release lacked.
     """
     return any(isinstance(one, KeptPosition) and one.follows_run for one in state.own.values())
 
@@ -126,10 +129,11 @@ class Donations:
         self._session, self._state, self._patience_s, self._adopt = session, state, patience_s, adopt
         names = {parameter.name for parameter in self._state.parameters} | self._state.foreign
         self._missing = names if self._state.optimizer and need is not Need.SCHEDULE else set()
-        self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
+        self._failed: dict[int, tuple[int, int]] = {}  # by donor's incarnation, the _session_id() in which it was tried
         self._trouble: dict[str, str] = {}  # by learner
         self._first_session = self._session_id()
-        # A launcher ends a donor that hangs, so one that stays connected is evaluating or writing a checkpoint.
+        # A launched learner waits longer for a silent donor. The launcher would end one that hangs, so one that stays
+        # connected is only evaluating or writing a checkpoint.
         self._is_patient = launched() and isinstance(patience_s, Default)
         self._all_will_step = self._is_patient and state.donors_will_step
         self._awaits_starting = self._all_will_step and need is Need.ANY_STATE
@@ -152,7 +156,7 @@ class Donations:
                     ]
                     yield from self._receive(donor, clients)
                 return
-            except Exception as error:  # lost, silent, or whatever a peer's bytes make of the checks
+            except Exception as error:  # The donor is gone or silent, or has sent something invalid.
                 self._trouble[name] = str(error)
                 left = counted(len(self._missing), "parameter")
                 self._session.warn("donor-failed", f"donor '{name}' failed with {left} left: {error}")
@@ -175,22 +179,23 @@ class Donations:
         if not steps:
             return PAUSE_S  # It may have to download the weights, read its state, skip data and compile.
         pause_s = PAUSE_S / PACES if self._is_patient else 0.0
-        if steps > 1 and not self._all_will_step:  # A first step is not timed, and those of a replay take no time.
+        if steps > 1 and not self._all_will_step:  # The donor's step time is known only from its second step on.
             pause_s = min(pause_s, steps * step_s)
         return max(step_s, pause_s)
 
     def _session_id(self) -> tuple[int, int]:
-        """Identifies the session.
+        """Identifies this learner's session with the syncer.
 
-        A failed donor gets another turn in a new one, as the syncer may have been at fault.
+        A donor that has failed is tried again in a new session, because the syncer may have been at fault.
         """
         stats = self._session.native.stats()
         return stats["epoch"], stats["reconnects"]
 
     def _next_donor(self) -> dict[str, Any] | None:
-        """Returns the fit donor that has trained longest, if possible at this site.
+        """Returns the usable donor with the most steps, preferring this site, or None if there is none.
 
-        It waits for unfit ones by their pace, and for all to be back after a lost syncer.
+        It waits for a donor that is not usable yet for as long as that donor's step time suggests. After a lost
+        connection to the syncer, it also waits for the donors to reconnect.
         """
         patience, pace_s, pause_s = Patience(self._patience_s), 0.0, _LOOK_AGAIN_S
         while patience.lasts(time.monotonic(), pace_s=pace_s):
@@ -210,11 +215,12 @@ class Donations:
         return None
 
     def _receive(self, donor: dict[str, Any], clients: list[Client]) -> Iterator[dict[str, Any]]:
+        """Reads the donor's index of its state, then the missing moments in batches, and last its schedule."""
         indices = [self._read(donor, clients[:1], "index")]
         self._state.check_outline(indices[0]["outline"])
         if indices[0]["outline"].get("pipeline"):  # each stage knows its own parameters
             indices = self._read_parts(donor, clients, "index")
-        if indices[0].get("whole"):  # replicas that split the work: the first part has all the state
+        if indices[0].get("whole"):  # With split_replicas, the donor's first rank has all the state.
             clients = clients[:1]
         masters = [str(name) for index in indices for name in index["outline"].get("masters", ())]
         once = {(item[0], *item[1]): item for index in indices for item in index["items"]}

@@ -1,10 +1,10 @@
-"""Loads what a learner's last incarnation has saved (save.py).
+"""Loads the state that an earlier incarnation of a learner has saved with save.py.
 
-A resumed learner is a new incarnation: the syncer gives it the global weights. What the last one had trained and not
-had merged is put back on top of them, if it is certain that nothing of it is in them or on its way; work that may be
-there already is dropped, so that nothing counts twice. docs/design/failures.md says what is exact.
+The new incarnation gets the global weights from the syncer. The unmerged work of the earlier one is added to them only
+if none of it can have been merged or be on its way. Otherwise it is dropped, so that nothing counts twice.
+docs/design/failures.md says what is exact.
 
-In an island the leader decides, and all ranks do it together.
+In an island, rank 0 decides and all ranks load together.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from diloco._learner.recovery.save import check
 from diloco._model.dist.parallelism import part_of
 from diloco._model.dtensor import local
 
-_SETTLE_S = 3.0  # for what the last incarnation had under way to be merged, and to arrive here
+_SETTLE_S = 3.0  # the wait for the earlier incarnation's last contributions to be merged
 _ARRIVE_S = 30.0  # without progress, for the weights of a syncer that answers
 _POLL_S, _LONGEST_POLL_S = 0.005, 0.05
 
@@ -34,7 +34,7 @@ _POLL_S, _LONGEST_POLL_S = 0.005, 0.05
 class Replay(NamedTuple):
     """Steps of an earlier incarnation that count again in this one."""
 
-    account: dict[str, Any]  # the totals go on from here
+    account: dict[str, Any]  # the saved counters, from which the totals continue
     steps: list[int]  # their token counts
 
 
@@ -44,7 +44,8 @@ def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
     if "weights" in state:
         _await_weights(learner)
     stats = session.ranks.of_leader(session.native.stats)
-    own = ("anchors", "weights", "collective")  # each rank's: tensors. All else is what rank 0 has loaded
+    # Each rank keeps its own tensors, and takes everything else from rank 0.
+    own = ("anchors", "weights", "collective")
     state = state | session.ranks.of_leader(lambda: {k: v for k, v in state.items() if k not in own})
     if "weights" not in state:
         return Replay(state, [])
@@ -102,7 +103,7 @@ def wait_for_weights(learner: LearnerContext, patience_s: float) -> None:
 
 @torch.no_grad()
 def _restore_masters(replica: Replica, state: dict[str, Any]) -> None:
-    """Gives synchronised masters the model's weights, with the saved digits where those belong to them."""
+    """Sets float32 master weights from the 16-bit model, with the saved values wherever those round to it."""
     for parameter in replica.parameters:
         if parameter.working is not None:
             saved, model = part_of(state["weights"][parameter.name], parameter), local(parameter.working).cpu()
@@ -111,11 +112,11 @@ def _restore_masters(replica: Replica, state: dict[str, Any]) -> None:
 
 
 def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) -> list[int]:
-    """Returns the token counts of the steps that the work which was put back stands for."""
+    """Returns the token counts of the steps whose unmerged work has been restored."""
     window = [int(tokens) for tokens in state["window"]]
     if mode != "lockstep":
         return window
-    steps = max(0, int(state["clock"]) - int(stats["clock"]))  # the clock says which step comes next
+    steps = max(0, int(state["clock"]) - int(stats["clock"]))  # In lockstep, the replay must end at the saved clock.
     return ([0] * steps + window)[-steps:] if steps else []
 
 
@@ -197,7 +198,7 @@ def _sent_nothing_since(status: dict[str, Any], known: tuple[int, int] | None, s
 
 
 def _account(status: dict[str, Any], session: Session, state: dict[str, Any]) -> tuple[int, int] | None:
-    """Returns this id's merged and processed tokens, or None if it is unknown or the state is of another id."""
+    """Returns the merged and processed tokens of this learner's id, or None if the state or the run has no such id."""
     for row in status.get("learners", ()):
         if row["id"] == session.learner_id == state["learner_id"]:
             return row["ledger"]["merged"], row["ledger"]["processed"]
@@ -249,7 +250,7 @@ def _roll_back(session: Session, replica: Replica, state: dict[str, Any], stats:
     for anchor, parameter in zip(anchors, replica.parameters, strict=True):
         parameter.real.copy_(anchor)
     if launched() and session.progress.trained_before:
-        return  # Every continuation restarts the syncer, whose ledger gives back the work that it has not merged.
+        return  # A continued launch always has a new syncer, and the run trains the lost work again.
     session.warn(
         "work-dropped",
         f"{_both_versions(state, stats)}; this learner starts from the syncer's weights, and the checkpoint's unmerged "
@@ -271,7 +272,7 @@ def _put_back(
     moved = session.ranks.union([n for n, a, b in zip(names, now, anchors, strict=True) if not torch.equal(a, b)])
     worked = {n for n, a, b in zip(names, anchors, weights, strict=True) if not torch.equal(a.to(b), b)}
     dropped = []
-    own = replica.anchors.local_parameters()  # nobody merges them
+    own = replica.anchors.local_parameters()  # These are never merged.
     for index, parameter in enumerate(replica.parameters):
         if index in own or (certain and parameter.name not in moved):
             value = weights[index]  # to the bit

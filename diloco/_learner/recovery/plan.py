@@ -17,7 +17,7 @@ class StoredLearner(NamedTuple):
     of_this_timeline: bool = True
     of_this_launch: bool = False
     has_optimizer: bool = True  # Otherwise it has at most own objects.
-    is_current: bool = False  # whether its learner has not trained since
+    is_current: bool = False  # whether it is the learner's newest state, with no training since
     is_snapshot: bool = False
     is_named: bool = False  # whether the script has asked for this snapshot
     has_objects: bool = True
@@ -26,6 +26,8 @@ class StoredLearner(NamedTuple):
 
 
 class Live(enum.Enum):
+    """The sources of state that are not on a disk."""
+
     DONORS = enum.auto()
     SCRIPT = enum.auto()  # The state stays as the script has made or loaded it.
 
@@ -34,7 +36,7 @@ Source = StoredLearner | Live
 
 
 class Need(enum.Enum):
-    """Says what a learner needs of donors."""
+    """What a learner needs from donors, which decides how long it waits for one."""
 
     SCHEDULE = enum.auto()
     NEWER_STATE = enum.auto()  # It has an older one to fall back on.
@@ -42,8 +44,10 @@ class Need(enum.Enum):
 
 
 class Situation(NamedTuple):
+    """All facts on which plan_restore() decides."""
+
     learner: str
-    stored: Sequence[StoredLearner] = ()  # Of two that are equally far, the earlier in this list counts.
+    stored: Sequence[StoredLearner] = ()  # Of two equally new states, the earlier in this list wins.
     run_is_new: bool = False
     resumed_at: int = 0  # the step of a checkpoint that the script's framework has loaded
     may_have_donors: bool = True
@@ -51,15 +55,20 @@ class Situation(NamedTuple):
 
 
 class RestorePlan(NamedTuple):
+    """The source of each part of a learner's state."""
+
     optimizer: Source
     schedule: Source  # The step and the `shared` objects come with it.
-    own: Sequence[
-        StoredLearner
-    ]  # Each own object, such as a framework's state, comes from the first of these that has it.
+    own: Sequence[StoredLearner]  # Each `own` object comes from the first of these that has it.
 
 
 def plan_restore(situation: Situation) -> RestorePlan:
-    """Returns the best sources. If one of them fails, the caller takes it out of the situation and asks again."""
+    """Returns the best source for each part of the state.
+
+    A stored state with no training since comes first. A new run needs nothing. Otherwise donors come before an older
+    stored state, unless they are all at other sites. If a source fails, the caller takes it out of the situation and
+    asks again.
+    """
     stored = _ranked(situation)
     optimizers = [one for one in stored if one.has_optimizer]
     own = [one for one in stored if one.learner == situation.learner and one.step >= situation.resumed_at]
@@ -79,7 +88,7 @@ def plan_restore(situation: Situation) -> RestorePlan:
     if not situation.may_have_donors:
         return plan(older or Live.SCRIPT, older or Live.SCRIPT)
     if situation.donors_are_far and older and (older.is_snapshot or older.learner == situation.learner):
-        return plan(older, Live.DONORS)  # That spares the link between the sites.
+        return plan(older, Live.DONORS)  # Only the schedule crosses the link between the sites.
     return plan(Live.DONORS, Live.DONORS)
 
 
@@ -91,9 +100,10 @@ def need_of(plan: RestorePlan, situation: Situation) -> Need:
 
 
 def last_known_step(situation: Situation) -> StoredLearner | None:
-    """Returns the newest checkpoint of a learner that was killed before any optimizer state was stored.
+    """Returns the checkpoint with the step of a learner that was killed before it stored any optimizer state.
 
-    Stored state that does not fit is of an earlier stage, whose steps the script does not continue.
+    It returns None if there is stored optimizer state. Where that did not fit the script, it belongs to an earlier
+    stage of training, whose step count the script does not continue.
     """
     if situation.run_is_new or situation.resumed_at or any(one.has_optimizer for one in situation.stored):
         return None
@@ -101,9 +111,10 @@ def last_known_step(situation: Situation) -> StoredLearner | None:
 
 
 def _ranked(situation: Situation) -> list[StoredLearner]:
-    """Sorts the best to the front: the learner's own, and then by timeline, by the run's step and by the learner's.
+    """Sorts the stored states, best first: the learner's own before those of others, and then the newest.
 
-    The run's step comes first, because a learner's own count can go back when it takes a donor's.
+    Age goes by the timeline, then by the version of the weights, and only then by the learner's step, because that step
+    can go back when a learner takes a donor's.
     """
     own = [one for one in situation.stored if one.learner == situation.learner]
     # Another learner that has ended in this launch may be at the end of its loop, where this one would do nothing.
@@ -121,5 +132,5 @@ def _newest_first(stored: list[StoredLearner]) -> list[StoredLearner]:
 
 
 def run_version(versions: Sequence[Sequence[int]]) -> list[int]:
-    """Sums the fragments' versions up to one, which rises as the run goes on."""
+    """Combines the fragments' versions into one [epoch, outer steps], which rises as the run goes on."""
     return [max((epoch for epoch, _ in versions), default=0), sum(steps for _, steps in versions)]

@@ -1,4 +1,4 @@
-"""How recover() continues loaders. The run knows their positions, so a stored one is only offered to them."""
+"""Restores the positions of data loaders in recover(). The syncer's record outranks a stored position."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Learner.recover(): it surveys the sources, lets plan_restore() choose among them, and loads what that has chosen."""
+"""Implements Learner.recover(): it lists the sources of state, lets plan_restore() choose, and loads its choice."""
 
 from __future__ import annotations
 
@@ -36,20 +36,24 @@ from diloco._model.state.state import Recovery, State
 
 
 class Recovered(NamedTuple):
+    """What recover() hands back to the learner's runtime."""
+
     result: Recovery
+    # the steps of unmerged work that a snapshot has restored
     replay: Replay | None
+    # what must end when the learner closes
     at_close: ExitStack
     checkpointer: Checkpointer | None
-    warning: str  # if a donor would have had a better state
+    warning: str  # what the state lacks for want of a donor, or ""
 
 
 class _Survey(NamedTuple):
     """Holds what rank 0 has found on the disk and in the syncer's status."""
 
     stored: list[StoredLearner]
-    fault: str = ""  # It keeps the learner from starting.
-    trained: int = 0  # tokens of this learner's id
-    written_off: int = 0  # of those
+    fault: str = ""  # why the learner cannot start, or ""
+    trained: int = 0  # the tokens of this learner's earlier incarnations
+    written_off: int = 0  # how many of those the run has lost
     mode: str = ""
     sync_every: int | None = None
     momentum_cleared: bool = False
@@ -77,7 +81,8 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     source, replay, at_close = plan.optimizer, None, ExitStack()
     if isinstance(source, StoredLearner) and source.is_snapshot and source.is_current:
         checkpoint = learner_checkpoint(Path(source.path), source.learner)
-        # Like the outer momentum, the unmerged work was made at the old learning rate.
+        # A run that has cleared its outer momentum continues at a lower learning rate. The unmerged work was made at
+        # the old rate, so it is dropped too.
         keeps_work = not survey.momentum_cleared
         replay = restore_unmerged(
             session, learner.replica, checkpoint, survey.mode, survey.written_off, keeps_work=keeps_work
@@ -86,7 +91,8 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
         if ranks.rank == 0 and (others := sorted({*index["learners"], *index["missing"]} - {source.learner})):
             at_close.callback(RollCall(session, others, checkpoint.path, patience_s).close)
     checkpointer = Checkpointer(session, learner.replica, run, survey.trained, survey.sync_every) if run else None
-    # It asks again, because the run has gone on while the state was loaded.
+    # The run has gone on while the state was loaded, so the step counts are fetched only now. A state that is older
+    # than those counts has its step and its schedulers advanced to them.
     counted, fresh_step = ranks.of_leader(lambda: counted_steps(session)), 0
     known = last_known_step(situation) if plan.schedule is Live.SCRIPT else None
     if counted is not None and known and known.step_offset is not None:
@@ -94,10 +100,9 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
         advance(state.shared, known.scheduler_steps, known.step, fresh_step)
     result = _origin(session, state, plan, donated, fresh_step)
     if counted is not None:
-        # A snapshot that the script names gives it the `own` objects of that step too.
-        if isinstance(old := plan.schedule, StoredLearner) and not (
-            old.is_current or old.is_named or stored_offset is None
-        ):
+        # A snapshot that the script has named is not advanced, because its `own` objects belong to its step.
+        old = plan.schedule
+        if isinstance(old, StoredLearner) and not (old.is_current or old.is_named or stored_offset is None):
             step = max(result.step, counted.get(old.learner, 0) + stored_offset)
             advance(state.shared, scheduler_steps(state.shared), result.step, step)
             result = result._replace(step=step)
@@ -107,7 +112,10 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
 
 
 def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> tuple[RestorePlan, Donated, int | None]:
-    """Carries out the best plan, and plans again without each source that fails. It adds the stored step offset."""
+    """Loads the best sources, and plans again without each one that fails.
+
+    Returns the plan that has worked, what donors have given, and the `step_offset` of a stored schedule.
+    """
     session, state = learner.session, learner.replica.state
     adopt = partial(learner.join, 0.0)
     loader = StateLoader(state, session.ranks, session.warn, adopt)
@@ -179,7 +187,7 @@ def _survey(session: Session, run: RunDirectory | None, named: Path | None, pati
     trained = status["trained"].get(name, 0) if status else 0  # This incarnation has made no step yet.
     stored = candidates.in_checkpoints(run, name, trained if status else None, session.warn) if run else []
     if any(one.is_current for one in stored):
-        named = None  # It may stay in a job script when the snapshot is long gone.
+        named = None  # A job script may still name a snapshot that was deleted long ago.
     try:
         stored += _find_snapshots(session, run, named, status)
     except ValueError as error:
@@ -235,6 +243,7 @@ def check_serialisable(name: str, holder: Any) -> None:
 
 
 def _check_stages(session: Session, state: State) -> None:
+    """Raises ValueError unless all stages of a pipeline can take their state from one donor."""
     if session.ranks.island is None or not state.foreign:
         return
     first, *others = session.ranks.island.gather(state.alike_in_all_stages())

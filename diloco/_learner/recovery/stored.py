@@ -35,9 +35,10 @@ class UnusableError(ValueError):
         self.source, self._is_intact = source, is_intact
 
     def rules_out(self, other: StoredLearner) -> bool:
-        """Returns whether to skip that source.
+        """Returns whether this error also disqualifies another source.
 
-        If a better one does not suit the script, snapshots are of an earlier stage.
+        If an intact source does not fit the script, the script has changed since. The snapshots are then from before
+        that change too.
         """
         return other == self.source or (self._is_intact and other.is_snapshot and not other.is_named)
 
@@ -93,7 +94,7 @@ class StateLoader:
                 continue
             lacking = self._ranks.union(waiting.keys() - saved.keys())
             for name, holder in list(waiting.items()):
-                is_ours = isinstance(holder, KeptPosition | FrameworkState)  # These suit any number of ranks.
+                is_ours = isinstance(holder, KeptPosition | FrameworkState)  # These load on any number of ranks.
                 if name not in lacking and (is_ours or ranks == self._ranks.size):
                     self._load_one(name, saved[name], source)
                     del waiting[name]
@@ -133,7 +134,11 @@ class StateLoader:
             return {name: unpack(file.read_bytes()) for name, file in files.items()}, len(checkpoint.manifests)
 
     def _open(self, source: StoredLearner, names: Collection[str]) -> Checkpoint:
-        """Reads a source, which can take minutes. It adopts meanwhile, or the learner would miss deltas."""
+        """Opens and verifies a source, which can take minutes.
+
+        It keeps adopting new versions meanwhile, because a learner that misses a delta must download the whole
+        fragment.
+        """
         reading = started(lambda: self._verify(source, names))
         while any(self._ranks.gather(not wait([reading], _ADOPT_EVERY_S).done)):
             self._adopt()

@@ -1,4 +1,4 @@
-"""Puts the work that a learner had not got merged at a snapshot back on top of the snapshot's weights."""
+"""Adds the work that was unmerged at the time of a snapshot to that snapshot's weights."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ from diloco._model.state.serialise import Shard, joined, unpack
 def restore_unmerged(
     session: Session, replica: Replica, checkpoint: Checkpoint, mode: str, written_off: int, *, keeps_work: bool
 ) -> Replay:
-    """Returns the steps that count again. All ranks call it together, and only in the learner's first incarnation
-    since the snapshot, because only then is it certain that this work has not been merged."""
+    """Restores the unmerged work, and returns the steps that it stands for. All ranks call it together.
+
+    Call it only in the learner's first incarnation since the snapshot. A later one cannot know whether this work has
+    been merged.
+    """
     parts, merged_to = [unpack(one.file) for one in checkpoint.objects(OPTIMIZER)], checkpoint.metadata["merged_to"]
     if keeps_work:
         _put_back(session, replica, parts, merged_to)
@@ -55,10 +58,11 @@ def _difference(u: Any, d: Any = None) -> Any:
 
 @torch.no_grad()
 def _put_back(session: Session, replica: Replica, parts: list[dict[str, Any]], merged_to: list[int]) -> None:
-    """Sets the parameters to Θ - (u - d).
+    """Sets the parameters to Θ - (u - d), where Θ are the snapshot's global weights.
 
-    Here u is the displacement at the cut, and d its sent copy that the snapshot's weights contain, if any. So what was
-    on its way up is kept, and what was on its way down does not count twice.
+    Here u is the pseudo-gradient at the time of the snapshot, and d is the sent part of it that Θ already contains, if
+    any. So a contribution that was still uploading is kept, and one that was merged but not yet adopted does not count
+    twice.
     """
     dropped = []
     for index, parameter in enumerate(replica.parameters):

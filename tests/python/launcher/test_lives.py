@@ -276,7 +276,7 @@ def idle_means_hung(verdict, judge, view, now, busy, finished):
     return verdict(judge, view, now, busy=busy, finished=False)
 
 
-def learners_leave_without_the_syncer(hold_weights, learners):
+def learners_leave_without_the_syncer(may_hold_newest_weights, learners):
     return False
 
 
@@ -371,7 +371,7 @@ MISTAKES = {
         [],
     ),
     learners_leave_without_the_syncer: (
-        (Learners, "hold_weights"),
+        (Learners, "may_hold_newest_weights"),
         "the last holder was ended",
         (1, 2, 1, "ignores", 0, False, None, True),
         [(0, "TRAINING", 4, "run_goes_back", 0), (0, "TRAINING", 4, "shard_dies", 2)],
@@ -447,7 +447,7 @@ def test_a_learner_that_ignores_a_long_stop_leaves_the_time_for_saving(reachable
     for now in range(killed_at + 1):
         assert not process.killed
         context.observe(Observation(), now)
-        learners.send_home(by_user=True, reachable=reachable)
+        learners.dismiss_learners(by_user=True, reachable=reachable)
     assert process.killed
 
 
