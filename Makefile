@@ -1,5 +1,5 @@
 # Each target does all the set-up it needs on a fresh machine.
-.PHONY: help setup demo test test-all docs wheel test-gpu soak soak-peers race
+.PHONY: help setup demo test test-all docs wheel test-gpu soak studies soak-peers race
 
 help:
 	@echo "make setup       install system packages and torch, create .venv, and build"
@@ -9,7 +9,8 @@ help:
 	@echo "make docs        build the manual in build/site/"
 	@echo "make wheel       leave a wheel in wheelhouse/ for machines without a compiler"
 	@echo "make test-gpu    run the device tests and the GPU benchmark on a machine with a GPU"
-	@echo "make soak        run what CI leaves out, and the long tests; the report goes to build/soak/"
+	@echo "make soak        run what CI leaves out and the long tests, within 150 minutes; reports to build/soak/"
+	@echo "make studies     run the measurements and random searches that take hours; reports to build/studies/"
 	@echo "make race        as root, race DDP and torchft on slow links; writes docs/results/race.md"
 	@echo "make soak-peers  the same as make race"
 
@@ -38,6 +39,10 @@ test-gpu:
 soak:
 	@tools/setup.sh test
 	@.venv/bin/python tools/soak.py $(ARGS)
+
+studies:
+	@tools/setup.sh test
+	@.venv/bin/python -m benchmarks.studies $(ARGS)
 
 soak-peers: race
 

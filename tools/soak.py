@@ -1,19 +1,13 @@
-"""`make soak`: what CI leaves out, tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations,
-evidence, fuzzing, other versions of torch. The report goes to build/soak/<date>-<commit>.md, outside version control.
+"""`make soak`: the gates that CI leaves out, the tests at their larger size, and 200 kills, within 150 minutes.
 
-    tools/soak.py [gates] [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [donor] [fuzz] [chaos] [torch]
-                  [rehearsal]
+    tools/soak.py [gates] [cpp] [python] [donor] [chaos]
 
-Without a name: all.
-
-evidence also rewrites docs/results/evidence.md and docs/results/evidence.json. chaos
-leaves chaos.txt, .json and .png beside the report; they are the source of docs/results/faults.md.
-
-Exit status 0 only if each part ran something and nothing failed.
+Without a name, it runs all parts. The report goes to build/soak/<date>-<commit>.md, outside version control. The part
+chaos leaves chaos.txt, .json and .png beside it, which are the source of docs/results/faults.md. The exit status is 0
+only if each part ran something and nothing failed. What takes hours is in benchmarks/studies.py.
 """
 
 import argparse
-import csv
 import datetime
 import json
 import os
@@ -25,7 +19,7 @@ import tempfile
 import time
 import tomllib
 import xml.etree.ElementTree as ET
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -33,16 +27,15 @@ from typing import Any
 
 from diloco._lab.chaos.invariants import LOSS_TOLERANCE
 from diloco._lab.chaos.report import text as chaos_text
-from diloco._lab.evidence.command import recorded_tables
 from diloco._tools.report import machine, software
 
 ROOT = Path(__file__).resolve().parent.parent
 REPORTS = ROOT / "build" / "soak"
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")
 PART_LIMIT_S = 4 * 3600
-REHEARSAL_LIMIT_S = 24 * 3600
-MARGIN_SEEDS = 5
-FUZZ_S = 30 * 60
+# These tests take hours at their larger size, so benchmarks/studies.py runs them.
+RANDOM_SCENARIOS = "Parts/RandomScenarios.*"
+RANDOM_LIVES = "rules_hold_in_random_lives or a_random_life or after_any_faults"
 MESSAGE_SIZE = 300
 CHAOS_LIMIT_S = 600
 CHAOS_AT_LEAST = {"kills": 200, "kills_of_merged_learners": 150, "kills_of_syncer_in_round": 20}
@@ -134,14 +127,14 @@ def gates(folder: Path) -> Part:
     return Part("gates", rows, worst)
 
 
-def cpp(folder: Path) -> Part:
-    """All of them run, which takes little more than those with a soak size alone; a share on each core."""
+def cpp(folder: Path, selection: str = f"-{RANDOM_SCENARIOS}") -> Part:
+    """Runs the C++ tests of this GoogleTest filter at their larger size, with a share on each core."""
     cores = os.cpu_count() or 1
 
     def share(index: int) -> int:
         env = ["env", f"GTEST_TOTAL_SHARDS={cores}", f"GTEST_SHARD_INDEX={index}"]
-        output = f"--gtest_output=xml:{folder}/cpp-{index}.xml"
-        return call(*env, BUILD / "tests/cpp/diloco_core_tests", "--gtest_brief=1", output)
+        selected, output = f"--gtest_filter={selection}", f"--gtest_output=xml:{folder}/cpp-{index}.xml"
+        return call(*env, BUILD / "tests/cpp/diloco_core_tests", "--gtest_brief=1", selected, output)
 
     with ThreadPoolExecutor(cores) as pool:
         status = (
@@ -153,84 +146,10 @@ def cpp(folder: Path) -> Part:
 
 
 def python(folder: Path, *files: str) -> Part:
-    xml = folder / "python.xml"
-    status = call(sys.executable, "-m", "pytest", "-v", "-m", "soak", f"--junitxml={xml}", *files)
+    """Runs the Python tests that have a larger size, one at a time, because some of them measure delays."""
+    xml, selection = folder / "python.xml", ("-m", "soak", "-k", f"not ({RANDOM_LIVES})")
+    status = call(sys.executable, "-m", "pytest", "-v", *selection, f"--junitxml={xml}", *files)
     return Part("python", rows_of(xml), status)
-
-
-def rehearsal(folder: Path) -> Part:
-    """Runs the dress rehearsal for 8 B parameters, with short and with long steps side by side."""
-    xml, sizes = folder / "rehearsal.xml", ["env", "REHEARSAL_BILLIONS=8", "REHEARSAL_STEPS_S=2 90"]
-    words = ["-m", "pytest", "-n", "2", f"--junitxml={xml}", "tests/python/launcher/test_rehearsal.py"]
-    status = call(*sizes, sys.executable, *words, limit_s=REHEARSAL_LIMIT_S)
-    return Part("rehearsal", rows_of(xml), status)
-
-
-def margin(folder: Path, seeds: int = MARGIN_SEEDS, *options: str) -> Part:
-    """`diloco demo --margin-seeds`: fails if the margin over training alone is too small for its spread."""
-    words = ["diloco", "demo", "--margin-seeds", str(seeds), *options]
-    status, row, values = run(*words, file=folder / "margin.json", more=("--plain",))
-    row.measured = {name: f"{values[name]:.4g}" for name in ("margin", "spread", "ratio") if name in values}
-    return Part("margin", [row], status)
-
-
-def evidence(folder: Path, *options: str) -> Part:
-    """`diloco evidence`: writes the whole page. Verdicts are findings and fail nothing; a starved learner does."""
-    file = ROOT / "docs" / "results" / "evidence.json"
-    names = tuple(table.name for table in recorded_tables(file.parent))
-    status, row, _ = run("diloco", "evidence", "--write", *options, more=names)
-    verdicts: dict[str, int] = {}
-    for table in json.loads(file.read_text())["tables"] if status in (0, 1) else []:
-        for claim in table["claims"]:
-            name = claim["verdict"] + (" (fitted)" if claim.get("fitted") else "")
-            verdicts[name] = verdicts.get(name, 0) + 1
-    row.measured = {name: str(count) for name, count in sorted(verdicts.items())}
-    return Part("evidence", [row], status)
-
-
-def links(folder: Path, *options: str) -> Part:
-    """`benchmarks/python/link_throughput.py`: long links, with and without loss, over 1, 4 and 16 lanes."""
-    status, whole, cells = run("benchmarks/python/link_throughput.py", *options, file=folder / "links.json")
-    rows = []
-    for found in cells:
-        cell = found["cell"]
-        link = f"{cell['round_trip_ms']:g} ms, {cell['mbit']:g} Mbit/s, {cell['loss_percent']:g} % loss"
-        measured = {name: f"{found[name]:.4g}" for name in found if name not in ("cell", "never_blocked")}
-        result = "passed" if found["never_blocked"] else "training was blocked"
-        rows.append(Row(f"{link}, lanes {cell['lanes']}", whole.seconds / len(cells), result, measured))
-    return Part("links", rows, status)
-
-
-def mutations(folder: Path) -> Part:
-    """`tools/mutations.py`: every one of them."""
-    status, row, _ = run("tools/mutations.py")
-    return Part("mutations", [row], status)
-
-
-def fleet(folder: Path) -> Part:
-    """`diloco bench fleet`: up to 200 light learners against a real syncer; fails if a goal is missed."""
-    status, whole, values = run("diloco", "bench", "fleet", file=folder / "fleet.json")
-    rows = [
-        Row(
-            f"diloco bench fleet: {row['name']}",
-            whole.seconds,
-            "passed" if row["reached"] else "missed its goal",
-            {
-                row["unit"]: f"{row['value']:.4g}",
-                "ratio": f"{row['ratio']:.3g}",
-                "goal": f"{row['op']} {row['goal']:g}",
-            },
-        )
-        for row in values.get("results", [])
-    ]
-    for cell in values.get("cells", []):
-        name = f"{cell['learners']} learners, {cell['parameters'] / 1e6:.3g} M parameters"
-        numbers = {key: f"{value:.4g}" for key, value in cell.items() if isinstance(value, float)}
-        measured = numbers or {"needs_bytes": str(cell["needed_bytes"])}
-        for key in ("answer_s", "adopt_s", "merged_share"):
-            measured |= {f"{key} {which}": f"{value:.3g}" for which, value in cell.get(key, {}).items()}
-        rows.append(Row(name, 0.0, "passed" if numbers else "skipped: too little memory", measured))
-    return Part("fleet", rows, status)
 
 
 def donor(folder: Path) -> Part:
@@ -238,16 +157,6 @@ def donor(folder: Path) -> Part:
     status, row, values = run("benchmarks/python/donor_cost.py", file=folder / "donor.json")
     row.measured = {name: f"{ms:.3g}" for name, ms in values.items()}
     return Part("donor", [row], status)
-
-
-def fuzz(folder: Path, *names: str) -> Part:
-    """`tools/fuzz.sh`: the named fuzzers, or all, side by side, each for half an hour of CPU time."""
-    table = ROOT / "build" / "fuzz" / "results.tsv"
-    table.unlink(missing_ok=True)
-    status = call("env", "JOBS=0", "tools/fuzz.sh", str(FUZZ_S), *names, soak=False)
-    found = csv.DictReader(table.read_text().splitlines() if table.exists() else [], delimiter="\t")
-    rows = [Row(f"fuzz_{one.pop('name')}", float(one.pop("seconds")), one.pop("outcome"), one) for one in found]
-    return Part("fuzz", sorted(rows, key=lambda row: row.name), status)
 
 
 def chaos(folder: Path) -> Part:
@@ -271,40 +180,12 @@ def chaos(folder: Path) -> Part:
     return Part("chaos", [Row(row.name, row.seconds, ", ".join(missed) or "passed", measured)], status)
 
 
-def other_torch(folder: Path) -> Part:
-    """`tools/check_torch.sh`: the oldest torch that the package admits, and the newest that pip can install."""
-    rows, worst = [], 0
-    for which in ("oldest", "newest"):
-        began, command = time.monotonic(), ("tools/check_torch.sh", which)
-        status = call(*command, "install", soak=False)
-        found = ROOT.glob(f"build/torch-{which}/venv/lib/*/site-packages/torch-*.dist-info")
-        measured = dict(one.stem.split("-", 1) for one in found)
-        status = status or call(*command, "test", soak=False)
-        result = f"exit status {status}" if status else "passed"
-        rows.append(Row(" ".join(command), time.monotonic() - began, result, measured))
-        worst = worst or status
-    return Part("torch", rows, worst)
-
-
 def nan_for_null(values: dict[str, object]) -> dict[str, object]:
     return {key: float("nan") if value is None else value for key, value in values.items()}
 
 
-PARTS: dict[str, Callable[..., Part]] = {
-    "gates": gates,  # It checks the recorded evidence, so it comes before the part that rewrites that.
-    "cpp": cpp,
-    "python": python,
-    "margin": margin,
-    "links": links,
-    "mutations": mutations,
-    "evidence": evidence,
-    "fleet": fleet,
-    "donor": donor,
-    "fuzz": fuzz,
-    "chaos": chaos,
-    "torch": other_torch,
-    "rehearsal": rehearsal,
-}
+# docs/dev/testing.md has the minutes of each part. Keep their sum within 150.
+PARTS: dict[str, Callable[..., Part]] = {"gates": gates, "cpp": cpp, "python": python, "donor": donor, "chaos": chaos}
 
 
 def commit() -> str:
@@ -316,12 +197,13 @@ def commit() -> str:
     return f"{name}-dirty" if changed else name
 
 
-def report(of: str, date: str, parts: list[Part]) -> str:
+def report(target: str, of: str, date: str, parts: list[Part]) -> str:
     here, versions = machine(), software()
+    verdict = "Everything passed" if all(part.ok for part in parts) else "**Something failed**"
     lines = [
-        f"# Soak, {date}, commit {of}",
+        f"# {target.capitalize()}, {date}, commit {of}",
         "",
-        f"Made by `make soak`. {'Everything passed' if all(part.ok for part in parts) else '**Something failed**'}.",
+        f"Made by `make {target}`. {verdict}.",
         "",
         f"* Machine: {here['cpu']}, {here['cores']} cores, {here['memory_bytes'] / 2**30:.0f} GiB, {here['os']}",
         f"* Software: Python {versions['python']}, torch {versions['torch']}, diloco {versions['diloco']}",
@@ -332,6 +214,7 @@ def report(of: str, date: str, parts: list[Part]) -> str:
             f"* {part.name}: {len(part.rows)} rows, {failed} failed, exit status {part.status}, "
             f"{part.seconds / 60:.1f} minutes"
         )
+    lines.append(f"* In all: {sum(part.seconds for part in parts) / 60:.0f} minutes")
     lines += ["", "| test | s | outcome | measured |", "|---|---|---|---|"]
     for part in parts:
         for row in part.rows:
@@ -341,30 +224,36 @@ def report(of: str, date: str, parts: list[Part]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def main(argv: list[str]) -> int:
-    parser = argparse.ArgumentParser(prog="tools/soak.py", description="long proofs")
-    parser.add_argument("part", nargs="*", help=f"{', '.join(PARTS)}; default: all")
-    parser.add_argument("--fuzzers", nargs="+", default=[], metavar="NAME", help="of tests/fuzz; default: all")
-    parser.add_argument("--files", nargs="+", default=[], metavar="FILE", help="of tests/python; default: all")
-    given = parser.parse_args(argv)
-    only = {"fuzz": given.fuzzers, "python": given.files}
-    names = given.part or list(PARTS)
-    if unknown := set(names) - set(PARTS):
-        parser.error(f"no part {', '.join(sorted(unknown))}; expected {', '.join(PARTS)}")
+def run_parts(
+    target: str, known: Mapping[str, Callable[..., Part]], names: Sequence[str], only: Mapping[str, Sequence[str]]
+) -> int:
+    """Runs the named parts of `make TARGET`, or all, and writes the report. `only` narrows a part to some items."""
+    if unknown := set(names) - set(known):
+        print(f"{target}: no part {', '.join(sorted(unknown))}; expected {', '.join(known)}", file=sys.stderr)
+        return 2
     of, date = commit(), datetime.date.today().isoformat()
-    REPORTS.mkdir(parents=True, exist_ok=True)
+    reports = REPORTS.with_name(target)
+    reports.mkdir(parents=True, exist_ok=True)
     parts = []
     with tempfile.TemporaryDirectory() as folder:
-        for name in names:
+        for name in names or known:
             began = time.monotonic()
-            parts.append(PARTS[name](Path(folder), *only.get(name, [])))
+            parts.append(part := known[name](Path(folder), *only.get(name, [])))
+            part.name, part.seconds = name, time.monotonic() - began
             if only.get(name):
-                parts[-1].name += f" (only {', '.join(Path(one).stem for one in only[name])})"
-            parts[-1].seconds = time.monotonic() - began
-    target = REPORTS / ("-".join([date, of, *(names if names != list(PARTS) else [])]) + ".md")
-    target.write_text(report(of, date, parts))
-    print(f"soak: report in {target.relative_to(ROOT)}")
+                part.name += f" (only {', '.join(Path(one).stem for one in only[name])})"
+    file = reports / ("-".join([date, of, *names]) + ".md")
+    file.write_text(report(target, of, date, parts))
+    print(f"{target}: report in {file.relative_to(ROOT)}")
     return 0 if all(part.ok for part in parts) else 1
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="tools/soak.py", description="Runs the tests that are too long for CI.")
+    parser.add_argument("part", nargs="*", help=f"{', '.join(PARTS)}; default: all")
+    parser.add_argument("--files", nargs="+", default=[], metavar="FILE", help="of tests/python; default: all")
+    given = parser.parse_args(argv)
+    return run_parts("soak", PARTS, given.part, {"python": given.files})
 
 
 if __name__ == "__main__":

@@ -100,5 +100,5 @@ def test_a_random_life_keeps_the_rules(seed: int, tmp_path: Path, sized) -> None
             assert list(rule(forged)), f"{rule.__name__} accepts its forgery {number}"
 
 
-def test_the_soak_draws_every_event() -> None:
+def test_the_study_draws_every_event() -> None:
     assert {event for seed in SOAK_SEEDS for act in draw(seed) for event in act} == {*BLOWS, *TURNS, *LAST_TURNS}

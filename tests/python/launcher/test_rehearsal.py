@@ -1,6 +1,6 @@
 """The dress rehearsal of support/rehearsal.py. `pytest -s` shows it as it goes.
 
-By itself it stands for one billion parameters. `make soak` runs it for eight, which takes hours and mostly sleeps.
+By itself it stands for one billion parameters. `make studies` runs it for eight, which takes hours.
 """
 
 import os

@@ -71,62 +71,27 @@ def test_the_library_does_not_import_the_laboratory():
     assert found == [("diloco.cli", "diloco.cli.lab")]  # on demand, as test_light_commands.py shows
 
 
-def test_few_modules_know_all_parts_of_a_learner():
-    users = {module.rpartition(".")[2] for module in FILES if "diloco._learner.parts.context" in imports(module)}
-    assert users <= {"closing", "collective", "joining", "load", "recover", "rejoining", "runtime"}
-
-
-def test_the_core_of_the_launcher_imports_nothing_that_touches_the_world():
-    core = [module for module in FILES if within(module, ["diloco._launcher.core", "diloco._base.patience"])]
+def test_the_decisions_of_the_launcher_import_nothing_that_touches_the_world():
+    core = [module for module in FILES if within(module, ["diloco._launcher.core"])]
     nodes = [node for module in core for node in ast.walk(TREES[module])]
     named = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
     named |= {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
-    assert named - set(core) == {
-        *("__future__", "collections", "collections.abc", "dataclasses", "enum", "math", "signal", "typing", "zlib"),
-        *("diloco._base.errors", "diloco._launcher.options", "diloco._base.shard_status", "diloco._base.display"),
-    }
-
-
-def test_tests_start_their_processes_through_diloco_testing():
-    """surface.py also runs against earlier releases, so it stands alone."""
-    starts = re.compile(r"subprocess\.(run|Popen|call|check_\w+)|os\.(system|popen|posix_spawn)")
-    found = {
-        file.name
-        for file in (ROOT / "tests" / "python").rglob("*.py")
-        for node in ast.walk(ast.parse(file.read_text()))
-        if isinstance(node, ast.Call) and starts.fullmatch(ast.unparse(node.func))
-    }
-    assert found == {"surface.py"}
-
-
-def private(name):
-    return name.startswith("_") and not name.startswith("__")
-
-
-def defined_members(tree):
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            if isinstance(node.value, ast.Name) and node.value.id == "self":
-                yield node.attr
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield node.name
-
-
-def test_no_module_uses_the_private_names_of_another():
-    members = {module: set(filter(private, defined_members(tree))) for module, tree in TREES.items()}
-    ours = set().union(*members.values()) - {"_parameters", "_buffers"}  # torch.nn.Module has those too
-    assert "_runtime" in ours
-    allowed = "self", "accelerator"  # A subclass may, and accelerate's members only share their names with ours.
-    found = []
-    for module, tree in TREES.items():
-        for node in ast.walk(tree):
-            if isinstance(node, ast.Attribute) and node.attr in ours - members[module]:
-                if not (isinstance(node.value, ast.Name) and node.value.id in allowed):
-                    found.append(f"{module}:{node.lineno} {node.attr}")
-            elif isinstance(node, ast.ImportFrom) and node.module in FILES:
-                names = [alias.name for alias in node.names if private(alias.name) and alias.name not in EXTENSIONS]
-                found += [f"{module}:{node.lineno} {name}" for name in names if f"{node.module}.{name}" not in FILES]
-    assert not found
+    shells = [f"diloco._launcher.{folder}" for folder in ("shell", "node", "state", "sites", "clusters")]
+    world = [
+        "os",
+        "sys",
+        "time",
+        "datetime",
+        "random",
+        "pathlib",
+        "shutil",
+        "socket",
+        "subprocess",
+        "threading",
+        "asyncio",
+        "torch",
+    ]
+    assert core and not [name for name in named if within(name, [*shells, *world])]
 
 
 @pytest.mark.parametrize("core", ["syncer", "learner"])

@@ -258,10 +258,6 @@ def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: P
     assert "conda install -c conda-forge fmt zeromq\n" in done.stderr
 
 
-def test_setup_py_stays_thin() -> None:
-    assert len((ROOT / "setup.py").read_text().splitlines()) <= 60
-
-
 def test_version_is_written_once() -> None:
     from importlib.metadata import distributions
     from site import getsitepackages

@@ -6,6 +6,7 @@ import importlib.util
 import os
 import re
 import sys
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -169,7 +170,7 @@ def soak_rows(tmp_path: Path, inside: str = "") -> tuple[ModuleType, list[Any]]:
 
 def test_soak_report_has_machine_commit_and_what_was_measured(tmp_path: Path) -> None:
     soak, rows = soak_rows(tmp_path)
-    text = soak.report("abc1234-dirty", "2030-01-02", [soak.Part("python", rows, 0, 66.0)])
+    text = soak.report("soak", "abc1234-dirty", "2030-01-02", [soak.Part("python", rows, 0, 66.0)])
     assert text.startswith("# Soak, 2030-01-02, commit abc1234-dirty\n")
     for words in (
         "Everything passed",
@@ -187,7 +188,7 @@ def test_soak_report_has_machine_commit_and_what_was_measured(tmp_path: Path) ->
 
 def test_soak_report_names_what_failed(tmp_path: Path) -> None:
     soak, rows = soak_rows(tmp_path, '<failure message="seed 101 | starved&#10;more"/>')
-    text = soak.report("abc1234", "2030-01-02", [soak.Part("cpp", rows, 1, 5.0)])
+    text = soak.report("soak", "abc1234", "2030-01-02", [soak.Part("cpp", rows, 1, 5.0)])
     assert "**Something failed**" in text
     assert text.splitlines()[-1] == "| Seeds/R::Keeps | 5 | failure seed 101 \\| starved more | seeds 40 |"
 
@@ -202,6 +203,21 @@ def test_soak_part_is_good_only_if_something_ran_and_all_passed(tmp_path: Path, 
     if case == "no_report":
         rows = soak.rows_of(tmp_path / "none.xml")
     assert soak.Part("x", rows, int(case == "failed")).ok == (case == "passed")
+
+
+def test_the_soak_runs_the_named_parts_and_fails_with_one_of_them(tmp_path: Path, monkeypatch) -> None:
+    soak, ran = load("soak"), []
+    monkeypatch.setattr(soak, "ROOT", tmp_path)
+    monkeypatch.setattr(soak, "REPORTS", tmp_path / "soak")
+
+    def part(status: int, folder: Path, *only: str) -> Any:
+        ran.append((status, only))
+        return soak.Part("", [soak.Row("a", 0.0, "passed")], status)
+
+    known = {"good": partial(part, 0), "bad": partial(part, 1)}
+    assert [soak.run_parts("soak", known, names, {"bad": ["x"]}) for names in (["good"], [], ["other"])] == [0, 1, 2]
+    assert ran == [(0, ()), (0, ()), (1, ("x",))]
+    assert len(list((tmp_path / "soak").iterdir())) == 2
 
 
 def test_soak_selects_exactly_the_sized_tests(tmp_path: Path) -> None:
