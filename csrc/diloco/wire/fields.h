@@ -163,7 +163,11 @@ class FieldWriter {
  public:
   template <class T, class... Named>
   void field(const char* key, const T& value, const Named&... named) {
-    body_.emplace(key, form_of(value, named...).write(content(value)));
+    body_.emplace(key, form_of(value, named...).write(value));
+  }
+  template <class T, class... Named>
+  void field(const char* key, const std::optional<T>& value, const Named&... named) {
+    field(key, value.value_or(T{}), named...);
   }
   // A field that travels only if `is_sent`. Returns whether it does.
   template <class T, class... Named>
@@ -178,15 +182,6 @@ class FieldWriter {
   json take() { return std::move(body_); }
 
  private:
-  template <class T>
-  static const T& content(const T& value) {
-    return value;
-  }
-  template <class T>
-  static T content(const std::optional<T>& value) {
-    return value.value_or(T{});
-  }
-
   json::object_t body_;
 };
 
