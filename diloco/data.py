@@ -26,7 +26,7 @@ from diloco._learner.data.leased_files import LeasedFiles
 from diloco._learner.data.leased_sequence import LeasedSequence
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import SiteCount, SiteShare, fixed_or_leased
-from diloco._learner.data.source import Data, PositionKind, Source, Tokens
+from diloco._learner.data.source import Data, Kind, Source, Tokens
 from diloco._learner.data.stream_share import StreamShare
 from diloco._learner.parts.session import Session
 from diloco._learner.recovery.positions import KeptPosition, Loader
@@ -221,7 +221,7 @@ def _start_worker(prepare: Callable[[int], None] | None, worker: int) -> None:
 
 def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: bool) -> Source:
     stream_traits.check_readable(data.dataset)
-    if data.kind is PositionKind.INDEXED:
+    if data.kind is Kind.INDEXED:
         if per_rank:
             raise ValueError("per_rank: expected an iterable dataset, got a map-style one; give all ranks the whole")
         return IndexedLease(data) if share == "lease" else IndexedShare(data, share)
@@ -237,7 +237,7 @@ def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: 
             )
         )
     data = replace(data, files_end=not stream_traits.has_endless_part(data.dataset))
-    return LeasedFiles(data) if data.kind is PositionKind.FILES else LeasedSequence(data)
+    return LeasedFiles(data) if data.kind is Kind.FILES else LeasedSequence(data)
 
 
 def _session_of(learner: DiLoCoOptimizer | Learner) -> Session:

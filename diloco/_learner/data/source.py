@@ -28,7 +28,7 @@ _ENDLESS = 1 << 56
 _MEASURED_BATCHES = 32
 
 
-class PositionKind(IntEnum):
+class Kind(IntEnum):
     """What a position counts, as `DatasetKind` of the protocol."""
 
     INDEXED = 0
@@ -49,19 +49,19 @@ class Data:
     files_end: bool = True
 
     @property
-    def kind(self) -> PositionKind:
+    def kind(self) -> Kind:
         if not isinstance(self.dataset, IterableDataset):
-            return PositionKind.INDEXED
+            return Kind.INDEXED
         by_file = traits.divides_by_file(self.dataset) and traits.files_of(self.dataset) >= FEWEST_LEASED_FILES
-        return PositionKind.FILES if by_file and self.files_end else PositionKind.SEQUENCE
+        return Kind.FILES if by_file and self.files_end else Kind.SEQUENCE
 
     def described(self) -> dict[str, Any]:
         """Returns the fields that all requests about this dataset share."""
-        if self.kind is PositionKind.INDEXED:
+        if self.kind is Kind.INDEXED:
             size, order = len(self.dataset), f"seed {self.seed}" if self.shuffle else "shuffle=False"
         else:
             files = traits.files_of(self.dataset)
-            size, order = files if self.kind is PositionKind.FILES else _ENDLESS, f"{files} files"
+            size, order = files if self.kind is Kind.FILES else _ENDLESS, f"{files} files"
         digests = digests_of(self.dataset, self.identity, self.options)
         return {"name": self.name, "kind": int(self.kind), "samples": size, "order": order, "digests": digests}
 
@@ -241,7 +241,7 @@ class Source(ABC):
     def _is_tolerant(self) -> bool:
         """Whether samples may differ, as in 0.2, which had no identity=, recover(data=) or leased streams."""
         tolerant = not self.follows_run if self.tolerant is None else self.tolerant
-        return tolerant and self.leases and self._data.kind is PositionKind.INDEXED and self._data.identity is None
+        return tolerant and self.leases and self._data.kind is Kind.INDEXED and self._data.identity is None
 
     def _has_counted_steps(self) -> bool:
         """Whether the script may have planned its schedule by len(), so that further batches could overrun it."""
