@@ -20,16 +20,17 @@ constexpr double kLeadingGain = 0.8;      // for the largest singular directions
 constexpr double kVectorGain = 1.75;      // for the tensors that are averaged
 constexpr double kFlatUpdateShare = 0.5;  // of the matrix gain, for updates that the isotropic merge hardly shortens
 constexpr double kFullWidth = 64.0;       // Narrower matrices have such updates.
-constexpr double kMomentumFrom = 32.0;    // The outer momentum begins at this step.
-constexpr double kMomentumSteps = 24.0;   // It remembers about so many inner steps.
-constexpr double kMostMomentum = 0.75;
-constexpr double kOutageSteps = 72.0;  // A round of over twice so many steps, and twice the usual ones, is shortened.
+constexpr double kWarmUpSteps = 32.0;     // The factor's trust region grows over so many steps, and then the momentum begins.
+constexpr double kMomentumSteps = 24.0;   // The momentum remembers about so many inner steps.
+constexpr double kMostMomentum = 0.75;    // In short rounds, a higher one would swing, because the answers arrive late.
+constexpr double kOutageSteps = 72.0;     // A round of over twice so many steps, and twice the usual ones, is shortened.
 
 // The feedback
 constexpr double kAgreementSteps = 32.0;  // The agreement looks back over about so many inner steps.
 constexpr double kClearAgreement = 0.2;   // A weaker agreement or disagreement does not move a factor away from 1.
-constexpr double kResponse = 4.0;         // The logarithm of a factor changes by this much per unit of agreement.
-constexpr double kOuterRadii = 3.0;       // The inner and the outer step together may reach so many trust radii.
+constexpr double kResponse = 6.0;         // The logarithm of a factor changes by this much per unit of agreement.
+constexpr double kFirstFactor = 1.5;      // The first round has no agreement, and may be half of a short run.
+constexpr double kOuterRadii = 4.0;       // The inner and the outer step together may reach so many trust radii.
 constexpr double kLaggingFactor = 2.0;    // A factor stops here if the inner momentum cannot be shortened.
 
 // The warning

@@ -36,11 +36,11 @@ OuterStep fixed_step(const Settings& settings, const State& state) {
 }
 
 // The mean of more learners has less noise, so it bears a longer step.
-double table_gain_for(double learners) { return kMatrixGain * std::sqrt(std::min(learners, kMostLearners)); }
+double isotropic_gain_for(double learners) { return kMatrixGain * std::sqrt(std::min(learners, kMostLearners)); }
 
 double matrix_gain_for(double learners, const Run& run, const State& state) {
   const double share = state.orthogonal ? kFlatUpdateShare : std::clamp(std::sqrt(run.width / kFullWidth), kFlatUpdateShare, 1.0);
-  return share * table_gain_for(learners);
+  return share * isotropic_gain_for(learners);
 }
 
 // A factor below 1 shortens the step down to that of the plain mean. Tables have no factor, so their row ranges stay consistent.
@@ -48,11 +48,11 @@ OuterStep adapted_step(const Run& run, const State& state, double learners, doub
   const double leading = kLeadingGain * std::max(1.0, factor);
   const double vectors = std::max({1.0, leading, std::min(kVectorGain, learners / rate_scale) * std::min(1.0, factor)});
   OuterStep step;
-  step.momentum = static_cast<double>(run.clock) < kMomentumFrom ? kNoMomentum : momentum_for(state);
+  step.momentum = static_cast<double>(run.clock) < kWarmUpSteps ? kNoMomentum : momentum_for(state);
   step.lr = vectors * (1.0 - step.momentum);
   step.gain = std::max(leading, factor * matrix_gain_for(learners, run, state)) / vectors;
   step.floor = leading / vectors;
-  step.table_gain = kTableGainFactor * table_gain_for(learners) / vectors;
+  step.table_gain = kTableGainFactor * isotropic_gain_for(learners) / vectors;
   step.table_floor = kLeadingGain / vectors;
   step.extrapolation = leading;
   return step;
@@ -68,9 +68,12 @@ double follow(double factor, double agreement) {
 }
 
 // One process would have made the learners' steps one after the other, so the inner and the outer step together stop at their sum.
+// The first steps of pretraining always agree, and adding them up harms the model for good, so the trust region warms up.
 // A long inner momentum agrees with the last steps by itself, and shows an overshoot only when it is too late.
 double highest_factor(const Settings& settings, const Run& run, const State& state, const Round& round, double learners) {
-  const double factor = std::min(learners, kOuterRadii * room(settings, run, state)) / (round.rate_scale * kLeadingGain);
+  const double age = round.is_first ? 1.0 : static_cast<double>(run.clock);
+  const double trusted = kOuterRadii * room(settings, run, state) * std::min(1.0, age / kWarmUpSteps);
+  const double factor = std::min(learners, trusted) / (round.rate_scale * kLeadingGain);
   return std::max(1.0, round.momentum_lags ? std::min(factor, kLaggingFactor) : factor);
 }
 
@@ -92,7 +95,7 @@ Step step(const Settings& settings, const Run& run, const Round& round, State st
   OuterStep outer = fixed_step(settings, state);
   if (is_adapted) {
     const double learners = std::clamp(round.members / round.share, 1.0, std::max(round.members, static_cast<double>(state.learners)));
-    double factor = state.factors.contains(round.fragment) ? state.factors[round.fragment] : 1.0;
+    double factor = state.factors.try_emplace(round.fragment, round.is_first ? kFirstFactor : 1.0).first->second;
     if (round.agreement) factor = follow(factor, *round.agreement);
     factor = std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, round, learners));
     state.factors[round.fragment] = static_cast<float>(factor);

@@ -108,7 +108,7 @@ void ShardInvariants::Impl::check_adapted_step(FragmentId p, const MergeJob& job
   expect_at_most("the shortfall against the plain mean", 1.0 / std::min(vectors, matrices), 1.0);
   if (leading <= kRoundings) return;
   expect_at_most("the inner and the outer gain together", job.share * leading * rate_scale, members);
-  expect_at_most("the reach of a step", leading * rate_scale * fit.peak_stride * least_width(options.layout), 3.0 * settings.trust_radius);
+  expect_at_most("the reach of a step", leading * rate_scale * fit.peak_stride * least_width(options.layout), 4.0 * settings.trust_radius);
 }
 
 }  // namespace diloco::sim

@@ -108,11 +108,34 @@ TEST(RulePlan, ALearnerThatHasGoneCountsForTenMinutes) {
 }
 
 TEST(RuleStep, AgreementLeadsToTheSumOrToTheEdgeOfTheTrustRegion) {
-  for (const auto& [room, total] : {std::pair{50.0, 8.0}, {1.5, 4.5}, {0.1, 0.8}}) {
+  for (const auto& [room, total] : {std::pair{50.0, 8.0}, {1.5, 6.0}, {0.1, 0.8}}) {
     State state;
-    const double leading = of_leading(settled(learners_with_room(8, room), state, 0.9));
+    const double leading = of_leading(settled(learners_with_room(8, room, 999), state, 0.9));
     EXPECT_NEAR(leading * state.inner.rate, total, 1e-6) << room;
   }
+}
+
+TEST(RuleStep, TheFirstStepsOfPretrainingAreNotAddedUpHoweverWellTheyAgree) {
+  const auto leading = [](Clock clock) {
+    State state;
+    return of_leading(settled(learners_with_room(4, 0.7, clock), state, 0.9));
+  };
+  EXPECT_NEAR(leading(8), 0.8, 1e-6);
+  EXPECT_NEAR(leading(16), 1.4, 1e-6);
+  EXPECT_NEAR(leading(32), 2.8, 1e-6);
+}
+
+TEST(RuleStep, OnlyMuchRoomLengthensTheFirstRoundHoweverLongItIs) {
+  const auto leading = [](double room, Clock clock) {
+    const Facts run = learners_with_room(8, room, clock);
+    const State state = planned(run);
+    Round first = complete_round(run, state);
+    first.is_first = true;
+    return of_leading(step(auto_with(), run, first, state).outer);
+  };
+  EXPECT_NEAR(leading(50.0, 1), 1.2, 1e-6);
+  EXPECT_NEAR(leading(10.0, 1), 0.8, 1e-6);
+  EXPECT_NEAR(leading(10.0, 48), 0.8, 1e-6);
 }
 
 TEST(RuleStep, NoiseLeadsBackToTheUsualStepButDoesNotUndoADamping) {
@@ -130,7 +153,7 @@ TEST(RuleStep, NoiseLeadsBackToTheUsualStepButDoesNotUndoADamping) {
 }
 
 TEST(RuleStep, AFactorAtMostDoublesInARoundAndBelongsToOneFragment) {
-  const Facts run = learners_with_room(16, 50.0);
+  const Facts run = learners_with_room(16, 50.0, 999);
   const State state = planned(run);
   EXPECT_EQ(step(auto_with(), run, complete_round(run, state, 1.0), state).state.factors, (std::map<FragmentId, float>{{0, 2.0F}}));
 }

@@ -92,5 +92,5 @@ def test_a_variants_file_is_a_row_of_the_ablation(tmp_path, monkeypatch, trained
     monkeypatch.setattr(ablation, "VARIANTS", tmp_path / "variants")
     Results(tmp_path / "variants" / "without_a_part.json", executor).of(*ablation.runs_of(AUTO))
     _, unchanged, *_, variant = ablation.ablation(Results(tmp_path / "results.json", executor, is_baseline))
-    assert variant[:3] == ["without a part", "6.0 (20x)", "6.0 (20x), `lora`"]
+    assert variant[:3] == ["without a part", "6.0 (20x)", "6.0 (20x)"]
     assert all("nan" in cell for cell in unchanged[1:])

@@ -216,6 +216,7 @@ rule::Round Fitter::measure_round(const MergeJob& job, const Round& round) {
   const std::size_t sharing = learners_of_last_step(round);
   rule::Round facts{.fragment = round.fragment,
                     .share = job.share,
+                    .is_first = job.previous->outer_steps == 0,
                     .is_alone = is_alone(round, sharing),
                     .shares_last_step = sharing > 0,
                     .agreement = round.agreement};

@@ -38,9 +38,10 @@ WeightSample sample_of(const MergeJob& job, const std::vector<std::size_t>& segm
   std::uint64_t block = apart / 2;
   for (const std::size_t segment : segments) {
     const Segment& in = job.in.segments[segment];
+    std::vector<SegmentMember> members;
+    if (block < blocks_of(segment)) members = members_of(job, segment, total_weight(job));
+    members.resize(std::min(members.size(), kSampledMembers));
     for (; block < blocks_of(segment); block += apart) {
-      std::vector<SegmentMember> members = members_of(job, segment, total_weight(job));
-      members.resize(std::min(members.size(), kSampledMembers));
       const std::uint64_t begin = block * kBlock, count = std::min(kBlock, in.numel - begin);
       mean_terms(members).sum(begin, count, mean.data());
       // An odd distance visits all columns of a matrix whose width is a power of two.
