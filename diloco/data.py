@@ -254,6 +254,11 @@ def ends_epoch(loader: ShareLoader) -> bool:
     return isinstance(loader._source, IndexedLease) and loader._source.ends_epoch()
 
 
+def begin_after(loader: ShareLoader, samples: int) -> None:
+    """For the integrations: a run that knows nothing of these leased data counts so many samples as read."""
+    loader._source.skipped = samples
+
+
 def description_of(loader: ShareLoader) -> str:
     """For the integrations: a text for the dataset as the run knows it, once the loader is attached."""
     return repr(loader._source.described)

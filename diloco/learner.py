@@ -129,8 +129,6 @@ class Learner:
         steps it is the same on all ranks of an island.
         """
         tokens, budget = self._runtime.scheduled_tokens()
-        if budget:  # A schedule that follows the budget is not repeated after a restart.
-            self._runtime.starting_over.dismiss()
         return min(1.0, tokens / budget) if budget else 0.0
 
     @property

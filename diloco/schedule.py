@@ -68,6 +68,7 @@ class ProgressLR(LRScheduler):
         self._warned = False
         shape = f"{'custom' if callable(decay) else decay} decay from {decay_from:g} to a share of {final:g}"
         runtime_of(self._learner).session.described["schedule"] = f"(warm-up {warmup:g}, {shape})"
+        runtime_of(self._learner).starting_over.dismiss()  # A restart does not repeat this schedule.
         ones = rated(optimizer)
         target = Several(ones) if len(ones) > 1 else ones[0]
         if not all("lr" in group for group in target.param_groups):

@@ -18,7 +18,7 @@ scripts=$tests/test_unchanged_scripts.py
 if [ "${1:-}" = all ]; then
   shift
   selection=(
-    $tests/test_{framework_versions,integration_transformers,integration_lightning,integration_loops}.py
+    $tests/test_{framework_versions,scripts_checkpoints,integration_transformers,integration_lightning,integration_loops}.py
     "$scripts::test_"{two_learners_leave_what_the_script_leaves_alone,one_learner_has_the_rates_of_the_script}
     "$scripts::test_"{a_script_for_one_gpu_has_its_learners_gpu_and_a_bare_model,a_second_learners_patience_does_not_end_the_run}
     "$tests/test_launch_trainer.py::test_"{trls_scripts_survive_a_kill,grpo_keeps_the_copies_of_a_prompt_in_one_island"[False]"}

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from contextlib import ExitStack
 from types import ModuleType
 from typing import Any
+
+_undoing: list[ExitStack] = []
+
+
+def undo_with(stack: ExitStack) -> None:
+    """Lets the closing of `stack` remove all hooks that are made from now until then."""
+    _undoing.append(stack)
+    stack.callback(_undoing.remove, stack)
 
 
 def around(owner: Any, method: str, function: Callable[..., Any]) -> None:
     """Makes `owner.method(...)` call `function(the former method, ...)`, for this object only."""
     former = getattr(owner, method)
-    setattr(owner, method, functools.update_wrapper(functools.partial(function, former), former))
+    replace(owner, method, functools.update_wrapper(functools.partial(function, former), former))
 
 
 def around_all(kind: object, method: str, function: Callable[..., Any]) -> None:
@@ -25,4 +34,14 @@ def around_all(kind: object, method: str, function: Callable[..., Any]) -> None:
     changed = functools.wraps(former)(lambda *given, **named: function(former, *given, **named))
     if isinstance(kind, ModuleType):  # That is where pickle must find it.
         changed.__module__ = kind.__name__
-    setattr(kind, method, changed)
+    replace(kind, method, changed)
+
+
+def replace(owner: Any, name: str, value: Any) -> None:
+    """Sets an attribute as a hook."""
+    for stack in _undoing:
+        if name in vars(owner):
+            stack.callback(setattr, owner, name, vars(owner)[name])
+        else:
+            stack.callback(delattr, owner, name)
+    setattr(owner, name, value)

@@ -15,7 +15,7 @@ from diloco._base.config import launched
 from diloco._learner.template.hints import hints_of
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader
-from diloco.integrations._around import around
+from diloco.integrations._around import around, replace
 from diloco.integrations._batches import Batches
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.accelerate import parallel_size
@@ -27,7 +27,7 @@ from diloco.optimizer import DiLoCoOptimizer
 
 _OUTER_STATE = "diloco_outer_state"  # a directory of torch.distributed.checkpoint
 _RANK_STATE = "diloco_rank_{0.process_index}_of_{0.world_size}.pt"  # under DeepSpeed
-_POSITION = "diloco_data.json"
+POSITION = "diloco_data.json"
 
 
 def refuse_unsupported(trainer: Any) -> None:
@@ -82,6 +82,13 @@ def wrap_in_place(accelerated: Any, model: Any, wrap: Callable[[Any, Any], DiLoC
     return wrapper
 
 
+def unwrap_in_place(accelerated: Any) -> None:
+    """Takes a closed learner out of accelerate's optimizer again."""
+    if _is_accelerated(accelerated) and isinstance(wrapper := unwrapped(accelerated), DiLoCoOptimizer):
+        prepared = _innermost(accelerated)
+        prepared.__init__(wrapper.inner, device_placement=False, scaler=prepared.scaler)
+
+
 class JoinedTrainer:
     """Wraps the optimizer as late as possible, when the model is sharded and has the weights of its checkpoint."""
 
@@ -116,7 +123,7 @@ class JoinedTrainer:
         if share:
             around(trainer, "get_train_dataloader", functools.partial(self._make_loader, share))
             around(trainer, "get_batch_samples", self._take_to_device)
-            trainer.args.ignore_data_skip = True  # the loader starts at its position without reading up to it
+            replace(trainer.args, "ignore_data_skip", True)  # The loader starts at its position without reading.
 
     def begin(self, state: Any) -> DiLoCoOptimizer:
         """Joins the run, recovers and attaches the data, before the first step."""
@@ -182,12 +189,12 @@ class JoinedTrainer:
         if self.trainer.is_deepspeed_enabled:
             torch.save(optimizer.state_dict(), Path(output_dir, _RANK_STATE.format(self.trainer.args)))
         if self._loader is not None and self.trainer.args.should_save:
-            Path(output_dir, _POSITION).write_text(json.dumps(self._loader.state_dict()))
+            Path(output_dir, POSITION).write_text(json.dumps(self._loader.state_dict()))
 
     def _load(self, load: Callable[[str | None], None], checkpoint: str | None) -> None:
         if checkpoint is None:
             return
-        if self._loader is not None and (position := Path(checkpoint, _POSITION)).exists():
+        if self._loader is not None and (position := Path(checkpoint, POSITION)).exists():
             self._loader.load_state_dict(json.loads(position.read_text()))
             self.has_position = True
         # DeepSpeed has loaded its groups already, and a new scheduler would leave its first rate in them.

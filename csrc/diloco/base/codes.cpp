@@ -199,6 +199,8 @@ std::span<const CodeInfo> codes_table() {
        "`leave_on_sigterm()`, raise it."},
       {"weights-not-final", kQuality, "A learner ends without the last global weights.",
        "Take the model from the launcher or from `diloco export`. In collective mode, save the learner's `anchor_state_dict()`."},
+      {"trains-alone", kOther, "An unchanged script trains more than once, and only its first training belongs to the run.",
+       "The results are complete, but the later trainings use only one learner. To speed them up too, launch each as a run of its own."},
       {"never-joined", kQuality, "A script has trained without ever having reached the syncer.",
        "If the script wraps its optimizer in `diloco.DiLoCoOptimizer`, see [No syncer answers](#no-syncer-answers). Otherwise wrap it, or "
        "launch [a supported script](trainer.md) with `--trainer`."},

@@ -125,9 +125,12 @@ class Leased(Source, Generic[_L]):
         with suppress(ValueError, LookupError):
             self.load({} if in_shares else kept)
         self._read -= record.read  # Only the rest is news to the run. Work that is under way may yet be lost.
+        passed = Spans()
+        if self.skipped and record.knows_no_data:  # A position that a learner has saved names the very samples.
+            passed, self._read = self._read or Spans.below(self.skipped), Spans()
         if client is not None:
             self._lease = self._new_lease(client, record, cutter)
-            self._lease.claim(self._read_in_shares(record) if in_shares else Spans())
+            self._lease.claim(self._read_in_shares(record) if in_shares else passed)
         self._begin(record, cutter)
 
     def _check_thread(self) -> None:

@@ -101,6 +101,7 @@ class Source(ABC):
         self.follows_run = False  # whether the run's record outranks a position that the script loads
         self.tolerant: bool | None = None  # of samples that differ from the run's; by default unless it follows the run
         self.has_told_length = False
+        self.skipped = 0  # the samples that were read before the run began, if it leases them
         self.described: dict[str, Any] = {}
         self._session_ref: weakref.ref[Session] | None = None  # A learner that is dropped must close at once.
         self._tokens: Tokens = 0

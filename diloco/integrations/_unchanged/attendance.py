@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from pathlib import Path
 
 from diloco._checkpoint.atomic import replace_text
 from diloco.integrations._handle import LearnerHandle
@@ -21,17 +22,26 @@ _LATE = (
 _LATE_AT_START, _LATE_IN_TRAINING = 0.05, 0.5
 
 
+def has_site_trained() -> bool:
+    return _record_file().exists()
+
+
+def _record_file() -> Path:
+    return site_directory().script_results / "attendance"
+
+
 class Attendance:
     """Records the last epoch in which the first learner has trained, and warns if it misses the end of one.
 
     The record outlasts launches. The site's earliest learner begins it for a new `stage`, in case the first is late.
     All ranks make it together, with the `number` of their first batch's epoch, and the `epochs` that the run has read.
+    The run has begun in its `first` epoch, which is not 0 if the script has resumed from a checkpoint.
     """
 
-    def __init__(self, learner: LearnerHandle, stage: str, number: int, epochs: float) -> None:
-        self._learner, self._stage, self._file = learner, stage, site_directory().script_results / "attendance"
+    def __init__(self, learner: LearnerHandle, stage: str, number: int, epochs: float, first: int = 0) -> None:
+        self._learner, self._stage, self._file = learner, stage, _record_file()
         self._keeps_record = leads_site() and learner.ranks.rank == 0
-        recorded = learner.ranks.of_leader(lambda: self._read_or_begin(number))
+        recorded = learner.ranks.of_leader(lambda: self._read_or_begin(number, first))
         self._left_in = self._number = min(recorded, number + 1)  # Lost work can take the run back.
         self._recorded: int | None = None
         self._has_stepped = self._has_warned = False
@@ -69,9 +79,9 @@ class Attendance:
         if part > tolerated:
             self.warn_once(_LATE.format(part) if part < 1 else _MISSED)
 
-    def _read_or_begin(self, number: int) -> int:
+    def _read_or_begin(self, number: int, first: int) -> int:
         if leads_site() and not self._learner.has_trained_before:
-            return 0
+            return first
         with suppress(OSError, ValueError):
             recorded, _, stage = self._file.read_text().partition(" ")
             if stage == self._stage:

@@ -30,6 +30,8 @@ class Outputs:
         own = self._own / (name or wanted.name)
         if not _is_the_launchers(wanted):
             self._wanted[own] = wanted
+            if _checkpoints_in(wanted):  # Scripts look for a checkpoint only if the folder exists.
+                own.mkdir(parents=True, exist_ok=True)
         return str(own)
 
     def place_of_copy(self, path: Path) -> Path:

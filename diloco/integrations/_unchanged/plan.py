@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from diloco._base.config import variable
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.data.spans import Spans
-from diloco.data import description_of, ends_epoch, expect_read_ahead, follow_run, share
+from diloco.data import begin_after, description_of, ends_epoch, expect_read_ahead, follow_run, share
 from diloco.integrations._batches import Batches
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._share import LoaderShare
@@ -65,13 +65,25 @@ class Plan:
         of_epochs = epochs * math.ceil(self.per_epoch / accumulated) if self.per_epoch else math.inf
         self._total = steps * accumulated if steps < of_epochs else epochs * self.per_epoch
         self.steps: float = fewer if (fewer := min(steps, of_epochs)) == math.inf else math.ceil(fewer)
-        self._epochs, self.limit = epochs, limit
+        self._epochs, self.limit, self._counts_steps = epochs, limit, steps < of_epochs
+        self._has_resumed, self._skipped = False, 0.0  # the batches before the script's checkpoint
         self._is_exact = steps >= of_epochs and self._stream is None and epochs % 1 == 0  # The leases tell the end.
         self._own = self._stepped = self._tokens = 0  # Of this process: batches, those in a step, and their tokens.
         self._estimate = self.progress = 0.0
         self._epoch_of_held: int | None = None  # while a batch is read ahead
         self._endless = self._without_end()
         self.has_begun, self._first = False, FirstLearner()
+
+    def resume(self, learner: LearnerHandle, epochs: float, steps: float) -> None:
+        """Lets a new run begin where the script's checkpoint stands. Call it before the learner recovers.
+
+        A run that has trained keeps its own position. So does one with a budget or a stream, which counts tokens.
+        """
+        self._has_resumed, (tokens, budget) = steps > 0, learner.ranks.of_leader(learner.budget)
+        if self._has_resumed and self._stream is None and not budget:
+            self._skipped = steps * self.accumulated if self._counts_steps else epochs * self.per_epoch
+        if not tokens:
+            begin_after(self.loader, round(self._skipped * self._samples / self._batches.repeats))
 
     def begin(self, learner: LearnerHandle) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
@@ -84,10 +96,13 @@ class Plan:
         is_measured = self._stream is not None and not self._batches.are_prompts and not self.budget
         self._stream_tokens = learner.ranks.of_leader(self._measure_stream) if is_measured else 0.0
         self._measure(self._first_tokens)
+        if self._has_resumed and not self._first_tokens:
+            self._check_start()
         self._epoch_of_step = self.whole_epochs
         self._first.announce(self.whole_epochs)
         number = int(self._shared(self.whole_epochs))
-        self.attendance = Attendance(learner, f"{self.stage} {self.limit}", number, self._shared(self.position))
+        first = int(self._skipped and self._skipped / (self.limit or self.per_epoch) + 1e-6)
+        self.attendance = Attendance(learner, f"{self.stage} {self.limit}", number, self._shared(self.position), first)
         if not self.budget and self.steps < math.inf:
             if self._stream is not None and self._batches.are_prompts:
                 raise ValueError(
@@ -99,6 +114,16 @@ class Plan:
                 learner.describe("planned epochs", f"{self._total / self.per_epoch:.3g}")
             if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
                 learner.describe("planned tokens of the whole run", f"{self._stream_tokens * self._total:.3g}")
+
+    def _check_start(self) -> None:
+        if self.is_done:
+            raise ValueError(
+                "the script's checkpoint is at the end of its training, so a new run has nothing to do. Give the "
+                "script more epochs or steps, or do not let it resume"
+            )
+        if not self.progress and self._learner.ranks.rank == 0:
+            text = "the script has resumed, and a new run that counts tokens begins its schedule again"
+            self._learner.warn("schedule-restarts", text)
 
     def __iter__(self) -> Iterator[Any]:
         """Yields the rest of the epoch, or else the next one.
@@ -189,6 +214,11 @@ class Plan:
         if self.steps == math.inf:
             return self.read / self.accumulated
         return step if (step := round(self.progress * self.steps, 6)) < self.steps else self.steps - 1
+
+    @property
+    def steps_done(self) -> int:
+        """The steps after which the script alone would have come as far as the run."""
+        return int(self.step if self.steps == math.inf else min(self.steps, round(self.progress * self.steps)))
 
     @property
     def has_read_all(self) -> bool:

@@ -19,7 +19,7 @@ from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco._checkpoint.atomic import replace_text
 from diloco._learner.data.identity import seed_generators
-from diloco.integrations._around import around_all
+from diloco.integrations._around import around_all, undo_with
 from diloco.integrations._handle import Ranks
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
@@ -51,15 +51,18 @@ class UnchangedScript:
         saves: How often the script has saved.
         destination: Returns where a save goes in place of the path that the script gives.
         view: The folder that has this learner's files, if they do not count as the script's last ones.
+        is_over: Whether the joined training has ended, and this learner has its turn to run the rest of the script.
         until_training: Is closed when training begins.
+        until_next_training: Is closed when a later training begins, to take diloco out of the script's objects.
     """
 
     def __init__(self, *, is_first: bool) -> None:
         self.is_first = is_first
         self.folder = Path(variable("DILOCO_LEARNER_DIR"))
-        self.has_trained = self._has_joined = self._has_warned = self._is_over = self._is_saving = False
+        self.has_trained = self._has_joined = self._has_warned = self.is_over = self._is_saving = False
         self.destination: Callable[[Any], Any] | None = None
-        self.until_training = ExitStack()
+        self.until_training, self.until_next_training = ExitStack(), ExitStack()
+        self._trains_alone = False
         self.saves, self.view = 0, ""
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
         run = site_directory()
@@ -79,17 +82,33 @@ class UnchangedScript:
         self._seeds = np.random.SeedSequence(_SEED)
         around_all(np.random, "default_rng", self._make_generator)
 
-    def begin_training(self, what: str, *, joins: bool = True) -> None:
-        """Notes that training begins. A script that makes its own learner may train as often as it likes."""
+    def begin_training(self, what: str, *, joins: bool = True) -> bool:
+        """Notes that a training begins, and returns whether to join it. Only the first one is joined.
+
+        Later ones run in the site's first learner as they would without diloco, and the other learners end there.
+        `joins` is False for a script that makes its own learner, which may train as often as it likes.
+        """
         if self._has_joined:
-            raise RuntimeError(
-                f"--trainer expected one {what}, whose schedule it stretches over the run, and got a second. "
-                "Launch each stage as a script of its own"
-            )
+            self._begin_later_training(what)
+            return False
         self.has_trained, self._has_joined = True, joins
-        if not joins:  # It would train again if it were repeated.
-            self._mark_finished()
         self.until_training.close()
+        if joins:
+            undo_with(self.until_next_training)
+        else:  # It would train again if it were repeated.
+            self._mark_finished()
+        return joins
+
+    def _begin_later_training(self, what: str) -> None:
+        if not self.is_over:
+            raise RuntimeError(f"--trainer expected the first {what} to complete, and got a second one before that")
+        if not leads_site():
+            raise SystemExit
+        self.until_next_training.close()
+        if self._is_leader and not self._trains_alone:
+            text = "only the script's first training belongs to the run. The later ones run in %s alone"
+            log_warning("trains-alone", text, variable("DILOCO_LEARNER_ID"))
+        self._trains_alone = True
 
     def note_best(self, checkpoint: str, metric: str, value: float, *, greater_is_better: bool) -> None:
         """Tells the launcher which checkpoint the script has chosen."""
@@ -101,13 +120,13 @@ class UnchangedScript:
     def end_training(self, ranks: Ranks) -> None:
         """Waits until this learner may run the rest of the script. All of `ranks` call it together."""
         self._turns.take(ranks)
-        self._is_over = True
+        self.is_over = True
         self.publish()
 
     def close(self) -> None:
         """Publishes the last files of a script that has ended, and lets the next learner go on."""
         self.end_training(Ranks())
-        self._is_over = False
+        self.is_over = False
         self._turns.close()
         if leads_site() and (folder := self._result.get("unpublished")):
             raise SystemExit(f"The script's folders lack its last files. What it has saved is below {folder}")
@@ -115,7 +134,7 @@ class UnchangedScript:
 
     def publish(self) -> None:
         """Brings the script's folders up to date, once it has trained."""
-        if not (self._is_over and self._is_leader):
+        if not (self.is_over and self._is_leader):
             return
         try:
             self._result |= {"folders": [str(folder) for folder in self.outputs.publish()], "unpublished": self.view}

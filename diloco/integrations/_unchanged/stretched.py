@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
@@ -39,6 +40,12 @@ class Stretched:
             while self._reached < min(int(step), getattr(self._own, "total_steps", step + 1) - 1):
                 self._reached += 1
                 self._own.step()
+
+    def release(self) -> Any:
+        """Returns the script's scheduler, which goes on by itself from the next whole step."""
+        if isinstance(self._own, LambdaLR):
+            self._own.last_epoch = math.ceil(self._own.last_epoch)
+        return self._own
 
     def step(self, *_: Any, **__: Any) -> None:
         """Does nothing, because only the run moves the schedule."""

@@ -470,10 +470,6 @@ def test_a_launch_without_the_option_names_it(run):
     assert done.returncode == 1 and "a launch with --trainer. [never-joined]" in done.stdout
 
 
-def test_a_second_training_is_refused(run):
-    assert "expected one call of train()" in run_text(run, "unchanged_script.make(max_steps=2).train()\n" * 2, 1)
-
-
 def test_grpo_on_a_stream_needs_a_budget(run):
     config = {"reward_funcs": ["think_format_reward"], "num_generations": 4, "dataset_streaming": True, "max_steps": 2}
     run.launch_trl("--learners 1", "grpo", lambda n: {"prompt": f"{n} 1"}, **config)

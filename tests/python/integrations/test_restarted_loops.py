@@ -609,6 +609,9 @@ def tree():
         "Path('d/new').touch(); shutil.move('d', 'e'); assert len(list(os.walk('.'))) == 2 and os.listdir() == ['e']",
         "os.rename('d/old.npy', 'd/new'); os.symlink('new', 'd/old.npy'); os.link('d/new', 'hard')",
         "Path('d/new').touch(); os.symlink('new', 'd/link'); shutil.copytree('d', 'e', symlinks=True)",
+        "import tarfile|with tarfile.open('t.tar', 'w') as t: pass",
+        "exec(compile('open(\"new\", \"w\")', '/lib/site-packages/own.py', 'exec'), {'__name__': 'own'})",
+        "os.mkdir('e'); Path('e/a.pt').touch(); Path('d/b.pt').touch(); assert len(list(Path().glob('*/*.pt'))) == 2",
         "Path('s').write_bytes(st.save({'a': torch.ones(1)})); assert st.load_file('s')['a'] == 1",
     ],
 )
@@ -623,6 +626,16 @@ def test_an_overlay_shows_what_the_script_alone_would_see_and_changes_no_file(li
     os.chdir("../alone")
     runpy.run_path(str(script))
     assert seen == tree()
+
+
+def test_a_path_decides_whether_a_second_learner_writes_a_real_file(life, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", "/home/user"), monkeypatch.setenv("HF_HOME", "/scratch/hub")
+    of_script = ["out/best.pt", "/tmp/results/best.pt", "/home/user/out/log", "/scratch/out/log", "../out/log"]
+    of_others = ["/home/user/.triton/a", "/scratch/hub/a", "wandb/a", "__pycache__/a", "/tmp/torchinductor_user/a"]
+    of_others += [f"{tmp_path.parent}/{name}" for name in ("state/learners/a", "run.json.tmp.1", "learner-0.lock")]
+    with life(leads=False) as files:
+        found = [name for name in (*of_script, *of_others, os.devnull) if files.is_the_scripts(Path(name).resolve())]
+    assert found == of_script
 
 
 def test_a_second_learner_loads_the_model_and_the_tokenizer_that_it_has_saved(life):

@@ -12,6 +12,7 @@ import runpy
 import sys
 import threading
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
@@ -52,6 +53,7 @@ def extent_of(folder, text):
     return found.value.args[0]
 
 
+MODULE = "import torch|class M(torch.nn.Module):| def fit(self, b): a.backward(b)|"
 EPOCHS = "for e in range(3):| for i, b in enumerate(tqdm.tqdm(loader)):|  a.backward(b)|"
 
 
@@ -63,6 +65,9 @@ EPOCHS = "for e in range(3):| for i, b in enumerate(tqdm.tqdm(loader)):|  a.back
         ("def f(b):| a.backward(b)|for e in range(k - 2, k):| for b in loader:|  f(b)", range(8, 10), math.inf, False),
         ("bar = tqdm.tqdm(range(k))|for e in bar:| for b in loader:|  a.backward(b)", range(10), math.inf, False),
         (EPOCHS + "  n += 1|  if n > k: break", range(3), 11, False),
+        ("c = {'e': 2}|for e in range(c.get('e')):| for b in loader: a.backward(b)", range(2), math.inf, False),
+        ("def f(b): a.backward(b)|c = {'f': f}|for b in loader: c['f'](b)", range(1), math.inf, False),
+        (MODULE + "m = torch.nn.ModuleDict({'part': M()})|for b in loader: m.part.fit(b)", range(1), math.inf, False),
         (EPOCHS + "  if a.sync_gradients: n += 1|  if n >= k: break| if n >= k: break", range(3), 40, False),
         (EPOCHS + "  if (i + 1) % 2 == 0: n += 1|  if n == k: break", range(3), 20, False),
         (EPOCHS + "  n += 1|  if off and n >= off: break", range(3), math.inf, False),
@@ -96,8 +101,28 @@ def test_another_loop_is_refused_or_not_taken_for_the_training(tmp_path, text, w
     if why is None:
         assert not extent_of(tmp_path, text)
     else:
-        with pytest.raises(ValueError, match=why):
+        with pytest.raises(ValueError, match=f"(?s){why}.*diloco.DiLoCoOptimizer"):
             extent_of(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "spy.get().strip()",
+        "spy.part.strip()",
+        "spy.other.strip()",
+        "spy[0]()",
+        "ceil(1).strip()",
+        "n += 1|  if n > spy.get(): break",
+        "n += 1|  if n > ceil(k): break",
+    ],
+)
+def test_analysing_a_loop_calls_none_of_its_code(tmp_path, line):
+    spy = f"def ceil(*_): open({str(tmp_path / 'called')!r}, 'w')|"
+    spy += "spy = type('Spy', (), dict(get=ceil, part=property(ceil), __getattr__=ceil, __getitem__=ceil))()|"
+    with pytest.raises(ValueError) if "break" in line else nullcontext():
+        assert extent_of(tmp_path, f"{spy}{EPOCHS}  {line}").epochs == range(3)
+    assert not (tmp_path / "called").exists()
 
 
 def test_learners_divide_a_samplers_batches_whatever_their_random_state():

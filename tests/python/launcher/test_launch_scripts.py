@@ -67,7 +67,7 @@ def test_same_batches_and_a_start_from_step_0_are_in_the_display_and_the_summary
     assert (restarted_at > 0) == mended
 
 
-@pytest.mark.parametrize("knows", ["nothing", "no donor", "checkpoint", "plain checkpoint", "budget"])
+@pytest.mark.parametrize("knows", ["nothing", "logging", "no donor", "checkpoint", "plain checkpoint", "budget"])
 def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, caplog):
     def step(optimizer):
         optimizer.zero_grad()
@@ -85,6 +85,8 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
         if knows == "plain checkpoint":
             second.load_state_dict(first.state_dict())
         with diloco.DiLoCoOptimizer(second, model, syncer.endpoint, learner_id="a") as optimizer:
+            if knows == "logging":
+                assert optimizer.progress > 0
             if knows == "no donor":
                 assert optimizer.recover().step == 0
             if knows == "checkpoint":
@@ -92,8 +94,7 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
             if knows == "budget":
                 diloco.ProgressLR(optimizer)
             step(optimizer)
-    assert ("starts again at step 0" in caplog.text) == (knows in ("nothing", "no donor"))
-    assert ("the step that recover() returns" in caplog.text) == (knows in ("nothing", "no donor"))
+    assert ("[schedule-restarts]" in caplog.text) == (knows in ("nothing", "logging", "no donor"))
 
 
 def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):

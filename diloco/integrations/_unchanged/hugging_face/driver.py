@@ -6,6 +6,7 @@ import copy
 import math
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -13,11 +14,12 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import EarlyStoppingCallback, TrainerCallback, optimization
 from transformers.trainer_utils import TrainOutput
 
+from diloco._checkpoint.atomic import replacing
 from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._handle import LearnerHandle
-from diloco.integrations._trainer import JoinedTrainer
+from diloco.integrations._trainer import POSITION, JoinedTrainer, unwrap_in_place
 from diloco.integrations._unchanged.finale import TrainerFinale
 from diloco.integrations._unchanged.plan import Plan
 from diloco.integrations._unchanged.script import UnchangedScript
@@ -36,14 +38,14 @@ class HuggingFaceDriver(TrainerCallback):
         self._joined, self._script = joined, script
         self._counted_at: int | None = -1  # the step of the last evaluation, if that has counted for the patience
         self._best_to_beat: float | None = None
+        self._own_step: int | None = None  # of a checkpoint that a learner has written
         self._max_steps, self._trains = joined.trainer.args.max_steps, False
         framework.make_short_steps(joined.trainer)
         around(joined.trainer, "evaluate", self._evaluate)
         around(joined.trainer, "get_train_dataloader", self._make_plan)
         around(joined.trainer, "get_batch_samples", self._take_batches)
         around(joined.trainer.callback_handler, "on_step_end", self._end_step)
-        if not joined.trainer.is_deepspeed_enabled:  # whose engine loads the scheduler
-            around(joined.trainer, "_load_optimizer_and_scheduler", self._load)
+        around(joined.trainer, "_load_optimizer_and_scheduler", self._load)
 
     def _make_plan(self, make: Callable[[], Batches]) -> Plan:
         args = self._joined.trainer.args
@@ -65,16 +67,42 @@ class HuggingFaceDriver(TrainerCallback):
 
         Under a larger budget the checkpoint's scheduler is ahead of the run, and could not step back.
         """
-        stretch(self._joined.trainer)
+        if not self._joined.trainer.is_deepspeed_enabled:  # whose engine loads the scheduler
+            stretch(self._joined.trainer)
         load(checkpoint)
+        if checkpoint and Path(checkpoint, POSITION).exists():  # A learner has named it after its own steps.
+            number = Path(checkpoint).name.rpartition("-")[2]
+            self._own_step = int(number) if number.isdecimal() else None
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Gives the checkpoint the run's step, so that the script resumes at the right place without diloco."""
+        file = Path(args.output_dir, f"checkpoint-{state.global_step}", "trainer_state.json")
+        if self._plan.has_begun and args.should_save and file.exists():
+            shown = type(state).load_from_json(file)
+            shown.global_step, shown.max_steps = self._plan.steps_done, self._plan.steps
+            shown.compute_steps(args, shown.max_steps)
+            with replacing(file, durable=False) as draft:
+                shown.save_to_json(draft)
+
+    def leave(self, callback: TrainerCallback) -> None:
+        """Takes the callbacks, the learner and the stretched schedule out of the Trainer."""
+        trainer = self._joined.trainer
+        for one in (self, callback):
+            trainer.remove_callback(one)
+        unwrap_in_place(trainer.optimizer)
+        if isinstance(trainer.lr_scheduler, Stretched):
+            trainer.lr_scheduler = trainer.lr_scheduler.release()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._resumed_at = state.global_step
+        steps, own = state.global_step, self._own_step
         if steps_of_epoch := math.ceil(self._plan.per_epoch / self._plan.accumulated):
             state.num_train_epochs = math.ceil(self._plan.steps / steps_of_epoch)  # The Trainer sees only a stream.
         stretch(self._joined.trainer)
         self._learner = LearnerHandle(self._joined.wrapper())
         self._learner.follow_run()
+        self._plan.resume(self._learner, state.epoch or 0.0, steps)
+        if own is not None:
+            framework.go_to_step(self._joined.trainer, own)
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not self._plan.has_begun:
@@ -99,9 +127,6 @@ class HuggingFaceDriver(TrainerCallback):
                 if self.finale.state.is_extended:
                     callback.early_stopping_patience_counter = 0
         self._follow(state)
-        if self._resumed_at and not self._plan.progress and learner.ranks.rank == 0:
-            text = f"the checkpoint is at step {self._resumed_at} and the run is new, so the schedule begins again"
-            learner.warn("schedule-restarts", text)
 
     def _end_step(self, end: Callable[..., Any], /, args: Any, state: Any, control: Any, **options: Any) -> Any:
         """Ends a step for all callbacks, and then the epoch that the run has ended while this learner was away."""

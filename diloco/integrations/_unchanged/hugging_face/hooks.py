@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sized
+from pathlib import Path
 from typing import Any
 
 from diloco._base import config, shard_status
@@ -11,6 +12,7 @@ from diloco._base.patience import RECOVERY_S
 from diloco.integrations._around import around_all
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._handle import LearnerHandle
+from diloco.integrations._unchanged.attendance import has_site_trained
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.peers import leads_site
@@ -24,6 +26,8 @@ class HuggingFaceHooks:
         self._script = script
         after_import("transformers.training_args", self._change_arguments)
         after_import("transformers.trainer", self._change_trainer)
+        for name in ("transformers.trainer_utils", "transformers.trainer"):
+            after_import(name, lambda module: around_all(module, "get_last_checkpoint", self._find))
         if not script.is_first:
             after_import("transformers.utils.hub", lambda module: skip_pushes(module.PushToHubMixin))
 
@@ -35,6 +39,13 @@ class HuggingFaceHooks:
         around_all(module.Trainer, "train", self._train)
         if not self._script.is_first:
             skip_pushes(module.Trainer)
+
+    def _find(self, find: Callable[[Any], str | None], /, folder: Any) -> str | None:
+        """Finds a learner's last checkpoint. Until the site has trained, those in the script's folder count."""
+        wanted = self._script.outputs.place_of_copy(Path(folder))
+        if wanted == Path(folder) or not wanted.is_dir() or has_site_trained():
+            return find(folder)
+        return (find(folder) if Path(folder).is_dir() else None) or find(wanted)
 
     def _make_arguments(self, make: Callable[[Any], None], args: Any) -> None:
         """Gives new arguments the learner's `output_dir`, where scripts look for a checkpoint before any Trainer."""
@@ -57,7 +68,7 @@ class HuggingFaceHooks:
 
         script, args = self._script, trainer.args
         joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callback_handler.callbacks)
-        script.begin_training("call of train()", joins=joins)
+        joins = script.begin_training("call of train()", joins=joins)
         self._keep_apart(args)
         limit_passing_checkpoints(args)
         if not joins:
@@ -72,6 +83,7 @@ class HuggingFaceHooks:
         callback = join(trainer, share=share, recover=True, evaluate_global=True, split_replicas=None)
         assert callback.joined is not None
         trainer.callback_handler.callbacks.insert(0, driver := HuggingFaceDriver(callback.joined, script))
+        script.until_next_training.callback(driver.leave, callback)
         result = driver.train(train, trainer, *arguments, **options)
         if args.load_best_model_at_end and (best := trainer.state.best_model_checkpoint):
             metric, value = "eval_" + args.metric_for_best_model.removeprefix("eval_"), float(trainer.state.best_metric)
@@ -80,7 +92,8 @@ class HuggingFaceHooks:
         return result
 
     def _keep_apart(self, args: Any) -> None:
-        args.output_dir = self._script.outputs.redirect(args.output_dir)
+        if not self._script.is_over:  # Then the learners take turns, so they can write where the script says.
+            args.output_dir = self._script.outputs.redirect(args.output_dir)
         if not leads_site():
             framework.move_logs(args, str(self._script.folder / "logs"))
         keep_apart(args, pushes=self._script.is_first)

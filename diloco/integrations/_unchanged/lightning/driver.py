@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import SequentialSampler
 
 from diloco.data import ShareLoader
-from diloco.integrations._around import around
+from diloco.integrations._around import around, replace
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._handle import LearnerHandle
@@ -26,6 +26,7 @@ from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a, set_global_step
 
+_OWN_STEP = "diloco_step"  # in a checkpoint
 _REFUSED_CALLBACKS = ("LearningRateFinder", "BatchSizeFinder", "StochasticWeightAveraging")
 
 
@@ -40,6 +41,9 @@ class LightningDriver(DiLoCoCallback):
         self._epochs: _Epochs | None = None
         self._has_global_weights = self._has_missed_end = self._stops_early = False
         self._validations = 0
+        self._loaded_at: tuple[Any, Any] = {}, {}  # the epochs and the batches of a checkpoint
+        self._lifted: list[tuple[Any, str, int]] = []
+        self._own_step: int | None = None  # of a checkpoint that a learner has written
         self._validated: set[str] = set()  # the names of the metrics that validations report
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
@@ -85,9 +89,41 @@ class LightningDriver(DiLoCoCallback):
     def _shares(self, trainer: Any) -> list[ShareLoader]:
         return [self._plan.loader]
 
+    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        super().on_load_checkpoint(trainer, pl_module, checkpoint)
+        self._own_step = checkpoint.get(_OWN_STEP)
+        loop = checkpoint.get("loops", {}).get("fit_loop", {})
+        self._loaded_at = loop.get("epoch_progress", {}), loop.get("epoch_loop.batch_progress", {})
+
+    def _resume(self, trainer: Any) -> None:
+        """Tells the plan where the script's checkpoint stands, and lets `global_step` count this learner's steps."""
+        epochs, batches = self._loaded_at
+        if epochs and batches and self._epochs is not None:
+            read = batches["current"]["processed"] / (self._epochs.length or math.inf)
+            part = 1 if batches["is_last_batch"] else min(1, read)
+            self._plan.resume(self._learner, epochs["current"]["started"] - 1 + part, trainer.global_step)
+        if self._own_step is not None:
+            set_global_step(trainer, self._own_step)
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Gives the checkpoint the run's step and batch, from which the script can resume without diloco."""
+        super().on_save_checkpoint(trainer, pl_module, checkpoint)
+        if self._epochs is None or not self._plan.has_begun or self._plan.budget:
+            return
+        checkpoint[_OWN_STEP], loop = trainer.global_step, trainer.fit_loop
+        set_global_step(trainer, self._plan.steps_done)
+        checkpoint["global_step"], saved = trainer.global_step, checkpoint["loops"]["fit_loop"]
+        saved.update({key: value for key, value in loop.state_dict().items() if key.startswith("epoch_loop.")})
+        set_global_step(trainer, checkpoint[_OWN_STEP])
+        batches = saved["epoch_loop.batch_progress"]
+        read = int(self._plan.read - trainer.current_epoch * self._epochs.length)
+        if not batches["is_last_batch"] and (others := read - batches["current"]["ready"]) > 0:
+            batches["current"] = {name: count + others for name, count in batches["current"].items()}
+
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         loop = trainer.fit_loop
         self._has_position, loop._data_fetcher.prefetch_batches = True, 0
+        self._resume(trainer)
         super().on_train_start(trainer, pl_module)
         self._plan.begin(self._learner)
         self._finale = TrainerFinale(self._script, self._plan, self._learner)
@@ -95,8 +131,10 @@ class LightningDriver(DiLoCoCallback):
         for stopper in trainer.early_stopping_callbacks if self._finale.state.is_extended else ():
             framework.renew_patience(stopper)
         if self._plan.budget:
-            _lift_limit(trainer, loop, "max_epochs")
-            _lift_limit(trainer, loop.epoch_loop, "max_steps")
+            self._lifted = [
+                _lift_limit(trainer, loop, "max_epochs"),
+                _lift_limit(trainer, loop.epoch_loop, "max_steps"),
+            ]
             if trainer.progress_bar_callback:  # It would count the steps that are left until max_steps.
                 _pin(trainer.progress_bar_callback, "total_train_batches", trainer.num_training_batches)
         around(loop.epoch_loop.val_loop, "run", self._validate)
@@ -122,6 +160,14 @@ class LightningDriver(DiLoCoCallback):
             counters.completed -= ended  # The last validation belongs to the last epoch.
             end_missed_epoch(trainer, self._learner)
             counters.completed += ended
+
+    def leave(self) -> None:
+        """Takes this callback out of the Trainer, which may then fit again."""
+        self._trainer.callbacks.remove(self)
+        self._trainer.should_stop = self._stops_early
+        for loop, name, limit in self._lifted:
+            if getattr(loop, name) == -1:  # Otherwise the script has set a new one.
+                setattr(loop, name, limit)
 
     def conclude(self) -> None:
         """Stores the metrics with which fit() has ended. A repeat of a complete training gets those of that one."""
@@ -238,16 +284,17 @@ class _Epochs:
                 return
 
 
-def _lift_limit(trainer: Any, loop: Any, name: str) -> None:
-    """Takes a limit from a loop. The Trainer still shows it, because scripts compute their progress from it."""
-    _pin(trainer, name, getattr(trainer, name))
+def _lift_limit(trainer: Any, loop: Any, name: str) -> tuple[Any, str, int]:
+    """Takes a limit from a loop, and returns it. The Trainer still shows it, since scripts compute their progress."""
+    _pin(trainer, name, limit := getattr(trainer, name))
     setattr(loop, name, -1)
+    return loop, name, limit
 
 
 def _pin(owner: Any, name: str, value: Any) -> None:
     """Fixes the value of a read-only property for one object."""
     usual = getattr(type(owner), name)
-    setattr(type(owner), name, property(lambda one: value if one is owner else usual.__get__(one)))
+    replace(type(owner), name, property(lambda one: value if one is owner else usual.__get__(one)))
 
 
 def _limit_of(trainer: Any, plain: Any, per_epoch: float) -> int:

@@ -51,12 +51,13 @@ class LightningHooks:
         from diloco.integrations.lightning import DiLoCoCallback
 
         joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callbacks)
-        self._script.begin_training("call of fit()", joins=joins)
+        joins = self._script.begin_training("call of fit()", joins=joins)
         for saver in trainer.checkpoint_callbacks:  # Lightning looks for the last checkpoint before their setup().
             self._keep_apart(saver, trainer)
         if not joins:
             return fit(trainer, *arguments, **options)
         trainer.callbacks.insert(0, driver := LightningDriver(self._script))
+        self._script.until_next_training.callback(driver.leave)
         fit(trainer, *arguments, **options)
         driver.conclude()
         saver = trainer.checkpoint_callback
@@ -81,6 +82,8 @@ class LightningHooks:
     def _keep_apart(self, saver: Any, trainer: Any, *, is_named: bool = True) -> None:
         """Gives checkpoints a folder of this learner. Unlike Lightning's default, it outlasts a restart."""
         script, folder = self._script, str(getattr(saver, "dirpath", None) or "")
+        if script.is_over:  # Then the learners take turns, so they can write where the script says.
+            return
         if "://" in folder:
             if not (leads_site() or folder.endswith(script.folder.name)):
                 saver.dirpath = f"{folder}/{script.folder.name}"

@@ -21,7 +21,7 @@ from diloco.integrations._finish import finish
 from diloco.integrations._frameworks import accelerate as framework
 from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._tokens import tokens_or_samples
-from diloco.integrations._trainer import wrap_in_place
+from diloco.integrations._trainer import unwrap_in_place, wrap_in_place
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.evaluations import SyncMark
 from diloco.integrations._unchanged.finale import Finale
@@ -29,7 +29,7 @@ from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.plateau import Plateau
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
-from diloco.integrations._unchanged.loop.source import Extent, Statement
+from diloco.integrations._unchanged.loop.source import Extent, Statement, refusal
 from diloco.integrations._unchanged.loop.variables import Variables
 from diloco.integrations._unchanged.peers import is_next_in_line, leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
@@ -57,8 +57,9 @@ class LoopDriver:
     """
 
     def __init__(
-        self, script: UnchangedScript, files: Files, accelerator: Any, plain: Any, loops: list[Statement]
+        self, script: UnchangedScript, files: Files, accelerator: Any, plain: Any, loops: list[Statement], skipped: int
     ) -> None:
+        """Joins the run. A script that has resumed has `skipped` so many batches of its first epoch."""
         framework.check()
         extent = Extent(loops, accelerator.gradient_accumulation_steps)
         _refuse_unsupported(accelerator)
@@ -72,7 +73,7 @@ class LoopDriver:
         steps = extent.batches / accumulated
         self._plan = Plan(batches, steps, extent.epochs.stop, accumulated, tokens_or_samples(plain.batch_size))
         schedulers = schedulers_of(prepared, accelerator._schedulers)
-        self._schedules = [Schedule(one, prepared) for one in schedulers]
+        self._schedules = [Schedule(one, prepared, extent.epochs.start, self._batches) for one in schedulers]
         self._engine = (
             accelerator.deepspeed_engine_wrapped.engine if accelerator.distributed_type == "DEEPSPEED" else None
         )
@@ -81,6 +82,7 @@ class LoopDriver:
         self._learner = LearnerHandle(self._optimizer)
         self._learner.follow_run()
         self._learner.warn_only_while("weights-loaded-late", loops[-1].is_running)  # No step follows the loop.
+        self._resume(skipped)
         kept: list[Any] = [*self._schedules, *(one for one in schedulers if isinstance(one, ReduceLROnPlateau))]
         self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
         self._plan.begin(self._learner)
@@ -100,7 +102,18 @@ class LoopDriver:
         optimizer = wrap_in_place(prepared, self._model, partial(DiLoCoOptimizer, split_replicas=None))
         LearnerHandle(optimizer).save_with(Copies.NONE)  # load_state() comes before the learner, and needs none.
         around(prepared, "step", self._step)
+        self._script.until_next_training.callback(unwrap_in_place, prepared)
         return optimizer
+
+    def _resume(self, skipped: int) -> None:
+        """Tells the plan where the script's checkpoint stands. One that has only a limit may know just its steps."""
+        plan, extent = self._plan, self._extent
+        batches = extent.epochs.start * math.ceil(plan.per_epoch / plan.accumulated) * plan.accumulated + skipped
+        epochs = extent.epochs.start + skipped / (plan.per_epoch or math.inf)
+        if not batches and extent.batches < math.inf:
+            batches = extent.counted
+            epochs = batches / (plan.per_epoch or math.inf)
+        plan.resume(self._learner, epochs, batches / plan.accumulated)
 
     @property
     def has_epochs_left(self) -> bool:
@@ -123,7 +136,6 @@ class LoopDriver:
         self._plateau.after_evaluation()
         self._inherited = max(0, self._catch_up.counted - self._own)
         for schedule in self._schedules:
-            schedule.before_epoch(self._extent.epochs.start)
             schedule.is_idle = self._is_idle
         device = getattr(loader, "device", self._accelerator.device)
         self._is_in_epoch, self._has_cut_epoch, self._updates = True, False, 0
@@ -246,7 +258,7 @@ class LoopDriver:
     def _count_update(self, *, may_follow_epoch: bool) -> None:
         self._updates += 1
         if not self._is_in_epoch and self._updates > may_follow_epoch:
-            raise _refusal("a second training loop or loader. Launch each stage as a script of its own")
+            raise refusal("cannot join a second training loop or loader before the first has ended")
 
     def _after_step(self) -> None:
         if self._accelerator.sync_gradients:
@@ -258,6 +270,9 @@ class LoopDriver:
     def _before_evaluation(self) -> None:
         if self._own:  # A plateau from before a restart has an unknown length.
             self._plateau.before_evaluation(SyncMark(self._learner))
+
+    def _batches(self) -> tuple[int, float] | None:
+        return (self._own, self._plan.step * self._plan.accumulated) if self._is_in_epoch else None
 
     def _follow(self) -> None:
         for schedule in self._schedules:

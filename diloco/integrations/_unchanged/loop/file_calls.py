@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import builtins
 import errno
+import glob
 import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial, update_wrapper
+from itertools import product
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -21,6 +23,8 @@ from diloco.integrations._unchanged.loop.files import BYPASSED, Files, bypass
 from diloco.integrations._unchanged.loop.overlay import Overlay
 
 _Call = Callable[..., Any]
+_GLOBBER = getattr(glob, "_StringGlobber", None)  # In Python 3.13, Path.glob() uses the functions that it has bound.
+_ALIASES = {"open": ("bltn_open", "_builtin_open")}  # in tarfile and in bz2
 _NATIVE = ("posix", "_io")  # The import system calls these modules.
 
 
@@ -72,10 +76,13 @@ class FileCalls:
                 hook.__module__ = home.__name__
                 for able in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
                     able.update([hook] if former in able else [])
-                for module in modules:
-                    if module.get(name) is former:
-                        module[name] = hook
-                        self._hooks.callback(module.__setitem__, name, former)
+                for module, alias in product(modules, (name, *_ALIASES.get(name, ()))):
+                    if module.get(alias) is former:
+                        module[alias] = hook
+                        self._hooks.callback(module.__setitem__, alias, former)
+                if former is getattr(_GLOBBER, name, _Hook):
+                    setattr(_GLOBBER, name, staticmethod(hook))
+                    self._hooks.callback(setattr, _GLOBBER, name, staticmethod(former))
 
     def _source(self, given: Any, *, follows: bool = True) -> Any:
         if self._files.is_plain:
@@ -106,6 +113,8 @@ class FileCalls:
         return file
 
     def _open_descriptor(self, call: _Call, given: Any, /, flags: int, *more: Any, **named: Any) -> Any:
+        if flags & os.O_EXCL and more == (0o600,):  # as tempfile creates a file
+            self._files.exempt(_absolute(given))
         return (self._edit if flags & (os.O_ACCMODE | os.O_CREAT) else self._read)(call, given, flags, *more, **named)
 
     def _edit(self, call: _Call, given: Any, /, *more: Any, **named: Any) -> Any:
@@ -116,6 +125,8 @@ class FileCalls:
             call(self._source(given), dst, **named)
 
     def _make_folder(self, call: _Call, given: Any, /, *more: Any, **named: Any) -> None:
+        if more == (0o700,) and not os.path.lexists(given):  # as tempfile creates a folder
+            self._files.exempt(_absolute(given))
         place = self.destination(given)
         may_exist = place is not given or _absolute(given) in self._of_earlier_lives
         with suppress(FileExistsError) if may_exist else nullcontext():

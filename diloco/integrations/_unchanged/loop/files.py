@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import fcntl
-import inspect
 import os
+import re
 import shutil
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -14,14 +13,13 @@ from pathlib import Path
 from typing import IO, Any
 from weakref import WeakKeyDictionary
 
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco.integrations._handle import Ranks
 from diloco.integrations._unchanged.loop.overlay import Overlay
-from diloco.integrations._unchanged.loop.source import is_installed
 
-# These packages write where the script says. Others have caches and logs of their own, which must keep working.
-_WRITERS = {"os", "shutil", "pathlib", "logging", "codecs", "gzip", "zipfile"}
-_WRITERS |= {"numpy", "pandas", "joblib", "matplotlib", "PIL"}
-_HOOKS = ("files", "file_calls", "hooks", "script", "_around")  # the modules of diloco that only pass a call on
+# The libraries' own folders and files, which native code reads too.
+_OF_LIBRARIES = re.compile(r".*cache.*|.*\.lock|torchinductor_.*|(site|dist)-packages|wandb|mlruns", re.IGNORECASE)
+_CACHE_VARIABLE = re.compile(r".*_CACHE(_\w+)?|(HF|TORCH|TRITON)_HOME|TORCH_EXTENSIONS_DIR|MPLCONFIGDIR")
 BYPASSED = ContextVar("bypassed", default=False)
 
 
@@ -50,7 +48,12 @@ class Files:
         folder = folder.resolve()
         self._journal, self._leads, self._own = journal, leads, [] if leads else [folder / "files"]
         self._before, self._repeated = folder / f".before-{rank}", folder / ".repeated"
-        self._exempt, self._noted, self._noted_bytes = {folder}, set[Path](), 0
+        run = RunDirectory(folder.parents[1])
+        own = (run.learners, run.learner_states.parent, run.weights, run.ledgers, run.script_results)
+        self._record_file = str(run.record_file)  # The names of its drafts begin with this.
+        self._work, self._home = Path.cwd(), Path(os.path.expanduser("~")).resolve()
+        self._temporary = Path(os.environ.get("TMPDIR", "/tmp")).resolve()
+        self._exempt, self._noted, self._noted_bytes = {folder, *own}, set[Path](), 0
         self._is_repeating: Callable[[], bool] | None = None
         self._has_begun = self._has_leftovers = False
         self.handles: WeakKeyDictionary[IO[Any], tuple[Path, Path]] = WeakKeyDictionary()
@@ -121,15 +124,28 @@ class Files:
             return Overlay([self._repeated]).find(path)
         return place
 
+    def exempt(self, path: Path) -> None:
+        """Notes a temporary file or folder. Its name is unique, and native code may expect to find it."""
+        self._exempt.add(path)
+
     def is_the_scripts(self, path: Path) -> bool:
-        """Returns whether the caller changes a path on behalf of the script, and not as a temporary file."""
-        if not self._exempt.isdisjoint([path, *path.parents]):
+        """Returns whether a path is a result of the script, and no device, cache, temporary file or part of the run."""
+        if not self._exempt.isdisjoint([path, *path.parents]) or str(path).startswith(self._record_file):
             return False
-        callers, is_saving = _callers()
-        if "tempfile" in callers and not os.path.lexists(path):
-            self._exempt.add(path)
-        is_special = os.path.exists(path) and not (path.is_file() or path.is_dir())
-        return not (is_special or callers & {"diloco", "tempfile"}) and (is_saving or callers <= _WRITERS)
+        if os.path.exists(path) and not (path.is_file() or path.is_dir()):
+            return False
+        named = (value for name, value in os.environ.items() if _CACHE_VARIABLE.fullmatch(name))
+        caches = (Path(value).resolve() for value in named if os.path.isabs(value))
+        if any(path.is_relative_to(one) and not self._work.is_relative_to(one) for one in caches):
+            return False
+        # Folders that also contain the working directory say nothing about the path.
+        places = [one for one in (path, *path.parents) if not self._work.is_relative_to(one)]
+        return not any(map(self._is_of_a_library, places))
+
+    def _is_of_a_library(self, place: Path) -> bool:
+        if place.parent == self._home and place.name.startswith("."):
+            return True
+        return bool(_OF_LIBRARIES.fullmatch(place.name)) or (place.parent == self._temporary and _is_private(place))
 
     def overlay_for(self, path: Path) -> Overlay | None:
         """Returns the overlay in which the caller changes a path, or None if the change is real."""
@@ -157,17 +173,7 @@ def _has_content(path: Path) -> bool:
     return False
 
 
-def _callers() -> tuple[set[str], bool]:
-    """Returns the packages between the script and this call, and whether it is part of a known way to save."""
-    frame, packages, is_saving = inspect.currentframe(), set[str](), False
-    main = str(sys.modules["__main__"].__package__).partition(".")[0]  # A script may be an installed module.
-    while frame := frame and frame.f_back:
-        names = str(frame.f_globals.get("__name__")).split(".")
-        if names[0] == "diloco" and names[-1] in _HOOKS:
-            is_saving |= names[-1] == "script"
-        elif names[0] == "diloco" or (is_installed(frame.f_code.co_filename) and names[0] not in ("__main__", main)):
-            packages.add(names[0])
-            is_saving |= names[:3] == ["torch", "distributed", "checkpoint"]
-        else:
-            break
-    return packages, is_saving
+def _is_private(folder: Path) -> bool:
+    with suppress(OSError):
+        return folder.stat().st_mode & 0o077 == 0
+    return False

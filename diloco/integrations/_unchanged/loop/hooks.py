@@ -15,7 +15,7 @@ from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.loop.driver import LoopDriver
 from diloco.integrations._unchanged.loop.file_calls import FileCalls
 from diloco.integrations._unchanged.loop.files import Files, bypass
-from diloco.integrations._unchanged.loop.source import FORM, training_loops
+from diloco.integrations._unchanged.loop.source import FORM, refusal, training_loops
 from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.optimizer import DiLoCoOptimizer
@@ -36,7 +36,7 @@ class LoopHooks:
         script.until_training.callback(self._leave_files_alone)
         self._prepared: list[_Prepared] = []
         self._loop: LoopDriver | None = None
-        self._joined: object = None  # the loop's statement and its plain loader
+        self._joined: object = None  # the loop's statement, its frame and its plain loader
         after_import("accelerate.accelerator", self._change_accelerator)
         after_import("accelerate.data_loader", self._change_loaders)
 
@@ -84,13 +84,17 @@ class LoopHooks:
         found = [one for one in self._prepared if one.loader is loader]
         found += [one for one in self._prepared if one.loader.dataset is loader.dataset]  # skip_first_batches()
         loops = training_loops() if found and torch.is_grad_enabled() and not self._is_joined_otherwise else []
-        if loops and self._loop is None:
-            accelerator, plain, _ = found[0]
-            self._joined = loops[0].node, plain
-            self._script.begin_training("training loop")
+        which = loops and (loops[0].node, loops[-1].frame, found[0].plain)
+        if loops and self._loop and self._script.is_over and not (self._loop.has_epochs_left and which == self._joined):
+            self._loop.close()
+            self._loop = None
+        self._joined = self._joined or which
+        if loops and self._loop is None and self._script.begin_training("training loop"):
             self._calls.replace_all()
-            self._loop = LoopDriver(self._script, self._files, accelerator, plain, loops)
-        if loops and self._loop and self._loop.has_epochs_left and self._joined == (loops[0].node, found[0].plain):
+            self._loop = LoopDriver(
+                self._script, self._files, found[0].accelerator, found[0].plain, loops, _skipped_by(loader)
+            )
+        if loops and self._loop and self._loop.has_epochs_left and which == self._joined:
             yield from self._loop.epoch(loader, loops)
         else:
             yield from iterate(loader)
@@ -118,7 +122,12 @@ class LoopHooks:
         elif self._script.has_trained or not accelerator._optimizers:
             backward(accelerator, loss, **options)
         else:
-            raise ValueError(
-                f"--trainer expected the backward pass in a loop of the form {FORM}, or in a function that this "
+            raise refusal(
+                f"expected the backward pass in a loop of the form {FORM}, or in a function that this "
                 "calls, and a loader from accelerate's prepare(). It cannot divide another loop among learners"
             )
+
+
+def _skipped_by(loader: Any) -> int:
+    """Returns the batches that a loader from skip_first_batches() leaves out."""
+    return max(getattr(one, "skip_batches", 0) for one in (loader, loader.batch_sampler))

@@ -20,8 +20,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from itertools import takewhile
-from types import FrameType
+from types import FrameType, FunctionType, MethodType
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from diloco.integrations._unchanged.manual_rates import sets_rate
 
@@ -30,7 +32,12 @@ _LIMIT = "a limit such as `if steps >= max_steps: break`"
 _PLUMBING = ("diloco", "accelerate", "tqdm", "rich")
 _STARTERS = ("runpy", "fire", "click", "typer", "hydra")  # They call the script, perhaps from loops of their own.
 _WRAPPERS = ("enumerate", "tqdm", "track")
-_PURE = ("len", "int", "min", "max", "ceil", "range", "get")
+_PURE = (len, int, min, max, range, math.ceil, np.ceil)
+_FUNCTIONS = (FunctionType, MethodType, staticmethod, classmethod)
+_WRAPPER = """Or leave out --trainer, give each learner its own data (docs/guides/data.md), and wrap the optimizer:
+    wrapper = diloco.DiLoCoOptimizer(optimizer, model)
+    model, optimizer, loader = accelerator.prepare(model, wrapper, loader)
+    wrapper.add_tokens(tokens_in_the_batch)  # before each step"""
 
 
 class Statement(NamedTuple):
@@ -40,9 +47,10 @@ class Statement(NamedTuple):
     frame: FrameType
 
     def value(self, expression: ast.expr) -> Any:
-        """Evaluates an expression without side effects, or raises ValueError."""
+        """Evaluates a bound of the loop, or raises ValueError. It reads values, and calls no function of the script."""
+        calls = [one for one in ast.walk(expression) if isinstance(one, ast.Call)]
         with suppress(Exception):  # of the script's own objects
-            if all(_called(one) in _PURE for one in ast.walk(expression) if isinstance(one, ast.Call)):
+            if all(self._is_pure(call.func) for call in calls):
                 return eval(ast.unparse(expression), self.frame.f_globals, self.frame.f_locals)
         raise self.refusal(f"it cannot tell the value of `{ast.unparse(expression)}` before the loop")
 
@@ -50,10 +58,31 @@ class Statement(NamedTuple):
         """Yields the loop's code, and that of the functions which it calls directly."""
         for node in ast.walk(self.node):
             yield node
-            if isinstance(node, ast.Call):
-                with suppress(ValueError, TypeError, OSError, SyntaxError):
-                    if inspect.isroutine(function := self.value(node.func)):
-                        yield from ast.walk(_parsed(textwrap.dedent(inspect.getsource(function))))
+            if isinstance(node, ast.Call) and type(function := self._look_up(node.func)) in _FUNCTIONS:
+                with suppress(TypeError, OSError, SyntaxError):
+                    source = inspect.getsource(getattr(function, "__func__", function))
+                    yield from ast.walk(_parsed(textwrap.dedent(source)))
+
+    def _is_pure(self, function: ast.expr) -> bool:
+        if isinstance(function, ast.Attribute) and function.attr == "get":  # of a configuration, and not of a queue
+            return all(hasattr(type(self.value(function.value)), name) for name in ("keys", "__getitem__"))
+        return any(self._look_up(function) is one for one in _PURE)
+
+    def _look_up(self, name: ast.expr) -> Any:
+        """Returns what a name stands for, or None. It runs no code, so it does not see through a property."""
+        match name:
+            case ast.Constant(value):
+                return value
+            case ast.Name(word):
+                scopes = self.frame.f_locals, self.frame.f_globals, self.frame.f_builtins
+                return next((scope[word] for scope in scopes if word in scope), None)
+            case ast.Attribute(owner, word):
+                parts = inspect.getattr_static(found := self._look_up(owner), "_modules", None)  # of a torch module
+                return inspect.getattr_static(found, word, parts.get(word) if type(parts) is dict else None)
+            case ast.Subscript(owner, key) if type(table := self._look_up(owner)) in (dict, list, tuple):
+                with suppress(LookupError, TypeError):
+                    return table[self._look_up(key)]
+        return None
 
     def scope(self, after: int = 0) -> ast.Module:
         """Returns the statements of the loop's function or module that begin after a line."""
@@ -90,7 +119,12 @@ class Statement(NamedTuple):
 
     def refusal(self, why: str) -> ValueError:
         where = f"line {self.node.lineno} of {self.frame.f_code.co_filename}"
-        return ValueError(f"--trainer cannot divide the loop in {where} among learners: {why}")
+        return refusal(f"cannot divide the loop in {where} among learners: {why}")
+
+
+def refusal(why: str) -> ValueError:
+    """Returns the error for a loop that cannot run unchanged. It shows how to change it."""
+    return ValueError(f"--trainer {why}. {_WRAPPER}")
 
 
 def is_installed(file: str) -> bool:
@@ -125,6 +159,7 @@ class Extent:
         early_exits: The conditions under which it leaves for another reason, or tells its ranks to.
         may_stop_in_epoch: Whether it tests one of those between two batches.
         periods: The variables that count its steps through all epochs, each with the batches of one step.
+        counted: The batches that the counter of its limit stands for before the first one, as after a resumption.
     """
 
     def __init__(self, loops: list[Statement], accumulated: int) -> None:
@@ -156,6 +191,11 @@ class Extent:
         for name in steps - {index}:
             with suppress(ValueError, TypeError):
                 self.periods[name] = math.prod(_period_of(inner, one, accumulated) for one in counters[name]) or 1
+        self.counted = 0
+        for name in (name for name in self.periods if any(_mentions(test, {name}) for test in limits)):
+            with suppress(ValueError, TypeError):
+                count = inner.value(ast.parse(name, mode="eval").body)
+                self.counted = max(self.counted, count * self.periods[name] if count > 1 else 0)  # Some count from 1.
 
 
 def _takes_all(loop: Statement, over: ast.expr) -> bool:
