@@ -46,7 +46,7 @@ struct Round {
   double steps = 0.0;               // the fewest that a member has made, leaving out members with hardly any weight
   double rate_scale = 1.0;          // the factor that the members apply to their inner rate
   bool momentum_lags = false;       // Some member has an inner momentum that is not shortened.
-  bool is_first = false;            // The fragment has had no outer step yet.
+  bool is_first = false;            // It is the fragment's first round in the run.
   bool is_alone = false;            // The run has one learner, and expects no other.
   bool shares_last_step = false;    // Its members have finished, and others have updates from the same weights to come.
   std::optional<double> agreement;  // See agreement.h.

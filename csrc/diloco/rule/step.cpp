@@ -93,16 +93,18 @@ Step step(const Settings& settings, const Run& run, const Round& round, State st
   if (is_adapted && round.is_alone) return {{.momentum = kNoMomentum, .extrapolation = 1.0}, std::move(state)};
 
   OuterStep outer = fixed_step(settings, state);
+  const double shorter = shortening(settings, run, state, round);
   if (is_adapted) {
     const double learners = std::clamp(round.members / round.share, 1.0, std::max(round.members, static_cast<double>(state.learners)));
     double factor = state.factors.try_emplace(round.fragment, round.is_first ? kFirstFactor : 1.0).first->second;
-    if (round.agreement) factor = follow(factor, *round.agreement);
+    // The agreement after an outage says nothing about the usual rounds.
+    if (round.agreement && shorter == 1.0) factor = follow(factor, *round.agreement);
     factor = std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, round, learners));
     state.factors[round.fragment] = static_cast<float>(factor);
     if (factor == 1.0) state.factors.erase(round.fragment);
     outer = adapted_step(run, state, learners, round.rate_scale, factor);
   }
-  outer.share = round.share * shortening(settings, run, state, round);
+  outer.share = round.share * shorter;
   // Rounds that share one step also share what the old momentum adds to it.
   if (round.shares_last_step && adapts(settings)) outer.retraction = (1.0 - outer.share) * outer.lr * outer.momentum * outer.momentum;
   return {outer, std::move(state)};

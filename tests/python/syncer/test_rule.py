@@ -150,8 +150,9 @@ def test_the_room_of_sgd_is_measured(rate, scale):
 
 @pytest.mark.parametrize("shape", [(WIDTH, WIDTH), (16, 1024)], ids=["square", "adapter"])
 def test_the_trust_region_bounds_the_step_by_the_shorter_side_of_the_matrices(shape):
-    cluster = run(40, options={"lr": 0.16 / min(shape)}, shape=shape)
-    assert (rate_scale(cluster), total_gain(cluster)) == pytest.approx((1.2, 3 * 1.25))
+    eight = [LearnerSpec(f"l{i}") for i in range(8)]
+    cluster = run(40, learners=eight, options={"lr": 0.16 / min(shape)}, shape=shape)
+    assert (rate_scale(cluster), total_gain(cluster)) == pytest.approx((1.2, 4 * 1.25))
     assert cluster.status()["effective"]["extrapolation"] == logged(cluster, "extrapolation")[-1]
 
 
@@ -202,10 +203,13 @@ def test_a_restart_does_not_undo_a_decay_by_hand(keeps_state):
 def test_a_restart_keeps_the_factors_and_the_inner_scale(keeps_state):
     cluster = run(150, lambda weight: weight - RATE, keeps_state=keeps_state)  # a valley, in which the steps overshoot
     before = cluster.status()["rule"]
-    assert len(before["factors"]) == 4 and max(before["factors"].values()) < 0.5 and before["inner"] != [1, 1, 1]
+    assert min(before["factors"].values()) < 0.5 and before["inner"] != [1, 1, 1]
     merged = len(cluster.merges())
-    first = logged(restarted(cluster, keeps_state), "outer_lr")[merged]
-    assert first == pytest.approx(logged(cluster, "outer_lr")[merged - 1])
+    restarted(cluster, keeps_state)
+    steps = zip(logged(cluster, "outer_lr"), logged(cluster, "iso_gain"), strict=True)
+    gains = list(zip(logged(cluster, "fragment"), (rate * gain for rate, gain in steps), strict=True))
+    last, first = dict(gains[:merged]), dict(reversed(gains[merged:]))
+    assert len(last) == 4 and first == pytest.approx(last)
     assert cluster.status()["rule"]["inner"] == before["inner"]
 
 

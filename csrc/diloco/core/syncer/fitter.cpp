@@ -35,6 +35,12 @@ double width_of(const Layout& layout, const Settings& settings) {
   return 0.0;
 }
 
+// A syncer without a disk counts its outer steps anew after a restart, so a first round must also cover most of the run.
+bool is_first(const MergeJob& job, const Round& round) {
+  const auto covers_run = [&round](const Contribution& member) { return 2 * member.begin.c_steps >= round.clock; };
+  return job.previous->outer_steps == 0 && std::ranges::any_of(round.members, covers_run);
+}
+
 }  // namespace
 
 void Fitter::take_up(const SavedRun& run) {
@@ -216,7 +222,7 @@ rule::Round Fitter::measure_round(const MergeJob& job, const Round& round) {
   const std::size_t sharing = learners_of_last_step(round);
   rule::Round facts{.fragment = round.fragment,
                     .share = job.share,
-                    .is_first = job.previous->outer_steps == 0,
+                    .is_first = is_first(job, round),
                     .is_alone = is_alone(round, sharing),
                     .shares_last_step = sharing > 0,
                     .agreement = round.agreement};
