@@ -1,5 +1,7 @@
-"""Test kit: real processes, hosts as network namespaces, links with faults. Used by this package's own tests and free
-for yours. Nothing here is imported by `import diloco`."""
+"""A test kit with real processes, hosts as network namespaces, and links with faults.
+
+This package's own tests use it, and yours may too. `import diloco` does not import it.
+"""
 
 from diloco._base.moved_modules import keep_submodule_paths
 from diloco._lab.testing import *
