@@ -19,6 +19,7 @@ from unchanged_script import SAMPLES, make
 from warm_starts import relayed_to
 
 from diloco._model.state.serialise import unpack
+from diloco.integrations._frameworks.transformers import TRL
 from diloco.integrations._trainer_state import PROGRESS, TrainerProgress
 
 SCRIPT = SUPPORT / "unchanged_script.py"
@@ -32,7 +33,9 @@ class Run:
         self.program, self.folder, self.out = program, folder, folder / "run"
         words = Tokenizer(models.WordLevel({str(word): word for word in range(254)} | {"<p>": 254, "<e>": 255}, "0"))
         words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-        PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<p>", eos_token="<e>").save_pretrained("base")
+        special = {"pad_token": "<p>", "eos_token": "<e>", "chat_template": "0"}  # An older TRL would add its own.
+        special |= {"model_input_names": ["input_ids", "attention_mask"]}
+        PreTrainedTokenizerFast(tokenizer_object=words, **special).save_pretrained("base")
         sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
         torch.manual_seed(0)
         LlamaForCausalLM(LlamaConfig(vocab_size=256, **sizes)).save_pretrained("base")
@@ -211,7 +214,8 @@ def test_trls_scripts_survive_a_kill(run, name, sample, lora):
     assert min(run.batches(name)[-1]["lr"] for name in BOTH) < 0.002
     file = "adapter_model.safetensors" if lora else "model.safetensors"
     run.assert_global(load_file(run.own() / file))
-    assert (run.own("learner-1") / file).exists() and {"eval_loss", "eval_mean_token_accuracy"} <= run.figures().keys()
+    assert (run.own("learner-1") / file).exists() and "eval_loss" in run.figures()
+    assert "eval_mean_token_accuracy" in run.figures() or TRL.is_before("0.18")  # Its evaluate() does not return that.
 
 
 @pytest.mark.parametrize("streams", [False, True])
@@ -220,6 +224,8 @@ def test_grpo_keeps_the_copies_of_a_prompt_in_one_island(run, streams):
     (run.folder / "rewards.py").write_text("def ones(completions, **_): return [c.count('1') for c in completions]")
     config = {"num_generations": 4, "per_device_train_batch_size": 3, "steps_per_generation": 2, "eval_strategy": "no"}
     config |= {"reward_funcs": ["rewards.ones"], "max_completion_length": 3, "dataset_streaming": streams}
+    if TRL.is_before("0.18"):  # Its script needs a reward model, and it generates once for each step.
+        config |= {"reward_model_name_or_path": "base", "gradient_accumulation_steps": 2}
     run.hold(0, *BOTH)
     run.launch_trl(
         "--ranks 2" + " --max-tokens 480" * streams, "grpo", lambda n: {"prompt": f"{n} 1"}, max_steps=16, **config

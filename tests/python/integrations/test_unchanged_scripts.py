@@ -17,6 +17,8 @@ from launched import logs, until
 from transformers import LlamaForCausalLM, TrainingArguments
 from unchanged.counting_task import EPOCHS, SAMPLES, held_out_loss, make_model
 
+from diloco.integrations._frameworks.accelerate import ACCELERATE
+
 pytestmark = [pytest.mark.timeout(600), pytest.mark.frameworks]
 
 
@@ -113,6 +115,8 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
     alone, launched = place("alone"), place("launched")
     if options.get("arguments", {}).keys() - vars(TrainingArguments).keys():
         pytest.skip("this version of transformers lacks the argument")
+    if options.get("fsdp2") and ACCELERATE.is_before("1.7"):
+        pytest.skip("this version of accelerate cannot save a whole model under FSDP2, even in the script alone")
     if kind == "trainer":  # an earlier try
         make_model().save_pretrained(launched.folder / "tuned")
     status = alone.alone(kind, options, batch := 8 if words else 4)
