@@ -201,8 +201,8 @@ class Learner:
         return self._runtime.step(token_count(tokens), float(lr))
 
     def report_loss(self, loss: float | Tensor) -> None:
-        """Reports a training loss for the syncer's page, its metrics and `diloco status --watch`. Training does not
-        depend on it.
+        """Reports a training loss for the syncer's page, its metrics and `diloco status --watch`. The syncer warns
+        if it is far from those of the other learners. Training does not depend on it.
 
         Call it as often as you like. The values are averaged, and a tensor is read at most twice a second, without
         waiting for its device. An island reports what its rank 0 is given.

@@ -16,9 +16,9 @@ std::span<const CodeInfo> codes_table() {
        "hardware."},
       {"update-not-finite", kQuality, "A learner's update holds NaN or Inf, so it takes the global weights again.",
        "Look at the loss in that learner's log. If it recurs, lower the learning rate or warm it up for longer."},
-      {"outlier", kQuality, "A learner's updates are far longer than those of the others.",
-       "Compare that learner's loss and learning rate with the others', and check its data and hardware. `diloco ctl run1 drain ID` takes "
-       "it out of the run."},
+      {"outlier", kQuality, "A learner's updates are far longer than those of the others, or its loss is far from theirs.",
+       "Compare that learner's loss and learning rate with the others', and check its tokenizer, data and hardware. `diloco ctl run1 drain "
+       "ID` takes it out of the run."},
       {"outer-step-diverges", kQuality, "The outer step on a tensor keeps overshooting.",
        "Watch the held-out loss. If it rises, stop the run and continue it with the `--setting` that the message names, from "
        "[an earlier snapshot](go-back.md) if there is one. Repeat that flag in every later launch."},

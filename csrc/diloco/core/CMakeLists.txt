@@ -49,6 +49,7 @@ diloco_layer(core
     syncer/payload_memory.cpp
     syncer/presence.cpp
     syncer/same_batches.cpp
+    syncer/distant_losses.cpp
     syncer/probes.cpp
     syncer/publisher.cpp
     syncer/round_table.cpp

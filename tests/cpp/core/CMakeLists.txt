@@ -1,4 +1,5 @@
 target_sources(diloco_core_tests PRIVATE
+  distant_losses_test.cpp
   island_test.cpp
   lanes_test.cpp
   leases_test.cpp

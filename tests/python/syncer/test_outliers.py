@@ -3,11 +3,16 @@
 import functools
 import itertools
 import json
+import random
 import statistics
+from contextlib import ExitStack
 
 import pytest
 import torch
 from byte_task import STEPS, TRAIN, Network, Run, adamw
+from launched import until
+
+import diloco
 
 FAULT_AT = 0.7 * STEPS
 
@@ -235,3 +240,23 @@ def test_healthy_runs_lose_nothing(case):
         events(run)
     run.final_loss()
     assert run.fates() <= {"put_off"} and not run.said("is an outlier") and not run.said("diverges")
+
+
+def test_a_learner_whose_reported_loss_is_far_from_the_others_is_named():
+    with diloco.Syncer(sync_every=4, heartbeat_interval_s=0.05, shutdown_s=0.5) as syncer, ExitStack() as stack:
+        optimizers, models = {}, {name: torch.nn.Linear(4, 4) for name in ("a", "b", "wrong")}
+        for name, model in models.items():
+            inner = torch.optim.SGD(model.parameters(), lr=0.01)
+            optimizers[name] = diloco.DiLoCoOptimizer(inner, model, syncer.endpoint, learner_id=name)
+            stack.callback(optimizers[name].close)
+
+        def named_after_a_step():
+            for name, optimizer in optimizers.items():
+                for parameter in models[name].parameters():
+                    parameter.grad = torch.randn_like(parameter)
+                optimizer.report_loss((7.4 if name == "wrong" else 2.2) + 0.01 * random.random())
+                optimizer.step()
+            return [row["id"] for row in syncer.status()["learners"] if row["outliers"]]
+
+        until(named_after_a_step, syncer.status, 60)
+        assert named_after_a_step() == ["wrong"] and not any(syncer.status()["refused"].values())

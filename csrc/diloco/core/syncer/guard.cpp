@@ -69,6 +69,16 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
   return members;
 }
 
+// Until a learner has been merged, it may have other weights than the run.
+void Guard::review_loss(const Account& account) {
+  if (!account.loss || account.merged_tokens == 0 || options().shard != 0) return;
+  if (const auto finding = losses_.note(account.learner, *account.loss)) {
+    name(account.learner, fmt::format("it reports a loss of {:.3g} beside the others' {:.3g}, as another tokenizer or other files would "
+                                      "cause, but it is still merged",
+                                      finding->loss, finding->of_others));
+  }
+}
+
 std::uint64_t Guard::outliers_of(const std::string& learner) const { return named_.contains(learner) ? named_.at(learner).outliers : 0; }
 
 bool Guard::suspects(const std::string& learner) const {

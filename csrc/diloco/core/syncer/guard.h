@@ -1,5 +1,5 @@
-// Keeps outliers out of a round that is about to close, and names their learners. It owns the lengths of recent contributions and the
-// counts of outliers, and calls Verdicts.
+// Keeps outliers out of a round that is about to close, and names their learners. It owns the lengths of recent contributions, the
+// recent losses and the counts of outliers, and calls Verdicts.
 #pragma once
 
 #include <cstdint>
@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "diloco/core/lengths.h"
+#include "diloco/core/syncer/distant_losses.h"
 #include "diloco/core/syncer/verdicts.h"
 
 namespace diloco::syncer_core {
@@ -19,6 +20,8 @@ class Guard : Component {
   // Judges what the mailboxes hold for the round, and fills its `left_out`. Returns how many contributions may be merged; the caller
   // must close the round if there are any. No session ends here.
   std::size_t review(Round& round, bool memory_is_scarce);
+  // Names the learner if the losses that it reports are far from the others'. It is still merged.
+  void review_loss(const Account& account);
   std::uint64_t outliers_of(const std::string& learner) const;
   bool suspects(const std::string& learner) const;  // it was named within the last few syncs
 
@@ -40,6 +43,7 @@ class Guard : Component {
   Verdicts& verdicts_;
   std::map<Incarnation, double> rates_;  // the learning rates of those that were connected at the last review
   Lengths lengths_{[this](Incarnation learner) { return rates_.contains(learner); }};
+  DistantLosses losses_;
   std::map<std::string, Named> named_;
   std::uint64_t closed_ = 0;  // rounds
 };

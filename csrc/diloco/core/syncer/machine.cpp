@@ -170,6 +170,7 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
       if (own) return;  // a sign of life is all it is
       if (const auto beat = decode_heartbeat(frame.payload, &why)) {
         if (presence_.on_heartbeat(session, *beat)) next_tick_ = now();
+        guard_.review_loss(*session.account);
         return;
       }
       break;
