@@ -46,6 +46,7 @@ class Contact:
             return reason(silence) if now - self._refused_at >= _REFUSED_S else ""
         return (
             f"the syncer has not answered for {units.duration(patience_s)}, so the run is over, stopped or out of "
-            f"reach: {reason(silence)}. If the run goes on, the same command joins it. If the first site is lost, "
-            "launch here with --take-over and --listen in place of --join"
+            f"reach: {reason(silence)}. If the run goes on, the same command joins it. If it is over, copy "
+            "model.safetensors from the first site's --out, or repeat that site's command and then this one. If the "
+            "first site is lost, launch here with --take-over and --listen in place of --join"
         )

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from diloco._base.display import units
 from diloco._base.errors import Advised, counted
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.departure import Departure
 from diloco._launcher.core.events import Begin, Command, Forget, Open, Say
-from diloco._launcher.core.guests import Guests
+from diloco._launcher.core.guests import SILENT_S, Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.opening import Opening
@@ -189,17 +190,31 @@ class FirstSite:
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
             limit_s = options.stop_s + grace.WHEN_OVERDUE_S if context.stopping else BUSY_FACTOR * options.stop_s
             view = context.full_answer
-            may_return = not (view and view.has_weights) and self._guests.may_train()
+            may_return = not (view and view.has_weights) and bool(self._guests.may_train())
             present = not view or bool(view.connected) or may_return
             return self._others_leave.is_awaited(context.view.connected, limit_s) and present
         have_stopped = context.view.stopped_early and not context.view.connected
         ends_with_scripts = have_stopped or (self._learners.processes and not context.view.budget)
-        if ends_with_scripts and context.full_answer and not self._guests.may_train():
-            return False
+        if ends_with_scripts and context.full_answer:
+            return self._other_scripts_run()
         if not context.in_pod and context.full_answer and self._started:
             end = "its budget is spent or you stop it" if context.view.budget else "you stop it"
             context.say_once("open", f"No learner trains at this site. The run stays open for others until {end}.")
         return True
+
+    def _other_scripts_run(self) -> bool:
+        """Returns whether to wait for the scripts of other sites, in a run that ends when all scripts have ended."""
+        context = self._context
+        # Unchanged scripts share one plan, so those that have finished have also done the work of one that vanished.
+        is_done = context.view.stopped_early or (context.options.trainer and bool(self._learners.finished))
+        limit_s = min(SILENT_S, context.late_s) if is_done else context.late_s
+        if others := self._guests.may_train(within_s=limit_s):
+            text = (
+                f"No learner trains at this site. The run ends when the others ({', '.join(others)}) have finished, or "
+                f"have been silent for {units.duration(limit_s)}. diloco stop ends it sooner."
+            )
+            context.say_once("others", text)
+        return bool(others)
 
     def finalise(self) -> Phase:
         """Waits for the last merges and then pauses the syncer, so that the weights change no more."""

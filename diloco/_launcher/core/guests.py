@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from diloco._base.display import units
+import math
+
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import LEFT, STORING
 from diloco._launcher.core.view import Steps, site_of
 
 _QUIET_S = 12.0  # a site's launcher asks for the status more often than this
+SILENT_S = 40.0  # A run that lacks nothing ends within a minute, and waits no longer for a silent site.
 
 
 class Guests:
@@ -16,20 +18,23 @@ class Guests:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._expected: set[str] = set()  # sites
+        self._only_serves = False  # whether the run was over when this launch began
         self._has: dict[str, Steps] = {}  # by site
         self._vanished_at: dict[str, float] = {}  # by learner of another site that has not delivered its work
         self._left_early: set[str] = set()  # incarnations that were gone before the budget was spent
         self._came: set[str] = set()  # learners that have learnt of the end
         self._serving, self._awaiting_pods = context.timer(), context.timer()
+        self._answering = context.timer()  # A site's silence counts only while the syncer could have heard it.
 
     def begin(self, stored: Steps, over: bool) -> None:
         """Notes which sites to expect: those that have trained, or if the run is `over`, all that lack its model."""
-        seen = self._context.seen
+        seen, self._only_serves = self._context.seen, over
         self._has = dict.fromkeys(seen.served, stored)
         self._expected |= set(seen.invited if over else map(site_of, self._context.view.trained)) - set(seen.served)
 
     def observe(self, view_holds: Steps) -> None:
         context = self._context
+        self._answering.run_while(bool(context.full_answer))
         if not (view := context.full_answer):
             return
         self._expected |= view.asked_s.keys()
@@ -48,11 +53,11 @@ class Guests:
         else:
             self._came |= {name for name, one in view.members.items() if one.incarnation not in self._left_early}
 
-    def may_train(self) -> bool:
-        """Whether a learner elsewhere may still train. One that has vanished may be restarting or cut off."""
+    def may_train(self, within_s: float = math.inf) -> list[str]:
+        """Returns the learners elsewhere that may still train. One that has vanished may be restarting or cut off."""
         context = self._context
-        recent = (name for name, at in self._vanished_at.items() if context.now - at < context.late_s)
-        return any(context.view.confirmed.get(site_of(name)) != LEFT for name in recent)
+        recent = (name for name, at in self._vanished_at.items() if context.now - at < min(within_s, context.late_s))
+        return sorted(name for name in recent if context.view.confirmed.get(site_of(name)) != LEFT)
 
     def having(self, model: Steps | None) -> dict[str, bool]:
         """Returns for each invited site whether it has confirmed these weights."""
@@ -73,14 +78,23 @@ class Guests:
         if any(view.confirmed.get(site) == STORING and ago_s < _QUIET_S for site, ago_s in view.asked_s.items()):
             self._serving.stop()
         self._serving.start()
-        waited_s, limit_s = self._serving.elapsed_s, context.late_s
         awaited = []
         for site, has_it in self.having(model).items():
-            asks = view.asked_s.get(site, view.uptime_s) < _QUIET_S
-            cut_off = site in self._expected and not has_it
-            if (asks or cut_off) and view.confirmed.get(site) not in (LEFT, view.label):
+            silent_s = view.asked_s.get(site, view.uptime_s)
+            may_return = min(silent_s, self._answering.elapsed_s) < self._patience_s(site)
+            cut_off = site in self._expected and not has_it and may_return
+            if (silent_s < _QUIET_S or cut_off) and view.confirmed.get(site) not in (LEFT, view.label):
                 awaited.append(site)
         if awaited:
-            text = f"The syncer stays so that {', '.join(awaited)} can fetch the model, and waits"
-            context.say_once("serving", f"{text} {units.duration(limit_s)} for a silent site. Ctrl-C ends it now.")
-        return bool(awaited) and waited_s < limit_s
+            text = f"The syncer stays so that {', '.join(awaited)} can fetch the model. Ctrl-C ends it now."
+            context.say_once("serving", text)
+        return bool(awaited) and self._serving.elapsed_s < context.late_s
+
+    def _patience_s(self, site: str) -> float:
+        """Returns for how long a site that lacks the model may have been silent, and still be awaited.
+
+        One that is fetching it gets more time, and so does any site if the user has launched only to serve it.
+        """
+        context = self._context
+        is_wanted = self._only_serves or context.view.confirmed.get(site) == STORING
+        return math.inf if is_wanted and not context.seen.stop_asked else SILENT_S

@@ -147,10 +147,19 @@ def _undelivered(status: Status) -> Iterator[str]:
     merged = status.get("merged_tokens", {})
     if awaited := [name for name, tokens in merged.items() if tokens < status["counted_tokens"][name]]:
         yield f"That includes the last steps of {', '.join(awaited)}, which have not reached the weights."
+    if _is_complete(status):
+        return
     behind = {name for name, tokens in merged.items() if tokens < status["trained"][name]} - set(awaited)
     gone = (row for row in status.get("learners", ()) if row["state"] == "gone" and not row["finished"])
     if lost := [row["id"] for row in gone if row["id"] in behind and row["tokens"] and row["merged_fraction"] < 1]:
         yield f"The last steps of {', '.join(lost)} were not delivered, so the weights lack them."
+
+
+def _is_complete(status: Status) -> bool:
+    """Whether others have made up for all lost steps: the budget is spent, or whole epochs of leased data are read."""
+    leased = [(record["read"], record["size"]) for record in status.get("data", ()) if record["leased"]]
+    is_read = [len(edges) == 2 and edges[0] == 0 and size and edges[1] % size == 0 for edges, size in leased]
+    return 0 < int(status["settings"]["max_tokens"]) <= status["run_tokens"] or (bool(is_read) and all(is_read))
 
 
 def site_summary(

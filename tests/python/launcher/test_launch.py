@@ -295,6 +295,14 @@ def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
         "That includes the last steps of live, stalled, which have not reached the weights.",
         "The last steps of gone were not delivered, so the weights lack them.",
     ]
+    epoch = {"leased": True, "size": 100}
+    for facts, is_named in [
+        ({"data": [epoch | {"read": [0, 200]}]}, False),
+        ({"data": [epoch | {"read": [0, 40, 48, 200]}]}, True),
+        ({"data": [epoch | {"read": [0, 192]}]}, True),
+        ({"settings": {"max_tokens": last["run_tokens"]}}, False),
+    ]:
+        assert ("of gone" in summary({"run_tokens": 0}, last | facts, [], 12, None)) == is_named
     all_merged = dict.fromkeys(("counted_tokens", "merged_tokens"), last["trained"])
     assert "last steps" not in summary({"run_tokens": 0}, last | all_merged, [], 12, None)
 

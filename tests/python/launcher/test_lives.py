@@ -181,6 +181,26 @@ def test_the_first_site_stays_while_a_slow_download_gets_further(monkeypatch):
         assert is_served()
 
 
+def seconds_after_training(plan, *more_events):
+    """The other site vanishes for good. Returns how long the first launch runs after its own learners have ended."""
+    world = World(plan, [Event(1, Phase.TRAINING, 5, "host_dies", 3), *more_events])
+    world.launch_all()
+    assert world.first.exit.status == 0 and world.first.exit.sites == {"lyon": False}
+    (ended_at,) = (now for now, site, *_, what in world.story if site == "first" and isinstance(what, Exit))
+    return ended_at - world.merged_at
+
+
+@pytest.mark.parametrize(("script", "trainer"), [("asks", False), ("asks", True), ("counts", True)])
+def test_a_run_that_lacks_nothing_ends_within_a_minute_although_a_site_has_vanished(script, trainer):
+    assert seconds_after_training(Plan(1, 1, 1, script, 0, False, None, True, trainer=trainer)) < 60
+
+
+def test_a_script_with_steps_of_its_own_is_awaited_once_and_not_after_a_stop():
+    plan = Plan(1, 1, 1, "counts", 0, False, None, True)
+    assert 100 < seconds_after_training(plan) < 130  # five times the --stop-s of these lives
+    assert seconds_after_training(plan, Event(0, Phase.TRAINING, 18, "run_is_stopped", 0)) < 60
+
+
 # Each of these showed a fault only once in thousands of lives.
 @pytest.mark.parametrize(
     ("plan", "events"),

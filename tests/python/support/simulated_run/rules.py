@@ -8,6 +8,8 @@ from diloco._launcher.core.view import lacking
 
 from .ledger import samples_in
 
+LONGEST_TICK_S = 8.0
+
 
 class BrokenRuleError(AssertionError):
     pass
@@ -139,7 +141,7 @@ def a_site_without_the_model_is_named(site):
 
 
 def a_waiting_site_gets_the_model(site):
-    """The manual has two limits: the syncer waits five times --stop-s, and --max-restarts may end it for good."""
+    """The syncer waits five times --stop-s, but only 40 s for a silent site, and --max-restarts may end it for good."""
     most = site.options.max_restarts
     if most is not None and max(site.shard_deaths.values(), default=0) > most:
         return
@@ -151,6 +153,7 @@ def a_waiting_site_gets_the_model(site):
         )
         waits = waits and other.name in site.heard_of and (site.syncer.budget or site.stop_asked)
         waits = waits and site.unreachable_s[other.name] < 5 * site.options.stop_s
+        waits = waits and site.longest_cut_s[other.name] < 40 - LONGEST_TICK_S
         check(not waits or other.model == site.model, "a waiting site did not get the model")
 
 

@@ -77,6 +77,7 @@ class Site:
             self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back, self.unfinished_script
         )
         self.done, self.shard_deaths, self.unreachable_s = set(), Counter(), Counter()
+        self.longest_cut_s = Counter()  # of those that last beyond the training
         self.pods = set(self.options.names if self.in_pod else ())
         self.world.progress_at = self.world.now
 

@@ -12,7 +12,7 @@ from diloco._launcher.core.opening import START_TRAINED_S
 from .directory import Directory
 from .faults import FAULTS
 from .ledger import Ledger
-from .rules import a_preemption_needs_no_kill, check
+from .rules import LONGEST_TICK_S, a_preemption_needs_no_kill, check
 from .site import Site
 from .syncer import Syncer
 
@@ -50,7 +50,7 @@ class World:
     def __init__(self, plan, events):
         self.plan, self.numbers, self.story, self.happened = plan, count(1), [], []
         self.now = self.progress_at = self.merged_at = 0.0
-        self.until, self.losses = {}, Counter()
+        self.until, self.losses, self._cut_s = {}, Counter(), {}
         self.budget, self.goes_back = 0 if plan.script == "counts" else 16, False
         self.was_stopped = self.changes_hands = False
         self.syncer, self.invited = Syncer(self, plan.shards), ["lyon", "oslo"][: plan.sites]
@@ -79,13 +79,13 @@ class World:
         return [one for site in self.sites if not site.cut for one in site.learners.values() if one.connected]
 
     def live(self):
-        self._launch_all()
+        self.launch_all()
         if 0 < len(self.syncer.rescued or self.syncer.stored) < self.plan.shards:
             return  # No command brings back a fragment that died before any disk had room for it.
         if self.happened:
             self._waiting, self._armed, self.until, self.losses = [], [], {}, Counter()
             self.was_stopped = False
-            self._launch_all()
+            self.launch_all()
             self._follow_the_advice()
         check(all(site.exit.status == 0 for site in self.sites), "the same commands did not continue the run")
         if self.budget:
@@ -100,7 +100,7 @@ class World:
         if is_lost or (advised and self.directory.has_lost_merges):
             self.changes_hands, self.was_stopped = has_copy, False
             self.directory.remembered, self.directory.was_lost = "", False
-            self._launch_all()
+            self.launch_all()
 
     def _change_hands(self):
         """The new keys stop all launches, and the other sites then join with new invitations."""
@@ -120,7 +120,7 @@ class World:
                 site.delete_pods()
             self.happened.append(("a site takes over", None))
 
-    def _launch_all(self):
+    def launch_all(self):
         """Time passes faster while nothing happens."""
         pause_s = 1.0
         for site in self.sites:
@@ -130,7 +130,9 @@ class World:
             told, self.now, self._ticks = len(self.story), self.now + pause_s, self._ticks + 1
             self._tick()
             self._count_outages(pause_s)
-            pause_s = 1.0 if len(self.story) > told or self.progress_at == self.now else min(8.0, 1.5 * pause_s)
+            pause_s = (
+                1.0 if len(self.story) > told or self.progress_at == self.now else min(LONGEST_TICK_S, 1.5 * pause_s)
+            )
             quiet_s = self.now - max([self.progress_at, *self.until.values()])
             limit_s = STANDSTILL_S + START_TRAINED_S * (Open() in self.first.pending)
             check(quiet_s < limit_s and self._ticks < MOST_TICKS, "the launch neither ends nor trains")
@@ -139,9 +141,11 @@ class World:
     def _count_outages(self, seconds):
         """Adds up for how long each site cannot reach the syncer after the training."""
         first = self.first
+        self._cut_s = {site: (self._cut_s.get(site, 0) + seconds) * site.cut for site in self.sites[1:]}
         if first.machine and first.machine.phase not in (Phase.STARTING, Phase.TRAINING):
             for site in self.sites[1:]:
                 first.unreachable_s[site.name] += seconds * (site.cut or len(self.syncer.awake) < self.syncer.count)
+                first.longest_cut_s[site.name] = max(first.longest_cut_s[site.name], self._cut_s[site])
 
     def _tick(self):
         if self.changes_hands:
