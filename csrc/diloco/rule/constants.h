@@ -4,7 +4,7 @@
 namespace diloco::rule {
 
 // The interval
-constexpr double kSyncsPerDoubling = 8.0;  // A young run doubles its interval after so many syncs.
+constexpr double kSyncsPerDoubling = 8.0;  // A young run doubles its interval after so many syncs, and has no outer momentum before.
 constexpr double kManyLearners = 8.0;      // From so many learners on, the interval of a long run is halved.
 constexpr double kNarrowBeyond = 2.0;      // A link that needs so many intervals for one sync gets the narrow codec.
 constexpr double kMargin = 1.25;           // A measurement must pass a limit by this factor to undo a choice.
@@ -20,7 +20,7 @@ constexpr double kLeadingGain = 0.8;      // for the largest singular directions
 constexpr double kVectorGain = 1.75;      // for the tensors that are averaged
 constexpr double kFlatUpdateShare = 0.5;  // of the matrix gain, for updates that the isotropic merge hardly shortens
 constexpr double kFullWidth = 64.0;       // Narrower matrices have such updates.
-constexpr double kWarmUpSteps = 32.0;     // The factor's trust region grows over so many steps, and then the momentum begins.
+constexpr double kWarmUpSteps = 32.0;     // The factor's trust region grows over so many steps, and there is no momentum before.
 constexpr double kMomentumSteps = 24.0;   // The momentum remembers about so many inner steps.
 constexpr double kMostMomentum = 0.75;    // In short rounds, a higher one would swing, because the answers arrive late.
 constexpr double kOutageSteps = 72.0;     // A round of over twice so many steps, and twice the usual ones, is shortened.

@@ -47,8 +47,9 @@ double matrix_gain_for(double learners, const Run& run, const State& state) {
 OuterStep adapted_step(const Run& run, const State& state, double learners, double rate_scale, double factor) {
   const double leading = kLeadingGain * std::max(1.0, factor);
   const double vectors = std::max({1.0, leading, std::min(kVectorGain, learners / rate_scale) * std::min(1.0, factor)});
+  const bool is_young = static_cast<double>(run.clock) < std::max(kWarmUpSteps, kSyncsPerDoubling * state.round_steps);
   OuterStep step;
-  step.momentum = static_cast<double>(run.clock) < kWarmUpSteps ? kNoMomentum : momentum_for(state);
+  step.momentum = is_young ? kNoMomentum : momentum_for(state);
   step.lr = vectors * (1.0 - step.momentum);
   step.gain = std::max(leading, factor * matrix_gain_for(learners, run, state)) / vectors;
   step.floor = leading / vectors;

@@ -138,6 +138,17 @@ TEST(RuleStep, OnlyMuchRoomLengthensTheFirstRoundHoweverLongItIs) {
   EXPECT_NEAR(leading(10.0, 48), 0.8, 1e-6);
 }
 
+TEST(RuleStep, TheMomentumWaitsForEightSyncsOnSlowLinks) {
+  const auto momentum = [](Clock clock, double up_steps) {
+    Facts run = learners_with_room(4, 1.0, clock);
+    run.up_steps = up_steps;
+    State state;
+    return settled(run, state, 0.0).momentum;
+  };
+  EXPECT_LT(std::max(momentum(31, 0.0), momentum(191, 24.0)), 1e-3);
+  EXPECT_EQ((std::vector{momentum(32, 0.0), momentum(192, 24.0)}), (std::vector{0.75, 0.5}));
+}
+
 TEST(RuleStep, NoiseLeadsBackToTheUsualStepButDoesNotUndoADamping) {
   const Facts run = learners_with_room(4, 50.0, 999);
   State state;
