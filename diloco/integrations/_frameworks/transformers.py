@@ -60,7 +60,7 @@ def go_to_step(trainer: Any, step: int) -> None:
 
 
 def report_own_mean_loss(trainer: Any) -> None:
-    """Corrects `train_loss` after go_to_step(). Before about 5.20, the Trainer also divides by the skipped steps."""
+    """Corrects `train_loss` after go_to_step(). Before 5.20, the Trainer also divides by the skipped steps."""
 
     def corrected(loss: float) -> float:
         steps = trainer.state.global_step
