@@ -60,15 +60,11 @@ def go_to_step(trainer: Any, step: int) -> None:
 
 
 def report_own_mean_loss(trainer: Any) -> None:
-    """Corrects `train_loss` after go_to_step(). Before 5.20, the Trainer also divides by the skipped steps."""
+    """Corrects `train_loss` after go_to_step(). Up to 5.18 at least, the Trainer counts the skipped steps too."""
 
     def corrected(loss: float) -> float:
-        steps = trainer.state.global_step
-        return (
-            loss * steps / (steps - skipped)
-            if 0 < (skipped := vars(trainer).get("_initial_global_step", 0)) < steps
-            else loss
-        )
+        steps, skipped = trainer.state.global_step, vars(trainer).get("_initial_global_step", 0)
+        return loss * steps / (steps - skipped) if 0 < skipped < steps else loss
 
     def log(log: Callable[..., None], /, logs: dict[str, float], *more: Any, **named: Any) -> None:
         if "train_loss" in logs:  # These are also the metrics that train() returns.
@@ -78,7 +74,8 @@ def report_own_mean_loss(trainer: Any) -> None:
     def train(loop: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         vars(trainer).pop("_initial_global_step", None)
         result = loop(*arguments, **options)
-        return result._replace(training_loss=corrected(result.training_loss))
+        is_usual = hasattr(result, "training_loss")  # A subclass may return something else.
+        return result._replace(training_loss=corrected(result.training_loss)) if is_usual else result
 
     if "_initial_global_step" not in names_in(_TRAINER):
         around(trainer, "log", log)
