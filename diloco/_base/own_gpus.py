@@ -48,7 +48,8 @@ class _TranslatingEnvironment(os._Environ[str]):
     def __setitem__(self, name: str, value: str) -> None:
         if name == _VISIBLE and (named := _listed(value)) and (chosen := self._choose(named, of_learner())) != named:
             text = "the script's %s=%s becomes %s, of the GPUs that the launcher has given to this learner"
-            log_warning("argument-replaced", text, name, value, value := ",".join(chosen))
+            log_warning("argument-replaced", text, name, value, ",".join(chosen))
+            value = ",".join(chosen)
         super().__setitem__(name, value)
 
     def _choose(self, named: list[str], own: list[str]) -> list[str]:

@@ -9,7 +9,7 @@
 namespace diloco::rule {
 namespace {
 
-void count_learners(const Run& run, State& state) {
+void count_learners(const RunFacts& run, RuleState& state) {
   if (run.learners < state.learners) {
     state.missing_since = state.missing_since.value_or(run.now);
     if (run.now < *state.missing_since + kRestartS) return;
@@ -20,7 +20,7 @@ void count_learners(const Run& run, State& state) {
 }
 
 // The rule must neither undo a decay nor hurry through a warm-up, so it judges a schedule by its top.
-void follow_schedule(const Run& run, State& state) {
+void follow_schedule(const RunFacts& run, RuleState& state) {
   constexpr double kRounding = 1.0 + 1e-6;  // of a rate in 32 bits
   if (run.announced_stride > 0.0 && run.announced_stride != state.announced_stride) {
     state.peak_stride = state.announced_stride = run.announced_stride;
@@ -33,14 +33,14 @@ void follow_schedule(const Run& run, State& state) {
   if (state.peak_stride == 0.0) state.peak_speed = std::max(state.peak_speed, run.speed);
 }
 
-void choose_codecs(const Settings& settings, const Run& run, State& state) {
+void choose_codecs(const Settings& settings, const RunFacts& run, RuleState& state) {
   const auto is_slow = [&](double steps, bool was) { return steps * (was ? kMargin : 1.0) > kNarrowBeyond * settings.sync_every; };
   state.narrow_up = is_fitted(settings, "wire_dtype") && !run.has_16_bits && is_slow(run.up_steps, state.narrow_up);
   state.narrow_down = is_fitted(settings, "downlink_dtype") && is_slow(run.down_steps, state.narrow_down);
 }
 
 // A run may be short, so its interval grows with its age. It leaves the links and the merger room.
-std::uint32_t choose_interval(const Settings& settings, const Run& run, State& state) {
+std::uint32_t choose_interval(const Settings& settings, const RunFacts& run, RuleState& state) {
   const bool wants_half = static_cast<double>(state.learners) >= kManyLearners || state.orthogonal;
   const bool has_room = 2.0 * run.busy_steps() * (state.halved ? 1.0 : kMargin) <= settings.sync_every;
   state.halved = is_fitted(settings, "sync_every") && wants_half && has_room;
@@ -52,7 +52,7 @@ std::uint32_t choose_interval(const Settings& settings, const Run& run, State& s
 }
 
 // One step of M learners stands for M steps of the script. Each new value may recompile an optimizer, so the values are coarse.
-InnerScale scale_inner(const Settings& settings, const Run& run, const State& state) {
+InnerScale scale_inner(const Settings& settings, const RunFacts& run, const RuleState& state) {
   const double learners = std::clamp(static_cast<double>(state.learners), 1.0, kMostLearners), root = std::sqrt(learners);
   return {.rate = std::floor(10.0 * std::clamp(room(settings, run, state), 1.0, root)) / 10.0,
           .momentum_power = std::clamp(std::floor(kMomentumPowerSteps / state.round_steps), root, learners),
@@ -61,7 +61,7 @@ InnerScale scale_inner(const Settings& settings, const Run& run, const State& st
 
 }  // namespace
 
-Plan plan(const Settings& settings, const Run& run, State state) {
+PlanResult plan(const Settings& settings, const RunFacts& run, RuleState state) {
   count_learners(run, state);
   choose_codecs(settings, run, state);
   const std::uint32_t interval = choose_interval(settings, run, state);
@@ -74,12 +74,12 @@ Plan plan(const Settings& settings, const Run& run, State state) {
   return {interval, std::move(state)};
 }
 
-std::uint32_t sync_every(const Settings& settings, const State& state) {
+std::uint32_t sync_every(const Settings& settings, const RuleState& state) {
   return state.halved && is_fitted(settings, "sync_every") ? settings.sync_every / 2 : settings.sync_every;
 }
 
 // Stride times width is about how much one inner step can change the outputs of a layer.
-double room(const Settings& settings, const Run& run, const State& state) {
+double room(const Settings& settings, const RunFacts& run, const RuleState& state) {
   const double change = run.width * (state.peak_stride > 0.0 ? state.peak_stride : kStridePerSpeed * state.peak_speed);
   return change > 0.0 && run.clock >= state.rises_until ? settings.trust_radius / change : 0.0;
 }

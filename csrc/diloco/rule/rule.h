@@ -21,7 +21,7 @@ namespace diloco::rule {
 constexpr Clock kEarlySteps = 128;
 
 // What one shard knows of the run. A stride is how far an inner step can move a weight at the script's own rate, and is 0 if unknown.
-struct Run {
+struct RunFacts {
   Clock clock = 0;
   TimePoint now = 0.0;
   std::size_t learners = 0;       // that are connected
@@ -39,7 +39,7 @@ struct Run {
 };
 
 // What a round of one fragment holds.
-struct Round {
+struct RoundFacts {
   FragmentId fragment = 0;
   double members = 1.0;             // as many equal ones as average the noise equally well
   double share = 1.0;               // the members' part of the weight of a complete round
@@ -54,33 +54,33 @@ struct Round {
 
 // The numbers of one outer step, which the event log records. The gains and floors are those of the isotropic merge, and `lr` multiplies
 // them. With Nesterov's momentum, theta <- theta - lr * (g + momentum * m) + retraction * (the previous m), where g includes `share`.
-struct OuterStep {
+struct StepNumbers {
   double share = 1.0;
   double lr = 1.0, momentum = 0.0, retraction = 0.0;
   double gain = 1.0, floor = 1.0, table_gain = 1.0, table_floor = 1.0;
   std::optional<double> extrapolation;  // the gain of the leading directions, if the rule has adapted this step
 };
 
-struct Plan {
+struct PlanResult {
   std::uint32_t interval = 0;  // in steps, from now on
-  State state;                 // It has the codecs and the inner scale too.
+  RuleState state;             // It has the codecs and the inner scale too.
 };
 
-struct Step {
-  OuterStep outer;
-  State state;
+struct StepResult {
+  StepNumbers outer;
+  RuleState state;
 };
 
 // Call it whenever the run's clock has advanced, and before the first step.
-Plan plan(const Settings& settings, const Run& run, State state);
+PlanResult plan(const Settings& settings, const RunFacts& run, RuleState state);
 // Call it for every round, with the facts of the last plan.
-Step step(const Settings& settings, const Run& run, const Round& round, State state);
+StepResult step(const Settings& settings, const RunFacts& run, const RoundFacts& round, RuleState state);
 
 // The interval of a long run.
-std::uint32_t sync_every(const Settings& settings, const State& state);
+std::uint32_t sync_every(const Settings& settings, const RuleState& state);
 // The present values of the settings that is_fitted(). Those of the outer step are for a complete round whose factor is 1.
-std::map<std::string, std::string> fitted_values(const Settings& settings, const Run& run, const State& state);
+std::map<std::string, std::string> fitted_values(const Settings& settings, const RunFacts& run, const RuleState& state);
 // How many times the script's stride fits into the trust region. It is 0 while the top of the schedule is not known.
-double room(const Settings& settings, const Run& run, const State& state);
+double room(const Settings& settings, const RunFacts& run, const RuleState& state);
 
 }  // namespace diloco::rule

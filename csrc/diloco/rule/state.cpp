@@ -26,7 +26,7 @@ json factors_json(const std::map<FragmentId, float>& factors) {
   return out;
 }
 
-bool is_valid(const State& state) {
+bool is_valid(const RuleState& state) {
   const auto is_positive = [](const auto& entry) { return entry.second > 0.0F && std::isfinite(entry.second); };
   return std::min({state.peak_stride, state.announced_stride, state.peak_speed, state.round_steps}) >= 0.0 && state.inner.is_valid() &&
          std::ranges::all_of(state.factors, is_positive);
@@ -35,7 +35,7 @@ bool is_valid(const State& state) {
 }  // namespace
 
 std::string encode(const StoredState& stored) {
-  const State& state = stored.state;
+  const RuleState& state = stored.state;
   return json{{"revision", stored.revision},
               {"learners", state.learners},
               {"orthogonal", state.orthogonal},
@@ -56,19 +56,19 @@ std::optional<StoredState> decode(const std::string& text) {
   try {
     const json from = json::parse(text);
     const json& inner = from.at("inner");
-    State state{.learners = from.at("learners"),
-                .orthogonal = from.at("orthogonal"),
-                .missing_since = std::nullopt,
-                .peak_stride = from.at("peak_stride"),
-                .announced_stride = from.at("announced_stride"),
-                .peak_speed = from.at("peak_speed"),
-                .rises_until = from.at("rises_until"),
-                .halved = from.at("halved"),
-                .narrow_up = from.at("narrow_up"),
-                .narrow_down = from.at("narrow_down"),
-                .round_steps = from.at("round_steps"),
-                .inner = {inner.at(0), inner.at(1), inner.at(2)},
-                .factors = {}};
+    RuleState state{.learners = from.at("learners"),
+                    .orthogonal = from.at("orthogonal"),
+                    .missing_since = std::nullopt,
+                    .peak_stride = from.at("peak_stride"),
+                    .announced_stride = from.at("announced_stride"),
+                    .peak_speed = from.at("peak_speed"),
+                    .rises_until = from.at("rises_until"),
+                    .halved = from.at("halved"),
+                    .narrow_up = from.at("narrow_up"),
+                    .narrow_down = from.at("narrow_down"),
+                    .round_steps = from.at("round_steps"),
+                    .inner = {inner.at(0), inner.at(1), inner.at(2)},
+                    .factors = {}};
     for (const auto& [fragment, factor] : from.at("factors").items()) state.factors[json::parse(fragment).get<FragmentId>()] = factor;
     if (!is_valid(state)) return std::nullopt;
     return StoredState{std::move(state), from.at("revision")};

@@ -17,7 +17,7 @@ namespace diloco::rule {
 // Learners that have gone count for so long, because they may only be restarting.
 constexpr Seconds kRestartS = 600.0;
 
-struct State {
+struct RuleState {
   // The learners
   std::size_t learners = 0;
   bool orthogonal = false;
@@ -34,11 +34,11 @@ struct State {
   InnerScale inner;
   std::map<FragmentId, float> factors;  // on the outer step. A fragment that is not listed has 1.
 
-  bool operator==(const State&) const = default;
+  bool operator==(const RuleState&) const = default;
 };
 
 struct StoredState {
-  State state;
+  RuleState state;
   std::uint64_t revision = 0;  // Of two copies, the one with the higher revision is newer.
 };
 

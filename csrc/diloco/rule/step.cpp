@@ -15,12 +15,12 @@ namespace {
 // Stands for no momentum. A trace stays in the outer state, because the syncer recognises a sparsity mask by that state's zeros.
 constexpr double kNoMomentum = 1e-6;
 
-double momentum_for(const State& state) { return std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps)); }
+double momentum_for(const RuleState& state) { return std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps)); }
 
 // The step of the settings, with the values that are open to fitting made for the interval and the optimizer.
-OuterStep fixed_step(const Settings& settings, const State& state) {
+StepNumbers fixed_step(const Settings& settings, const RuleState& state) {
   const auto to_hundredths = [](double value) { return std::max(1.0, std::round(100.0 * value)) / 100.0; };
-  OuterStep step;
+  StepNumbers step;
   step.lr = settings.outer_lr;
   step.momentum = settings.outer_momentum;
   step.gain = settings.iso_gain * (state.orthogonal && is_fitted(settings, "iso_gain") ? kFlatUpdateShare : 1.0);
@@ -38,17 +38,17 @@ OuterStep fixed_step(const Settings& settings, const State& state) {
 // The mean of more learners has less noise, so it bears a longer step.
 double isotropic_gain_for(double learners) { return kMatrixGain * std::sqrt(std::min(learners, kMostLearners)); }
 
-double matrix_gain_for(double learners, const Run& run, const State& state) {
+double matrix_gain_for(double learners, const RunFacts& run, const RuleState& state) {
   const double share = state.orthogonal ? kFlatUpdateShare : std::clamp(std::sqrt(run.width / kFullWidth), kFlatUpdateShare, 1.0);
   return share * isotropic_gain_for(learners);
 }
 
 // A factor below 1 shortens the step down to that of the plain mean. Tables have no factor, so their row ranges stay consistent.
-OuterStep adapted_step(const Run& run, const State& state, double learners, double rate_scale, double factor) {
+StepNumbers adapted_step(const RunFacts& run, const RuleState& state, double learners, double rate_scale, double factor) {
   const double leading = kLeadingGain * std::max(1.0, factor);
   const double vectors = std::max({1.0, leading, std::min(kVectorGain, learners / rate_scale) * std::min(1.0, factor)});
   const bool is_young = static_cast<double>(run.clock) < std::max(kWarmUpSteps, kSyncsPerDoubling * state.round_steps);
-  OuterStep step;
+  StepNumbers step;
   step.momentum = is_young ? kNoMomentum : momentum_for(state);
   step.lr = vectors * (1.0 - step.momentum);
   step.gain = std::max(leading, factor * matrix_gain_for(learners, run, state)) / vectors;
@@ -71,7 +71,7 @@ double follow(double factor, double agreement) {
 // One process would have made the learners' steps one after the other, so the inner and the outer step together stop at their sum.
 // The first steps of pretraining always agree, and adding them up harms the model for good, so the trust region warms up.
 // A long inner momentum agrees with the last steps by itself, and shows an overshoot only when it is too late.
-double highest_factor(const Settings& settings, const Run& run, const State& state, const Round& round, double learners) {
+double highest_factor(const Settings& settings, const RunFacts& run, const RuleState& state, const RoundFacts& round, double learners) {
   const double age = round.is_first ? 1.0 : static_cast<double>(run.clock);
   const double trusted = kOuterRadii * room(settings, run, state) * std::min(1.0, age / kWarmUpSteps);
   const double factor = std::min(learners, trusted) / (round.rate_scale * kLeadingGain);
@@ -80,7 +80,7 @@ double highest_factor(const Settings& settings, const Run& run, const State& sta
 
 // Updates grow with the root of their steps, so the usual gains would overshoot after an outage. If only a few learners are back, nobody
 // averages their noise away, and their round counts as longer still.
-double shortening(const Settings& settings, const Run& run, const State& state, const Round& round) {
+double shortening(const Settings& settings, const RunFacts& run, const RuleState& state, const RoundFacts& round) {
   const double usual = std::max(static_cast<double>(settings.sync_every), run.busy_steps());
   const double noisier = round.share * round.share * static_cast<double>(state.learners) / round.members;
   const double times = round.steps * (round.steps > 2.0 * usual ? std::max(1.0, noisier) : 1.0) / std::max(kOutageSteps, usual);
@@ -89,11 +89,11 @@ double shortening(const Settings& settings, const Run& run, const State& state, 
 
 }  // namespace
 
-Step step(const Settings& settings, const Run& run, const Round& round, State state) {
+StepResult step(const Settings& settings, const RunFacts& run, const RoundFacts& round, RuleState state) {
   const bool is_adapted = adapts(settings) && run.has_optimizer;
   if (is_adapted && round.is_alone) return {{.momentum = kNoMomentum, .extrapolation = 1.0}, std::move(state)};
 
-  OuterStep outer = fixed_step(settings, state);
+  StepNumbers outer = fixed_step(settings, state);
   const double shorter = shortening(settings, run, state, round);
   if (is_adapted) {
     const double learners = std::clamp(round.members / round.share, 1.0, std::max(round.members, static_cast<double>(state.learners)));
@@ -111,14 +111,14 @@ Step step(const Settings& settings, const Run& run, const Round& round, State st
   return {outer, std::move(state)};
 }
 
-std::map<std::string, std::string> fitted_values(const Settings& settings, const Run& run, const State& state) {
-  const Round usual{.members = std::max(1.0, static_cast<double>(state.learners)),
-                    .rate_scale = state.inner.rate,
-                    .is_alone = state.learners == 1,
-                    .agreement = {}};
-  State without_factors = state;
+std::map<std::string, std::string> fitted_values(const Settings& settings, const RunFacts& run, const RuleState& state) {
+  const RoundFacts usual{.members = std::max(1.0, static_cast<double>(state.learners)),
+                         .rate_scale = state.inner.rate,
+                         .is_alone = state.learners == 1,
+                         .agreement = {}};
+  RuleState without_factors = state;
   without_factors.factors.clear();
-  const OuterStep outer = step(settings, run, usual, std::move(without_factors)).outer;
+  const StepNumbers outer = step(settings, run, usual, std::move(without_factors)).outer;
   const auto text = [](double value) { return fmt::to_string(std::round(100.0 * value) / 100.0); };
   const std::string& narrow = codec_names()[static_cast<std::size_t>(kNarrowCodec)];
   std::map<std::string, std::string> values = {

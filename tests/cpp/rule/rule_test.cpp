@@ -12,41 +12,39 @@
 namespace diloco::rule {
 namespace {
 
-using Facts = Run;  // A test has a method of that name.
-
 Settings auto_with(std::map<std::string, std::string> given = {}) {
   given["preset"] = "auto";
   return Settings::from_map(given);
 }
 
 // Learners whose stride fits so many times into the trust region.
-Facts learners_with_room(std::size_t learners, double room, Clock clock = 0) {
+RunFacts learners_with_room(std::size_t learners, double room, Clock clock = 0) {
   return {.clock = clock, .learners = learners, .has_optimizer = true, .stride = 0.2 / 128 / room, .width = 128.0};
 }
 
-State planned(const Facts& run, State state = {}, const Settings& settings = auto_with()) {
+RuleState planned(const RunFacts& run, RuleState state = {}, const Settings& settings = auto_with()) {
   return plan(settings, run, std::move(state)).state;
 }
 
-Round complete_round(const Facts& run, const State& state, std::optional<double> agreement = {}) {
+RoundFacts complete_round(const RunFacts& run, const RuleState& state, std::optional<double> agreement = {}) {
   return {.members = static_cast<double>(run.learners), .steps = 2.0, .rate_scale = state.inner.rate, .agreement = agreement};
 }
 
 // Makes twenty complete rounds with this agreement.
-OuterStep settled(const Facts& run, State& state, double agreement) {
-  Step last{{}, planned(run, state)};
+StepNumbers settled(const RunFacts& run, RuleState& state, double agreement) {
+  StepResult last{{}, planned(run, state)};
   for (int i = 0; i < 20; ++i) last = step(auto_with(), run, complete_round(run, last.state, agreement), last.state);
   state = last.state;
   return last.outer;
 }
 
-double of_vectors(const OuterStep& step) { return step.lr / (1.0 - step.momentum); }
-double of_matrices(const OuterStep& step) { return of_vectors(step) * step.gain; }
-double of_leading(const OuterStep& step) { return of_vectors(step) * step.floor; }
+double of_vectors(const StepNumbers& step) { return step.lr / (1.0 - step.momentum); }
+double of_matrices(const StepNumbers& step) { return of_vectors(step) * step.gain; }
+double of_leading(const StepNumbers& step) { return of_vectors(step) * step.floor; }
 
 TEST(RulePlan, TheIntervalGrowsWithTheRunAndLeavesLinksRoom) {
   const auto interval = [](std::size_t learners, Clock clock, double busy = 0.0) {
-    Facts run = learners_with_room(learners, 1.0, clock);
+    RunFacts run = learners_with_room(learners, 1.0, clock);
     run.up_steps = busy;
     return plan(auto_with(), run, {}).interval;
   };
@@ -58,7 +56,7 @@ TEST(RulePlan, TheIntervalGrowsWithTheRunAndLeavesLinksRoom) {
 }
 
 TEST(RulePlan, EachDirectionNarrowsAloneAndNoiseDoesNotUndoIt) {
-  State state = planned({.learners = 2, .up_steps = 33.0, .down_steps = 31.0});
+  RuleState state = planned({.learners = 2, .up_steps = 33.0, .down_steps = 31.0});
   EXPECT_TRUE(state.narrow_up && !state.narrow_down);
   EXPECT_TRUE(planned({.learners = 2, .up_steps = 28.0}, state).narrow_up);
   EXPECT_FALSE(planned({.learners = 2, .up_steps = 25.0}, state).narrow_up);
@@ -75,7 +73,7 @@ TEST(RulePlan, TheInnerRateRisesOnlyWhereThereIsRoom) {
 
 TEST(RulePlan, TheInnerStepIsLeftAloneForOneLearnerAndWhereTheSettingsSaySo) {
   EXPECT_EQ(planned(learners_with_room(1, 50.0)).inner, InnerScale{});
-  const Facts run = learners_with_room(8, 50.0);
+  const RunFacts run = learners_with_room(8, 50.0);
   for (const auto& [name, value] : std::map<std::string, std::string>{
            {"scale_inner", "false"}, {"fit", "false"}, {"trust_radius", "0"}, {"outer_lr", "0.7"}, {"iso_floor", "0.35"}}) {
     EXPECT_EQ(planned(run, planned(run), auto_with({{name, value}})).inner, InnerScale{}) << name;
@@ -83,7 +81,7 @@ TEST(RulePlan, TheInnerStepIsLeftAloneForOneLearnerAndWhereTheSettingsSaySo) {
 }
 
 TEST(RulePlan, AScheduleIsJudgedByItsTop) {
-  State state = planned(learners_with_room(4, 50.0, 1));
+  RuleState state = planned(learners_with_room(4, 50.0, 1));
   state = planned(learners_with_room(4, 25.0, 2), state);
   EXPECT_EQ(state.inner.rate, 1.0);  // Nobody knows how far it will rise.
   state = planned(learners_with_room(4, 25.0, 9), state);
@@ -91,16 +89,16 @@ TEST(RulePlan, AScheduleIsJudgedByItsTop) {
   state = planned(learners_with_room(4, 25.0, 99), planned(learners_with_room(4, 0.5, 10), state));
   EXPECT_EQ(state.inner.rate, 1.0);  // The decay stays.
 
-  Facts announced = learners_with_room(4, 50.0, 100);
+  RunFacts announced = learners_with_room(4, 50.0, 100);
   announced.announced_stride = learners_with_room(4, 1.55).stride;
   EXPECT_EQ(planned(announced, state).inner.rate, 1.5);  // A new schedule has a top of its own.
 }
 
 TEST(RulePlan, ALearnerThatHasGoneCountsForTenMinutes) {
-  Facts alone = learners_with_room(1, 50.0);
-  const State of_four = planned(learners_with_room(4, 50.0));
+  RunFacts alone = learners_with_room(1, 50.0);
+  const RuleState of_four = planned(learners_with_room(4, 50.0));
   alone.now = 1000.0;
-  const State waiting = planned(alone, of_four);
+  const RuleState waiting = planned(alone, of_four);
   alone.now = 1599.0;
   EXPECT_EQ(planned(alone, waiting).inner, of_four.inner);
   alone.now = 1600.0;
@@ -109,7 +107,7 @@ TEST(RulePlan, ALearnerThatHasGoneCountsForTenMinutes) {
 
 TEST(RuleStep, AgreementLeadsToTheSumOrToTheEdgeOfTheTrustRegion) {
   for (const auto& [room, total] : {std::pair{50.0, 8.0}, {1.5, 6.0}, {0.1, 0.8}}) {
-    State state;
+    RuleState state;
     const double leading = of_leading(settled(learners_with_room(8, room, 999), state, 0.9));
     EXPECT_NEAR(leading * state.inner.rate, total, 1e-6) << room;
   }
@@ -117,7 +115,7 @@ TEST(RuleStep, AgreementLeadsToTheSumOrToTheEdgeOfTheTrustRegion) {
 
 TEST(RuleStep, TheFirstStepsOfPretrainingAreNotAddedUpHoweverWellTheyAgree) {
   const auto leading = [](Clock clock) {
-    State state;
+    RuleState state;
     return of_leading(settled(learners_with_room(4, 0.7, clock), state, 0.9));
   };
   EXPECT_NEAR(leading(8), 0.8, 1e-6);
@@ -127,9 +125,9 @@ TEST(RuleStep, TheFirstStepsOfPretrainingAreNotAddedUpHoweverWellTheyAgree) {
 
 TEST(RuleStep, OnlyMuchRoomLengthensTheFirstRoundHoweverLongItIs) {
   const auto leading = [](double room, Clock clock) {
-    const Facts run = learners_with_room(8, room, clock);
-    const State state = planned(run);
-    Round first = complete_round(run, state);
+    const RunFacts run = learners_with_room(8, room, clock);
+    const RuleState state = planned(run);
+    RoundFacts first = complete_round(run, state);
     first.is_first = true;
     return of_leading(step(auto_with(), run, first, state).outer);
   };
@@ -140,9 +138,9 @@ TEST(RuleStep, OnlyMuchRoomLengthensTheFirstRoundHoweverLongItIs) {
 
 TEST(RuleStep, TheMomentumWaitsForEightSyncsOnSlowLinks) {
   const auto momentum = [](Clock clock, double up_steps) {
-    Facts run = learners_with_room(4, 1.0, clock);
+    RunFacts run = learners_with_room(4, 1.0, clock);
     run.up_steps = up_steps;
-    State state;
+    RuleState state;
     return settled(run, state, 0.0).momentum;
   };
   EXPECT_LT(std::max(momentum(31, 0.0), momentum(191, 24.0)), 1e-3);
@@ -150,12 +148,12 @@ TEST(RuleStep, TheMomentumWaitsForEightSyncsOnSlowLinks) {
 }
 
 TEST(RuleStep, NoiseLeadsBackToTheUsualStepButDoesNotUndoADamping) {
-  const Facts run = learners_with_room(4, 50.0, 999);
-  State state;
-  const OuterStep usual = settled(run, state, 0.1);
+  const RunFacts run = learners_with_room(4, 50.0, 999);
+  RuleState state;
+  const StepNumbers usual = settled(run, state, 0.1);
   EXPECT_GT(of_matrices(settled(run, state, 0.5)), 2 * of_matrices(usual));
   EXPECT_EQ(of_matrices(settled(run, state, -0.1)), of_matrices(usual));
-  const OuterStep damped = settled(run, state, -0.5);
+  const StepNumbers damped = settled(run, state, -0.5);
   EXPECT_NEAR(of_matrices(damped), 1.0, 1e-6);
   EXPECT_NEAR(of_vectors(damped), 1.0, 1e-6);
   EXPECT_NEAR(of_vectors(damped) * damped.table_floor, of_vectors(usual) * usual.table_floor, 1e-6);
@@ -164,15 +162,15 @@ TEST(RuleStep, NoiseLeadsBackToTheUsualStepButDoesNotUndoADamping) {
 }
 
 TEST(RuleStep, AFactorAtMostDoublesInARoundAndBelongsToOneFragment) {
-  const Facts run = learners_with_room(16, 50.0, 999);
-  const State state = planned(run);
+  const RunFacts run = learners_with_room(16, 50.0, 999);
+  const RuleState state = planned(run);
   EXPECT_EQ(step(auto_with(), run, complete_round(run, state, 1.0), state).state.factors, (std::map<FragmentId, float>{{0, 2.0F}}));
 }
 
 TEST(RuleStep, AdaptersAndMuonGetHalfTheGain) {
-  Facts run = learners_with_room(4, 1.0);
+  RunFacts run = learners_with_room(4, 1.0);
   const auto gain = [&run] {
-    State state;
+    RuleState state;
     return of_matrices(settled(run, state, 0.0));
   };
   const double usual = gain();
@@ -184,7 +182,7 @@ TEST(RuleStep, AdaptersAndMuonGetHalfTheGain) {
 }
 
 TEST(RuleStep, ALongRoundIsShortenedWhicheverGainsAreSet) {
-  const Facts run = learners_with_room(4, 1.0, 999);
+  const RunFacts run = learners_with_room(4, 1.0, 999);
   const auto share = [&run](const Settings& settings, double steps) {
     return step(settings, run, {.members = 4.0, .steps = steps, .agreement = {}}, planned(run)).outer.share;
   };
@@ -202,9 +200,9 @@ TEST(RuleScope, OtherAlgorithmsAreLeftAlone) {
   EXPECT_FALSE(is_fitted(auto_with({{"adopt", "overwrite"}}), "wire_dtype"));  // The error of int2 would be lost.
 }
 
-TEST(RuleState, ComesBackFromItsTextToTheBit) {
+TEST(StoredRule, ComesBackFromItsTextToTheBit) {
   StoredState stored{{}, 7};
-  Facts run = learners_with_room(8, 3.3, 999);
+  RunFacts run = learners_with_room(8, 3.3, 999);
   run.down_steps = 41.3;
   settled(run, stored.state, 0.21);
   ASSERT_FALSE(stored.state.factors.empty());
@@ -214,7 +212,7 @@ TEST(RuleState, ComesBackFromItsTextToTheBit) {
 }
 
 // Stored runs have texts like this one, so it must never be edited.
-TEST(RuleState, TheFirstFormOpens) {
+TEST(StoredRule, TheFirstFormOpens) {
   const StoredState stored = decode(R"({"announced_stride":0.0002,"factors":{"3":0.25},"halved":true,"inner":[2.8,4.0,0.125],)"
                                     R"("learners":8,"narrow_down":true,"narrow_up":false,"orthogonal":false,"peak_speed":0.0,)"
                                     R"("peak_stride":0.0002,"revision":41,"rises_until":0,"round_steps":8.0})")
@@ -224,14 +222,14 @@ TEST(RuleState, TheFirstFormOpens) {
   EXPECT_EQ(stored.state.factors, (std::map<FragmentId, float>{{3, 0.25F}}));
 }
 
-TEST(RuleState, TheStrongestFactorsOfVeryManyFragmentsFit) {
+TEST(StoredRule, TheStrongestFactorsOfVeryManyFragmentsFit) {
   StoredState stored{planned(learners_with_room(8, 3.3)), ~std::uint64_t{0}};
   for (FragmentId p = 0; p < 65536; ++p) stored.state.factors[p] = p == 60000 ? 0.1F : 1.0F / 3;
   EXPECT_LE(encode(stored).size(), kMaxRuleStateBytes);
   EXPECT_EQ(decode(encode(stored)).value_or(StoredState{}).state.factors[60000], 0.1F);
 }
 
-TEST(RuleState, OtherTextsAreRefused) {
+TEST(StoredRule, OtherTextsAreRefused) {
   for (const char* text : {"", "[]", "{}", "no JSON"}) EXPECT_FALSE(decode(text)) << text;
   StoredState stored;
   stored.state.inner.rate = -1.0;

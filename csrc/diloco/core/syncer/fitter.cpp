@@ -52,7 +52,7 @@ void Fitter::recall(const std::string& text) {
   std::optional<rule::StoredState> other = settings().fit ? rule::decode(text) : std::nullopt;
   if (!other) return;
   // A syncer without a disk may have begun a state of its own, which has not seen the top of the schedule.
-  rule::State state = other->revision > stored_.revision ? other->state : stored_.state;
+  rule::RuleState state = other->revision > stored_.revision ? other->state : stored_.state;
   state.peak_speed = std::max(stored_.state.peak_speed, other->state.peak_speed);
   if (stored_.state.announced_stride == other->state.announced_stride) {
     state.peak_stride = std::max(stored_.state.peak_stride, other->state.peak_stride);
@@ -71,7 +71,7 @@ void Fitter::follow(std::optional<Clock> clock) {
 }
 
 void Fitter::before_round(FragmentId p) {
-  const rule::State& state = stored_.state;
+  const rule::RuleState& state = stored_.state;
   const bool may_narrow = (state.narrow_up || state.narrow_down) && !has_mask(p);
   fragments_[p].narrow_up = may_narrow && state.narrow_up;
   fragments_[p].narrow_down = may_narrow && state.narrow_down;
@@ -80,7 +80,7 @@ void Fitter::before_round(FragmentId p) {
 void Fitter::apply_to(MergeJob& job, Round& round) {
   if (!settings().fit) return;
   plan(std::max(run_.clock, round.clock));  // An order may have set a value since the round opened.
-  rule::Run run = run_;
+  rule::RunFacts run = run_;
   // The members may have left by now.
   run.has_optimizer =
       std::ranges::any_of(round.members, [this](const auto& one) { return ledger_.account(one.incarnation).momentum.has_value(); });
@@ -141,7 +141,7 @@ void Fitter::plan(Clock clock) {
   record(nlohmann::json{{"event", "interval"}, {"sync_every", interval}, {"due_by", due_by}});
 }
 
-void Fitter::keep(rule::State state) {
+void Fitter::keep(rule::RuleState state) {
   if (state == stored_.state) return;
   stored_ = {std::move(state), stored_.revision + 1};
   context().set_inner_scale(stored_.state.inner);
@@ -152,7 +152,7 @@ void Fitter::keep(rule::State state) {
 void Fitter::record_values() {
   const auto before = std::exchange(recorded_, values());
   if (before == recorded_) return;
-  const rule::State& state = stored_.state;
+  const rule::RuleState& state = stored_.state;
   record(nlohmann::json{{"event", "fit"},
                         {"settings", recorded_},
                         {"learners", state.learners},
@@ -182,11 +182,11 @@ void Fitter::measure_model() {
   run_.has_16_bits = has_16_bits();
 }
 
-rule::Run Fitter::measure_run(Clock clock) {
+rule::RunFacts Fitter::measure_run(Clock clock) {
   constexpr Seconds kShortestS = 0.5;  // A shorter time says more about the scheduler than about the link.
   const Seconds step = pacer_.step_s();
   const auto in_steps = [step](Seconds time) { return step > 0.0 && time >= kShortestS ? time / step : 0.0; };
-  rule::Run run{.clock = clock, .now = now(), .width = run_.width, .has_16_bits = run_.has_16_bits};
+  rule::RunFacts run{.clock = clock, .now = now(), .width = run_.width, .has_16_bits = run_.has_16_bits};
   run.merge_steps = in_steps(rate_.merge_s_per_sync());
 
   Traffic model;
@@ -217,15 +217,15 @@ rule::Run Fitter::measure_run(Clock clock) {
   return run;
 }
 
-rule::Round Fitter::measure_round(const MergeJob& job, const Round& round) {
+rule::RoundFacts Fitter::measure_round(const MergeJob& job, const Round& round) {
   constexpr double kNegligible = 0.05;  // of the largest weight
   const std::size_t sharing = learners_of_last_step(round);
-  rule::Round facts{.fragment = round.fragment,
-                    .share = job.share,
-                    .is_first = is_first(job, round),
-                    .is_alone = is_alone(round, sharing),
-                    .shares_last_step = sharing > 0,
-                    .agreement = round.agreement};
+  rule::RoundFacts facts{.fragment = round.fragment,
+                         .share = job.share,
+                         .is_first = is_first(job, round),
+                         .is_alone = is_alone(round, sharing),
+                         .shares_last_step = sharing > 0,
+                         .agreement = round.agreement};
   if (sharing > 0) facts.share = std::min(job.share, static_cast<double>(round.members.size()) / static_cast<double>(sharing));
   const double total = std::accumulate(round.weights.begin(), round.weights.end(), 0.0), largest = std::ranges::max(round.weights);
   if (total <= 0.0) return facts;

@@ -18,29 +18,31 @@ class Fitter : Component {
  public:
   Fitter(const Component& base, Pacer& pacer, const SyncRate& rate) : Component(base), pacer_(pacer), rate_(rate) {}
 
-  // These take up the state of an earlier life, from the disk or from a learner. The newest copy wins.
+  // These restore the rule's state after a restart, from the disk or from a learner's copy. The newest one wins.
   void take_up(const SavedRun& run);
   void recall(const std::string& text);
 
-  // Plans before any round opens. There is no clock while the run lacks a quorum.
+  // Asks the rule for a new plan if the run's clock has advanced. There is no clock while the run lacks a quorum.
   void follow(std::optional<Clock> clock);
+  // Chooses the codecs of the fragment's next round.
   void before_round(FragmentId p);
+  // Asks the rule for the outer step of a round that has closed, and writes it into the job.
   void apply_to(MergeJob& job, Round& round);
   // Adds to the event of a merge where it differed from the settings, so that it can be replayed.
   void describe(const Round& round, nlohmann::json& line) const;
 
-  // That of the last round, if the rule has adapted it.
+  // The gain of the leading directions in the last round, if the rule has adapted its step.
   std::optional<double> extrapolation() const { return extrapolation_; }
   bool has_16_bits() const;
   std::map<std::string, std::string> values() const;
 
  private:
   void plan(Clock clock);
-  void keep(rule::State state);
+  void keep(rule::RuleState state);
   void record_values();
   void measure_model();
-  rule::Run measure_run(Clock clock);
-  rule::Round measure_round(const MergeJob& job, const Round& round);
+  rule::RunFacts measure_run(Clock clock);
+  rule::RoundFacts measure_round(const MergeJob& job, const Round& round);
   std::size_t learners_of_last_step(const Round& round);
   bool is_alone(const Round& round, std::size_t sharing) const;
   bool has_mask(FragmentId p);
@@ -48,7 +50,7 @@ class Fitter : Component {
   Pacer& pacer_;
   const SyncRate& rate_;
   rule::StoredState stored_;
-  rule::Run run_;  // of the last plan
+  rule::RunFacts run_;  // of the last plan
   std::size_t measured_tensors_ = 0;
   std::map<FragmentId, double> speeds_;  // the norm of each fragment's last updates per step, at the script's own rate
   std::map<FragmentId, std::size_t> sharing_last_step_;
