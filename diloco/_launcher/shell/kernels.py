@@ -11,7 +11,7 @@ from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.options import LaunchOptions
 
 _NVCC = "pip install 'cuda-toolkit[nvcc,crt,nvvm,cccl]'"
-_REBUILD = "pip install --force-reinstall --no-deps --no-cache-dir ."
+_REBUILD = "pip install -v --force-reinstall --no-deps --no-cache-dir ."  # With -v, the build says if nvcc is at fault.
 
 
 def missing_kernels(options: LaunchOptions, placement: Placement) -> str:

@@ -6,6 +6,7 @@ import ast
 import importlib.util
 import os
 import re
+import shlex
 import shutil
 import sys
 import venv
@@ -202,15 +203,18 @@ def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     )
 
 
-def fake_nvcc(toolkit: Path, release: str) -> str:
+def fake_nvcc(toolkit: Path, release: str, error: str = "") -> str:
+    """It notes its last arguments in the file `arguments` of the toolkit. With an `error` it compiles nothing."""
     nvcc = toolkit / "bin" / "nvcc"
     nvcc.parent.mkdir(parents=True)
-    nvcc.write_text(f"#!/bin/sh\necho Cuda compilation tools, release {release}, V{release}.88\n")
+    version = f'[ "$1" != --version ] || exec echo Cuda compilation tools, release {release}, V{release}.88'
+    failure = f"echo {shlex.quote(error)} >&2; exit 2" if error else ""
+    nvcc.write_text(f'#!/bin/sh\n{version}\necho "$@" >{toolkit}/arguments\n{failure}\n')
     nvcc.chmod(0o755)
     return str(nvcc)
 
 
-def cuda_choice(root: Path, torch_cuda: str, **env: str) -> str:
+def cuda_choice(root: Path, torch_cuda: str, use: str = "AUTO", /, **env: str) -> str:
     """What CMake says on a machine whose programs and Python packages are all in `root`."""
     script = root / "choose.cmake"
     script.write_text(
@@ -218,8 +222,9 @@ def cuda_choice(root: Path, torch_cuda: str, **env: str) -> str:
         f"set(CMAKE_FIND_ROOT_PATH_MODE_PROGRAM ONLY)\ninclude({ROOT}/cmake/DilocoCudaChoice.cmake)\n"
         'message("kernels: ${DILOCO_USE_CUDA} ${CMAKE_CUDA_ARCHITECTURES} ${CMAKE_CUDA_COMPILER}")'
     )
-    command = ["cmake", "-DDILOCO_USE_CUDA=AUTO", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
-    done = run_program("env", "-i", f"PATH={os.environ['PATH']}", *map("=".join, env.items()), *command, timeout_s=60)
+    command = ["cmake", f"-DDILOCO_USE_CUDA={use}", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
+    variables = map("=".join, ({"PATH": os.environ["PATH"]} | env).items())
+    done = run_program("env", "-i", *variables, *command, cwd=root, timeout_s=60)
     return " ".join(done.stderr.split())
 
 
@@ -246,6 +251,55 @@ def test_an_nvcc_that_does_not_fit_gives_way_to_that_of_pip_or_of_the_usual_fold
         nvcc = fake_nvcc(tmp_path / folder, "13.0")
         assert cuda_choice(tmp_path, "13.0", CUDA_HOME="/old") == f"kernels: ON 80;90;100 {nvcc}"
     assert cuda_choice(tmp_path, "12.8", CUDA_HOME="/old") == f"kernels: ON 80;90;100 {old}"
+
+
+# nvcc 13.0 says this with the headers of glibc 2.43.
+NEW_GLIBC = """/usr/include/x86_64-linux-gnu/bits/mathcalls.h(206): error: exception specification is incompatible \
+with that of previous function "rsqrt" (declared at line 629 of crt/math_functions.h)
+   extern double rsqrt (double __x) noexcept (true); extern double __rsqrt (double __x) noexcept (true);
+"""
+
+
+def test_an_nvcc_that_cannot_compile_gives_way_to_the_next(tmp_path: Path) -> None:
+    for folder in ("home", "nvidia/cu13", "first"):
+        fake_nvcc(tmp_path / folder, "13.0", NEW_GLIBC)
+    nvcc = fake_nvcc(tmp_path / "second", "13.2")
+    said = cuda_choice(tmp_path, "13.0", CUDA_HOME="/home", PATH=f"/first/bin:/second/bin:{os.environ['PATH']}")
+    assert said == f"kernels: ON 80;90;100 {nvcc}"
+    assert len(list(tmp_path.glob("nvcc_trial/*.log"))) == 3
+
+
+@pytest.mark.parametrize(
+    ("cuda", "error", "said"),
+    [
+        ("13.0", NEW_GLIBC, r"'exception specification .* Run `pip install 'nvidia-cuda-nvcc==13\.2\.\*'"),
+        ("12.8", NEW_GLIBC.replace("rsqrt", "cospi"), "needs nvcc 13.2. Install a torch for CUDA 13"),
+        ("13.0", "host_config.h:1: error: #error -- unsupported GNU version!", "Set CUDAHOSTCXX"),
+        ("13.0", "nvcc fatal   : Unsupported gpu architecture 'compute_70'", "compute_70.*Set TORCH_CUDA_ARCH_LIST"),
+        (
+            "13.0",
+            "ld: cannot find -lcudadevrt: No such file\ncollect2: error: ld",
+            "'cannot find -lcudadevrt'.*Run `pip",
+        ),
+        ("13.0", "sh: 1: cicc: not found", "'sh: 1: cicc: not found'.*Run `pip install 'cuda-toolkit"),
+    ],
+)
+def test_without_an_nvcc_that_compiles_the_build_says_what_to_install(
+    cuda: str, error: str, said: str, tmp_path: Path
+) -> None:
+    fake_nvcc(tmp_path / "home", cuda, error)
+    fake_nvcc(tmp_path / "usr/local/cuda", "11.8")
+    automatic, demanded = (cuda_choice(tmp_path, cuda, use, CUDA_HOME="/home") for use in ("AUTO", "ON"))
+    assert re.search(f"without CUDA kernels.*{said}.*kernels: OFF", automatic) and "CMake Error" not in automatic
+    assert re.search(f"{said}.*-DDILOCO_USE_CUDA=OFF", demanded) and demanded.count("CMake Error") == 1
+    assert [log.read_text() for log in tmp_path.glob("nvcc_trial/*.log")] == [error + "\n"]
+
+
+def test_nvcc_is_tried_with_the_options_of_the_build(tmp_path: Path) -> None:
+    env = {"CUDAHOSTCXX": "g++-13", "CUDAFLAGS": "-allow-unsupported-compiler", "TORCH_CUDA_ARCH_LIST": "9.0a"}
+    cuda_choice(tmp_path, "13.0", CUDACXX=fake_nvcc(tmp_path, "13.0"), **env)
+    wanted = "-allow-unsupported-compiler -ccbin g++-13 -gencode=arch=compute_90a,code=sm_90a "
+    assert (tmp_path / "arguments").read_text().startswith(wanted)
 
 
 def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: Path) -> None:
