@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Builds with the CUDA kernels, for GPUs that need not be here, against whatever torch is installed; imports the module and asks
 # the dispatcher for them. nvcc is the one on PATH, else one from pinned packages in an environment of its own. Without either the
-# check is skipped and says so, or fails if CI=true. A kernel that spills registers fails it. Needs `make setup` to have run.
+# check is skipped and says so, or fails if CI=true. A kernel that spills registers fails it. It then runs the kernels' PTX in
+# the interpreter of tests/cpp/ptx. Needs `make setup` to have run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
@@ -21,10 +22,11 @@ if ! nvcc=$(command -v nvcc); then
 fi
 echo "cuda: $nvcc, $("$nvcc" --version | grep -o 'release [0-9.]*')"
 
-cmake -S . -B $build -G Ninja -DPython3_EXECUTABLE="$python" -DDILOCO_USE_CUDA=ON \
+cmake -S . -B $build -G Ninja -DPython3_EXECUTABLE="$python" -DDILOCO_USE_CUDA=ON -DDILOCO_BUILD_TESTS=ON \
   -DCMAKE_CUDA_COMPILER="$nvcc" -DCMAKE_CUDA_FLAGS="-Werror all-warnings -Xptxas --warn-on-spills,--warning-as-error" >/dev/null
 cmake --build $build --parallel "$(nproc)" --target diloco_python >$build/log || { cat $build/log; exit 1; }
 tail -n 1 $build/log | grep ' with CUDA kernels'
+cmake --build $build --parallel "$(nproc)" --target diloco_check_ptx
 rm -rf $build/package && mkdir -p $build/package
 cp -r diloco $build/package/ && rm -f $build/package/diloco/_C*.so
 cmake --install $build --component python --prefix $build/package >/dev/null

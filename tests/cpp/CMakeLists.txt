@@ -62,6 +62,10 @@ else()
   gtest_discover_tests(diloco_core_tests PROPERTIES TIMEOUT 300 DISCOVERY_TIMEOUT 30)
 endif()
 
+if(DILOCO_USE_CUDA AND NOT DILOCO_SANITIZE)
+  add_subdirectory(ptx)
+endif()
+
 if(DILOCO_BUILD_PYTHON)
   add_executable(diloco_torch_tests)
   target_link_libraries(diloco_torch_tests PRIVATE diloco_flags diloco::torch GTest::gtest GTest::gtest_main)

@@ -7,7 +7,7 @@
 
 #include "diloco/kernels/cuda/passes.h"
 #include "kernels/arrays.h"
-#include "kernels/host_launcher.h"
+#include "kernels/tested_launcher.h"
 
 namespace diloco {
 namespace {
@@ -17,11 +17,11 @@ using kernels::cuda::AdoptRow;
 using kernels::cuda::DiffRow;
 using kernels::cuda::ConvertRow;
 using test::Bytes;
+using test::comparable;
 using test::Floats;
-using test::HostLauncher;
 using test::Order;
 
-using CudaBodies = test::WithHostLauncher;
+using CudaBodies = test::WithTestedLauncher;
 INSTANTIATE_TEST_SUITE_P(Threads, CudaBodies, test::kBothOrders, test::order_name);
 
 const std::vector<std::uint64_t> kSizes = {0, 1, 7, 8, 9, 15, 16, 17, 2047, 2048, 2049, 4095, 4096, 4097, 8192, 10001};
@@ -35,12 +35,11 @@ Floats awkward_floats(std::uint64_t n, std::uint64_t seed) {
   return values;
 }
 
-// Bytes that begin `shift` behind a multiple of 16.
+// Bytes that begin `shift` behind a multiple of 16, and end with their allocation.
 class At {
  public:
-  At(std::span<const std::byte> bytes, std::uint64_t shift) : storage_(bytes.size() + 32), size_(bytes.size()) {
-    const auto address = reinterpret_cast<std::uintptr_t>(storage_.data());
-    begin_ = (16 - address % 16) % 16 + shift;
+  At(std::span<const std::byte> bytes, std::uint64_t shift) : storage_(shift + bytes.size()), begin_(shift), size_(bytes.size()) {
+    static_assert(__STDCPP_DEFAULT_NEW_ALIGNMENT__ % 16 == 0);
     if (!bytes.empty()) std::memcpy(data(), bytes.data(), bytes.size());
   }
   std::byte* data() { return storage_.data() + begin_; }
@@ -72,7 +71,7 @@ TEST_P(CudaBodies, DiffHasTheBitsOfTheCpuKernel) {
         (out_bf16 ? kernels::fragment_diff_bf16 : kernels::fragment_diff_f32)(anchor.data(), as_read.data(), n, expected.data());
         const DiffRow row{n, a.f32(), {l.data(), local_bf16}, {out.data(), out_bf16}};
         kernels::cuda::fragment_diff(launcher_, {&row, 1});
-        EXPECT_EQ(out.bytes(), expected) << n << " " << shift << " " << kinds;
+        EXPECT_EQ(comparable(out.bytes(), out_bf16), comparable(expected, out_bf16)) << n << " " << shift << " " << kinds;
       }
     }
   }
@@ -98,7 +97,8 @@ TEST_P(CudaBodies, AdoptHasTheBitsOfTheCpuKernels) {
           if (formula == 2) row.sent = {s.data(), next_bf16};
           kernels::cuda::fragment_adopt(launcher_, {&row, 1}, static_cast<Adopt>(std::min(formula, 2)), 0.25f, nullptr);
           EXPECT_EQ(a.bytes(), test::bytes_of(wanted_anchor)) << n << " " << shift << " " << kinds << " " << formula;
-          EXPECT_EQ(l.bytes(), payload_of(wanted, local_bf16)) << n << " " << shift << " " << kinds << " " << formula;
+          EXPECT_EQ(comparable(l.bytes(), local_bf16), comparable(payload_of(wanted, local_bf16), local_bf16))
+              << n << " " << shift << " " << kinds << " " << formula;
         }
       }
     }
@@ -145,7 +145,8 @@ TEST_P(CudaBodies, ConversionRoundsAsTheCodec) {
 constexpr kernels::Quantiser kQuantisers[] = {kernels::Quantiser::kInt8, kernels::Quantiser::kInt4, kernels::Quantiser::kInt2,
                                               kernels::Quantiser::kSign1, kernels::Quantiser::kE3m0};
 
-void expect_quantised(HostLauncher& launcher, kernels::Quantiser kind, const Floats& anchor, const Floats& local, bool with_residual) {
+void expect_quantised(test::TestedLauncher& launcher, kernels::Quantiser kind, const Floats& anchor, const Floats& local,
+                      bool with_residual) {
   const std::uint64_t n = anchor.size();
   const Floats residual = test::random_floats(n, 13, 0.01f);
   Floats left = residual, wanted_left = residual;
@@ -157,13 +158,13 @@ void expect_quantised(HostLauncher& launcher, kernels::Quantiser kind, const Flo
                                        with_residual ? left.data() : nullptr, with_residual ? left.data() : nullptr, found.data(), kind};
   kernels::cuda::quantise(launcher, {&row, 1});
   EXPECT_EQ(found, wanted) << n << " " << static_cast<int>(kind);
-  EXPECT_EQ(test::bytes_of(left), test::bytes_of(wanted_left)) << n << " " << static_cast<int>(kind);
+  EXPECT_EQ(comparable(test::bytes_of(left)), comparable(test::bytes_of(wanted_left))) << n << " " << static_cast<int>(kind);
 
   Floats decoded(n), wanted_decoded(n);
   kernels::dequantise(kind, wanted.data(), n, wanted_decoded.data());
   const kernels::cuda::DequantiseRow back{n, wanted.data(), decoded.data(), kind};
   kernels::cuda::dequantise(launcher, {&back, 1});
-  EXPECT_EQ(test::bytes_of(decoded), test::bytes_of(wanted_decoded)) << n << " " << static_cast<int>(kind);
+  EXPECT_EQ(comparable(test::bytes_of(decoded)), comparable(test::bytes_of(wanted_decoded))) << n << " " << static_cast<int>(kind);
 }
 
 TEST_P(CudaBodies, QuantisersHaveTheBitsOfTheCpuKernels) {

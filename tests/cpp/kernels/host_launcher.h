@@ -2,11 +2,8 @@
 // missing parallel() between a write and a read of another thread shows in one of them.
 #pragma once
 
-#include <gtest/gtest.h>
-
 #include <cstring>
 #include <memory>
-#include <string>
 
 #include "kernels/any_launcher.h"
 
@@ -47,16 +44,5 @@ class HostLauncher final : public AnyLauncher<HostLauncher> {
 
   Order order_;
 };
-
-// Tests of bodies, once with each order of threads:
-//   INSTANTIATE_TEST_SUITE_P(Threads, TheSuite, kBothOrders, order_name);
-class WithHostLauncher : public ::testing::TestWithParam<Order> {
- protected:
-  HostLauncher launcher_{GetParam()};
-};
-inline const auto kBothOrders = ::testing::Values(Order::kForward, Order::kBackward);
-inline std::string order_name(const ::testing::TestParamInfo<Order>& info) {
-  return info.param == Order::kForward ? "Forward" : "Backward";
-}
 
 }  // namespace diloco::test

@@ -8,7 +8,7 @@
 #include "diloco/merge/segment_merge.h"
 #include "diloco/outer/outer_factors.h"
 #include "kernels/arrays.h"
-#include "kernels/host_launcher.h"
+#include "kernels/tested_launcher.h"
 
 namespace diloco {
 namespace {
@@ -17,10 +17,9 @@ using kernels::cuda::MergeKind;
 using kernels::cuda::MergeRow;
 using test::Bytes;
 using test::Floats;
-using test::HostLauncher;
 using test::Order;
 
-using CudaMerge = test::WithHostLauncher;
+using CudaMerge = test::WithTestedLauncher;
 INSTANTIATE_TEST_SUITE_P(Threads, CudaMerge, test::kBothOrders, test::order_name);
 
 // A fragment as its members sent it, payloads and all.
@@ -60,7 +59,7 @@ struct CudaCase {
     return out;
   }
 
-  Floats on_the_device(HostLauncher& launcher, MergeKind kind) const {
+  Floats on_the_device(test::TestedLauncher& launcher, MergeKind kind) const {
     Floats out(numel, std::nanf(""));
     const auto payload_pointers = pointers();
     const kernels::cuda::Merge merge{kind, rows, payload_pointers, weights.data(), out.data()};

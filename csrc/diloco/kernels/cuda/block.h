@@ -7,8 +7,8 @@
 // where block.index says which block it is, and block.parallel(f) calls f(t) for every thread t < kThreads, in any order or
 // at once, and returns when all have ended. Every thread of a block comes to the same parallel()s.
 //
-// Element-wise results have the bits of kernels/cpu: the same formulas without contraction to FMA. Sums too: the elements of
-// a block of kernels::kBlock in 16 lanes of f64, blocks added in order. Where that is not so the body says it.
+// Results have the bits of kernels/cpu, except that a NaN may be another NaN. The formulas are the same, without contraction to FMA, and
+// sums take a block of kernels::kBlock in 16 lanes of f64 and add the blocks in order. Where that is not so the body says it.
 #pragma once
 
 #include <cstdint>
