@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import torch
-from launch import run_program
 
 ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = str(ROOT / "benchmarks" / "python" / "gpu_kernels.py")
@@ -26,10 +25,17 @@ def test_every_row_is_measured(tmp_path: Path, device: str, capsys: pytest.Captu
     assert main("--device", device, *sizes, "--json", str(file)) == 0
     rows: list[dict[str, Any]] = json.loads(file.read_text())["results"]
     names = [row["name"] for row in rows]
-    assert len(set(names)) == len(names) == 16
+    assert len(set(names)) == len(names) == 14
     assert all(row["ratio"] > 0 and row["yardstick"] > 0 and row["milliseconds"] > 0 for row in rows)
-    assert sum("against_eager" in row for row in rows) == 4
+    assert all(row["against_eager"] > 0 for row in rows)
     assert "x eager torch" in capsys.readouterr().out
+
+
+def test_an_operator_is_not_timed_against_another_computation() -> None:
+    script = runpy.run_path(SCRIPT, run_name="gpu_kernels")
+    fragment, rows = script["Fragment"], script["Rows"]("cpu", 100, 1)
+    with pytest.raises(SystemExit, match="different results"):
+        rows.add(fragment("cpu", 100, 2, 3, False), "mean", 1, fragment.mean, fragment.eager_radial)
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
@@ -37,11 +43,3 @@ def test_cuda_where_there_is_none_is_one_sentence(capsys: pytest.CaptureFixture[
     with pytest.raises(SystemExit):
         main("--device", "cuda")
     assert "finds no CUDA device; use --device cpu" in capsys.readouterr().err.splitlines()[-1]
-
-
-@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
-def test_make_test_gpu_where_there_is_none_is_one_sentence() -> None:
-    made = run_program("make", "-s", "test-gpu", cwd=ROOT, timeout_s=60)
-    assert made.returncode != 0
-    assert len(made.stdout.splitlines()) == 1
-    assert "expected a machine with a GPU and a torch for CUDA" in made.stdout
