@@ -8,7 +8,7 @@ help:
 	@echo "make test-all    run all tests; SUITE=rest runs what CI adds to make test, and SUITE=slow the others"
 	@echo "make docs        build the manual in build/site/"
 	@echo "make wheel       leave a wheel in wheelhouse/ for machines without a compiler"
-	@echo "make test-gpu    run the device tests and the GPU benchmark on a machine with a GPU"
+	@echo "make test-gpu    check a machine with GPUs in ten minutes after the build; reports to build/gpu/report.md"
 	@echo "make soak        run what CI leaves out and the long tests, within 150 minutes; reports to build/soak/"
 	@echo "make studies     run the measurements and random searches that take hours; reports to build/studies/"
 	@echo "make race        as root, race DDP and torchft on slow links; writes docs/results/race.md"
@@ -34,7 +34,7 @@ wheel:
 	@tools/build_wheel.sh
 
 test-gpu:
-	@tools/test_gpu.sh $(ARGS)
+	@$${PYTHON:-python3} tools/test_gpu.py $(ARGS)
 
 soak:
 	@tools/setup.sh test

@@ -2,6 +2,7 @@
 # `make setup`: system packages, .venv with torch, the package built in place. Seconds when nothing changed.
 # `tools/setup.sh test` also installs the extra `test` (170 MB to download), Prometheus and, as root, headless Chromium, squid and
 # sshd, for `make test-all`. `tools/setup.sh system` stops after the system packages of the C++ build.
+# `tools/setup.sh frameworks` adds only the extra `test`, for `make test-gpu`.
 # `tools/setup.sh quality` adds the texts, images and libraries of the quality study.
 #   PYTHON      interpreter the environment is made from (default: python3)
 #   CMAKE_ARGS  further arguments to the configure step
@@ -155,5 +156,5 @@ if [ "${1:-}" = test ]; then
     unpack openssh-server usr/sbin/sshd
   fi
 fi
-if [ "${1:-}" = quality ]; then test_packages; fi
+if [ "${1:-}" = quality ] || [ "${1:-}" = frameworks ]; then test_packages; fi
 say "ready; .venv/bin/diloco --help"

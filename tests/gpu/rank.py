@@ -1,4 +1,4 @@
-"""One rank of two: rank.py STORE RANK BACKEND DEVICE SETTINGS. Prints its global weights, or how it was refused."""
+"""rank.py STORE RANK RANKS BACKEND DEVICE SETTINGS: prints its global weights, or how it was refused."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ def give_gradients(model: nn.Module, rank: int, step: int) -> None:
         parameter.grad = torch.randn(parameter.shape, generator=generator).to(parameter.device)
 
 
-def main(store: str, rank: int, backend: str, device: str, settings: dict[str, Any]) -> None:
+def main(store: str, rank: int, ranks: int, backend: str, device: str, settings: dict[str, Any]) -> None:
     if device.startswith("cuda"):
         torch.cuda.set_device(device)
-    distributed.init_process_group(backend, init_method=f"file://{store}", rank=rank, world_size=2)
+    distributed.init_process_group(backend, init_method=f"file://{store}", rank=rank, world_size=ranks)
     model = small_model(rank).to(device)
     inner = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     try:
@@ -60,4 +60,4 @@ def main(store: str, rank: int, backend: str, device: str, settings: dict[str, A
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4], json.loads(sys.argv[5]))
+    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), sys.argv[4], sys.argv[5], json.loads(sys.argv[6]))

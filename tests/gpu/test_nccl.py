@@ -1,12 +1,14 @@
-"""Without a syncer on GPUs. Not part of a plain pytest run: pytest tests/gpu, on a machine that has them.
+"""Without a syncer on GPUs. `make test-gpu` runs these tests, and a plain pytest run does not.
 
 Each test says what it lacks when it is skipped. The numbers are compared with those of a Gloo group on the CPU.
 """
 
 from __future__ import annotations
 
+import functools
 import json
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -22,6 +24,8 @@ pytestmark = pytest.mark.timeout(300)
 
 GPUS = torch.cuda.device_count()
 OPERATORS = ("fragment_diff", "fragment_adopt", "mean_merge", "rda_merge", "outer_step")
+# NCCL wants a GPU for each rank, so on one GPU the group has one rank.
+NCCL_DEVICES = ["cuda:0", "cuda:1"][:GPUS]
 KERNELS = all(torch._C._dispatch_has_kernel_for_dispatch_key(f"diloco::{name}", "CUDA") for name in OPERATORS)
 NO_NCCL = "this torch is built without NCCL"
 needs_nccl = pytest.mark.skipif(not distributed.is_nccl_available(), reason=NO_NCCL)
@@ -36,73 +40,66 @@ RUNS: dict[str, dict[str, Any]] = {
 }
 
 
-class Pair:
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self._folder, self._stack, self._runs = folder, stack, 0
-
-    def __call__(self, event: str, backend: str, devices: tuple[str, str], settings: dict[str, Any]) -> list[Any]:
-        """What both ranks said."""
-        self._runs += 1
-        script = Path(__file__).with_name("rank.py")
+def reports(event: str, backend: str, devices: Sequence[str], run: str) -> list[Any]:
+    """Starts a rank on each device, and returns what each has said."""
+    script = Path(__file__).with_name("rank.py")
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         ranks = []
         for rank, device in enumerate(devices):
-            arguments = (self._folder / f"store{self._runs}", rank, backend, device, json.dumps(settings))
-            ranks.append(self._stack.enter_context(LearnerProcess(*arguments, script=script, name=f"rank {rank}")))
-        return [rank.wait_for(event, timeout_s=120) for rank in ranks]
+            arguments = (f"{folder}/store", rank, len(devices), backend, device, json.dumps(RUNS[run]))
+            ranks.append(stack.enter_context(LearnerProcess(*arguments, script=script, name=f"rank {rank}")))
+        return [rank.wait_for(event, timeout_s=60) for rank in ranks]
 
 
-@pytest.fixture
-def pair(tmp_path: Path) -> Iterator[Pair]:
-    with ExitStack() as stack:
-        yield Pair(tmp_path, stack)
+@functools.cache
+def on_the_cpu(ranks: int, run: str) -> list[Any]:
+    return reports("done", "gloo", ["cpu"] * ranks, run)
 
 
 def flat(weights: list[list[float]]) -> torch.Tensor:
     return torch.cat([torch.tensor(values, dtype=torch.float64) for values in weights])
 
 
-def assert_as_on_the_cpu(pair: Pair, done: list[Any], settings: dict[str, Any]) -> None:
-    wanted = flat(pair("done", "gloo", ("cpu", "cpu"), settings)[0]["weights"])
-    assert done[0]["weights"] == done[1]["weights"]  # bit for bit
+def assert_as_on_the_cpu(done: list[Any], run: str) -> None:
+    wanted = flat(on_the_cpu(len(done), run)[0]["weights"])
+    assert done[0]["weights"] == done[-1]["weights"]  # bit for bit
     assert done[0]["merges"] >= 5
     assert float((flat(done[0]["weights"]) - wanted).norm() / wanted.norm()) <= 1e-5
 
 
 @needs_nccl
-@needs_two_gpus
+@needs_a_gpu
 @needs_kernels
 @pytest.mark.parametrize("run", RUNS)
-def test_two_ranks_over_nccl(run: str, pair: Pair) -> None:
-    done = pair("done", "nccl", ("cuda:0", "cuda:1"), RUNS[run])
-    assert [one["waited_s"] for one in done] == [0.0, 0.0]
-    assert_as_on_the_cpu(pair, done, RUNS[run])
+def test_ranks_over_nccl(run: str) -> None:
+    done = reports("done", "nccl", NCCL_DEVICES, run)
+    assert {one["waited_s"] for one in done} == {0.0}
+    assert_as_on_the_cpu(done, run)
 
 
 @needs_nccl
-@needs_two_gpus
+@needs_a_gpu
 @pytest.mark.skipif(KERNELS, reason="this build of diloco has CUDA kernels")
-def test_nccl_without_kernels_goes_through_host_memory(pair: Pair) -> None:
-    assert_as_on_the_cpu(pair, pair("done", "nccl", ("cuda:0", "cuda:1"), RUNS["diloco"]), RUNS["diloco"])
+def test_nccl_without_kernels_goes_through_host_memory() -> None:
+    assert_as_on_the_cpu(reports("done", "nccl", NCCL_DEVICES, "diloco"), "diloco")
 
 
 @needs_a_gpu
 @pytest.mark.parametrize("run", RUNS)
-def test_gloo_with_the_model_on_a_gpu_goes_through_host_memory(run: str, pair: Pair) -> None:
-    done = pair("done", "gloo", ("cuda:0", f"cuda:{GPUS - 1}"), RUNS[run])
-    assert_as_on_the_cpu(pair, done, RUNS[run])
+def test_gloo_with_the_model_on_a_gpu_goes_through_host_memory(run: str) -> None:
+    assert_as_on_the_cpu(reports("done", "gloo", ["cuda:0", f"cuda:{GPUS - 1}"], run), run)
 
 
 @needs_nccl
-@needs_a_gpu
-def test_a_model_on_the_cpu_over_nccl_is_refused(pair: Pair) -> None:
-    if GPUS < 2:
-        pytest.skip("NCCL wants a GPU for each of two ranks, found one")
-    for one in pair("refused", "nccl", ("cpu", "cpu"), RUNS["diloco"]):
+@needs_two_gpus
+def test_a_model_on_the_cpu_over_nccl_is_refused() -> None:
+    for one in reports("refused", "nccl", ["cpu", "cpu"], "diloco"):
         assert "cannot move tensors that are on cpu" in one["text"]
 
 
-def test_the_ranks_of_these_tests_on_the_cpu(pair: Pair) -> None:
+@pytest.mark.parametrize("ranks", sorted({len(NCCL_DEVICES) or 1, 2}))
+@pytest.mark.parametrize("run", RUNS)
+def test_the_ranks_of_these_tests_on_the_cpu(run: str, ranks: int) -> None:
     """Runs everywhere, so that the rest does not rot unseen."""
-    for settings in RUNS.values():
-        done = pair("done", "gloo", ("cpu", "cpu"), settings)
-        assert done[0]["weights"] == done[1]["weights"] and done[0]["merges"] >= 5
+    done = on_the_cpu(ranks, run)
+    assert done[0]["weights"] == done[-1]["weights"] and done[0]["merges"] >= 5

@@ -64,6 +64,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "netns: needs network namespaces (root); with CI=true a skip is a failure")
     config.addinivalue_line("markers", "frameworks: its warm starts have transformers, Lightning and PEFT imported")
     config.addinivalue_line("markers", "device: uses the fixture `device`; nobody writes this mark")
+    config.addinivalue_line("markers", "gpu: its `device` is cuda; nobody writes this mark")
     config.addinivalue_line("markers", "soak: uses the fixture `sized`; nobody writes this mark")
     config.addinivalue_line("markers", "slow: tests/suites.toml leaves it to `make soak`; nobody writes this mark")
 
@@ -76,11 +77,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """`-m soak` selects the tests that are larger with DILOCO_SOAK=1; their time limit is then larger too. `-m device`
-    selects those that run on every device, and `-m slow` those that CI leaves out."""
+    selects those that run on every device, `-m gpu` their cases for CUDA, and `-m slow` those that CI leaves out."""
     if is_slow(item.path, item.name):
         item.add_marker("slow")
     if "device" in getattr(item, "fixturenames", ()):
         item.add_marker("device")
+        if hasattr(item, "callspec") and item.callspec.params.get("device") == "cuda":
+            item.add_marker("gpu")
     if "sized" in getattr(item, "fixturenames", ()):
         item.add_marker("soak")
         if SOAK:
@@ -146,7 +149,7 @@ def device(request: pytest.FixtureRequest) -> str:
     """The same test on the CPU and on a GPU. `make test-gpu` runs those that use it, and there a skip is a failure."""
     name: str = request.param
     if name == "cuda" and (why := _why_no_cuda()):
-        if os.environ.get("DILOCO_TEST_GPU") == "1":
+        if os.environ.get("REQUIRE_GPU") == "1":
             pytest.fail(why, pytrace=False)
         pytest.skip(why)
     return name

@@ -32,7 +32,7 @@ def job(tmp_path):
 
     def run(program, device="mock", ranks=1, run_settings=None, **arguments):
         if device == "cuda" and torch.cuda.device_count() < ranks:
-            stop = pytest.fail if os.environ.get("DILOCO_TEST_GPU") == "1" and ranks == 1 else pytest.skip
+            stop = pytest.fail if os.environ.get("REQUIRE_GPU") == "1" and ranks == 1 else pytest.skip
             stop(f"needs {ranks} GPU(s), found {torch.cuda.device_count()}")
         with ExitStack() as stack:
             if run_settings is not None:
