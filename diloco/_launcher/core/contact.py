@@ -8,7 +8,9 @@ from diloco._base.display import units
 from diloco._launcher.core.events import Silence
 
 TAKE_OVER = "stop the first site, and launch here with --take-over and --listen in place of --join"
-_REFUSED_S = 3.0  # a new key takes a second to be admitted, and a syncer that restarts can look like another one
+# A refusal is final only after this long. A new key takes a second to be admitted, and a restarting syncer can look
+# like that of another run.
+_REFUSED_S = 3.0
 _REFUSALS = {
     "key-not-admitted": (
         "the syncer refuses this site: its invitation was revoked, or is not in force yet. Ask its sender"
@@ -39,7 +41,7 @@ class Contact:
     def verdict(self, silence: Silence, patience_s: float, now: float) -> str:
         """Notes a failed request, and returns why the site gives up, or ""."""
         self._silent_at = min(self._silent_at, now)
-        # A proxy that has worked may only have lost its directory of users for a while.
+        # A refusal from a proxy that has worked before is not final, since its authentication may be down briefly.
         is_refused = silence.code in _REFUSALS or (silence.code == "proxy-refused" and not self._has_answered)
         self._refused_at = min(self._refused_at, now) if is_refused else math.inf
         if is_refused or now - self._silent_at < patience_s:

@@ -9,7 +9,7 @@ from diloco._launcher.core.context import Context
 
 
 class Departure:
-    """Waits for at least `least_s`. Without a deadline, it waits on for as long as the learners make progress."""
+    """Waits for learners to leave: for a given least time, and without a deadline also while they make progress."""
 
     def __init__(self, context: Context) -> None:
         self._context, self._waited, self._patience = context, context.timer(), Patience(PAUSE_S)

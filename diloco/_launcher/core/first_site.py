@@ -284,7 +284,8 @@ class FirstSite:
         if not (waits or self._learners.running):
             self._shards.end(at_once=False)
             return Phase.CLOSING
-        self._write_model()  # Without a wait, it is written only once the syncer has freed its memory.
+        # Write the model now, since the syncer stays. Otherwise close() does, once the syncer has freed its memory.
+        self._write_model()
         return Phase.SERVING
 
     def close(self, at_once: bool) -> Phase:

@@ -9,7 +9,8 @@ from diloco._launcher.core.events import LEFT, STORING
 from diloco._launcher.core.view import Steps, site_of
 
 _QUIET_S = 12.0  # a site's launcher asks for the status more often than this
-SILENT_S = 40.0  # A run that lacks nothing ends within a minute, and waits no longer for a silent site.
+# A silent site is usually awaited for this long, so that a finished run still ends within a minute.
+SILENT_S = 40.0
 
 
 class Guests:
@@ -19,8 +20,8 @@ class Guests:
         self._context = context
         self._expected: set[str] = set()  # sites
         self._only_serves = False  # whether the run was over when this launch began
-        self._has: dict[str, Steps] = {}  # by site
-        self._vanished_at: dict[str, float] = {}  # by learner of another site that has not delivered its work
+        self._has: dict[str, Steps] = {}  # by site, the outer steps of the model that it has confirmed
+        self._vanished_at: dict[str, float] = {}  # when each remote learner with undelivered work was last heard
         self._left_early: set[str] = set()  # incarnations that were gone before the budget was spent
         self._came: set[str] = set()  # learners that have learnt of the end
         self._serving, self._awaiting_pods = context.timer(), context.timer()

@@ -10,7 +10,10 @@ _SLOW_STEPS = 10
 
 
 class HangJudge:
-    """Decides whether a learner hangs. `view` is from before its start, and times are seconds since then."""
+    """Decides whether a learner hangs.
+
+    The constructor's `view` must be from before the learner started. All times are seconds since that start.
+    """
 
     def __init__(self, name: str, hang_s: float, stop_s: float, view: View) -> None:
         self._name, self._hang_s, self._stop_s = name, hang_s, stop_s
@@ -26,8 +29,10 @@ class HangJudge:
         return self._spent_at is not None
 
     def verdict(self, view: View | None, now: float, *, busy: bool, finished: bool) -> str:
-        """Returns why the learner counts as hung, or "". `view` is None while the syncer is away. Nothing tells how
-        long a script may wait once it has `finished` training."""
+        """Returns why the learner counts as hung, or "". `view` is None while the syncer is away.
+
+        A script that has `finished` training never counts as hung, because its remaining code may take any time.
+        """
         if busy:
             self._busy_at = now
         excused = self._follow(view, now) if view and not view.silent else not self.spent

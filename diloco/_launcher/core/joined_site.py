@@ -238,7 +238,8 @@ class JoinedSite:
         context.do(Begin(trains=not over))
         if not over and not context.stopping:
             self._learners.start()
-        elif self._learners.must_end_script and not view.stopping:  # The first site would not wait for it.
+        # It is too late to run the script again, because the first site would not wait for it.
+        elif self._learners.must_end_script and not view.stopping:
             text = "Warning: the script has not run to its end at this site, so only the first site has its last files."
             context.do(Say(text, "files-not-kept"))
         return Phase.TRAINING

@@ -15,7 +15,8 @@ from diloco._launcher.core.view import LearnerView
 
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _DRAIN_AGAIN_S = 5.0
-# After so long without the syncer, the error of a failed learner is shown. It may have ended the first site too.
+# A failed learner's error is shown once the syncer has been silent for this long, because the same error may have ended
+# the first site.
 _EXPLAIN_S = 15.0
 
 
@@ -150,8 +151,10 @@ class Learners:
         return any(map(self.may_give_weights, holders))
 
     def may_give_weights(self, name: str) -> bool:
-        """Whether a syncer without weights may still get this learner's. One that lost its state takes only trained
-        ones.
+        """Whether this learner may still supply the weights of a syncer that has none.
+
+        Any learner may for --stop-s. After that it must be connected, and must have trained weights if the syncer has
+        lost its state.
         """
         context, member = self._context, self.member(name)
         if context.without_weights.elapsed_s < context.options.stop_s:

@@ -18,12 +18,16 @@ class RankTracker:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = self._have_left = self._undelivered = False
         self.signalled = self._is_stopped = self._halted = False
-        self._learners: dict[tuple[int, int], str] = {}  # the last word, by process and object
+        self._learners: dict[tuple[int, int], str] = {}  # the last reported state, by process and Learner object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
         self._closing: set[tuple[int, int]] = set()
 
     def take(self, who: int, word: str, detail: int) -> None:
-        """Records a report. `who` is a rank for "ended", and otherwise a process."""
+        """Records that the event `word` has happened.
+
+        For "ended", `who` is a rank and `detail` its return code. Otherwise `who` is a process, and `detail` identifies
+        a Learner object in it.
+        """
         if word == "trains":
             self._unclosed.add((who, detail))
         if word == "closes":
@@ -49,33 +53,33 @@ class RankTracker:
 
     @property
     def finished(self) -> bool:
-        """Whether the script has left its training behind."""
+        """Whether the script has finished training. It may still be running."""
         return self.saw_the_budget or self._have_left or set(self._learners.values()) == {"finished"}
 
     @property
     def lost_work(self) -> bool:
-        """Whether they have left freely without delivering, and no spent budget shows that the run has enough."""
+        """Whether the ranks have left with undelivered work, without a stop, a failure or a spent budget."""
         were_made_to = self.signalled or self.first_failure or "stopped" in self._learners.values()
         return self._undelivered and not (self.saw_the_budget or were_made_to)
 
     @property
     def are_closing(self) -> bool:
-        """Whether any is delivering its work or storing its state."""
+        """Whether any rank is delivering its work or storing its state."""
         return bool(self._closing)
 
     @property
     def were_cut_short(self) -> bool:
-        """Whether a signal has ended them before they had done that. Ask when they have ended."""
+        """Whether a signal has ended a rank that had trained and not yet closed. It is valid once all have ended."""
         return self._is_stopped and bool(self._unclosed)
 
     @property
     def gave_up_step(self) -> bool:
-        """Whether they have halted within a step, and have closed with the steps before it."""
+        """Whether the ranks have abandoned a step under way, and have closed with the steps before it."""
         return self._halted and not (self.finished or self._unclosed)
 
     @property
     def are_stranded(self) -> bool:
-        """Whether the others would wait for a dead rank. After SIGTERM they deliver their work instead."""
+        """Whether a rank has died and the others would wait for it. After SIGTERM they deliver their work instead."""
         return bool(self.first_failure and self.first_failure[1] != -signal.SIGTERM and not self.signalled)
 
     def outcome(self, succeeded: bool) -> Outcome:

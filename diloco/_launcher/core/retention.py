@@ -10,9 +10,12 @@ MOST_KEPT = _NEWEST + 4
 
 
 def kept(times: Sequence[float], count: int | None, room: int = MOST_KEPT) -> set[int]:
-    """Indices into `times`, which has the oldest first. With a `count` they are the last ones. Otherwise older ones
-    stay too, eight hours apart, back to the first that is 20 hours old. With `room` for fewer, the recent ones
-    before the last give way, and the others reach less far back."""
+    """Returns the indices of the snapshots to keep, given their `times` from oldest to newest.
+
+    With a `count`, it keeps that many of the newest. Otherwise it keeps the newest three, and older ones at least eight
+    hours apart, back to one that is 20 hours old. If those exceed `room`, it drops recent ones and the oldest ones, but
+    never the newest.
+    """
     marks: list[int] = []
     for index, time in enumerate([] if count else times):
         if not marks or time - times[marks[-1]] >= _APART_S:

@@ -19,7 +19,7 @@ class Safekeeping:
         self._rescued: Steps = {}
         self._rescuing: Steps = {}
         self._rescue_at = 0.0
-        self._not_storing = context.timer()  # while weights lack on the disk, and no shard is writing
+        self._not_storing = context.timer()  # runs while the newest weights are unstored and no shard is writing
 
     def observe(self) -> None:
         context = self._context

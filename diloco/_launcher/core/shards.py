@@ -48,7 +48,10 @@ class Shards:
             process.reset_failures()
 
     def observe(self, trains_on: bool) -> None:
-        """Notes the shards' versions. A restarted shard's older ones replace the newest only if the run `trains_on`."""
+        """Records each fragment's outer steps in `newest`, and warns if merged rounds are lost.
+
+        A restarted shard may report fewer steps than before. That lowers `newest` only if the run `trains_on`.
+        """
         context = self._context
         if context.seen.stored is not None:
             self.stored = context.seen.stored
@@ -66,8 +69,10 @@ class Shards:
                     process.note(process.progress + 1)
 
     def supervise(self, *, wanted: bool, patient: bool, needed: bool) -> None:
-        """Restarts shards that have ended, if they are `wanted`. One that is `needed` for the learners' weights always
-        is.
+        """Restarts shards that have ended, if they are still `wanted`.
+
+        `patient` allows more restarts in a row. If a shard has none left but is `needed` to store the learners'
+        weights, the launch fails and restarts it only for that.
         """
         context = self._context
         for process in self._processes:

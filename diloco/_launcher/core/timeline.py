@@ -1,6 +1,7 @@
-"""The name of a history of the weights: NAME, with -TIME if the run has gone back, and .NAME if it was taken over.
+"""Names timelines. A timeline is one history of a run's weights.
 
-From two names a site can tell whether a user has decided that its own weights are to be replaced.
+A name has the form NAME[-TIME][.NAME]. The time says when the run went back to a snapshot, and the second name marks a
+take-over. By comparing two names, a site can tell whether a user has decided to replace the weights that it holds.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ class Timeline(NamedTuple):
 def choose_timeline(
     remembered: str, unused: str, unix_time: float, *, went_back: bool, has_state: bool, has_invited: bool
 ) -> Timeline:
-    """Returns that of a first site whose state names none. Its keys may have `remembered` one."""
+    """Returns the timeline of a first site whose stored state names none.
+
+    `remembered` is the timeline that is recorded with the site's keys, or "". `unused` is a fresh name.
+    """
     if went_back:
         return Timeline(gone_back(unused, unix_time, remembered))
     if remembered and (has_state or has_invited):
@@ -32,7 +36,7 @@ class TimelineGuard:
         self.timeline = self._trained_in = ""
 
     def accepts(self, timeline: str, is_trained: bool, kept: Iterable[str]) -> bool:
-        """Whether the site may follow that timeline. `kept` are those of its copies, which matter after a change."""
+        """Whether the site may follow the syncer's `timeline`. `kept` are the timelines of its stored weights."""
         if timeline != self.timeline:
             if not all(follows(timeline, old) for old in [self._trained_in, *kept] if old):
                 return False
@@ -51,7 +55,10 @@ def taken_over(name: str, before: str) -> str:
 
 
 def follows(new: str, old: str) -> bool:
-    """Whether a site may go from `old` to `new`. It reaches a take-over only through a new invitation."""
+    """Whether `new` is `old`, or replaces it by going back or by a take-over.
+
+    Any take-over is accepted, because a site can reach it only through a new invitation.
+    """
     was_taken_over = new.partition(".")[2] not in ("", old.partition(".")[2])
     return new == old or was_taken_over or _went_back_at(new) > _went_back_at(old)
 

@@ -40,10 +40,11 @@ from diloco._model.state.serialise import as_tensor, pack, stream
 from diloco._model.state.state import has_nan
 
 _MOST_STEPS = 16  # between two checkpoints of the own objects
-_FIRST_STORED_STEP = 4  # By then it shows which schedulers count every step.
+# The step count is first stored at this step, when it is clear which schedulers advance at every step.
+_FIRST_STORED_STEP = 4
 _SMALL_BYTES = 1 << 20  # A larger object is stored only as often as the next two limits allow.
 _SHARE_OF_TIME, _BYTES_PER_S = 0.01, 10e6
-_SPARED_BYTES = 12  # of the disk for each parameter, for the last versions and the model
+_SPARED_BYTES = 12  # per parameter, left free on the disk for the last global weights and the model
 
 
 class _Serialised(NamedTuple):
@@ -86,7 +87,7 @@ class Checkpointer:
             self._standby = Standby(self._save_for_failed_rank, replica.parameters[0].real.device)
 
     def after_step(self) -> None:
-        """Saves the `own` objects if they are due. They await an adoption, since unmerged steps may be lost."""
+        """Saves the `own` objects if they are due and a version was adopted since, as unmerged steps may be lost."""
         session, replica = self._session, self._replica
         if self._standby:
             self._standby.after_step()
@@ -116,7 +117,10 @@ class Checkpointer:
             self._own_writes.wait()
 
     def save_all(self, after: Callable[[], None]) -> None:
-        """Copies the whole state to host memory, and writes it in the background. The optimizer waits for `after`."""
+        """Copies the whole state to host memory, and writes it in the background.
+
+        The optimizer's state is written only once `after()` has returned.
+        """
         self._saves += 1
         own, rounds = self._replica.state.own, self._replica.state.economises
         if self._may_replace() and (contents := self._whole_state(_copied, own, rounds=rounds)):
@@ -171,7 +175,7 @@ class Checkpointer:
             self._own_writes.put(write)
 
     def _may_replace(self) -> bool:
-        """Returns whether to replace the stored state. A learner that never got the global weights keeps it."""
+        """Returns whether the stored state may be replaced. It may not until the learner has had global weights."""
         return bool(self._session.native.anchor_changes()) or not self._store.checkpoints()
 
     def _copy_own(self, names: Iterable[str]) -> Contents:

@@ -240,7 +240,8 @@ class Donations:
             request = QUANTISED * far + json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, clients, request, sum(size for _, _, size in batch))
             for (name, keys, _), values in zip(batch, answers, strict=True):
-                # An old first moment over a fresh second one would make huge steps.
+                # Both moments must be from the same side of a reset. An old first moment divided by a fresh second one
+                # would make huge steps.
                 if resets.setdefault(name, values.get(RESETS)) != values.get(RESETS):
                     raise ValueError(f"its optimizer state was reset while it gave that of '{name}'")
                 begun.setdefault(name, {}).update({key: values[key] for key in keys})

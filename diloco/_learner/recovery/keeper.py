@@ -51,7 +51,7 @@ class SiteCopyKeeper:
         self._seen_at = time.monotonic()
         self._due_at = self._seen_at + _EVERY_S
         self._snapshot = 0
-        self._alone_with: int | None = None  # the weights at which the state was kept in the present outage
+        self._alone_with: int | None = None  # anchor_changes() when the state was stored in the present outage
         self._decision: tuple[Any, torch.Tensor] | None = None  # rank 0's decision, on its way to the others
         arguments = weakref.WeakMethod(self._write_if_due), self._jobs  # a learner that is dropped must close at once
         self._thread = threading.Thread(target=_serve, args=arguments, name="diloco-keeper", daemon=True)
@@ -94,7 +94,7 @@ class SiteCopyKeeper:
     def _decide(self, is_busy: bool) -> list[bool]:
         """Returns whether a copy of the weights is due, whether one of the state is, and whether the syncer is away.
 
-        A large learner copies its weights when its state is written, so that it holds one at a time.
+        A large learner copies its weights only after its state has been written, so that it holds one copy at a time.
         """
         away, now = self._away, time.monotonic()
         is_busy = is_busy or self._writes or not self._jobs.empty()
@@ -166,7 +166,7 @@ class _Weights:
         self._ahead: Metadata | None = None  # a record whose weights are still on their way here
 
     def follow(self) -> float:
-        """Notes the run's counts whenever the weights have changed. Returns the time since then."""
+        """Reads the run's record of progress if the weights have changed. Returns the seconds since they last did."""
         if (changes := self._session.native.anchor_changes()) != self._changes:
             if self._session.ranks.rank == 0:
                 with suppress(OSError, ValueError):
@@ -175,7 +175,10 @@ class _Weights:
         return time.monotonic() - self._changed_at
 
     def _take_record(self, newest: Metadata) -> None:
-        """Takes a record only once its weights are here. A take-over would otherwise skip the samples in between."""
+        """Accepts a record of the run's progress only once this learner has the weights that it describes.
+
+        Otherwise a take-over would skip samples that the stored weights were not trained on.
+        """
         held = [steps for _, steps in self._session.native.stats()["versions"]]
         for record in filter(None, [self._ahead, newest]):
             if not self._record or all(map(operator.ge, held, record.get("outer_steps", ()))):

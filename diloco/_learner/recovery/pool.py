@@ -112,7 +112,7 @@ class Pool:
 
 
 def _size(tree: Any) -> float:
-    """Returns a number that differs between different states."""
+    """Returns the L1 norm of a state's floating-point tensors, by which ranks compare states, or 1 if it has none."""
     floats = [one for one in tensors_in(tree) if one.dim() > 0 and one.is_floating_point() and has_plain_storage(one)]
     return (
         sum(float(torch.linalg.vector_norm(one.detach(), 1, dtype=torch.float32)) for one in floats) if floats else 1.0

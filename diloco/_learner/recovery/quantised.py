@@ -26,11 +26,14 @@ AVERAGES = _FIRST + _SECOND
 _FEWEST = 1024  # elements
 _BLOCK = 64
 _MARK = "#quantised"
-QUANTISED = "quantised/"  # before a request
+QUANTISED = "quantised/"  # the prefix of a request for quantised moments
 
 
 def chunk_budget(largest_fragment: int, *, quantised: bool) -> int:
-    """Returns the most bytes for one request. Each takes a step and a round trip, so a small model makes few."""
+    """Returns the most bytes of moments to ask for in one request.
+
+    Each request costs a step and a round trip, so those to another site, which are `quantised`, may be larger.
+    """
     usual = 4 * largest_fragment
     return max(usual, min(32 * usual, 256 << 20)) if quantised else usual
 

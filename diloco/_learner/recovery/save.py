@@ -1,7 +1,8 @@
-"""What a learner saves of itself, and whether a state fits the learner that loads it (load.py).
+"""Saves a learner's state, and checks whether a saved state fits the learner that loads it (load.py).
 
-The account (counters, versions, windows) is the leader's. Tensors are each rank's: plain ones whole, DTensors its part;
-so a state says which rank saved it. One that all ranks saved together says none and is the same on all of them.
+Only rank 0 saves the "account": the token counters, the fragments' versions and the sizes of the unmerged steps. Each
+rank saves plain tensors whole and its own shard of each DTensor, so a state records its rank. A state from
+save_together() records no rank, and is the same on all of them.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ def save(session: Session, replica: Replica, copies: Copies) -> dict[str, Any]:
 
 
 def account_of_rank(session: Session, settled: Sequence[int] = ()) -> dict[str, Any]:
-    """Returns this rank's counters. `settled` says where each fragment's unmerged tokens began at a snapshot."""
+    """Returns this rank's counters, which on rank 0 are the whole account.
+
+    For a snapshot, `settled` gives for each fragment the token count at which its unmerged work begins.
+    """
     return _account(session, settled) if session.ranks.rank == 0 else _counters(session)
 
 
@@ -64,7 +68,10 @@ def save_together(
 
 
 def _tensors(session: Session, replica: Replica, copies: Copies, *, together: bool) -> dict[str, Any]:
-    """Returns the anchors and the trained weights. If those are swapped out, it has the global ones and no steps."""
+    """Returns the anchors and the trained weights.
+
+    If the trained weights are swapped out, the anchors take their place, and the state has no unmerged steps.
+    """
     if copies is Copies.NONE:
         return {}
     moves = copies is Copies.WITH_THE_MODEL
@@ -113,7 +120,7 @@ def _account(session: Session, settled: Sequence[int] = ()) -> dict[str, Any]:
 
 
 def _window(recent: list[int], tokens: int) -> list[int]:
-    """Returns the token counts of the last steps, as many as it takes to have so many tokens."""
+    """Returns the shortest tail of `recent`, the token counts of the last steps, that covers `tokens`."""
     first = len(recent)
     while first > 0 and tokens > 0:
         first -= 1
@@ -137,7 +144,10 @@ def _anchors(replica: Replica, *, short: bool, moves: bool) -> dict[str, Tensor]
 
 
 def trained_weights(replica: Replica, *, copy: bool = False, on_host: bool = False) -> dict[str, Tensor]:
-    """Returns the weights, inside Weights.trained(). They are also copied if the parameters change afterwards."""
+    """Returns the weights by name. Call it inside Weights.trained().
+
+    They are copies if `copy` is set or if leaving that context changes the parameters, and otherwise views.
+    """
     weights = {parameter.name: parameter.tensor.detach() for parameter in replica.parameters}
     if not (copy or replica.weights.borrowed):
         return weights

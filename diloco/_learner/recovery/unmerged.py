@@ -35,7 +35,7 @@ def restore_unmerged(
 
 
 def _with_total(steps: list[int], tokens: int) -> list[int]:
-    """Keeps the last `tokens` of the steps. The run has counted the earlier ones."""
+    """Lowers the steps' token counts, oldest first, to a sum of at most `tokens`. The run has counted the rest."""
     counts = []
     for step in reversed(steps):
         counts.append(min(step, max(0, tokens)))

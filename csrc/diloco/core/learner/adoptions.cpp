@@ -64,7 +64,8 @@ bool Adoptions::is_too_old(std::uint64_t from_steps, std::uint64_t back_at_step)
   return is_old(from_steps) && (is_old(back_at_step) || std::ranges::none_of(fragments_, delivers));
 }
 
-// The samples of dropped work are trained on again, so a fragment that kept the work would get it twice.
+// Drops the unmerged work of all fragments if any would exceed max_carry_steps at its adoption. The samples of dropped work are trained on
+// again, so a fragment that kept the work would get it twice.
 void Adoptions::check_carry() {
   bool is_exceeded = false;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {

@@ -35,7 +35,8 @@ double width_of(const Layout& layout, const Settings& settings) {
   return 0.0;
 }
 
-// A syncer without a disk counts its outer steps anew after a restart, so a first round must also cover most of the run.
+// Whether this is the fragment's first round in the run. A syncer without a disk counts outer steps from 0 again after a restart, so some
+// member's contribution must also span at least half of the run's steps.
 bool is_first(const MergeJob& job, const Round& round) {
   const auto covers_run = [&round](const Contribution& member) { return 2 * member.begin.c_steps >= round.clock; };
   return job.previous->outer_steps == 0 && std::ranges::any_of(round.members, covers_run);
@@ -148,7 +149,8 @@ void Fitter::keep(rule::RuleState state) {
   context().set_rule_state(rule::encode(stored_));
 }
 
-// The outer step follows every learner that joins, so only the event log has its changes.
+// Records the fitted settings in the event log if they have changed. The outer step changes with every learner that joins, so its changes
+// appear only there.
 void Fitter::record_values() {
   const auto before = std::exchange(recorded_, values());
   if (before == recorded_) return;
@@ -270,8 +272,8 @@ std::size_t Fitter::learners_of_last_step(const Round& round) {
   return sharing = std::max(sharing, round.members.size() + to_come);
 }
 
-// The narrow codec cannot send a zero beside other values, so it would move weights that the learners hold fixed. Those have no momentum,
-// or without an outer state are taken to be the zeros.
+// Whether the fragment may have a sparsity mask. The narrow codec cannot encode an exact zero among other values, so it would move the
+// masked weights. A mask shows as zeros scattered through the outer momentum, or through the weights if there is no outer state.
 bool Fitter::has_mask(FragmentId p) {
   constexpr std::uint64_t kPairs = 512, kOneIn = 20, kStride = 2654435761, kSureAfter = 4;
   const FragmentState& state = *fragments_[p].state;

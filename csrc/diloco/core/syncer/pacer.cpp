@@ -6,14 +6,16 @@
 namespace diloco::syncer_core {
 namespace {
 
-// One process on a CPU answers and adopts at its next boundary. A device and an island each need a step more. An adoption takes two
-// more where replicas must be given the version, and one more where a device is just staging the fragment.
+// The extra steps that a learner is allowed for answering a request and for adopting a version. A single process on a CPU does both at its
+// next boundary. A GPU and an island each add one step. An adoption adds two more if the version must be passed on to replicas, and one
+// more if the GPU is staging that fragment.
 constexpr double kFurtherStepsToAnswer = 2.0, kFurtherStepsToAdopt = 5.0;
 
-// The first download was queued before the link had been measured, and may take many intervals.
+// Whether the learner is still downloading its first weights. Those were queued before its link was measured, and may take many intervals.
 bool has_first_download_left(const Session& session) { return session.link.joining() || session.link.first_weights_left() > 0; }
 
-// Another version would replace the change that waits for the learner, which would then need the fragment whole.
+// Whether a delta of this fragment still waits to be sent to the learner. A newer version would replace it, and the learner would then need
+// the whole fragment.
 bool change_waits(const Session& session, FragmentId p) { return session.publisher.holds_back(p) || session.has_unbegun(p); }
 
 }  // namespace
@@ -38,15 +40,16 @@ void Pacer::note_who_keeps_up() {
   for (Session& session : sessions_.live()) session.pacer.kept_up_ = active() && trains(session) && keeps_up(session);
 }
 
-// A learner that has missed a change needs the fragment whole, which takes several times as long. If all such fragments were queued
-// at once, every round would wait for them. A link that is too slow even for the changes is not waited for, so it gets them at once.
+// Whether the learner gets the fragments whose deltas it has missed one at a time. A whole fragment takes several times as long as a delta,
+// so queueing all at once would stall every round. Rounds do not wait for a link that is too slow even for deltas, so it gets all at once.
 bool Pacer::catches_up_in_turns(const Session& session) {
   if (catches_up_by_halves(session)) return true;
   if (!active() || !settings().sends_changes() || session.pace.steps() == 0 || session.finish.announced()) return false;
   return session.link.cost().down > 0.0 && pacing().keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
 }
 
-// Where the model takes long in f32, the learner waits for half versions instead. A quorum of the others has to make them.
+// Whether the learner catches up with 16-bit ("half") versions, because downloading the model in f32 would take too long. Only a merge
+// makes such a version, so the other learners must have a quorum without this one.
 bool Pacer::catches_up_by_halves(const Session& session) {
   constexpr Seconds kShortS = 2.0;
   if (!active() || !settings().sends_changes() || session.finish.announced() || context().paused() || budget_.spent()) return false;
@@ -62,7 +65,8 @@ bool Pacer::catches_up_by_halves(const Session& session) {
   return (trains(session) ? pacing() : pacing_with(&session)).keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
 }
 
-// The first measurements of a new session can be far too low, as when the ranks of an island acknowledge at the same moment.
+// Returns the learner's link cost, with a downlink no faster than the median one. A new session's first timings can be far too short, as
+// when the ranks of an island acknowledge at the same moment.
 LinkCost Pacer::cost_of_catching_up(const Session& session) {
   const LinkCost own = pacing().expected(session.link.cost());
   return {own.up, std::max(own.down, pacing().expected({}).down)};
@@ -218,9 +222,9 @@ bool Pacer::missed_change(Version held, FragmentId p) const {
 
 Seconds Pacer::step_of(const Session& session) { return session.pace.step_s(pacing().step_s()); }
 
-// Returns the extra time for a learner that has made a step since then without reacting, as devices and islands do. If a round went on
-// without it, the learners would alternate between rounds from then on. A paused learner gets no extra time, and a slow one gets a bounded
-// amount.
+// Returns the duration of `steps` more steps if the learner has made a step after `since`, and 0 if it has not, as when it is paused. GPUs
+// and islands react some steps late, and if a round went on without them, the learners would take part in alternate rounds from then on. A
+// step counts as at most two of the run's, which bounds the wait for a slow learner.
 Seconds Pacer::further_steps(const Session& session, TimePoint since, double steps) {
   return session.pace.last_step() > since ? steps * std::min(step_of(session), 2.0 * pacing().step_s()) : 0.0;
 }

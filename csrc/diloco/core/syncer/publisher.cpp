@@ -104,7 +104,8 @@ bool Publisher::can_send_delta(const Session& session, FragmentId p) const {
   return slot.change && slot.change->previous == session.adopted[p];
 }
 
-// Whether the version is the weights that the learner started with. A tiny model is sent all the same, which measures the link.
+// Whether the learner's initial weights equal this version, so that it need not be sent. For a tiny model it returns false, because the
+// transfer measures the link.
 bool Publisher::started_with_it(const Session& session, FragmentId p) const {
   const std::vector<Digest>& first = fragments_[p].own_weights;
   const bool untouched = session.adopted[p].none() && fragments_[p].gave_way.none();
