@@ -13,6 +13,7 @@ import torch
 from torch.optim import Optimizer
 
 from diloco._base.arguments import token_count
+from diloco._base.config import launched
 from diloco._base.errors import counted, log_warning, name_list
 from diloco._base.patience import RECOVERY_S
 from diloco._learner.eager import eager
@@ -501,8 +502,10 @@ class DiLoCoOptimizer(Optimizer):
         self._runtime.loads.expect_load()  # The script may copy the weights of the same checkpoint into the model.
 
     def _warn_of_dropped_work(self) -> None:
-        self._lacks_outer_state = False
-        self._runtime.session.warn(
+        session, self._lacks_outer_state = self._runtime.session, False
+        if launched() and not (session.progress.trained_before or session.progress.steps):
+            return  # This learner is new to the run, so the checkpoint is one from before it.
+        session.warn(
             "work-dropped",
             "the state_dict that was loaded has no 'diloco' entry: training continues without the checkpoint's "
             "unmerged updates",

@@ -54,7 +54,8 @@ def test_a_new_run_begins_where_the_checkpoint_stands(train, tmp_path, kind, lea
     assert len(notes) == len(rest) and notes[0]["adam_step"] == rest[0]["adam_step"]
     assert max(rates(notes)) == pytest.approx(rest[0]["lr"])
     assert learners > 1 or rates(notes) == pytest.approx(rates(rest))
-    assert not any(f"[{code}]" in said for code in ("schedule-restarts", "epochs-missed", "data-position"))
+    false_warnings = "schedule-restarts", "epochs-missed", "data-position", "work-dropped"
+    assert not any(f"[{code}]" in said for code in false_warnings)
     if (kind, learners) == ("accelerate", 1):  # After its scheduler's step, the script reads the next rate.
         assert [row["read"] for row in notes[1:]] == rates(notes[1:])
 
