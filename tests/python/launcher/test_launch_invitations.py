@@ -128,7 +128,7 @@ def test_a_run_without_a_budget_waits_a_while_for_a_vanished_site(connected, fin
         Observation(answer=View({"lyon.learner-0": LearnerView("1", 5, connected, finished, True, silent_s)})), 0
     )
     guests.observe({})
-    assert guests.may_train() == waits
+    assert guests.may_train() == ["lyon.learner-0"] * waits
 
 
 def test_a_log_stays_bounded_and_keeps_its_end(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
