@@ -280,30 +280,28 @@ def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
 
 
-def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_path):
+@pytest.mark.parametrize(("has_optimizer", "momentum"), [(True, 0), (False, 0.11)])
+def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_path, has_optimizer, momentum):
+    """Only a fixed outer step has a momentum in its first sync."""
     log, capture = tmp_path / "events.jsonl", tmp_path / "capture"
     models = [nn.ParameterDict({"up": torch.zeros(16, 16)}) for _ in range(4)]
+    optimizers = [torch.optim.Adam(model.parameters(), 0.1) for model in models] if has_optimizer else []
     settings = {"preset": "auto", "num_fragments": 1, "sync_every": 200, "shutdown_s": 0.1}
     with diloco.Syncer(event_log=log, capture=capture, **settings) as syncer:
-        optimizers = [
-            diloco.DiLoCoOptimizer(
-                torch.optim.Adam(model.parameters(), 0.1),
-                model,
-                syncer.endpoint,
-                learner_id=f"l{i}",
-                join_timeout_s=100,
-            )
+        learners = [
+            diloco.Learner(model, syncer.endpoint, learner_id=f"l{i}", join_timeout_s=100)
             for i, model in enumerate(models)
         ]
-        for model, optimizer in list(zip(models, optimizers, strict=True)) * 130:
-            model.up.grad = 1 + torch.randn_like(model.up)
-            optimizer.step()
-        for optimizer in optimizers:
-            optimizer.close(finish=True)
+        for i in list(range(4)) * 130:
+            models[i].up.grad = 1 + torch.randn(16, 16)
+            optimizers[i].step() if optimizers else models[i].up.data.sub_(models[i].up.grad, alpha=0.1)
+            learners[i].step(1)
+        for learner in learners:
+            learner.close(finish=True)
     merges = [event for event in map(json.loads, log.read_text().splitlines()) if event["event"] == "merge"]
     assert [(len(one["members"]), one["share"]) for one in merges] == [(1, 0.25)] * 4
     assert [one["retraction"] for one in merges] == pytest.approx(
-        [0.75 * one["outer_lr"] * (24 / 224) ** 2 for one in merges]
+        [0.75 * one["outer_lr"] * momentum**2 for one in merges], abs=1e-8
     )
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
 
