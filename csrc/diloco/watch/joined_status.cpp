@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <initializer_list>
+#include <limits>
 #include <map>
 #include <nlohmann/json.hpp>
 #include <set>
@@ -111,7 +112,21 @@ struct Sighting {
   }
 };
 
-json joined_learner(const std::vector<Sighting>& sightings) {
+// The shards' transfers follow each other as long as they fit into the interval. Beyond that they share the link, and the time that each
+// shard measures includes the waits for the others.
+json on_one_link(const Values& times, double interval_s) {
+  return std::max(highest(times).get<double>(), std::min(sum_as<double>(times), interval_s));
+}
+
+// The time between two syncs that a shard aims for. It is infinite until a step has been timed.
+double interval_s(const json& status) {
+  const json& fitted = status.value("fitted", json::object());
+  const double steps = std::stod((fitted.contains("sync_every") ? fitted : status.at("settings")).at("sync_every").get<std::string>());
+  const double step_s = status.at("timings").at("step_s");
+  return step_s > 0.0 ? steps * step_s : std::numeric_limits<double>::infinity();
+}
+
+json joined_learner(const std::vector<Sighting>& sightings, double interval_s) {
   json out = *std::ranges::min(sightings, {}, &Sighting::remoteness).row;
   Values all_lives, this_life, connected;  // a shard may still have the row of an earlier incarnation
   double merged = 0.0, fragments = 0.0;
@@ -126,7 +141,10 @@ json joined_learner(const std::vector<Sighting>& sightings) {
   out["merged_fraction"] = merged / std::max(1.0, fragments);
   combine(out, all_lives, total, {"ledger", "outliers", "suspect"});
   combine(out, all_lives, highest, {"lives"});
-  combine(out, this_life, total, {"pending_tokens", "bad_payloads", "upload_s_per_sync", "download_s_per_sync", "finished"});
+  combine(out, this_life, total, {"pending_tokens", "bad_payloads", "finished"});
+  for (const char* key : {"upload_s_per_sync", "download_s_per_sync"}) {
+    if (const Values times = members(this_life, key); !times.empty()) out[key] = on_one_link(times, interval_s);
+  }
   combine(out, this_life, highest, {"step", "clock", "tokens"});
   combine(out, this_life, lowest, {"last_contact_s"});
   combine(out, this_life, newest_versions, {"versions"});
@@ -146,7 +164,7 @@ json joined_learners(const Values& statuses) {
     }
   }
   json rows = json::array();
-  for (const std::string& id : ids) rows.push_back(joined_learner(by_id.at(id)));
+  for (const std::string& id : ids) rows.push_back(joined_learner(by_id.at(id), interval_s(*statuses.front())));
   return rows;
 }
 

@@ -191,6 +191,15 @@ def test_a_shard_that_has_lost_a_learner_does_not_make_it_late(both: Both, shard
     assert page["learners"][0].items() >= {"state": "training", "in_rounds": 1.0}.items()
 
 
+@pytest.mark.parametrize(("times", "whole_s"), [((3.0, 4.0), 7.0), ((6.0, 7.0), 10.0), ((29.0, 31.0), 31.0)])
+def test_shards_that_fill_a_link_together_each_measure_the_whole_sync(
+    both: Both, shards: list[Status], times: tuple[float, float], whole_s: float
+) -> None:
+    for shard, seconds in zip(shards, times, strict=True):  # The interval is 10 s.
+        shard["learners"][0]["download_s_per_sync"] = seconds
+    assert both(shards)[0]["learners"][0]["download_s_per_sync"] == whole_s
+
+
 def test_an_earlier_incarnation_counts_only_in_the_sums_over_lives(both: Both, shards: list[Status]) -> None:
     shards[0]["learners"][0] |= {"state": "stalled", "incarnation": "0123"}
     status, page = both(shards)
