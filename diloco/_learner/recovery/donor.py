@@ -134,8 +134,7 @@ class Donor:
             self._buffers = None
             return self._state.schedule() | {"step": step - 1}
         moments = self._state.moments() if pooled is None else pooled
-        quantised = name.startswith(QUANTISED.encode())
-        budget = chunk_budget(self._native.largest_fragment(), quantised=quantised)
+        budget = chunk_budget(self._native.largest_fragment(), far=name != b"index")
         if name == b"index":
             items = [
                 (parameter, keys, byte_count([values[key] for key in keys]))
@@ -155,7 +154,7 @@ class Donor:
         ]
         if len(batch) > 1 and byte_count(batch) > budget:
             raise ValueError(f"{byte_count(batch)} bytes are asked for at once, at most {budget} may be")
-        if quantised:
+        if name.startswith(QUANTISED.encode()):
             batch = [values and {key: quantise(key, value) for key, value in values.items()} for values in batch]
         return [values and values | {RESETS: self._resets} for values in batch]
 

@@ -7,7 +7,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -95,8 +95,8 @@ def _accepts_quantised(state: State) -> bool:
 def all_are_far(session: Session, patience_s: float) -> bool:
     """Returns whether there are donors, and none of them is at this learner's site."""
     if variable("DILOCO_SITE") and session.has_global_weights():
-        with suppress(ConnectionError):
-            offers = _offers(session, patience_s)
+        with suppress(ConnectionError), closing(_connect(session, patience_s)) as client:
+            offers = _offers(client)
             return bool(offers) and all(_is_far(session, one) for one in offers if not one["unfit"])
     return False
 
@@ -106,14 +106,13 @@ def _is_far(session: Session, donor: dict[str, Any]) -> bool:
     return bool(variable("DILOCO_SITE")) and len(sites) > 1
 
 
-def _connect(session: Session, patience_s: float, while_waiting: Callable[[], None] = lambda: None) -> closing[Client]:
+def _connect(session: Session, patience_s: float, while_waiting: Callable[[], None] = lambda: None) -> Client:
     connect = partial(Client, addresses(session.syncer)[0], session.keys, patience_s, session.native.incarnation())
-    return closing(interruptible(partial(connect, while_waiting)))
+    return interruptible(partial(connect, while_waiting))
 
 
-def _offers(session: Session, patience_s: float, *, with_starting: bool = False) -> list[dict[str, Any]]:
-    with _connect(session, patience_s) as client:
-        return list(json.loads(client.read("donors/expected" if with_starting else "donors")))
+def _offers(client: Client, *, with_starting: bool = False) -> list[dict[str, Any]]:
+    return list(json.loads(client.read("donors/expected" if with_starting else "donors")))
 
 
 class Donations:
@@ -140,8 +139,15 @@ class Donations:
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
         self._received = self._expected = 0  # bytes of moments, as they travel
         self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
+        self._clients: list[Client] = []
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
+        try:
+            yield from self._from_each_donor()
+        finally:
+            self._disconnect()
+
+    def _from_each_donor(self) -> Iterator[dict[str, Any]]:
         if self._session.native.stats()["state"] == "connecting":
             yield {"trouble": f"no syncer at {self._session.syncer}"}
             return
@@ -149,19 +155,25 @@ class Donations:
             name = donor["learner"]
             self._failed[donor["incarnation"]] = self._session_id()
             try:
-                with ExitStack() as stack:
-                    clients = [
-                        stack.enter_context(_connect(self._session, self._patience_s, self._while_waiting))
-                        for _ in range(donor["parts"])
-                    ]
-                    yield from self._receive(donor, clients)
+                yield from self._receive(donor, self._connected(donor["parts"]))
                 return
             except Exception as error:  # The donor is gone or silent, or has sent something invalid.
+                self._disconnect()
                 self._trouble[name] = str(error)
                 left = counted(len(self._missing), "parameter")
                 self._session.warn("donor-failed", f"donor '{name}' failed with {left} left: {error}")
         trouble = "; ".join(f"'{name}': {why}" for name, why in self._trouble.items())
         yield {"trouble": trouble or "no other learner is training"}
+
+    def _connected(self, count: int) -> list[Client]:
+        """Returns so many connections to the syncer. They are kept, because a new one costs four round trips."""
+        while len(self._clients) < count:
+            self._clients.append(_connect(self._session, self._patience_s, self._while_waiting))
+        return self._clients[:count]
+
+    def _disconnect(self) -> None:
+        while self._clients:
+            self._clients.pop().close()
 
     def _while_waiting(self) -> None:
         """Shows the wait, adopts, and keeps the other ranks from running into their process group's timeout."""
@@ -201,8 +213,9 @@ class Donations:
         while patience.lasts(time.monotonic(), pace_s=pace_s):
             self._while_waiting()
             try:
-                offers = _offers(self._session, self._patience_s, with_starting=self._awaits_starting)
+                offers = _offers(self._connected(1)[0], with_starting=self._awaits_starting)
             except ConnectionError as error:
+                self._disconnect()
                 self._trouble["the syncer"] = str(error)
             else:
                 offers = [one for one in offers if self._failed.get(one["incarnation"]) != self._session_id()]
@@ -231,13 +244,14 @@ class Donations:
         left = Counter(name for name, _, _ in items)
         begun: Moments = {}
         resets: dict[str, int | None] = {}
-        far = _accepts_quantised(self._state) and _is_far(self._session, donor)
-        budget = chunk_budget(self._session.native.largest_fragment(), quantised=far)
+        far = _is_far(self._session, donor)
+        quantises = far and _accepts_quantised(self._state)
+        budget = chunk_budget(self._session.native.largest_fragment(), far=far)
         quantised = {name: size for index in indices for name, size in index.get("quantised_bytes", {}).items()}
-        sizes = [quantised.get(name, 0) for name in left] if far else [size for _, _, size in items]
+        sizes = [quantised.get(name, 0) for name in left] if quantises else [size for _, _, size in items]
         self._expected = self._received + sum(sizes)
         for batch in _batches(items, budget):
-            request = QUANTISED * far + json.dumps([(name, keys) for name, keys, _ in batch])
+            request = QUANTISED * quantises + json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, clients, request, sum(size for _, _, size in batch))
             for (name, keys, _), values in zip(batch, answers, strict=True):
                 # Both moments must be from the same side of a reset. An old first moment divided by a fresh second one

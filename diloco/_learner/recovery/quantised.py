@@ -29,13 +29,13 @@ _MARK = "#quantised"
 QUANTISED = "quantised/"  # the prefix of a request for quantised moments
 
 
-def chunk_budget(largest_fragment: int, *, quantised: bool) -> int:
+def chunk_budget(largest_fragment: int, *, far: bool) -> int:
     """Returns the most bytes of moments to ask for in one request.
 
-    Each request costs a step and a round trip, so those to another site, which are `quantised`, may be larger.
+    Each request costs a step and a round trip, so those to a donor at another site may be larger.
     """
     usual = 4 * largest_fragment
-    return max(usual, min(32 * usual, 256 << 20)) if quantised else usual
+    return max(usual, min(32 * usual, 256 << 20)) if far else usual
 
 
 def quantised_bytes(key: str, value: Any) -> int:

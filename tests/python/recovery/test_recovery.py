@@ -231,7 +231,7 @@ def incarnation_of(trainer):
 
 
 @pytest.mark.parametrize(
-    "name", ["state", "[" * 5000, '[["nothing", ["x"]]]', json.dumps([["0.weight", ["exp_avg"]]] * 9)], ids=len
+    "name", ["state", "[" * 5000, '[["nothing", ["x"]]]', json.dumps([["0.weight", ["exp_avg"]]] * 99)], ids=len
 )
 def test_no_request_harms_the_donor(live, donor, trainer, name):
     a, b = donor(live, "a"), trainer(live, "b")
@@ -298,8 +298,11 @@ def test_a_program_of_version_0_2_gets_exact_moments_from_another_site(live, don
     monkeypatch.setenv("DILOCO_SITE", "lyon")
     monkeypatch.setattr(quantised, "_FEWEST", 1)
     far, near = donor(live, "learner-0"), trainer(live, "lyon.learner-0")
+    sent, pack = [], serving.pack
+    monkeypatch.setattr(serving, "pack", lambda *what: sent.append(pack(*what)) or sent[-1])
     assert meanwhile(near.recover, far.idle).learners == ("learner-0",)
     assert_equal(near.moments(), far.moments())
+    assert len(sent) == 3  # The moments take one of the donor's steps, between its index and its schedule.
 
 
 def test_quantised_moments_hide_no_fault_and_claim_no_memory():
