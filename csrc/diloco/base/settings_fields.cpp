@@ -235,8 +235,8 @@ std::vector<Field> make_fields() {
       number("blend_alpha", &S::blend_alpha, "", between(0, 1),
              "Weight of the local parameters with adopt = blend. 1: new weights are never taken."),
       number("max_carry_steps", &S::max_carry_steps, "steps", at_least(0),
-             "Unmerged updates older than this are dropped. 0 means 4 * sync_every, without a limit for a learner that was in the last "
-             "round.")
+             "Unmerged updates older than this are dropped. 0 means 4 * sync_every, without a limit for a learner that has missed fewer "
+             "than 4 rounds.")
           .needs_syncer(kUpToDate),
       choice("wire_dtype", &S::wire_dtype, kUplink,
              "Codec of the pseudo-gradients; 1-D tensors always use f32. int8, int4, int2, sign1 and e3m0 quantise with one scale per 128 "

@@ -52,6 +52,8 @@ class LinkMeter {
   std::uint64_t bytes_in_flight() const { return sent_ - acknowledged_; }
   std::uint64_t largest_owed() const;  // bytes that one upload still lacks
   Seconds round_trip_s() const { return round_trip_s_.value_or(0.0); }
+  // The same, or before the first PULL an upper bound from the acknowledgements. It is 0 without either.
+  Seconds latency_s() const { return round_trip_s_.value_or(acknowledged_ > 0 ? quickest_acknowledgement_s_ : 0.0); }
   // When the uplink last made progress, or was asked while it was idle.
   TimePoint progress_at() const { return progress_at_; }
   // When the syncer will have all that it has asked for, and when all that it has queued will be acknowledged.

@@ -47,7 +47,8 @@ Pacing::Pacing(std::span<const LearnerSpeed> learners, const Traffic& model, con
 }
 
 LinkCost Pacing::expected(const LinkCost& measured) const {
-  return {measured.up > 0.0 ? measured.up : median_.up, measured.down > 0.0 ? measured.down : median_.down};
+  const double up = median_.up > 0.0 ? std::max(median_.up, measured.down) : 0.0;
+  return {measured.up > 0.0 ? measured.up : up, measured.down > 0.0 ? measured.down : median_.down};
 }
 
 Seconds Pacing::cycle_s(const LinkCost& measured, std::uint64_t backlog) const {
@@ -67,7 +68,7 @@ TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const O
 }
 
 Seconds upload_patience_s(const LinkMeter& link, const LinkCost& cost, std::uint64_t chunk_bytes, Seconds step_s) {
-  return 1.25 * step_s + 2.0 * link.round_trip_s() + 3.0 * Traffic{std::min(chunk_bytes, link.largest_owed()), 0}.up_s(cost);
+  return 1.25 * step_s + 2.0 * link.latency_s() + 3.0 * Traffic{std::min(chunk_bytes, link.largest_owed()), 0}.up_s(cost);
 }
 
 double lag_discount(std::uint64_t versions_behind) {

@@ -29,7 +29,7 @@ class Pacing {
   // A learner whose step is a large part of the sync interval would delay every round by one.
   bool steps_in_time(Seconds step_s) const { return step_s <= longest_step_s_; }
 
-  // A direction that has not been measured is taken to be like the median link's.
+  // A direction that has not been measured is taken to be like the median link's, but a joiner's uplink no faster than its own downlink.
   LinkCost expected(const LinkCost& measured) const;
   // A link keeps up if it carries the model within sync_every steps, or within twice the time that the median link needs.
   // The fastest min_quorum links always do. A backlog adds to the time. A link that has kept up so far may take a quarter longer,

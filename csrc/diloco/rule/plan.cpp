@@ -39,7 +39,8 @@ void choose_codecs(const Settings& settings, const RunFacts& run, RuleState& sta
   state.narrow_down = is_fitted(settings, "downlink_dtype") && is_slow(run.down_steps, state.narrow_down);
 }
 
-// A run may be short, so its interval grows with its age. It leaves the links and the merger room.
+// A run may be short, so its interval grows with its age. It leaves the links and the merger room. Syncs in int4 leave a
+// joining learner seven eighths of its link, for the weights and a donor's state.
 std::uint32_t choose_interval(const Settings& settings, const RunFacts& run, RuleState& state) {
   const bool wants_half = static_cast<double>(state.learners) >= kManyLearners || state.orthogonal;
   const bool has_room = 2.0 * run.busy_steps() * (state.halved ? 1.0 : kMargin) <= settings.sync_every;
@@ -47,7 +48,8 @@ std::uint32_t choose_interval(const Settings& settings, const RunFacts& run, Rul
   const std::uint32_t longest = sync_every(settings, state);
   if (!is_fitted(settings, "sync_every") || !adapts(settings) || !run.has_optimizer) return longest;
   const Clock by_age = std::bit_floor(static_cast<Clock>(static_cast<double>(run.clock) / kSyncsPerDoubling));
-  const double wanted = std::max({1.0, static_cast<double>(by_age), std::ceil(kMargin * run.busy_steps())});
+  const Clock for_joiner = std::bit_ceil(static_cast<Clock>(std::ceil(std::min<double>(run.joining_steps, longest))));
+  const double wanted = std::max(static_cast<double>(std::max(by_age, for_joiner)), std::ceil(kMargin * run.busy_steps()));
   return static_cast<std::uint32_t>(std::min<double>(wanted, longest));
 }
 

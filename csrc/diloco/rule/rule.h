@@ -34,6 +34,7 @@ struct RunFacts {
   bool has_16_bits = false;       // Such parameters cannot keep what the narrow codec leaves out.
   // The steps that one sync of the model takes in the codecs of the settings, on the slowest link that rounds wait for, and to merge.
   double up_steps = 0.0, down_steps = 0.0, merge_steps = 0.0;
+  double joining_steps = 0.0;  // that the model takes in f32, on the slowest link of a learner that is joining late
 
   double busy_steps() const { return std::max({up_steps, down_steps, merge_steps}); }
 };

@@ -63,6 +63,7 @@ struct LearnerSpec {
   bool announces_peak = false;        // it tells the top of its schedule, as with a scheduler
   Seconds warm_up_s = 0.0;            // its rate rises until this time,
   Seconds decay_s = 0.0;              // and then falls to a tenth within this time; 0: it stays
+  bool awaits_weights = false;        // It makes its first step only when it has the run's weights, as a launched learner does.
 };
 
 using Tensors = std::vector<std::vector<float>>;  // by tensor of the layout

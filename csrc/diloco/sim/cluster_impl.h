@@ -159,6 +159,7 @@ struct Cluster::Impl {
   void push_step(std::size_t i);  // its next one
   void push_pause(std::size_t i, std::size_t pause);
   void step(std::size_t i);
+  bool await_weights(std::size_t i);  // Returns whether it has to go on waiting.
   std::uint64_t train(std::size_t i);
   void report_optimizer(std::size_t i);
   void walk(std::size_t i);

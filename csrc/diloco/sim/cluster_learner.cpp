@@ -157,7 +157,7 @@ void Cluster::Impl::push_step(std::size_t i) {
 
 void Cluster::Impl::step(std::size_t i) {
   LearnerNode& node = nodes[i];
-  if (node.finishing) return;
+  if (node.finishing || (node.spec.awaits_weights && node.steps == 0 && await_weights(i))) return;
   if (options.leased_samples > 0) read_sample(i);
   std::uint64_t tokens = train(i);
   ++node.steps;
@@ -172,6 +172,17 @@ void Cluster::Impl::step(std::size_t i) {
   node.copying = node.spec.late_copies && options.settings.mode == Mode::kDecoupled;
   feed_learner(i, StagesDone{node.copying});
   finish_boundary(i);
+}
+
+bool Cluster::Impl::await_weights(std::size_t i) {
+  constexpr Seconds kPollS = 0.05;
+  LearnerNode& node = nodes[i];
+  node.paused = !node.core->joined();
+  update_well(i);
+  feed_learner(i, JoinAdopt{});
+  feed_learner(i, AdoptsDone{});
+  if (node.paused) push(now + kPollS, {EventKind::kStep, static_cast<std::uint32_t>(i), 0, node.life, 0, Channel::kControl, {}, {}});
+  return node.paused;
 }
 
 std::uint64_t Cluster::Impl::train(std::size_t i) {

@@ -55,6 +55,15 @@ TEST(RulePlan, TheIntervalGrowsWithTheRunAndLeavesLinksRoom) {
   EXPECT_EQ(plan(auto_with({{"sync_every", "24"}}), learners_with_room(8, 1.0), {}).interval, 24U);
 }
 
+TEST(RulePlan, EarlySyncsLeaveAJoinerItsLink) {
+  const auto interval = [](double joining_steps) {
+    RunFacts run = learners_with_room(2, 1.0, 16);
+    run.joining_steps = joining_steps;
+    return plan(auto_with(), run, {}).interval;
+  };
+  EXPECT_EQ((std::vector{interval(0.0), interval(1.5), interval(4.5), interval(1e30)}), (std::vector<std::uint32_t>{2, 2, 8, 16}));
+}
+
 TEST(RulePlan, EachDirectionNarrowsAloneAndNoiseDoesNotUndoIt) {
   RuleState state = planned({.learners = 2, .up_steps = 33.0, .down_steps = 31.0});
   EXPECT_TRUE(state.narrow_up && !state.narrow_down);

@@ -88,5 +88,56 @@ TEST(FarSite, KeepsItsWorkWhileItCatchesUpAfterAnEvaluation) {
   }
 }
 
+// All learners but the last start late, and wait for the weights as launched ones do.
+ClusterOptions joining_at(TimePoint start, ClusterOptions options) {
+  for (LearnerSpec& learner : options.learners) {
+    learner.stride = 1e-5;
+    learner.awaits_weights = &learner != &options.learners.back();
+    learner.start_s = learner.awaits_weights ? start : 0.0;
+  }
+  return options;
+}
+
+void expect_all_work_counts(Cluster& cluster) {
+  expect_sound(cluster);
+  const std::size_t learners = cluster.options().learners.size();
+  EXPECT_EQ(cluster.merges().back().members.size(), learners);
+  EXPECT_TRUE(std::ranges::all_of(cluster.merges(), [](const MergeRecord& merge) { return merge.reason == "all_present"; }));
+  for (std::size_t i = 0; i < learners; ++i) EXPECT_TRUE(cluster.learner(i)->stats().discarded.empty()) << i;
+  EXPECT_EQ(std::ranges::count_if(cluster.records(), [](const std::string& line) { return line.find("\"discount\":") != line.npos; }), 0);
+}
+
+// The run syncs every two steps when the learner joins. The first link is long for its model, and the last one hardly sets the pace.
+TEST(FarSite, ALateJoinerGetsEachFragmentOnceAndBeginsOnTheNewestWeights) {
+  for (const auto& [parameters, step_s] : {std::pair{3e6, 0.1}, {12e6, 0.1}, {12e6, 0.4}, {48e6, 0.4}, {200e6, 0.1}}) {
+    SCOPED_TRACE(::testing::Message() << parameters << " parameters, steps of " << step_s << " s");
+    const Seconds model_s = 4.0 * parameters / 12e6, ready = 3.0 + 1.5 + (parameters < 200e6 ? 1.1 : 1.7) * model_s;
+    Cluster cluster(joining_at(3.0, two_sites(parameters, step_s)));
+    cluster.run_until(3.0);
+    const std::uint64_t before = status(cluster)["downlink"]["images"];
+    cluster.run_until(ready);
+    EXPECT_GT(cluster.steps(0), 0U);
+    cluster.run_until(ready + 10.0 + 0.5 * model_s);
+    expect_all_work_counts(cluster);
+    EXPECT_LE(status(cluster)["downlink"]["images"], before + 17);  // One may have been sent before the link was timed.
+  }
+}
+
+// Each of the twelve connections has its share of the first site's link, which carries one sync of one site in eight steps.
+TEST(FarSite, ThreeSitesJoinThroughOneFullLink) {
+  ClusterOptions options = two_sites(1e6, 0.1);
+  const double rate = static_cast<double>(options.layout.numel()) * 4.125 / 8.0 / 0.8 / 12.0;
+  options.shards = 4;
+  options.learners.back().link = Link{1e-4, 0.0, 1e3 * rate, 1e3 * rate};
+  options.learners.insert(options.learners.begin(), 2, options.learners.front());
+  for (std::size_t i = 0; i < 3; ++i) {
+    options.learners[i].id = "site-" + std::to_string(i);
+    options.learners[i].link = Link{1e-3, 0.0, rate, rate};
+  }
+  Cluster cluster(joining_at(2.0, options));
+  cluster.run_until(60.0);
+  expect_all_work_counts(cluster);
+}
+
 }  // namespace
 }  // namespace diloco::sim

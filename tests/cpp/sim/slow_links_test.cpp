@@ -109,6 +109,21 @@ TEST(SlowLinks, ARoundLongerThanTheCarryLimitDropsNoWork) {
   expect_nothing_wasted(cluster, 4);
 }
 
+TEST(SlowLinks, MissingOneOfThoseLongRoundsDropsNoWork) {
+  auto options = on_slow_links(3.0);
+  options.settings.num_fragments = 1;
+  Cluster cluster(options);
+  cluster.run_until(kEnd);
+  cluster.partition_learner(0, true);
+  const std::size_t before = cluster.merges().size();
+  while (cluster.merges().size() == before || cluster.merges().back().members.size() == 4) cluster.run_until(cluster.now() + 1.0);
+  cluster.partition_learner(0, false);
+  cluster.run_until(2 * kEnd);
+  expect_sound(cluster);
+  EXPECT_EQ(cluster.merges().back().members.size(), 4U);
+  EXPECT_TRUE(cluster.learner(0)->stats().discarded.empty());
+}
+
 TEST(SlowLinks, OneSlowLinkOrOneVerySlowLearnerDoesNotSlowTheOthers) {
   auto slow_link = on_slow_links(0.4), slow_steps = on_slow_links(0.4, {1.0, 1.0, 1.0, 30.0});
   slow_link.learners[3].link = Link{0.1, 0.0, slow_link.bytes_per_s / 5, slow_link.bytes_per_s / 5};

@@ -23,6 +23,14 @@ bool is_in_step(const Settings& settings, const LearnerFragment& fragment, const
   return settings.max_carry_steps == 0 && (how.merged || new_life) && image.version.n == fragment.adopted.n + 1;
 }
 
+// Whether the run has had fewer rounds without this learner's work than the default limit has syncs. Slow links can stretch so few rounds
+// over any number of steps, and a joiner that fills a shared link does that to all learners.
+bool has_missed_few(const Settings& settings, const LearnerFragment& fragment, const ReadyImage& image, const AdoptPlan& how) {
+  if (settings.max_carry_steps != 0 || image.version.epoch != fragment.work_began_at.epoch) return false;
+  const std::uint64_t began = how.merged ? how.merged->staged.base.n : fragment.work_began_at.n;
+  return image.version.n - began < settings.carry_limit_steps() / settings.sync_every;
+}
+
 }  // namespace
 
 // For a consistent snapshot, a learner must record its state before it acts on anything that was sent after the snapshot began. It acts on
@@ -123,7 +131,7 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   const bool renamed = new_life && image.version.n == fragment.adopted.n && settings().mode == Mode::kDecoupled;
   // Work that was young enough at the last step does not age while a finishing learner waits for the syncer's request.
   const bool awaits_last_pull = context().finish_by() && links_.of(p).in_step_at == steps();
-  const bool in_step = awaits_last_pull || is_in_step(settings(), fragment, image, how);
+  const bool in_step = awaits_last_pull || is_in_step(settings(), fragment, image, how) || has_missed_few(settings(), fragment, image, how);
   if (fragment.readopt) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = fragment.readopt;
@@ -201,6 +209,9 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
   if (image.version.epoch > fragment.adopted.epoch || is_in_step(settings(), fragment, image, how)) {
     links_.of(p).in_step_at = links_.of(p).back_at_step = steps();
   }
+  if (how.merged || how.drop || image.version.epoch != fragment.work_began_at.epoch || tokens() <= fragment.ledger.from()) {
+    fragment.work_began_at = image.version;
+  }
   fragment.staged.reset();
   fragment.merged_table = image.merged;
   fragment.adopted = image.version;
@@ -224,6 +235,7 @@ void Adoptions::drop(FragmentId p, DiscardReason reason, bool reset) {
 void Adoptions::readopt(FragmentId p, bool reset) {
   LearnerFragment& fragment = fragments_[p];
   drop(p, *fragment.readopt, reset);
+  fragment.work_began_at = fragment.adopted;
   fragment.adopting = true;
   AdoptFragment action;
   action.fragment = p;

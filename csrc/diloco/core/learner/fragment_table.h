@@ -30,6 +30,7 @@ struct LearnerFragment : HeldVersions {
   TokenLedger ledger;
   Digest digest = 0;         // of the adopted version, as the syncer said
   MergedTable merged_table;  // contained in the adopted version
+  Version work_began_at;     // the version that it held when its unmerged work began, or the first one after that
   // the copy that is ready to be sent, and the one that the shell is making
   std::optional<Staged> staged, staging;
   std::optional<Pull> pull;  // the syncer's request, until a staged copy answers it

@@ -191,12 +191,13 @@ rule::RunFacts Fitter::measure_run(Clock clock) {
   rule::RunFacts run{.clock = clock, .now = now(), .width = run_.width, .has_16_bits = run_.has_16_bits};
   run.merge_steps = in_steps(rate_.merge_s_per_sync());
 
-  Traffic model;
+  Traffic model, whole;
   double elements = 0.0, squares = 0.0;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;
     model.up += fragments_[p].contribution.bytes;
     model.down += fragments_[p].change_layout.bytes;
+    whole.down += fragments_[p].image_layout.bytes;
     elements += static_cast<double>(fragments_[p].contribution.numel);
     if (speeds_.contains(p)) squares += speeds_[p] * speeds_[p];
   }
@@ -205,6 +206,11 @@ rule::RunFacts Fitter::measure_run(Clock clock) {
   std::size_t orthogonal = 0;
   for (const Session& session : sessions_.live()) {
     const Account& account = *session.account;
+    // After the weights, a learner with an optimizer may download a donor's state.
+    const bool has_optimizer = session.source == Source::kOptimizer || session.source == Source::kLaunchedOptimizer;
+    if (session.starts_late() && (session.catches_up() || has_optimizer) && pacer_.catches_up_first(session)) {
+      run.joining_steps = std::max(run.joining_steps, in_steps(whole.down_s(session.link.cost())));
+    }
     if (session.pace.steps() == 0 && !account.momentum) continue;
     ++run.learners;
     orthogonal += account.orthogonal;

@@ -37,15 +37,32 @@ bool Pacer::has_delayed(TimePoint due_since) const { return active() && due_sinc
 bool Pacer::lags(const Session& session) { return active() && session.pace.steps() > 0 && !keeps_up(session); }
 
 void Pacer::note_who_keeps_up() {
-  for (Session& session : sessions_.live()) session.pacer.kept_up_ = active() && trains(session) && keeps_up(session);
+  for (Session& session : sessions_.live()) {
+    session.pacer.kept_up_ = active() && (trains(session) ? keeps_up(session) : session.link.cost().down > 0.0 && is_arriving(session));
+  }
 }
 
 // Whether the learner gets the fragments whose deltas it has missed one at a time. A whole fragment takes several times as long as a delta,
 // so queueing all at once would stall every round. Rounds do not wait for a link that is too slow even for deltas, so it gets all at once.
 bool Pacer::catches_up_in_turns(const Session& session) {
-  if (catches_up_by_halves(session)) return true;
+  if (catches_up_first(session)) return true;
   if (!active() || !settings().sends_changes() || session.pace.steps() == 0 || session.finish.announced()) return false;
   return session.link.cost().down > 0.0 && pacing().keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
+}
+
+bool Pacer::catches_up_first(const Session& session) { return is_arriving(session) || catches_up_by_halves(session); }
+
+// Whether the learner is getting ready to train in a run that merges meanwhile. If it got the whole model at once, the deltas would queue
+// behind that. It would then begin to train on outdated weights, and would need the whole model again.
+bool Pacer::is_arriving(const Session& session) {
+  if (!active() || !settings().sends_changes() || session.finish.announced()) return false;
+  return (session.starts_late() || lacks_weights(session)) && pacing().step_s() > 0.0 && will_keep_up(session);
+}
+
+// Whether it still waits for its turn to get some fragment for the first time.
+bool Pacer::lacks_weights(const Session& session) const {
+  const auto is_new = [&](FragmentId p) { return session.adopted[p].none() && session.waits_for_whole(p) && !fragments_.added(p); };
+  return std::ranges::any_of(session.publisher.held_back(), is_new);
 }
 
 // Whether the learner catches up with 16-bit ("half") versions, because downloading the model in f32 would take too long. Only a merge
@@ -60,8 +77,11 @@ bool Pacer::catches_up_by_halves(const Session& session) {
     return &other != &session && trains(other) && !other.finish.announced() && !other.catches_up() &&
            other.fragments() >= session.fragments();
   });
-  if (std::cmp_less(others, settings().min_quorum)) return false;
-  // A joiner is judged by the pace that the run will have with it. Otherwise it would first download the model in f32, in vain.
+  return std::cmp_greater_equal(others, settings().min_quorum) && will_keep_up(session);
+}
+
+// A joiner is judged by the pace that the run will have with it. Otherwise it would first download the model in f32, in vain.
+bool Pacer::will_keep_up(const Session& session) {
   return (trains(session) ? pacing() : pacing_with(&session)).keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
 }
 
@@ -80,8 +100,10 @@ bool Pacer::wants_half(FragmentId p) {
 bool Pacer::has_room_for_whole(const Session& session) {
   if (!catches_up_in_turns(session)) return true;
   const bool free = session.downlink_idle() && !downlink_is_full(session);
-  if (!catches_up_by_halves(session)) return free && now() >= session.pacer.whole_again_at_;
-  return free || (now() >= session.pacer.half_due_at_ && !has_first_download_left(session));
+  if (catches_up_by_halves(session)) return free || (now() >= session.pacer.half_due_at_ && !has_first_download_left(session));
+  if (!is_arriving(session)) return free && now() >= session.pacer.whole_again_at_;
+  // The link is timed by a transfer that has queued behind another.
+  return free && (session.link.cost().down > 0.0 || session.publisher.unacknowledged() < 2);
 }
 
 // Whole fragments in f32 get a third of the link's time, unless they take less than a step. Rounds go on in between. Half versions get all
@@ -105,7 +127,7 @@ double Pacer::discount_of(const Contribution& member) {
 bool Pacer::downlink_is_full(const Session& session) {
   const Traffic in_flight{0, session.link.bytes_in_flight()};
   const LinkCost cost = session.catches_up() ? cost_of_catching_up(session) : session.link.cost();
-  return session.publisher.awaits_acknowledgement() && in_flight.down_s(cost) > session.link.round_trip_s() + pacing().step_s();
+  return session.publisher.unacknowledged() > 0 && in_flight.down_s(cost) > session.link.latency_s() + pacing().step_s();
 }
 
 // The estimate allows twice the expected time of the download. The transfer must have begun, or an idle link would seem to have been
@@ -115,7 +137,10 @@ void Pacer::expect_adoption(Session& session, FragmentId p) {
   const LinkCost cost = pacing().expected(session.link.cost());
   // Before the first download has been timed, the uplink is the best guess.
   const TimePoint delivered = session.link.downlink_free_at({cost.up, cost.down > 0.0 ? cost.down : cost.up});
-  const TimePoint delivery = now() + 2.0 * std::max(0.0, delivered - now());
+  TimePoint delivery = now() + 2.0 * std::max(0.0, delivered - now());
+  if (session.link.cost().down == 0.0 && session.link.bytes_in_flight() > 0 && is_arriving(session)) {
+    delivery = std::max(delivery, now() + settings().sync_every * pacing().step_s());
+  }
   session.pacer.newest_[p] = {delivery, delivery + 1.25 * step_of(session)};
 }
 
@@ -186,17 +211,23 @@ Traffic Pacer::traffic_of(FragmentId p) const {
 }
 
 bool Pacer::trains(const Session& session) const {
-  return session.control != 0 && session.whole && session.pace.steps() > 0 && !session.link.joining() && !sessions_.stalled(session);
+  if (session.control == 0 || !session.whole || session.pace.steps() == 0 || sessions_.stalled(session)) return false;
+  return !session.link.joining() && !lacks_weights(session);
 }
 
 // The estimate is computed at most once in an event, and only on demand.
 const Pacing& Pacer::pacing() { return pacing_now_ ? *pacing_now_ : pacing_now_.emplace(pacing_with(nullptr)); }
 
+// The first steps of a joiner are badly timed, since their reports queue on its full link. They must not change the run's pace.
 Pacing Pacer::pacing_with(const Session* joiner) const {
+  constexpr std::uint64_t kSettledSteps = 8;
+  const auto is_settled = [this](const Session& one) { return trains(one) && one.pace.steps() >= kSettledSteps; };
+  const bool has_pace = std::ranges::any_of(sessions_.all(), [&](const auto& entry) { return is_settled(entry.second); });
   std::vector<LearnerSpeed> learners;
   learners.reserve(sessions_.size());
   for (const auto& [id, session] : sessions_.all()) {
-    if (trains(session)) learners.push_back({session.link.cost(), session.pace.step_s(), session.link.first_weights_left()});
+    const Seconds step = has_pace && !is_settled(session) ? 0.0 : session.pace.step_s();
+    if (trains(session)) learners.push_back({session.link.cost(), step, session.link.first_weights_left()});
   }
   if (joiner) learners.push_back({joiner->link.cost()});
   return {learners, traffic_per_sync(), settings()};
@@ -260,10 +291,11 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
   for (Session& session : sessions_.live()) {
     if (!session.has(p) || session.waits_for_whole(p)) continue;
     const bool is_starting = session.pace.steps() == 0;  // It adopts while it waits for the other fragments, or for a donor.
-    if ((session.catches_up() || is_starting) && !has_first_download_left(session) && catches_up_by_halves(session)) {
-      // Its link is full on purpose, so a change may queue behind a half image.
+    if ((session.catches_up() || is_starting) && !has_first_download_left(session) && catches_up_first(session)) {
+      // Its link is full on purpose, so a change may queue behind a whole fragment.
       const LinkCost cost = cost_of_catching_up(session);
-      const Seconds slack = pacing().step_s() + Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost);
+      const PayloadLayout& whole = catches_up_by_halves(session) ? fragments_[p].half_layout : fragments_[p].image_layout;
+      const Seconds slack = pacing().step_s() + Traffic{0, whole.bytes}.down_s(cost);
       if (is_starting || !sessions_.stalled(session)) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p), slack));
       if (change_waits(session, p)) at = std::max(at, session.pacer.newest_[p].boundary);
       continue;

@@ -51,6 +51,8 @@ class Pacer : Component {
   // bits for all learners.
   bool catches_up_in_turns(const Session& session);
   bool catches_up_by_halves(const Session& session);
+  // Whether its whole fragments get all of its link that the deltas leave. Rounds then wait until it has room for their deltas.
+  bool catches_up_first(const Session& session);
   bool wants_half(FragmentId p);                      // whether somebody waits for a half version of it
   bool has_room_for_whole(const Session& session);    // whether its next turn has come
   void expect_whole(Session& session, FragmentId p);  // records that it has had its turn
@@ -62,6 +64,9 @@ class Pacer : Component {
   Pacing pacing_with(const Session* joiner) const;
   LinkCost cost_of_catching_up(const Session& session);
   bool keeps_up(const Session& session);
+  bool will_keep_up(const Session& session);
+  bool is_arriving(const Session& session);
+  bool lacks_weights(const Session& session) const;
   bool missed_change(Version held, FragmentId p) const;
   Seconds step_of(const Session& session);
   Seconds further_steps(const Session& session, TimePoint since, double steps);

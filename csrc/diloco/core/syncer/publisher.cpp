@@ -137,7 +137,7 @@ void Publisher::log_other_weights(const Session& session, FragmentId p) {
 // Whether the learner needs the fragment whole, and catch_up() decides when.
 bool Publisher::waits_its_turn(const Session& session, FragmentId p) {
   if (can_send_delta(session, p) || renaming_for(session, p) || !fragments_[p].merged_here) return false;
-  return session.adopted[p].epoch == epoch() ? pacer_.catches_up_in_turns(session) : pacer_.catches_up_by_halves(session);
+  return session.adopted[p].epoch == epoch() ? pacer_.catches_up_in_turns(session) : pacer_.catches_up_first(session);
 }
 
 void Publisher::enqueue(Session& session, FragmentId p) {
@@ -324,7 +324,7 @@ bool Publisher::turn_goes_on(Turn& turn) {
   std::uint64_t sent = 0;
   for (const BulkLane& lane : session.lanes) sent += lane.downlink.bytes_sent();
   const bool idle = session.downlink_idle();
-  bool more_to_come = false;
+  bool more_to_come = session.catches_up();
   for (FragmentId p = 0; p < session.fragments(); ++p) more_to_come = more_to_come || (fragments_.owns(p) && !fragments_[p].state);
   if (sent >= turn.lacks || (idle && !more_to_come)) return false;
   if (idle || sent >= turn.sent + settings().transfer_window_bytes()) {

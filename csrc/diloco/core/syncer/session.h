@@ -105,6 +105,10 @@ struct Session {
   bool catches_up() const {
     return std::ranges::any_of(publisher.held_back(), [this](FragmentId p) { return waits_for_whole(p); });
   }
+  // Whether it has come to a run that had merged already, and has yet to make its first step.
+  bool starts_late() const {
+    return pace.steps() == 0 && std::ranges::any_of(welcomed_at, [](const Version& version) { return version.n > 0; });
+  }
   // By part. It is empty unless every rank has told what it started with.
   std::vector<Digest> own_weights() const {
     std::vector<Digest> all;

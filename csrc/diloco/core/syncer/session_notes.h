@@ -101,7 +101,7 @@ class PublisherNotes {
   // A newer version waits for that, or a whole one for its turn between the changes.
   bool holds_back(FragmentId p) const { return held_back_.contains(p); }
   const std::set<FragmentId>& held_back() const { return held_back_; }
-  bool awaits_acknowledgement() const { return !delivered_at_byte_.empty(); }
+  std::size_t unacknowledged() const { return delivered_at_byte_.size(); }  // fragments
 
  private:
   friend class Publisher;
