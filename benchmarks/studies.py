@@ -1,7 +1,6 @@
 """`make studies`: the measurements and random searches that are too long for `make soak`. All of them take a day.
 
-    python -m benchmarks.studies [scenarios] [lives] [fuzz] [torch] [python] [margin] [links] [fleet] [evidence]
-                                 [rehearsal]
+    python -m benchmarks.studies [scenarios] [lives] [fuzz] [torch] [margin] [links] [fleet] [evidence] [rehearsal]
 
 Without a name, it runs all. The report goes to build/studies/, in the form of the soak's. The study evidence rewrites
 docs/results/evidence.md and evidence.json. The exit status is 0 only if each study ran something and nothing failed.
@@ -20,7 +19,6 @@ from tools.soak import RANDOM_LIVES, RANDOM_SCENARIOS, ROOT, Part, Row, call, cp
 
 REHEARSAL_LIMIT_S = 24 * 3600
 MARGIN_SEEDS = 5
-NEWEST_PYTHON = "3.13"
 FUZZ_S = 30 * 60
 
 
@@ -122,14 +120,6 @@ def other_torch(folder: Path) -> Part:
     return Part("torch", rows, worst)
 
 
-def other_python(folder: Path) -> Part:
-    """`tools/check_python.sh`: the newest Python that the package supports."""
-    began, command = time.monotonic(), ("tools/check_python.sh", NEWEST_PYTHON)
-    status = call(*command, soak=False)
-    row = Row(" ".join(command), time.monotonic() - began, f"exit status {status}" if status else "passed")
-    return Part("python", [row], status)
-
-
 def rehearsal(folder: Path) -> Part:
     """Runs the dress rehearsal for 8 B parameters, with short and with long steps side by side."""
     xml, sizes = folder / "rehearsal.xml", ["env", "REHEARSAL_BILLIONS=8", "REHEARSAL_STEPS_S=2 90"]
@@ -143,7 +133,6 @@ STUDIES: dict[str, Callable[..., Part]] = {
     "lives": lives,
     "fuzz": fuzz,
     "torch": other_torch,
-    "python": other_python,
     "margin": margin,
     "links": links,
     "fleet": fleet,

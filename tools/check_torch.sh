@@ -3,10 +3,14 @@
 #   install  puts that torch into a new environment in build/, and installs diloco there from a git URL, as a user does.
 #   test     runs the quick tests that depend on torch, and launches islands. On torch 2.14 it also tests torchtitan.
 # Without a second argument it does both. The environment takes about 7 GB, and is removed when the tests have passed.
+#   PYTHON          the interpreter (default: python3)
+#   PYTHON_VERSION  another version of Python, such as 3.13. Unless PYTHON or python3.13 has it, micromamba installs it from
+#                   conda-forge. The tests then include those of unchanged loops, which depend on the interpreter's insides.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
 version=${1:?expected a version of torch such as 2.14.1, or oldest, or newest}
+python_version=${PYTHON_VERSION:-}
 work=$root/build/torch-$version
 python=$work/venv/bin/python
 unset DILOCO_BUILD_DIR PYTHONPATH PYTHONDONTWRITEBYTECODE
@@ -17,15 +21,32 @@ suits_torchtitan() { [[ $(installed) == 2.14.* ]]; }
 # Every clone builds in the same place below its root, so that ccache has the objects of earlier clones.
 build_dir() { "$python" -c 'import sys; print(f"build/{sys.implementation.cache_tag}")'; }
 
+make_environment() {
+  local base
+  if [ -z "$python_version" ]; then "${PYTHON:-python3}" -m venv "$work/venv"; return; fi
+  for base in "${PYTHON:-python3}" "python$python_version"; do
+    if [[ $("$base" --version 2>&1) == "Python $python_version."* ]]; then "$base" -m venv "$work/venv"; return; fi
+  done
+  if ! command -v micromamba >/dev/null; then
+    echo "check_torch: found no Python $python_version; name one in PYTHON, or install micromamba" >&2
+    exit 2
+  fi
+  micromamba create -q -y -p "$work/python" -c conda-forge "python=$python_version"
+  "$work/python/bin/python" -m venv "$work/venv"
+}
+
 install() {
   rm -rf "$work"
-  "${PYTHON:-python3}" -m venv "$work/venv"
+  make_environment
   case $version in
     oldest) pip_install "torch==$(grep -oP '"torch>=\K[0-9.]+' pyproject.toml)" ;;
     newest) pip_install torch ;;
     *) pip_install "torch==$version" ;;
   esac
-  if suits_torchtitan; then pip_install "torch==$(installed)" torchtitan==0.3.0 'tokenizers<1'; fi
+  local frameworks=()
+  if suits_torchtitan; then frameworks+=(torchtitan==0.3.0 'tokenizers<1'); fi
+  if [ -n "$python_version" ]; then frameworks+=(accelerate lightning peft transformers); fi
+  pip_install "torch==$(installed)" "${frameworks[@]}"
   git clone -q "$root" "$work/clone"
   cd "$work/clone"
   pip_install "git+file://$PWD" pytest pytest-timeout pytest-xdist hypothesis mypy
@@ -41,13 +62,14 @@ run_tests() {
   cd "$work/clone"
   local also=(test_examples_islands) selection
   if suits_torchtitan; then also+=(test_integration_torchtitan); fi
+  if [ -n "$python_version" ]; then also+=(test_restarted_loops test_unchanged_parts); fi
   selection=$("$python" tools/suites.py quick pytest "${also[@]}")
   mapfile -t selection <<<"$selection"
   "$work/venv/bin/diloco" --version
   "$(build_dir)/tests/cpp/diloco_torch_tests" --gtest_brief=1
   timeout --signal=ABRT --kill-after=30 3200 "$python" -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
     --basetemp "$scratch" "${selection[@]}"
-  echo "torch $(installed): passed"
+  echo "torch $(installed) on $("$python" --version): passed"
   rm -rf "$work"
 }
 

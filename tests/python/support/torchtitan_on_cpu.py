@@ -40,6 +40,8 @@ from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.trainer import Trainer
 
+from diloco.learner import runtime_of
+
 LENGTH = 16
 
 
@@ -96,10 +98,11 @@ def is_held(trainer):
     """A file holds a learner from its step on, except for the steps that it needs to be a donor."""
     holds = Path(trainer.config.hf_assets_path).glob(f"hold-{os.environ['DILOCO_LEARNER_ID']}-*")
     held = any(trainer.step >= int(hold.name.rpartition("-")[2]) for hold in holds)
-    if held and trainer._session.progress.steps > 0:  # a stalled learner is not asked
-        rows = {row["id"]: row for row in trainer._session.status()["learners"] if row["state"] != "gone"}
-        held = rows[trainer._session.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
-    votes = torch.tensor(int(held and not trainer._session.native.wanted_objects()))
+    session = runtime_of(trainer.optimizers.learner).session
+    if held and session.progress.steps > 0:  # a stalled learner is not asked
+        rows = {row["id"]: row for row in session.status()["learners"] if row["state"] != "gone"}
+        held = rows[session.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
+    votes = torch.tensor(int(held and not session.native.wanted_objects()))
     torch.distributed.all_reduce(votes, torch.distributed.ReduceOp.MIN)
     return bool(votes)
 
