@@ -15,7 +15,7 @@ from diloco._launcher.core.opening import Opening
 from diloco._launcher.core.safekeeping import Safekeeping
 from diloco._launcher.core.shards import Shards
 from diloco._launcher.core.snapshots import SnapshotSchedule
-from diloco._launcher.core.view import Steps, View, lacking
+from diloco._launcher.core.view import Steps, View, lacking, site_of
 
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
 _LAST_ROUNDS_S = 3.0  # The last rounds are over after this long, plus three merge times, without a merge.
@@ -208,10 +208,10 @@ class FirstSite:
         # Unchanged scripts share one plan, so those that have finished have also done the work of one that vanished.
         is_done = context.view.stopped_early or (context.options.trainer and bool(self._learners.finished))
         limit_s = min(SILENT_S, context.late_s) if is_done else context.late_s
-        if others := self._guests.may_train(within_s=limit_s):
+        if others := [name for name in self._guests.may_train(limit_s) if not self._guests.is_silent(site_of(name))]:
             text = (
                 f"No learner trains at this site. The run ends when the others ({', '.join(others)}) have finished, or "
-                f"have been silent for {units.duration(limit_s)}. diloco stop ends it sooner."
+                f"their site has been silent for {units.duration(SILENT_S)}. diloco stop ends it sooner."
             )
             context.say_once("others", text)
         return bool(others)

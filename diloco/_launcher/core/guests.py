@@ -60,6 +60,14 @@ class Guests:
         recent = (name for name, at in self._vanished_at.items() if context.now - at < min(within_s, context.late_s))
         return sorted(name for name in recent if context.view.confirmed.get(site_of(name)) != LEFT)
 
+    def is_silent(self, site: str) -> bool:
+        """Whether an invited site has vanished with its launcher, which would otherwise restart its learners."""
+        return site in self._context.seen.invited and self._silent_s(site) >= SILENT_S
+
+    def _silent_s(self, site: str) -> float:
+        view = self._context.view
+        return min(view.asked_s.get(site, view.uptime_s), self._answering.elapsed_s)
+
     def having(self, model: Steps | None) -> dict[str, bool]:
         """Returns for each invited site whether it has confirmed these weights."""
         return {site: site in self._has and self._has[site] == model for site in self._context.seen.invited}
@@ -82,7 +90,7 @@ class Guests:
         awaited = []
         for site, has_it in self.having(model).items():
             silent_s = view.asked_s.get(site, view.uptime_s)
-            may_return = min(silent_s, self._answering.elapsed_s) < self._patience_s(site)
+            may_return = self._silent_s(site) < self._patience_s(site)
             cut_off = site in self._expected and not has_it and may_return
             if (silent_s < _QUIET_S or cut_off) and view.confirmed.get(site) not in (LEFT, view.label):
                 awaited.append(site)

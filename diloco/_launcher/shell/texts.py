@@ -15,10 +15,11 @@ from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.events import Exit
 from diloco._launcher.core.process import ProcessState
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.display import LearnerRow
+from diloco._launcher.shell.display import LearnerRow, share_of_plan
 from diloco._launcher.shell.shards import ShardProcesses
 from diloco._launcher.state.event_logs import EventLog
 
+_WHOLE_PLAN = 0.99  # Unchanged scripts end a plan of steps by an estimate.
 _NO_PRESET = (
     "This run has no preset, and the default settings give a worse model (docs/results/quality.md). Begin a run with "
     "--preset auto and another --out."
@@ -156,7 +157,10 @@ def _undelivered(status: Status) -> Iterator[str]:
 
 
 def _is_complete(status: Status) -> bool:
-    """Whether others have made up for all lost steps: the budget is spent, or whole epochs of leased data are read."""
+    """Whether others have made up for all lost steps, up to the end of the budget, the plan or an epoch."""
+    finished = [row | {"state": "live"} for row in status.get("learners", ()) if row["finished"]]
+    if share_of_plan(status | {"learners": finished}) >= _WHOLE_PLAN:
+        return True
     leased = [(record["read"], record["size"]) for record in status.get("data", ()) if record["leased"]]
     is_read = [len(edges) == 2 and edges[0] == 0 and size and edges[1] % size == 0 for edges, size in leased]
     return 0 < int(status["settings"]["max_tokens"]) <= status["run_tokens"] or (bool(is_read) and all(is_read))

@@ -296,10 +296,14 @@ def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
         "The last steps of gone were not delivered, so the weights lack them.",
     ]
     epoch = {"leased": True, "size": 100}
+    planner = {"id": "done", "finished": True, "script": {"planned samples": "160"}}
+    planned = {"learners": [*last["learners"], last["learners"][0] | planner]}
     for facts, is_named in [
         ({"data": [epoch | {"read": [0, 200]}]}, False),
         ({"data": [epoch | {"read": [0, 40, 48, 200]}]}, True),
         ({"data": [epoch | {"read": [0, 192]}]}, True),
+        (planned | {"data": [epoch | {"read": [0, 152, 156, 164]}]}, False),
+        (planned | {"data": [epoch | {"read": [0, 120]}]}, True),
         ({"settings": {"max_tokens": last["run_tokens"]}}, False),
     ]:
         assert ("of gone" in summary({"run_tokens": 0}, last | facts, [], 12, None)) == is_named

@@ -190,15 +190,18 @@ def seconds_after_training(plan, *more_events):
     return ended_at - world.merged_at
 
 
-@pytest.mark.parametrize(("script", "trainer"), [("asks", False), ("asks", True), ("counts", True)])
-def test_a_run_that_lacks_nothing_ends_within_a_minute_although_a_site_has_vanished(script, trainer):
+@pytest.mark.parametrize("trainer", [False, True])
+@pytest.mark.parametrize("script", ["asks", "counts"])
+def test_a_run_ends_within_a_minute_although_a_site_has_vanished(script, trainer):
     assert seconds_after_training(Plan(1, 1, 1, script, 0, False, None, True, trainer=trainer)) < 60
 
 
-def test_a_script_with_steps_of_its_own_is_awaited_once_and_not_after_a_stop():
-    plan = Plan(1, 1, 1, "counts", 0, False, None, True)
-    assert 100 < seconds_after_training(plan) < 130  # five times the --stop-s of these lives
-    assert seconds_after_training(plan, Event(0, Phase.TRAINING, 18, "run_is_stopped", 0)) < 60
+def test_a_script_that_restarts_at_a_site_which_still_answers_is_awaited():
+    world = World(
+        Plan(1, 1, 1, "counts", 0, False, None, True), [Event(1, Phase.TRAINING, 5, "script_fails_in_training", 2)]
+    )
+    world.launch_all()
+    assert [site.exit.status for site in world.sites] == [0, 0] and world.merged_at > 70
 
 
 # Each of these showed a fault only once in thousands of lives.
