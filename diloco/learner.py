@@ -129,6 +129,8 @@ class Learner:
         steps it is the same on all ranks of an island.
         """
         tokens, budget = self._runtime.scheduled_tokens()
+        if budget:
+            self._runtime.starting_over.note_reading(self._runtime.replica.state.optimizer)
         return min(1.0, tokens / budget) if budget else 0.0
 
     @property

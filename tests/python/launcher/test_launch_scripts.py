@@ -67,7 +67,12 @@ def test_same_batches_and_a_start_from_step_0_are_in_the_display_and_the_summary
     assert (restarted_at > 0) == mended
 
 
-@pytest.mark.parametrize("knows", ["nothing", "logging", "no donor", "checkpoint", "plain checkpoint", "budget"])
+STARTS_OVER = ["nothing", "logging", "logging and a scheduler", "no donor"]
+
+
+@pytest.mark.parametrize(
+    "knows", [*STARTS_OVER, "checkpoint", "plain checkpoint", "budget", "own rate", "own schedule"]
+)
 def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, caplog):
     def step(optimizer):
         optimizer.zero_grad()
@@ -85,7 +90,14 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
         if knows == "plain checkpoint":
             second.load_state_dict(first.state_dict())
         with diloco.DiLoCoOptimizer(second, model, syncer.endpoint, learner_id="a") as optimizer:
-            if knows == "logging":
+            if knows.startswith("logging"):
+                assert optimizer.progress > 0
+            if knows == "logging and a scheduler":
+                torch.optim.lr_scheduler.LinearLR(optimizer)
+            if knows == "own rate":
+                optimizer.param_groups[0]["lr"] = 0.01 * (1 - optimizer.progress)
+            if knows == "own schedule":  # It is on its plateau.
+                torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: min(1, 5 * (1 - optimizer.progress)))
                 assert optimizer.progress > 0
             if knows == "no donor":
                 assert optimizer.recover().step == 0
@@ -94,7 +106,7 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
             if knows == "budget":
                 diloco.ProgressLR(optimizer)
             step(optimizer)
-    assert ("[schedule-restarts]" in caplog.text) == (knows in ("nothing", "logging", "no donor"))
+    assert ("[schedule-restarts]" in caplog.text) == (knows in STARTS_OVER)
 
 
 def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):
