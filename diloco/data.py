@@ -24,6 +24,7 @@ from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.indexed import IndexedLease, IndexedShare
 from diloco._learner.data.leased_files import LeasedFiles
 from diloco._learner.data.leased_sequence import LeasedSequence
+from diloco._learner.data.origin import Origin
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import SiteCount, SiteShare, fixed_or_leased
 from diloco._learner.data.source import Data, Kind, Source, Tokens
@@ -254,9 +255,14 @@ def ends_epoch(loader: ShareLoader) -> bool:
     return isinstance(loader._source, IndexedLease) and loader._source.ends_epoch()
 
 
-def begin_after(loader: ShareLoader, samples: int) -> None:
-    """For the integrations: a run that knows nothing of these leased data counts so many samples as read."""
-    loader._source.skipped = samples
+def begin_at(loader: ShareLoader, origin: Origin) -> None:
+    """For the integrations: lets a new run begin at a checkpoint's place. Call it before the loader is attached."""
+    loader._source.origin = origin
+
+
+def origin_of(loader: ShareLoader) -> Origin:
+    """For the integrations: where the run has begun, once the loader is attached."""
+    return loader._source.origin or Origin()
 
 
 def description_of(loader: ShareLoader) -> str:

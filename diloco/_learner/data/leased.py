@@ -41,6 +41,10 @@ class Leased(Source, Generic[_L]):
     def _begin(self, record: DataRecord, cutter: Cutter) -> None:
         """Draws for the first time."""
 
+    def _positions_of(self, samples: int) -> Spans:
+        """Returns the positions that a plain loader has passed after so many samples."""
+        return Spans.below(samples)
+
     def _read_in_shares(self, record: DataRecord) -> Spans:
         self._begins_again("the run has read this stream in fixed shares so far, which leases cannot continue")
         return Spans()
@@ -125,9 +129,11 @@ class Leased(Source, Generic[_L]):
         with suppress(ValueError, LookupError):
             self.load({} if in_shares else kept)
         self._read -= record.read  # Only the rest is news to the run. Work that is under way may yet be lost.
-        passed = Spans()
-        if self.skipped and record.knows_no_data:  # A position that a learner has saved names the very samples.
-            passed, self._read = self._read or Spans.below(self.skipped), Spans()
+        passed, skipped = Spans(), self.origin.samples if self.origin and record.knows_no_data else 0
+        if (
+            skipped and not self._session.ranks.of_leader(self._session.budget)[0]
+        ):  # These are not a later stage's data.
+            passed, self._read = self._read or self._positions_of(skipped), Spans()  # A saved position is more exact.
         if client is not None:
             self._lease = self._new_lease(client, record, cutter)
             self._lease.claim(self._read_in_shares(record) if in_shares else passed)

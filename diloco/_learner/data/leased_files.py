@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from torch.utils.data import default_collate
@@ -84,6 +85,16 @@ class LeasedFiles(Leased[FileLease]):
         super()._load(saved)
         self._cursors, self._ended = self._before = cursors, Spans()
         self._turns, self._readers = [deque() for _ in self._turns], {}
+
+    def _positions_of(self, samples: int) -> Spans:
+        """Reads the files in their order to count their samples. The file in which those end counts as unread."""
+        sizes: list[int] = []
+        while samples >= 0 and len(sizes) < self._files:
+            sizes.append(sum(1 for _ in islice(self._data.dataset.shard(self._files, len(sizes)), samples + 1)))
+            samples -= sizes[-1]
+        if samples < 0:
+            return Spans.below(len(sizes) - 1)
+        return Spans.below(self._files + self._files * samples // max(1, sum(sizes)))  # Later passes are shuffled.
 
     def _new_lease(self, client: LeaseClient, record: DataRecord, cutter: Cutter) -> FileLease:
         self._expect_record(record)

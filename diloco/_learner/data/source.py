@@ -18,6 +18,7 @@ from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.identity import digests_of
 from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease_client import LeaseClient
+from diloco._learner.data.origin import Origin
 from diloco._learner.data.spans import Spans
 from diloco._learner.parts.session import Session
 
@@ -101,7 +102,7 @@ class Source(ABC):
         self.follows_run = False  # whether the run's record outranks a position that the script loads
         self.tolerant: bool | None = None  # of samples that differ from the run's; by default unless it follows the run
         self.has_told_length = False
-        self.skipped = 0  # the samples that were read before the run began, if it leases them
+        self.origin: Origin | None = None  # until it is attached that of the script, and then that of the run
         self.described: dict[str, Any] = {}
         self._session_ref: weakref.ref[Session] | None = None  # A learner that is dropped must close at once.
         self._tokens: Tokens = 0
@@ -208,7 +209,7 @@ class Source(ABC):
 
     def attach(self, session: Session, cutter: Cutter, tokens: Tokens, kept: Mapping[str, Any]) -> None:
         """Continues at the run's position. `kept` was stored with this learner's state, perhaps of another dataset."""
-        self._tokens, self.described = tokens or self._tokens, self.described or session.ranks.of_leader(self._describe)
+        self._tokens, self.described = tokens or self._tokens, self.described or self._describe_in(session)
         for former in dict.fromkeys([self, session.readers.attached.get(self._slot(), self)]):
             former.close()
         session.readers.attached[self._slot()], self._session_ref = self, weakref.ref(session)
@@ -238,6 +239,15 @@ class Source(ABC):
             lambda: record.is_empty or session.progress.crossed.tokens > 0 or self._has_counted_steps()
         )
         self._continue(client, record, cutter, kept if holds and is_only_dataset else {})
+
+    def _describe_in(self, session: Session) -> dict[str, Any]:
+        described = session.ranks.of_leader(self._describe)
+        if (own := self.origin) is not None:
+            described["order"] = session.ranks.of_leader(
+                lambda: own.or_that_of_run(session).added_to(described["order"])
+            )
+            self.origin = Origin.in_order(described["order"])
+        return described
 
     def _is_tolerant(self) -> bool:
         """Whether samples may differ, as in 0.2, which had no identity=, recover(data=) or leased streams."""

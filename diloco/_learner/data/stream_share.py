@@ -8,8 +8,13 @@ from typing import Any
 from diloco._learner.data.cutter import Cutter, Position
 from diloco._learner.data.fixed import FixedShare
 from diloco._learner.data.journal import Cursor
-from diloco._learner.data.source import Data
+from diloco._learner.data.source import Data, DataRecord
 from diloco._learner.data.stream import Stream
+
+_OTHER_SAMPLES = (
+    "each learner has other files of this stream, and skips its part of the checkpoint's samples in those. So it "
+    "repeats some that the script had read, and leaves out as many others"
+)
 
 
 class StreamShare(FixedShare):
@@ -56,6 +61,14 @@ class StreamShare(FixedShare):
 
     def _start_after(self, samples: int, cutter: Cutter) -> None:
         self._stream.start_after(samples, cutter)
+
+    def _go_to_record(self, record: DataRecord, cutter: Cutter) -> None:
+        super()._go_to_record(record, cutter)
+        if self.origin and self.origin.samples and not (self._of_run or record.other_data or any(self._point())):
+            index, count = self._share
+            self._start_after(len(range(index, self.origin.samples, count)), cutter)
+            if self._stream.position.by_file and count > 1 and not self._due_warning:
+                self._due_warning = "data-position", _OTHER_SAMPLES
 
     def _rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]:
         return self._stream.rest_of_epoch(cutter)

@@ -31,10 +31,11 @@ class FirstLearner:
         self._number: float = _ABSENT  # of the epoch that the first learner has announced, or that another has entered
         self._look_at, self._wait_until = math.inf, 0.0
         self._given_up_in: float | None = None
-        self.announce(_RECOVERS)
+        if self._announced() < math.inf:
+            self.announce(_RECOVERS)
 
     def announce(self, number: float) -> None:
-        """Says that this learner trains in that epoch. Infinity means that it has ended its training."""
+        """Says that this learner trains in that epoch. After infinity, nobody waits for it in this launch."""
         if number != self._number and leads_site() and variable("RANK", "0") == "0":
             self._number = number
             with suppress(OSError):

@@ -13,8 +13,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from diloco._base.config import variable
 from diloco._checkpoint.run_directory import of_this_learner
+from diloco._learner.data.origin import Origin
 from diloco._learner.data.spans import Spans
-from diloco.data import begin_after, description_of, ends_epoch, expect_read_ahead, follow_run, share
+from diloco.data import begin_at, description_of, ends_epoch, expect_read_ahead, follow_run, origin_of, share
 from diloco.integrations._batches import Batches
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._share import LoaderShare
@@ -43,6 +44,7 @@ class Plan:
     Attributes:
         steps: How many the script would make alone. They may be infinite.
         progress: The share of those that all learners have done. It waits while lost work is made up for.
+        uses_epochs: Whether the script may evaluate or save after an epoch. If not, its first learner may miss some.
     """
 
     def __init__(
@@ -66,24 +68,29 @@ class Plan:
         self._total = steps * accumulated if steps < of_epochs else epochs * self.per_epoch
         self.steps: float = fewer if (fewer := min(steps, of_epochs)) == math.inf else math.ceil(fewer)
         self._epochs, self.limit, self._counts_steps = epochs, limit, steps < of_epochs
-        self._has_resumed, self._skipped = False, 0.0  # the batches before the script's checkpoint
+        self._has_resumed, self._skipped = False, 0.0  # the batches before the checkpoint from which the run has begun
+        self.uses_epochs = True
         self._is_exact = steps >= of_epochs and self._stream is None and epochs % 1 == 0  # The leases tell the end.
         self._own = self._stepped = self._tokens = 0  # Of this process: batches, those in a step, and their tokens.
         self._estimate = self.progress = 0.0
         self._epoch_of_held: int | None = None  # while a batch is read ahead
         self._endless = self._without_end()
         self.has_begun, self._first = False, FirstLearner()
+        begin_at(self.loader, Origin())
 
-    def resume(self, learner: LearnerHandle, epochs: float, steps: float) -> None:
+    def resume(self, epochs: float, steps: float) -> None:
         """Lets a new run begin where the script's checkpoint stands. Call it before the learner recovers.
 
-        A run that has trained keeps its own position. So does one with a budget or a stream, which counts tokens.
+        The `epochs` name the samples. With a limit on the steps, they count only if they agree with the `steps`, which
+        they do not if the size of a batch has changed. A run that has trained keeps its own position.
         """
-        self._has_resumed, (tokens, budget) = steps > 0, learner.ranks.of_leader(learner.budget)
-        if self._has_resumed and self._stream is None and not budget:
-            self._skipped = steps * self.accumulated if self._counts_steps else epochs * self.per_epoch
-        if not tokens:
-            begin_after(self.loader, round(self._skipped * self._samples / self._batches.repeats))
+        self._has_resumed, batches = steps > 0, steps * self.accumulated
+        agree = abs(epochs * self.per_epoch - batches) <= int(epochs) * self.accumulated
+        if self.per_epoch and not self.limit and (agree or not self._counts_steps):
+            batches = epochs * self.per_epoch
+        if self._has_resumed:
+            samples = round(batches * self._samples / self._batches.repeats)
+            begin_at(self.loader, Origin(samples, batches / self._total))
 
     def begin(self, learner: LearnerHandle) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
@@ -92,6 +99,8 @@ class Plan:
         self._first_tokens, self.budget = learner.ranks.of_leader(learner.budget)
         self.name = f"{self.stage} {self.steps} {self.budget}"
         self.early_stop, self.has_begun = EarlyStop(learner, self.name), True
+        self._origin = origin_of(self.loader)
+        self._skipped = self._in_batches(self._origin.samples)
         self._first_read, self._steps_seen = self._read(), learner.steps
         is_measured = self._stream is not None and not self._batches.are_prompts and not self.budget
         self._stream_tokens = learner.ranks.of_leader(self._measure_stream) if is_measured else 0.0
@@ -99,9 +108,9 @@ class Plan:
         if self._has_resumed and not self._first_tokens:
             self._check_start()
         self._epoch_of_step = self.whole_epochs
-        self._first.announce(self.whole_epochs)
+        self._announce_epoch()
         number = int(self._shared(self.whole_epochs))
-        first = int(self._skipped and self._skipped / (self.limit or self.per_epoch) + 1e-6)
+        first = int(self._skipped / (self.limit or self.per_epoch or math.inf) + 1e-6)
         self.attendance = Attendance(learner, f"{self.stage} {self.limit}", number, self._shared(self.position), first)
         if not self.budget and self.steps < math.inf:
             if self._stream is not None and self._batches.are_prompts:
@@ -113,7 +122,8 @@ class Plan:
             if self._stream is None and self.per_epoch:
                 learner.describe("planned epochs", f"{self._total / self.per_epoch:.3g}")
             if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
-                learner.describe("planned tokens of the whole run", f"{self._stream_tokens * self._total:.3g}")
+                tokens = self._stream_tokens * (self._total - self._skipped)
+                learner.describe("planned tokens of the whole run", f"{tokens:.3g}")
 
     def _check_start(self) -> None:
         if self.is_done:
@@ -122,7 +132,7 @@ class Plan:
                 "script more epochs or steps, or do not let it resume"
             )
         if not self.progress and self._learner.ranks.rank == 0:
-            text = "the script has resumed, and a new run that counts tokens begins its schedule again"
+            text = "another learner has begun the run without this script's checkpoint. Give that to every site"
             self._learner.warn("schedule-restarts", text)
 
     def __iter__(self) -> Iterator[Any]:
@@ -238,13 +248,16 @@ class Plan:
 
     def _shared(self, epochs: float) -> float:
         """Converts the loader's epochs to those that all learners' scripts share. A stream has none without a limit."""
-        return self._of_script(epochs) if self.limit or self._stream is None else 0
+        return self._of_script(epochs) if self.uses_epochs and (self.limit or self._stream is None) else 0
 
     def _of_script(self, epochs: float) -> float:
         return self.read / self.limit if self.limit else epochs
 
+    def _announce_epoch(self) -> None:
+        self._first.announce(self._epoch_of_step if self.uses_epochs else math.inf)
+
     def _keep_epochs_together(self) -> None:
-        self._first.announce(self._epoch_of_step)
+        self._announce_epoch()
         self._epoch_of_step = self.whole_epochs
         if (self.budget or self._total > self.per_epoch) and not self.is_done:
             self._first.wait_if_ahead(self.epoch, self._learner)
@@ -252,9 +265,15 @@ class Plan:
     def _measure(self, tokens: int) -> None:
         """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""
         since = (tokens - self._first_tokens) * self._own / max(1, self._tokens)
-        read = tokens / self._stream_tokens if self._stream_tokens else max(self._read(), self._first_read + since)
+        read = max(self._read(), self._first_read + since)
+        if self._stream_tokens:
+            read = self._skipped + tokens / self._stream_tokens
         self._estimate = max(self._estimate, read)
-        self.progress = max(self.progress, tokens / self.budget if self.budget else read / self._total)
+        if self.budget:  # It is for the rest of the schedule.
+            spent = tokens / self.budget
+            self.progress = max(self.progress, spent + self._origin.progress * max(0, 1 - spent))
+        else:
+            self.progress = max(self.progress, read / self._total)
 
     def _without_end(self) -> Iterator[Any]:
         if self._stream is not None:  # Only its next batch shows whether a stream has ended.
@@ -276,7 +295,7 @@ class Plan:
 
     def _read(self) -> float:
         if self._stream is not None:
-            return 0.0
+            return self._skipped
         return self._in_batches(len(Spans(self._batches.loader.state_dict()["read"]))) - self._batches.owed
 
     def _measure_stream(self) -> float:

@@ -52,6 +52,7 @@ class UnchangedScript:
         destination: Returns where a save goes in place of the path that the script gives.
         view: The folder that has this learner's files, if they do not count as the script's last ones.
         is_over: Whether the joined training has ended, and this learner has its turn to run the rest of the script.
+        before_later_training: Ends a joined loop that the script has left early.
         until_training: Is closed when training begins.
         until_next_training: Is closed when a later training begins, to take diloco out of the script's objects.
     """
@@ -61,6 +62,7 @@ class UnchangedScript:
         self.folder = Path(variable("DILOCO_LEARNER_DIR"))
         self.has_trained = self._has_joined = self._has_warned = self.is_over = self._is_saving = False
         self.destination: Callable[[Any], Any] | None = None
+        self.before_later_training: Callable[[], None] = lambda: None
         self.until_training, self.until_next_training = ExitStack(), ExitStack()
         self._trains_alone = False
         self.saves, self.view = 0, ""
@@ -100,6 +102,7 @@ class UnchangedScript:
         return joins
 
     def _begin_later_training(self, what: str) -> None:
+        self.before_later_training()
         if not self.is_over:
             raise RuntimeError(f"--trainer expected the first {what} to complete, and got a second one before that")
         if not leads_site():

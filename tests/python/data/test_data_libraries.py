@@ -9,7 +9,8 @@ from launched import logs
 from readers import Life, Tally, written_off
 from stream_ranks import continued, island, job, samples
 
-from diloco.data import ShareLoader
+from diloco._learner.data.origin import Origin
+from diloco.data import ShareLoader, begin_at
 from diloco.integrations._share import share_of
 
 datasets = pytest.importorskip("datasets")
@@ -205,6 +206,18 @@ def test_leases_keep_held_out_samples_out_and_lose_no_shuffled_ones(stream, sync
         seen += one.train(50)
         one.stop()
     assert seen == [row["id"] for row in rest.take(800)]
+
+
+@pytest.mark.parametrize(
+    ("share", "skipped", "first"),
+    [("lease", sum(LENGTHS[:3]) + 9, sum(LENGTHS[:3])), ((0, 1), 300, 300), ((0, 2), 300, 150)],
+)
+def test_a_new_run_skips_what_a_checkpoint_has_read_of_the_files(
+    stream, syncer, cleanup, caplog, share, skipped, first
+):
+    begin_at(loader := ShareLoader(stream, share, 8), Origin(skipped, 0.5))
+    assert Life(cleanup, syncer(), "a", loader).train(2) == ALL[first : first + 16]
+    assert ("[data-position]" in caplog.text) == (share == (0, 2))
 
 
 SCRIPT = """

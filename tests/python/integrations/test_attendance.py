@@ -1,10 +1,12 @@
 """Which epochs a site's first learner has missed, across its restarts and launches."""
 
+import math
 from types import SimpleNamespace
 
 import pytest
 
 from diloco.integrations._unchanged.attendance import Attendance
+from diloco.integrations._unchanged.first_learner import FirstLearner
 
 
 class Site:
@@ -95,3 +97,16 @@ def test_a_first_learner_that_is_late_for_a_new_stage_is_noticed(site):
 def test_a_site_that_joins_late_is_told(site):
     site.start(2, learner=1, trained=0), site.start(2, trained=0)
     assert site.warnings == ["epochs-missed"]
+
+
+@pytest.mark.parametrize(("announced", "waits"), [(0, True), (math.inf, False)])
+def test_a_restart_is_not_awaited_if_the_first_learner_needs_no_epochs(site, monkeypatch, announced, waits):
+    monkeypatch.setenv("DILOCO_SHARE", "0/2")
+    FirstLearner().announce(announced)
+    FirstLearner()
+    monkeypatch.setenv("DILOCO_SHARE", "1/2")
+    other, pauses = FirstLearner(), []
+    ranks = SimpleNamespace(of_leader=lambda ask: ask(), gather=lambda _: pauses.append(1) or [True])
+    for epoch in (1, 1.5):
+        other.wait_if_ahead(epoch, SimpleNamespace(ranks=ranks, donate=bool))
+    assert bool(pauses) == waits

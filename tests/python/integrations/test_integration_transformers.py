@@ -23,6 +23,7 @@ from toys import alone
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
 import diloco
+from diloco.integrations._unchanged.hugging_face.driver import uses_epochs
 from diloco.integrations.transformers import DiLoCoCallback, join
 
 FEATURES = 6  # numbers in one sample of the toy: what Trainer counts as its tokens
@@ -303,6 +304,16 @@ def test_a_share_reaches_the_device_before_the_trainer_counts_it(make: Callable[
     with mock.patch.object(type(trainer.accelerator), "device", torch.device("meta")):
         (batch,), _ = trainer.get_batch_samples(iter(loader), 1, torch.device("meta"))
     assert batch and all(one.is_meta for one in batch.values())
+
+
+def test_only_a_trainer_that_may_act_after_an_epoch_needs_its_first_learner(make: Callable[..., Trainer]) -> None:
+    class AfterEpoch(TrainerCallback):
+        def on_epoch_end(self, *_: Any, **__: Any) -> None: ...
+
+    assert not uses_epochs(make(callbacks=[TrainerCallback()], save_strategy="steps"))
+    assert uses_epochs(make(callbacks=[AfterEpoch()])) and uses_epochs(make(save_strategy="epoch"))
+    (evaluating := make()).args.eval_strategy = "steps"
+    assert uses_epochs(evaluating)
 
 
 def test_a_callback_without_a_wrapper_says_what_to_do(make: Callable[..., Trainer]) -> None:

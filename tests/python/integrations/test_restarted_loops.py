@@ -277,6 +277,46 @@ def test_epochs_that_are_shorter_than_a_sync_are_no_plateau(launch):
     assert len(set(json.loads(Path("history").read_text()))) == 5
 
 
+SWEEP = """
+for rate in (0.001, 0.002):
+    accelerator.free_memory()
+    model, loader = accelerator.prepare(net, loader)
+    optimizer, bad = accelerator.prepare(torch.optim.Adam(net.parameters(), rate)), 0
+    for epoch in range(epochs):
+        for batch in loader:
+            if rate == 0.002 and not os.path.exists("second"):
+                torch.save(net.bias.detach().clone(), "second")
+            train_on(batch, rate * 1000 * (epoch + 1))
+        print(os.environ["DILOCO_LEARNER_ID"], rate, epoch, file=open("log", "a"), flush=True)
+        bad += 1
+        if bad == 2:
+            break
+    torch.nn.init.constant_(net.bias, 7)  # as if it loaded its best weights
+steps = 0
+while steps < 3:
+    train_on(torch.ones(2), -2)
+    steps += 1
+torch.save(net.state_dict(), "final.pt")
+"""
+
+
+@pytest.mark.parametrize(("epochs", "kill_at"), [(5, -1), (2, -1), (5, 4)], ids=["early-stop", "whole", "killed"])
+def test_a_sweep_around_the_loop_goes_on_in_the_first_learner(launch, epochs, kill_at):
+    if kill_at > 0:  # in the second training
+        launch(SWEEP, epochs, kill_at, words="--learners 2", status=1)
+        Path("before").touch()
+    said = launch(SWEEP, epochs, kill_at, words="--learners 2")
+    assert "[trains-alone]" in said and "weights-loaded-late" not in said and Path("final.pt").exists()
+    rows = [f"learner-0 {rate} {epoch}" for rate in (0.001, 0.002) for epoch in (0, 1)]
+    assert list(dict.fromkeys(Path("log").read_text().splitlines())) == rows
+    assert torch.load("second").tolist() == [7, 7] and load_file("run/model.safetensors")["bias"].max() < 1
+
+
+def test_a_later_loop_of_another_form_follows_an_early_stop(launch):
+    assert "[trains-alone]" in launch(SWEEP.replace("(0.001, 0.002)", "[0.001]"), 5, words="--learners 2")
+    assert torch.load("final.pt")["bias"].tolist() == pytest.approx([7, 7], abs=0.01)
+
+
 def test_a_stop_after_a_plateau_shorter_than_a_sync_fails(launch):
     """Its plateau has 33 steps, in which one of the two fragments is merged."""
     assert "[stopped-within-sync]" in launch(KEEPS_BEST, 9, sync_every=80, status=1) and Path("final.pt").exists()

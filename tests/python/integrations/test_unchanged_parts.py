@@ -32,6 +32,7 @@ from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._share import share_of
 from diloco.integrations._unchanged.__main__ import _drop_api_advice
 from diloco.integrations._unchanged.devices import device_map_of_rank, explain_wrapper
+from diloco.integrations._unchanged.loop.counter import RunCounter, run_counter
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.turns import Turns
@@ -41,13 +42,13 @@ class FoundError(Exception):
     pass
 
 
-def extent_of(folder, text):
+def extent_of(folder, text, analyse=lambda loops: Extent(loops, 4)):
     """Runs a script up to its first batch. A bar stands for a new line, and each space after it for one level."""
     (file := folder / "loop.py").write_text(
         "import itertools, tqdm\nn, k, off = 0, 10, None\n" + text.replace("|", "\n")
     )
-    plumbing = {"__name__": "accelerate", "FoundError": FoundError, "Extent": Extent, "find": training_loops}
-    exec("def batches(): raise FoundError(find() and Extent(find(), 4)); yield", plumbing)
+    plumbing = {"__name__": "accelerate", "FoundError": FoundError, "analyse": analyse, "find": training_loops}
+    exec("def batches(): raise FoundError(find() and analyse(find())); yield", plumbing)
     with pytest.raises(FoundError) as found:
         runpy.run_path(str(file), {"loader": plumbing["batches"](), "a": mock.Mock()})
     return found.value.args[0]
@@ -115,14 +116,91 @@ def test_another_loop_is_refused_or_not_taken_for_the_training(tmp_path, text, w
         "ceil(1).strip()",
         "n += 1|  if n > spy.get(): break",
         "n += 1|  if n > ceil(k): break",
+        "n += 1|  if n > spy.part: break",
+        "n += 1|  if n > spy.other: break",
+        "n += 1|  if n > spy[0]: break",
+        "n += 1|  if n > spy + 1: break",
+        "n += 1|  if n > int(spy): break",
+        "n += 1|  if spy and n > k: break",
     ],
 )
 def test_analysing_a_loop_calls_none_of_its_code(tmp_path, line):
     spy = f"def ceil(*_): open({str(tmp_path / 'called')!r}, 'w')|"
-    spy += "spy = type('Spy', (), dict(get=ceil, part=property(ceil), __getattr__=ceil, __getitem__=ceil))()|"
+    spy += "methods = dict.fromkeys('get __getattr__ __getitem__ __add__ __int__ __bool__'.split(), ceil)|"
+    spy += "spy = type('Spy', (), dict(methods, part=property(ceil)))()|"
     with pytest.raises(ValueError) if "break" in line else nullcontext():
         assert extent_of(tmp_path, f"{spy}{EPOCHS}  {line}").epochs == range(3)
     assert not (tmp_path / "called").exists()
+
+
+CONFIGURATION = """
+import functools, math
+class Sections(dict):
+    def __getattr__(self, name):
+        try:
+            value = self[name]
+        except KeyError:
+            raise AttributeError(name)
+        return Sections(value) if isinstance(value, dict) else value
+
+class Plan:
+    given, samples = None, 55
+    @property
+    def steps(self):
+        "Those of an epoch."
+        if self.given is not None and self.given > 0:
+            return self.given
+        return math.ceil(self.samples / self.batch())
+    @functools.cached_property
+    def twice(self):
+        return 2 * self.steps
+    def batch(self, size=8):
+        return size
+plan, sections = Plan(), Sections(train={"steps": 7})
+"""
+
+
+@pytest.mark.parametrize(
+    "limit",
+    ["plan.steps", "plan.twice // 2", "sections.train.steps", "getattr(plan, 'other', off) or k - 3", "-(-13 // 2)"],
+)
+def test_a_limit_that_the_script_only_computes_is_read_from_its_source(tmp_path, limit):
+    assert extent_of(tmp_path, f"{CONFIGURATION}{EPOCHS}  n += 1|  if n >= ({limit}): break").batches == 7
+
+
+SAVES = "  n += 1|  if n % k == 0: a.save_state(f'step_{n}')|"
+
+
+@pytest.mark.parametrize(
+    ("lines", "found"),
+    [
+        (SAVES, ({10}, 1)),
+        (SAVES + "  if (i + 1) % 3 == 0 or off and n % off == 0 or n == 25: print('%d' % n)", ({10, 25}, 1)),
+        (SAVES + "  if n % 5 == 0: print(loss / 5)", ({5, 10}, 5)),
+        (SAVES + "  if n % 2 == 0: a.step(), a.zero_grad()", ({2, 10}, 2)),
+        (SAVES + "  log(n)", ({4, 10}, 1)),
+        (SAVES + "  log_every(n, 4)", None),
+        (SAVES + "  print(loss / n)", None),
+        (SAVES + " n = k if e else 0", None),
+        (SAVES + "  if n in [3, 4]: print(n)", None),
+        ("  n += 1|  if n % k == 0: print(n)", None),
+    ],
+)
+def test_only_a_counter_of_checkpoints_whose_uses_are_known_follows_the_run(tmp_path, lines, found):
+    functions = "def log(step):| return step % 4|def log_every(step, every):| return step % every|"
+    counter = extent_of(tmp_path, functions + EPOCHS + lines, lambda loops: run_counter(loops, ["n"]))
+    assert counter == (found and ("n", *found))
+
+
+@pytest.mark.parametrize(("periods", "stride"), [({50}, 1), ({2, 50, 70}, 1), ({5, 50}, 5)])
+@pytest.mark.parametrize("learners", [1, 3, 8])
+def test_a_counter_that_follows_the_run_comes_to_every_checkpoint(periods, stride, learners):
+    counter, counts = RunCounter("n", frozenset(periods), stride), [0]
+    for step in range(1000 // learners):
+        counts.append(counter.before_step(counts[-1], step * learners) + 1)
+        assert 0 <= (step + 1) * learners - counts[-1] < (2 * len(periods) + stride) * learners
+    assert all({*range(period, 900, period)} < {*counts} for period in periods if period >= 50)
+    assert all((count - own) % stride == 0 for own, count in enumerate(counts))
 
 
 def test_learners_divide_a_samplers_batches_whatever_their_random_state():

@@ -100,7 +100,8 @@ class HuggingFaceDriver(TrainerCallback):
         stretch(self._joined.trainer)
         self._learner = LearnerHandle(self._joined.wrapper())
         self._learner.follow_run()
-        self._plan.resume(self._learner, state.epoch or 0.0, steps)
+        self._plan.resume(_epochs_read(state.epoch or 0.0, self._plan.per_epoch), steps)
+        self._plan.uses_epochs = uses_epochs(self._joined.trainer)
         if own is not None:
             framework.go_to_step(self._joined.trainer, own)
 
@@ -214,6 +215,24 @@ class HuggingFaceDriver(TrainerCallback):
         control.should_evaluate |= args.eval_strategy == "steps"
         control.should_save |= args.save_strategy == "steps"
         self.finale.prepare(early=False)
+
+
+def _epochs_read(epoch: float, per_epoch: float) -> float:
+    """Converts the Trainer's epoch, in which a short last batch counts as a whole one or as none, to one of samples."""
+    whole, part = divmod(epoch, 1)
+    for length in (math.ceil(per_epoch), math.floor(per_epoch)):
+        if length and math.isclose(batches := part * length, round(batches), abs_tol=1e-6):
+            return whole + round(batches) / per_epoch
+    return epoch
+
+
+def uses_epochs(trainer: Any) -> bool:
+    """Returns whether the script evaluates, or may do something else after each epoch."""
+    kinds = [type(one) for one in trainer.callback_handler.callbacks]
+    own = [kind for kind in kinds if kind.__module__.partition(".")[0] not in ("diloco", "transformers")]
+    has_hook = any(getattr(kind, "on_epoch_end", None) is not TrainerCallback.on_epoch_end for kind in own)
+    args = trainer.args
+    return has_hook or args.eval_strategy != "no" or "epoch" in (args.save_strategy, args.logging_strategy)
 
 
 def stretch(trainer: Any) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sized
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from diloco._base import config, shard_status
 from diloco._base.errors import log_warning
 from diloco._base.patience import RECOVERY_S
+from diloco._checkpoint.atomic import replace_text
 from diloco.integrations._around import around_all
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._handle import LearnerHandle
@@ -41,11 +43,23 @@ class HuggingFaceHooks:
             skip_pushes(module.Trainer)
 
     def _find(self, find: Callable[[Any], str | None], /, folder: Any) -> str | None:
-        """Finds a learner's last checkpoint. Until the site has trained, those in the script's folder count."""
+        """Finds a learner's last checkpoint. One that has none gets the checkpoint from which the site has begun."""
         wanted = self._script.outputs.place_of_copy(Path(folder))
-        if wanted == Path(folder) or not wanted.is_dir() or has_site_trained():
+        given = self._start_of_site(find, wanted) if wanted != Path(folder) and wanted.is_dir() else None
+        if given is None:
             return find(folder)
-        return (find(folder) if Path(folder).is_dir() else None) or find(wanted)
+        return (find(folder) if Path(folder).is_dir() else None) or given
+
+    def _start_of_site(self, find: Callable[[Any], str | None], folder: Path) -> str | None:
+        """Returns the last checkpoint that the script's folder had before any learner of the site trained."""
+        note = self._script.records / "resumed-from"
+        if not has_site_trained():
+            with suppress(OSError):
+                note.parent.mkdir(exist_ok=True)
+                replace_text(note, Path(find(folder) or "").name, durable=False)
+            return find(folder)
+        name = note.read_text() if note.exists() else ""
+        return str(folder / name) if name and (folder / name).is_dir() else None
 
     def _make_arguments(self, make: Callable[[Any], None], args: Any) -> None:
         """Gives new arguments the learner's `output_dir`, where scripts look for a checkpoint before any Trainer."""

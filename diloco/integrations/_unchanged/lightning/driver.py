@@ -101,7 +101,7 @@ class LightningDriver(DiLoCoCallback):
         if epochs and batches and self._epochs is not None:
             read = batches["current"]["processed"] / (self._epochs.length or math.inf)
             part = 1 if batches["is_last_batch"] else min(1, read)
-            self._plan.resume(self._learner, epochs["current"]["started"] - 1 + part, trainer.global_step)
+            self._plan.resume(epochs["current"]["started"] - 1 + part, trainer.global_step)
         if self._own_step is not None:
             set_global_step(trainer, self._own_step)
 

@@ -62,7 +62,7 @@ class CatchUp:
         self._is_behind = self._lacks_variables = plan.progress > 0
         self._number = self._saves = self.counted = 0
         self._missed = 0  # the epochs in a row that the others have finished without this learner
-        self._has_warned = False
+        self._has_warned = self._are_foreign = False
         has_run = self._is_behind and learner.ranks.of_leader(self._file.exists)
         record = self._read() if has_run else None
         self._record = record if all(learner.ranks.gather(record is not None)) else None
@@ -104,9 +104,15 @@ class CatchUp:
         """Records the end of the last epoch, for a launch that continues with more of them."""
         if self._lacks_variables and not self.is_misled():
             self._learner.warn("state-not-restored", "the script has stopped early again, without its loop's variables")
-        if has_trained and not self._is_behind:
+        if has_trained and not self._is_behind and not self._are_foreign:
             self._number += 1
             self._store(has_left=True)
+        elif has_trained and not self._is_behind and self._learner.ranks.rank == 0:
+            self.record_stop()
+
+    def forgo_variables(self) -> None:
+        """Notes that the variables belong to a later training, so that close() keeps those that are recorded."""
+        self._are_foreign = True
 
     def record_stop(self) -> None:
         """Keeps the variables from before the last evaluation, with which a repeat stops at the same place."""

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from diloco._base.errors import coded
 from diloco._base.rank_reports import report
 from diloco._learner.parts.loss import is_loss
+from diloco._model.dtensor import local, reshard
 from diloco._model.nested_optimizers import tensors_of
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
@@ -26,10 +27,11 @@ from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.evaluations import SyncMark
 from diloco.integrations._unchanged.finale import Finale
 from diloco.integrations._unchanged.loop.catch_up import CatchUp
+from diloco.integrations._unchanged.loop.counter import run_counter
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.plateau import Plateau
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
-from diloco.integrations._unchanged.loop.source import Extent, Statement, refusal
+from diloco.integrations._unchanged.loop.source import Extent, Statement, refusal, running_loops
 from diloco.integrations._unchanged.loop.variables import Variables
 from diloco.integrations._unchanged.peers import is_next_in_line, leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
@@ -57,16 +59,16 @@ class LoopDriver:
     """
 
     def __init__(
-        self, script: UnchangedScript, files: Files, accelerator: Any, plain: Any, loops: list[Statement], skipped: int
+        self, script: UnchangedScript, files: Files, accelerator: Any, plain: Any, loader: Any, loops: list[Statement]
     ) -> None:
-        """Joins the run. A script that has resumed has `skipped` so many batches of its first epoch."""
+        """Joins the run. `loader` is that of the first epoch, which accelerate has made of the `plain` one."""
         framework.check()
         extent = Extent(loops, accelerator.gradient_accumulation_steps)
         _refuse_unsupported(accelerator)
-        self._script, self._accelerator, self._extent = script, accelerator, extent
+        self._script, self._files, self._accelerator, self._extent = script, files, accelerator, extent
         script.view = "" if leads_site() else str(script.folder / "files")
         self._epochs, self._between_epochs = extent.epochs, ExitStack()
-        self._is_idle = self._is_in_epoch = self._has_cut_epoch = self._skips_rest = self._shows_local = False
+        self._is_idle = self.is_in_epoch = self._has_cut_epoch = self._skips_rest = self._shows_local = False
         self._own = self._updates = 0  # batches, and the calls of backward() and step() since an epoch began or ended
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
@@ -82,7 +84,7 @@ class LoopDriver:
         self._learner = LearnerHandle(self._optimizer)
         self._learner.follow_run()
         self._learner.warn_only_while("weights-loaded-late", loops[-1].is_running)  # No step follows the loop.
-        self._resume(skipped)
+        self._resume(framework.skipped_batches(loader))
         kept: list[Any] = [*self._schedules, *(one for one in schedulers if isinstance(one, ReduceLROnPlateau))]
         self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
         self._plan.begin(self._learner)
@@ -91,6 +93,7 @@ class LoopDriver:
         self._variables, self._may_swallow_errors = Variables(loops, extent), loops[-1].may_swallow_errors()
         self._plateau = Plateau(self._variables.history)
         self._catch_up = CatchUp(script, files, self._learner, self._plan, self._variables, accelerator.device)
+        self._counter, self._has_moved_counter = run_counter(loops, self._variables.counters), False
         self._inherited = 0  # the batches that the script's counters include, and this process has not made
         self._finish_if_done()
 
@@ -110,10 +113,10 @@ class LoopDriver:
         plan, extent = self._plan, self._extent
         batches = extent.epochs.start * math.ceil(plan.per_epoch / plan.accumulated) * plan.accumulated + skipped
         epochs = extent.epochs.start + skipped / (plan.per_epoch or math.inf)
-        if not batches and extent.batches < math.inf:
+        if not (batches and plan.per_epoch) and extent.counted:
             batches = extent.counted
             epochs = batches / (plan.per_epoch or math.inf)
-        plan.resume(self._learner, epochs, batches / plan.accumulated)
+        plan.resume(epochs, batches / plan.accumulated)
 
     @property
     def has_epochs_left(self) -> bool:
@@ -122,6 +125,10 @@ class LoopDriver:
     @property
     def is_open(self) -> bool:
         return not self._learner.closed
+
+    def is_running(self) -> bool:
+        """Returns whether the caller is within the loop."""
+        return self._variables.loops[-1] in running_loops()
 
     def epoch(self, loader: Any, loops: list[Statement]) -> Iterator[Any]:
         """Yields the batches of the script's next epoch, in place of accelerate's `loader`."""
@@ -138,7 +145,7 @@ class LoopDriver:
         for schedule in self._schedules:
             schedule.is_idle = self._is_idle
         device = getattr(loader, "device", self._accelerator.device)
-        self._is_in_epoch, self._has_cut_epoch, self._updates = True, False, 0
+        self.is_in_epoch, self._has_cut_epoch, self._updates = True, False, 0
         mark = None if self._is_idle else SyncMark(self._learner)
         loader.begin()
         loader.remainder = -1  # No batch is padded, so gather_for_metrics() has nothing to drop.
@@ -150,7 +157,7 @@ class LoopDriver:
             try:
                 yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
             except GeneratorExit:  # The script has left its loop.
-                self._is_in_epoch, self._has_cut_epoch = False, True
+                self.is_in_epoch, self._has_cut_epoch = False, True
                 if self._extent.may_stop_in_epoch:  # It may now load its best weights.
                     self._leave_weights_to_script(shows_local=True)
                 raise
@@ -160,6 +167,7 @@ class LoopDriver:
                 self._own += -self._own % plan.accumulated
             self._follow()
             self._catch_up.after_batch()
+            self._move_counter()
             if self._extent.may_stop_in_epoch:
                 self._plateau.after_batch()
             if is_last or self._learner.closed:
@@ -167,7 +175,7 @@ class LoopDriver:
         loader.end()
         if not (self._updates or self._is_idle):
             raise _refusal("an epoch without accelerator.backward(). Evaluate these data inside torch.no_grad()")
-        self._is_in_epoch, self._updates = False, 0
+        self.is_in_epoch, self._updates = False, 0
         self._finish_if_done()
         if self._skips_rest:
             raise SystemExit  # The rest of the script would only make files that do not count.
@@ -205,8 +213,22 @@ class LoopDriver:
         else:
             self._keep_stop_for_repeat(is_short=is_short)
 
+    def make_way(self) -> None:
+        """Ends the training before a later one. The model keeps the weights that the script has left in it."""
+        reshard(self._model)
+        tensors = [local(one.detach()) for one in (*self._model.parameters(), *self._model.buffers()) if self.is_open]
+        kept = [one.to("cpu", copy=True) for one in tensors]
+        if self.is_running():  # The script has entered the loop again, so its variables are the next training's.
+            self._catch_up.forgo_variables()
+        self.close()
+        self._files.switch(None)
+        for tensor, values in zip(tensors, kept, strict=True):
+            tensor.copy_(values)
+        if not self._script.is_over:
+            self._script.end_training(self._learner.ranks)
+
     def _has_stopped_before(self, error: BaseException) -> bool:
-        may_have_stopped = self.is_open and self._extent.early_exits and not (self._is_in_epoch or self._is_idle)
+        may_have_stopped = self.is_open and self._extent.early_exits and not (self.is_in_epoch or self._is_idle)
         return bool(may_have_stopped) and not (self._may_swallow_errors or self._variables.loops[-1].has_raised(error))
 
     def _keep_stop_for_repeat(self, *, is_short: bool) -> None:
@@ -257,7 +279,7 @@ class LoopDriver:
 
     def _count_update(self, *, may_follow_epoch: bool) -> None:
         self._updates += 1
-        if not self._is_in_epoch and self._updates > may_follow_epoch:
+        if not self.is_in_epoch and self._updates > may_follow_epoch:
             raise refusal("cannot join a second training loop or loader before the first has ended")
 
     def _after_step(self) -> None:
@@ -272,11 +294,21 @@ class LoopDriver:
             self._plateau.before_evaluation(SyncMark(self._learner))
 
     def _batches(self) -> tuple[int, float] | None:
-        return (self._own, self._plan.step * self._plan.accumulated) if self._is_in_epoch else None
+        return (self._own, self._plan.step * self._plan.accumulated) if self.is_in_epoch else None
 
     def _follow(self) -> None:
         for schedule in self._schedules:
             schedule.follow(self._own, self._plan.step * self._plan.accumulated)
+
+    def _move_counter(self) -> None:
+        """Brings the counter of the checkpoints up to the run's steps. Only the run's end may take it to its limit."""
+        if self._counter is None or self._plan.budget or self._is_idle:
+            return
+        count, period = self._variables.get(self._counter.name), self._variables.counters[self._counter.name]
+        moved = self._counter.before_step(count, self._plan.steps_of(period))
+        self._has_moved_counter |= moved > count
+        if self._has_moved_counter:
+            self._variables.set(self._counter.name, int(min(moved, self._extent.batches / period - 2)))
 
     def _stands_in(self) -> bool:
         """Returns whether this learner's files may be the only complete ones, and says so."""
@@ -290,7 +322,8 @@ class LoopDriver:
         return is_away
 
     def _finish_if_done(self) -> None:
-        is_at_limit = bool(self._plan.budget) and self._inherited + self._own >= self._extent.batches  # It will leave.
+        counted = self._extent.counted + self._inherited + self._own
+        is_at_limit = bool(self._plan.budget) and counted >= self._extent.batches  # It will leave.
         if self.is_open and (self._plan.is_done or is_at_limit):
             self._finale.prepare(early=not self._plan.is_done)
             self._skips_rest = not (leads_site() or self._learner.ranks.of_leader(self._stands_in))

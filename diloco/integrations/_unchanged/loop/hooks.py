@@ -15,7 +15,7 @@ from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.loop.driver import LoopDriver
 from diloco.integrations._unchanged.loop.file_calls import FileCalls
 from diloco.integrations._unchanged.loop.files import Files, bypass
-from diloco.integrations._unchanged.loop.source import FORM, refusal, training_loops
+from diloco.integrations._unchanged.loop.source import FORM, Statement, refusal, running_loops, training_loops
 from diloco.integrations._unchanged.peers import leads_site
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.optimizer import DiLoCoOptimizer
@@ -34,9 +34,12 @@ class LoopHooks:
         self._calls = FileCalls(self._files)
         script.destination = self._calls.destination
         script.until_training.callback(self._leave_files_alone)
+        script.before_later_training = self._end_loop
         self._prepared: list[_Prepared] = []
         self._loop: LoopDriver | None = None
         self._joined: object = None  # the loop's statement, its frame and its plain loader
+        self._outside: list[Statement] = []  # the loops that prepare an optimizer in each pass, as over folds
+        self._was_left = False
         after_import("accelerate.accelerator", self._change_accelerator)
         after_import("accelerate.data_loader", self._change_loaders)
 
@@ -44,6 +47,16 @@ class LoopHooks:
         """Finishes a loop that the script has left before its end. `error` has ended the script."""
         if self._loop:
             self._loop.close(error)
+
+    def _has_left_loop(self) -> bool:
+        """Returns whether the script has been seen outside the joined loop. It may enter that statement again."""
+        self._was_left = self._was_left or (self._loop is not None and not self._loop.is_running())
+        return self._was_left
+
+    def _end_loop(self) -> None:
+        if (loop := self._loop) and (self._script.is_over or self._has_left_loop()):
+            self._loop = None
+            loop.make_way()
 
     @property
     def _is_joined_otherwise(self) -> bool:
@@ -78,22 +91,22 @@ class LoopHooks:
         optimizer = prepare(*arguments, **options)
         if isinstance(unwrapped(optimizer), DiLoCoOptimizer) and not self._script.has_trained:
             self._script.begin_training("training loop", joins=False)
+        if not self._script.has_trained:
+            self._outside = running_loops()
+        self._has_left_loop()
         return optimizer
 
     def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         found = [one for one in self._prepared if one.loader is loader]
         found += [one for one in self._prepared if one.loader.dataset is loader.dataset]  # skip_first_batches()
-        loops = training_loops() if found and torch.is_grad_enabled() and not self._is_joined_otherwise else []
+        may_train = found and torch.is_grad_enabled() and not self._is_joined_otherwise
+        loops = training_loops(self._outside) if may_train else []
         which = loops and (loops[0].node, loops[-1].frame, found[0].plain)
-        if loops and self._loop and self._script.is_over and not (self._loop.has_epochs_left and which == self._joined):
-            self._loop.close()
-            self._loop = None
         self._joined = self._joined or which
-        if loops and self._loop is None and self._script.begin_training("training loop"):
+        goes_on = self._loop and (not self._script.is_over or (self._loop.has_epochs_left and which == self._joined))
+        if loops and (not goes_on or self._has_left_loop()) and self._script.begin_training("training loop"):
             self._calls.replace_all()
-            self._loop = LoopDriver(
-                self._script, self._files, found[0].accelerator, found[0].plain, loops, _skipped_by(loader)
-            )
+            self._loop = LoopDriver(self._script, self._files, found[0].accelerator, found[0].plain, loader, loops)
         if loops and self._loop and self._loop.has_epochs_left and which == self._joined:
             yield from self._loop.epoch(loader, loops)
         else:
@@ -117,7 +130,10 @@ class LoopHooks:
             destroy(*arguments, **options)
 
     def _backward(self, backward: Callable[..., None], accelerator: Any, /, loss: Any, **options: Any) -> None:
-        if self._loop:
+        if self._loop and not self._loop.is_in_epoch and self._has_left_loop():  # A later loop may have any form.
+            backward(accelerator, loss, **options)
+            self._script.begin_training("training loop")
+        elif self._loop:
             self._loop.backward(lambda: backward(accelerator, loss, **options), loss)
         elif self._script.has_trained or not accelerator._optimizers:
             backward(accelerator, loss, **options)
@@ -126,8 +142,3 @@ class LoopHooks:
                 f"expected the backward pass in a loop of the form {FORM}, or in a function that this "
                 "calls, and a loader from accelerate's prepare(). It cannot divide another loop among learners"
             )
-
-
-def _skipped_by(loader: Any) -> int:
-    """Returns the batches that a loader from skip_first_batches() leaves out."""
-    return max(getattr(one, "skip_batches", 0) for one in (loader, loader.batch_sampler))

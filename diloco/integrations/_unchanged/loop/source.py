@@ -12,19 +12,18 @@ import linecache
 import math
 import re
 import sys
-import sysconfig
 import textwrap
 import threading
 import traceback
-from collections.abc import Iterator
+from collections import ChainMap
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import takewhile
 from types import FrameType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
-import numpy as np
-
+from diloco.integrations._unchanged.loop.values import is_of_script, parsed, value_of
 from diloco.integrations._unchanged.manual_rates import sets_rate
 
 FORM = "`for batch in loader`, alone or inside `for epoch in range(...)`"
@@ -32,7 +31,6 @@ _LIMIT = "a limit such as `if steps >= max_steps: break`"
 _PLUMBING = ("diloco", "accelerate", "tqdm", "rich")
 _STARTERS = ("runpy", "fire", "click", "typer", "hydra")  # They call the script, perhaps from loops of their own.
 _WRAPPERS = ("enumerate", "tqdm", "track")
-_PURE = (len, int, min, max, range, math.ceil, np.ceil)
 _FUNCTIONS = (FunctionType, MethodType, staticmethod, classmethod)
 _WRAPPER = """Or leave out --trainer, give each learner its own data (docs/guides/data.md), and wrap the optimizer:
     wrapper = diloco.DiLoCoOptimizer(optimizer, model)
@@ -47,26 +45,24 @@ class Statement(NamedTuple):
     frame: FrameType
 
     def value(self, expression: ast.expr) -> Any:
-        """Evaluates a bound of the loop, or raises ValueError. It reads values, and calls no function of the script."""
-        calls = [one for one in ast.walk(expression) if isinstance(one, ast.Call)]
+        """Evaluates a bound of the loop, or raises ValueError. It calls no function of the script."""
         with suppress(Exception):  # of the script's own objects
-            if all(self._is_pure(call.func) for call in calls):
-                return eval(ast.unparse(expression), self.frame.f_globals, self.frame.f_locals)
-        raise self.refusal(f"it cannot tell the value of `{ast.unparse(expression)}` before the loop")
+            return value_of(expression, self._variables())
+        why = f"it cannot tell the value of `{ast.unparse(expression)}`. Assign that to a variable before the loop"
+        raise self.refusal(why)
 
-    def nodes(self) -> Iterator[ast.AST]:
-        """Yields the loop's code, and that of the functions which it calls directly."""
-        for node in ast.walk(self.node):
+    def nodes(self, part: ast.AST | None = None, *, of_script: bool = False) -> Iterator[ast.AST]:
+        """Yields the code of the loop or of a part, and that of the functions which it calls directly."""
+        for node in ast.walk(part or self.node):
             yield node
             if isinstance(node, ast.Call) and type(function := self._look_up(node.func)) in _FUNCTIONS:
+                function = getattr(function, "__func__", function)
                 with suppress(TypeError, OSError, SyntaxError):
-                    source = inspect.getsource(getattr(function, "__func__", function))
-                    yield from ast.walk(_parsed(textwrap.dedent(source)))
+                    if is_of_script(function) or not of_script:
+                        yield from ast.walk(parsed(textwrap.dedent(inspect.getsource(function))))
 
-    def _is_pure(self, function: ast.expr) -> bool:
-        if isinstance(function, ast.Attribute) and function.attr == "get":  # of a configuration, and not of a queue
-            return all(hasattr(type(self.value(function.value)), name) for name in ("keys", "__getitem__"))
-        return any(self._look_up(function) is one for one in _PURE)
+    def _variables(self) -> ChainMap[str, Any]:
+        return ChainMap(self.frame.f_locals, self.frame.f_globals, self.frame.f_builtins)
 
     def _look_up(self, name: ast.expr) -> Any:
         """Returns what a name stands for, or None. It runs no code, so it does not see through a property."""
@@ -74,8 +70,7 @@ class Statement(NamedTuple):
             case ast.Constant(value):
                 return value
             case ast.Name(word):
-                scopes = self.frame.f_locals, self.frame.f_globals, self.frame.f_builtins
-                return next((scope[word] for scope in scopes if word in scope), None)
+                return self._variables().get(word)
             case ast.Attribute(owner, word):
                 parts = inspect.getattr_static(found := self._look_up(owner), "_modules", None)  # of a torch module
                 return inspect.getattr_static(found, word, parts.get(word) if type(parts) is dict else None)
@@ -88,7 +83,7 @@ class Statement(NamedTuple):
         """Returns the statements of the loop's function or module that begin after a line."""
         code = self.frame.f_code
         lines = {line for *_, line in code.co_lines() if line and line > after}
-        nodes = ast.walk(_parsed("".join(linecache.getlines(code.co_filename))))
+        nodes = ast.walk(parsed("".join(linecache.getlines(code.co_filename))))
         return ast.Module([one for one in nodes if isinstance(one, ast.stmt) and one.lineno in lines], [])
 
     def is_running(self, from_line: int = 0) -> bool:
@@ -107,7 +102,7 @@ class Statement(NamedTuple):
         for frame, line in takewhile(
             lambda one: _package_of(one[0]) not in _STARTERS, traceback.walk_stack(self.frame)
         ):
-            for node in ast.walk(_parsed("".join(linecache.getlines(frame.f_code.co_filename)))):
+            for node in ast.walk(parsed("".join(linecache.getlines(frame.f_code.co_filename)))):
                 is_around = isinstance(node, ast.Try) and node.lineno <= line <= (node.body[-1].end_lineno or 0)
                 if is_around and any(map(_swallows, ast.iter_child_nodes(node))):
                     return True
@@ -127,27 +122,34 @@ def refusal(why: str) -> ValueError:
     return ValueError(f"--trainer {why}. {_WRAPPER}")
 
 
-def is_installed(file: str) -> bool:
-    """Returns whether a source file belongs to Python or to an installed package."""
-    return file.startswith(("<", sysconfig.get_path("stdlib"))) or bool(re.search("/(site|dist)-packages/", file))
+def running_loops() -> list[Statement]:
+    """Returns the script's loops around the caller, from the innermost on."""
+    return [loop for frame in _callers() for loop in _loops_of(frame)]
 
 
-def training_loops() -> list[Statement]:
-    """Returns the loops around the caller from the innermost on, if that one makes backward passes."""
-    frame = inspect.currentframe()
-    loops: list[Statement] = []
-    while frame := frame and frame.f_back:
-        if (package := _package_of(frame)) in _STARTERS:
-            break
-        if package not in _PLUMBING:
-            found = _loops_at("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
-            if not (found or loops):  # It takes a batch outside any loop.
-                return []
-            loops += [Statement(node, frame) for node in found]
-    is_its_header = bool(loops) and loops[0].frame.f_lineno < max(
-        loops[0].node.body[0].lineno, loops[0].node.lineno + 1
-    )
-    return loops if is_its_header and any(_called(node) == "backward" for node in loops[0].nodes()) else []
+def training_loops(outside: Sequence[Statement] = ()) -> list[Statement]:
+    """Returns the loops around the caller from the innermost on, if that one makes backward passes.
+
+    It leaves out those `outside`, each of whose passes has a training of its own.
+    """
+    if not (caller := next(_callers(), None)) or not (own := _loops_of(caller)):  # It takes a batch outside any loop.
+        return []
+    inner = own[0]
+    is_its_header = caller.f_lineno < max(inner.node.body[0].lineno, inner.node.lineno + 1)
+    if not (is_its_header and any(called(node) == "backward" for node in inner.nodes())):
+        return []
+    return [inner, *(loop for loop in running_loops()[1:] if loop not in outside)]
+
+
+def _callers() -> Iterator[FrameType]:
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    frames_of_script = takewhile(lambda frame: _package_of(frame) not in _STARTERS, frames)
+    return (frame for frame in frames_of_script if _package_of(frame) not in _PLUMBING)
+
+
+def _loops_of(frame: FrameType) -> list[Statement]:
+    source = "".join(linecache.getlines(frame.f_code.co_filename))
+    return [Statement(node, frame) for node in _loops_at(source, frame.f_lineno)]
 
 
 class Extent:
@@ -174,25 +176,25 @@ class Extent:
             if isinstance(node, ast.Assign):  # One that is set back counts something else, such as patience.
                 counters.pop(ast.unparse(node.targets[0]), None)
         index = _index_of(inner.node)
-        limits = [test for test in _exits(inner.node) if _mentions(test, {*counters, index})]
+        limits = [test for test in _exits(inner.node) if mentions(test, {*counters, index})]
         counters |= {index: []} if len(self.epochs) == 1 else {}
         self.batches = min((_limit_of(inner, test, counters, accumulated) for test in limits), default=math.inf)
         steps = {name for name, conditions in counters.items() if all(map(_is_a_period, conditions))}
-        if not limits and any(_mentions(test, steps) for test in _exits(loops[-1].node)):
+        if not limits and any(mentions(test, steps) for test in _exits(loops[-1].node)):
             raise loops[-1].refusal(f"expected {_LIMIT} in the loop over the batches too")
-        self.early_exits = [test for loop in loops for test in _exits(loop.node) if not _mentions(test, steps)]
+        self.early_exits = [test for loop in loops for test in _exits(loop.node) if not mentions(test, steps)]
         self.may_stop_in_epoch = any(test in self.early_exits for test in _exits(inner.node))
         self.periods: dict[str, int] = {}
         for node in ast.walk(loops[-1].node):
-            if isinstance(node, ast.If) and any(_called(one) == "set_trigger" for one in ast.walk(node)):
+            if isinstance(node, ast.If) and any(called(one) == "set_trigger" for one in ast.walk(node)):
                 self.early_exits.append(node.test)
             elif isinstance(node, ast.Assign) and isinstance(node.value, ast.Constant | ast.Tuple):
-                steps = {name for name in steps if not any(_mentions(one, {name}) for one in node.targets)}
+                steps = {name for name in steps if not any(mentions(one, {name}) for one in node.targets)}
         for name in steps - {index}:
             with suppress(ValueError, TypeError):
                 self.periods[name] = math.prod(_period_of(inner, one, accumulated) for one in counters[name]) or 1
         self.counted = 0
-        for name in (name for name in self.periods if any(_mentions(test, {name}) for test in limits)):
+        for name in (name for name in self.periods if any(mentions(test, {name}) for test in limits)):
             with suppress(ValueError, TypeError):
                 count = inner.value(ast.parse(name, mode="eval").body)
                 self.counted = max(self.counted, count * self.periods[name] if count > 1 else 0)  # Some count from 1.
@@ -202,23 +204,27 @@ def _takes_all(loop: Statement, over: ast.expr) -> bool:
     """Whether nothing that may cut or repeat the batches stands between a loop and its loader."""
     if isinstance(over, ast.Call):
         return False
-    kind = type(getattr(value := loop.value(over), "iterable", value))  # as of tqdm
+    kind = type(_without_bar(loop.value(over)))
     return kind.__module__ != "itertools" and kind is not zip
+
+
+def _without_bar(value: Any) -> Any:
+    return inspect.getattr_static(value, "iterable", value)  # as of tqdm
 
 
 def _index_offset(loop: Statement, test: ast.expr) -> int:
     """Returns by how much the number of trained batches exceeds their index where a condition is tested."""
     assert isinstance(loop.node, ast.For)
-    call = next(one for one in ast.walk(loop.node.iter) if isinstance(one, ast.Call) and _called(one) == "enumerate")
+    call = next(one for one in ast.walk(loop.node.iter) if isinstance(one, ast.Call) and called(one) == "enumerate")
     start = sum(map(loop.value, [*call.args[1:], *(one.value for one in call.keywords)]))
-    backwards = [one for one in ast.walk(loop.node) if isinstance(one, ast.Call) and _called(one) == "backward"]
+    backwards = [one for one in ast.walk(loop.node) if isinstance(one, ast.Call) and called(one) == "backward"]
     return int(any(one.lineno < test.lineno for one in backwards) - start)
 
 
 def _limit_of(loop: Statement, test: ast.expr, counters: dict[str, list[ast.expr]], accumulated: int) -> float:
     """Returns after how many batches a condition holds."""
     *guards, last = test.values if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And) else [test]
-    if not all(loop.value(guard) for guard in guards):
+    if any(loop.value(ast.UnaryOp(ast.Not(), guard)) for guard in guards):
         return math.inf
     match last:
         case ast.Compare(left, [ast.GtE() | ast.Gt() | ast.Eq() as sign], [right]) if ast.unparse(left) in counters:
@@ -252,25 +258,20 @@ def _counters(node: ast.AST, conditions: list[ast.expr]) -> Iterator[tuple[str, 
 
 def _epochs_of(loop: Statement) -> range:
     over = _bare(loop.node.iter) if isinstance(loop.node, ast.For) else None
-    if isinstance(over, ast.Call) and _called(over) in ("range", "trange"):
+    if isinstance(over, ast.Call) and called(over) in ("range", "trange"):
         epochs = range(*map(loop.value, over.args))
         if len(over.args) != 2 or isinstance(over.args[0], ast.Constant):
             return range(len(epochs))
         first = max(0, epochs.start - ast.unparse(over.args[1]).endswith("+ 1"))
         return range(first, first + len(epochs))
-    if over and isinstance(epochs := getattr(value := loop.value(over), "iterable", value), range):  # as of tqdm
+    if over and type(epochs := _without_bar(loop.value(over))) is range:
         return range(len(epochs))
     raise loop.refusal(f"expected {FORM}")
 
 
 @cache
-def _parsed(source: str) -> ast.Module:
-    return ast.parse(source)
-
-
-@cache
 def _loops_at(source: str, line: int) -> list[ast.For | ast.While]:
-    loops = (node for node in ast.walk(_parsed(source)) if isinstance(node, ast.For | ast.While))
+    loops = (node for node in ast.walk(parsed(source)) if isinstance(node, ast.For | ast.While))
     return [node for node in loops if node.lineno <= line <= (node.end_lineno or 0)][::-1]
 
 
@@ -290,14 +291,14 @@ def _swallows(node: ast.AST) -> bool:
     if not isinstance(node, ast.ExceptHandler) or (node.type and ast.unparse(node.type) == "KeyboardInterrupt"):
         return False
     last = node.body[-1]
-    return not (isinstance(last, ast.Raise) or (isinstance(last, ast.Expr) and _called(last.value) == "exit"))
+    return not (isinstance(last, ast.Raise) or (isinstance(last, ast.Expr) and called(last.value) == "exit"))
 
 
 def _package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
-def _called(node: ast.AST) -> str:
+def called(node: ast.AST) -> str:
     return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
 
 
@@ -305,12 +306,12 @@ def _bare(over: ast.expr) -> ast.expr:
     """Returns what a loop goes over, without numbering and progress bars."""
     if isinstance(over, ast.NamedExpr):
         return _bare(over.value)
-    return _bare(over.args[0]) if isinstance(over, ast.Call) and _called(over) in _WRAPPERS and over.args else over
+    return _bare(over.args[0]) if isinstance(over, ast.Call) and called(over) in _WRAPPERS and over.args else over
 
 
 def _index_of(loop: ast.AST) -> str:
     assert isinstance(loop, ast.For)
-    is_enumerated = any(_called(one) == "enumerate" for one in ast.walk(loop.iter))
+    is_enumerated = any(called(one) == "enumerate" for one in ast.walk(loop.iter))
     return ast.unparse(loop.target.elts[0]) if is_enumerated and isinstance(loop.target, ast.Tuple) else ""
 
 
@@ -318,5 +319,5 @@ def _is_a_period(condition: ast.expr) -> bool:
     return bool(re.search("sync_gradients| % ", ast.unparse(condition)))
 
 
-def _mentions(test: ast.expr, names: set[str]) -> bool:
+def mentions(test: ast.expr, names: set[str]) -> bool:
     return any(isinstance(one, ast.expr) and ast.unparse(one) in names for one in ast.walk(test))

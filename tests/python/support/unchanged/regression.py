@@ -1,6 +1,7 @@
 """A small script for each framework that can resume and train again: regression.py KIND TRAININGS [CHECKPOINT]
 
-An epoch has 32 steps. Of its 96 steps, the script notes each, and saves at least the 40th.
+An epoch has 32 steps. Of its 96 steps, the script notes each, and saves every 20th. With DATA=stream, the Trainer reads
+a stream, and with DATA=uneven an epoch's last batch is short. With DATA=stateful, the loop's loader has a state.
 """
 
 import io
@@ -12,12 +13,18 @@ from pathlib import Path
 
 import torch
 from torch.optim.lr_scheduler import LambdaLR
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 kind, trainings, checkpoint = sys.argv[1], int(sys.argv[2]), (sys.argv[3:] or [None])[0]
-name, training = os.environ.get("DILOCO_LEARNER_ID", "alone"), 0
+name = os.environ.get("DILOCO_LEARNER_ID", "alone")
 torch.manual_seed(0)
-rows = [{"x": row} for row in torch.randn(128, 4)]
+data = os.environ.get("DATA")
+rows = [{"x": row} for row in torch.randn({"stream": 512, "uneven": 125}.get(data, 128), 4)]
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(rows)
 
 
 class Net(torch.nn.Linear):
@@ -30,14 +37,15 @@ class Net(torch.nn.Linear):
         return {"loss": (super().forward(x) - x).square().mean()}
 
 
-def note(optimizer, **more):
+def note(optimizer, batch, **more):
     row = {"name": name, "training": training, "lr": optimizer.param_groups[0]["lr"], **more}
     row["adam_step"] = min((int(one["step"]) for one in optimizer.state.values()), default=0)
+    row["samples"] = batch["x"][:, 0].tolist()
     with io.FileIO("notes", "a") as file:  # Unlike open(), it reaches the real file in every learner.
         file.write(f"{json.dumps(row)}\n".encode())
     if name == "learner-0" and Path("notes").read_text().count(name) == int(os.environ.get("KILL_AT", 0)):
         os.kill(os.getpid(), 9)
-    learners = int(os.environ.get("DILOCO_SHARE", "0/1").partition("/")[2])
+    learners = int(os.environ.get("LEARNERS") or os.environ.get("DILOCO_SHARE", "0/1").partition("/")[2])
     while len({json.loads(line)["name"] for line in Path("notes").read_text().splitlines()}) < learners:
         time.sleep(0.05)  # They meet at their first step.
     time.sleep(0.03 * (name != "alone" and not training))
@@ -54,12 +62,14 @@ def with_trainer():
 
     class Noting(Trainer):
         def training_step(self, *arguments):
-            note(self.optimizer)
+            note(self.optimizer, arguments[1])
             return super().training_step(*arguments)
 
     plain = {"per_device_train_batch_size": 4, "learning_rate": 0.01, "report_to": "none", "use_cpu": True}
+    plain |= {"max_steps": 96} if data == "stream" else {}
     while True:
-        trainer = Noting(Net(), TrainingArguments(f"out{training}", save_steps=20, **plain), train_dataset=rows)
+        arguments = TrainingArguments(f"out{training}", save_steps=20, **plain)
+        trainer = Noting(Net(), arguments, train_dataset=Stream() if data == "stream" else rows)
         yield trainer.train(resume_from_checkpoint=checkpoint == "last" or checkpoint)
         yield trainer.train()
 
@@ -73,7 +83,7 @@ def with_lightning():
             self.net = Net()
 
         def training_step(self, batch):
-            note(self.trainer.optimizers[0])
+            note(self.trainer.optimizers[0], batch)
             return self.net(**batch)
 
         def configure_optimizers(self):
@@ -91,38 +101,34 @@ def with_lightning():
 
 
 def loop():
-    from accelerate import Accelerator
+    from accelerate import Accelerator, DataLoaderConfiguration
 
-    accelerator, model = Accelerator(cpu=True), Net()
-    model, loader, adam, schedule = accelerator.prepare(model, DataLoader(rows, 4), *adam_and_schedule(model))
-    done = 40 if checkpoint else 0
+    order = DataLoaderConfiguration(use_seedable_sampler=True, data_seed=7, use_stateful_dataloader=data == "stateful")
+    accelerator, model = Accelerator(cpu=True, dataloader_config=order), Net()
+    loader = DataLoader(rows, 4, shuffle=data != "stateful")
+    model, loader, adam, schedule = accelerator.prepare(model, loader, *adam_and_schedule(model))
+    done = int(checkpoint.rpartition("_")[2]) if checkpoint else 0
     if checkpoint:
         accelerator.load_state(checkpoint)
     (first, skipped), read = divmod(done, 32), None
     for epoch in range(first, 3):
-        batches = accelerator.skip_first_batches(loader, skipped) if epoch == first and skipped else loader
+        skips = epoch == first and skipped and data != "stateful"
+        batches = accelerator.skip_first_batches(loader, skipped) if skips else loader
         for batch in batches:
-            note(adam, read=read)
+            note(adam, batch, read=read)
             accelerator.backward(model(**batch)["loss"])
             adam.step(), schedule.step(), adam.zero_grad()
-            done, read = done + 1, schedule.get_last_lr()[0]
-            if done == 40:
-                accelerator.save_state(f"out{training}/step_40")
+            done += 1
+            read = schedule.get_last_lr()[0]
+            if done % 20 == 0:
+                accelerator.save_state(f"out{training}/step_{done}")
 
 
 def with_accelerate():
-    yield loop()
-    yield loop()
-    yield loop()
-
-
-def train():
-    global training
-    if training < trainings:  # A loop here would count as a loop over epochs.
-        next(each)
-        training += 1
-        train()
+    while True:
+        yield loop()
 
 
 each = globals()[f"with_{kind}"]()
-train()
+for training in range(trainings):  # noqa: B007
+    next(each)
