@@ -16,14 +16,25 @@ if(torch_version VERSION_LESS 2.11)
 endif()
 message(STATUS "torch ${torch_version} in ${TORCH_ROOT}")
 
+# conda keeps the headers in its environment's include/, beside the lib/ to which torch's libraries are links.
+set(torch_prefix ${TORCH_ROOT})
+if(NOT EXISTS ${torch_prefix}/include/ATen)
+  file(REAL_PATH ${TORCH_ROOT}/lib/libtorch_cpu.so torch_library)
+  cmake_path(GET torch_library PARENT_PATH torch_prefix)
+  cmake_path(GET torch_prefix PARENT_PATH torch_prefix)
+endif()
+if(NOT EXISTS ${torch_prefix}/include/ATen)
+  message(FATAL_ERROR "The torch in ${TORCH_ROOT} has no C++ headers; install one with `pip install torch`.")
+endif()
+
 # The headers are reached through a link in the build directory, so that ccache finds its entries for the same torch in any
 # environment. The link's name has the version, so that another version is compiled again.
 string(MAKE_C_IDENTIFIER "v${torch_version}" torch_folder)
 set(torch_link ${PROJECT_BINARY_DIR}/${torch_folder}/torch)
 file(MAKE_DIRECTORY ${PROJECT_BINARY_DIR}/${torch_folder})
-file(CREATE_LINK ${TORCH_ROOT} ${torch_link} SYMBOLIC RESULT link_result)
+file(CREATE_LINK ${torch_prefix} ${torch_link} SYMBOLIC RESULT link_result)
 if(NOT link_result EQUAL 0)
-  set(torch_link ${TORCH_ROOT})
+  set(torch_link ${torch_prefix})
 endif()
 
 # The include directory comes first on the command line, so torch's own copy of pybind11 is the one found: another
