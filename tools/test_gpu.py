@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -157,6 +158,8 @@ def run_all(heading: str, build: Part, after_it: Sequence[Part], report: Path) -
 
 def why_no_gpu() -> str:
     python = PYTHON if Path(PYTHON).exists() else os.environ.get("PYTHON", "python3")
+    if shutil.which(python) is None:
+        return f"there is no {python}"
     done = subprocess.run([python, "-c", FIND_GPU], stdout=subprocess.PIPE, text=True, check=False)
     return f"{python} cannot import torch" if done.returncode else done.stdout.strip()
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import json
+import os
 import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -27,11 +28,11 @@ OPERATORS = ("fragment_diff", "fragment_adopt", "mean_merge", "rda_merge", "oute
 # NCCL wants a GPU for each rank, so on one GPU the group has one rank.
 NCCL_DEVICES = ["cuda:0", "cuda:1"][:GPUS]
 KERNELS = all(torch._C._dispatch_has_kernel_for_dispatch_key(f"diloco::{name}", "CUDA") for name in OPERATORS)
-NO_NCCL = "this torch is built without NCCL"
-needs_nccl = pytest.mark.skipif(not distributed.is_nccl_available(), reason=NO_NCCL)
+MAY_SKIP = os.environ.get("REQUIRE_GPU") != "1"  # Otherwise a report would say "passed" of tests that have not run.
+needs_nccl = pytest.mark.skipif(MAY_SKIP and not distributed.is_nccl_available(), reason="this torch has no NCCL")
 needs_two_gpus = pytest.mark.skipif(GPUS < 2, reason=f"needs two GPUs, found {GPUS}")
-needs_a_gpu = pytest.mark.skipif(GPUS < 1, reason="needs a GPU, found none")
-needs_kernels = pytest.mark.skipif(not KERNELS, reason="this build of diloco has no CUDA kernels")
+needs_a_gpu = pytest.mark.skipif(MAY_SKIP and GPUS < 1, reason="needs a GPU, found none")
+needs_kernels = pytest.mark.skipif(MAY_SKIP and not KERNELS, reason="this build of diloco has no CUDA kernels")
 
 RUNS: dict[str, dict[str, Any]] = {
     "diloco": {"preset": "diloco", "sync_every": 5},

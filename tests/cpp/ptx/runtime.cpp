@@ -42,11 +42,13 @@ void load_module(const std::filesystem::path& file) {
 }
 
 std::vector<std::string> kernels_never_launched() {
-  std::vector<std::string> names;
-  for (const auto& [function, name] : runtime_state().names) {
-    if (!runtime_state().launched.contains(name)) names.push_back(name);
-  }
-  return names;
+  // The linker leaves out a file whose kernels nothing calls, so only the PTX has those.
+  const RuntimeState& state = runtime_state();
+  std::set<std::string> names;
+  for (const auto& [function, name] : state.names) names.insert(name);
+  for (const auto& [name, kernel] : state.kernels) names.insert(name);
+  std::erase_if(names, [&](const std::string& name) { return state.launched.contains(name); });
+  return {names.begin(), names.end()};
 }
 
 // These are the functions that launch.cuh and the host code of nvcc call. Their names and arguments are CUDA's.

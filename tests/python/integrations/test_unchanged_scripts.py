@@ -18,6 +18,7 @@ from transformers import LlamaForCausalLM, TrainingArguments
 from unchanged.counting_task import EPOCHS, SAMPLES, held_out_loss, make_model
 
 from diloco.integrations._frameworks.accelerate import ACCELERATE
+from diloco.integrations._frameworks.transformers import TRANSFORMERS
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.frameworks]
 
@@ -113,7 +114,8 @@ TABLE = {
 def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, words, record_property):
     """Alone it has the batch of one learner, and so makes as many steps as both together."""
     alone, launched = place("alone"), place("launched")
-    if options.get("arguments", {}).keys() - vars(TrainingArguments).keys():
+    lacking = options.get("arguments", {}).keys() - vars(TrainingArguments).keys()
+    if lacking and TRANSFORMERS.is_before(TRANSFORMERS.tested):
         pytest.skip("this version of transformers lacks the argument")
     if options.get("fsdp2") and ACCELERATE.is_before("1.7"):
         pytest.skip("this version of accelerate cannot save a whole model under FSDP2, even in the script alone")
