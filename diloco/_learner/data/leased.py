@@ -130,9 +130,8 @@ class Leased(Source, Generic[_L]):
             self.load({} if in_shares else kept)
         self._read -= record.read  # Only the rest is news to the run. Work that is under way may yet be lost.
         passed, skipped = Spans(), self.origin.samples if self.origin and record.knows_no_data else 0
-        if (
-            skipped and not self._session.ranks.of_leader(self._session.budget)[0]
-        ):  # These are not a later stage's data.
+        # A run that has trained has skipped them already, and these are the data of a later stage.
+        if skipped and not self._session.ranks.of_leader(self._session.budget)[0]:
             passed, self._read = self._read or self._positions_of(skipped), Spans()  # A saved position is more exact.
         if client is not None:
             self._lease = self._new_lease(client, record, cutter)

@@ -278,13 +278,14 @@ def test_epochs_that_are_shorter_than_a_sync_are_no_plateau(launch):
 
 
 SWEEP = """
+plain = torch.utils.data.DataLoader(loader.dataset, 4)
 for rate in (0.001, 0.002):
     accelerator.free_memory()
-    model, loader = accelerator.prepare(net, loader)
+    model, loader = accelerator.prepare(net, plain)
     optimizer, bad = accelerator.prepare(torch.optim.Adam(net.parameters(), rate)), 0
     for epoch in range(epochs):
         for batch in loader:
-            if rate == 0.002 and not os.path.exists("second"):
+            if rate == 0.002 and accelerator.is_main_process and not os.path.exists("second"):
                 torch.save(net.bias.detach().clone(), "second")
             train_on(batch, rate * 1000 * (epoch + 1))
         print(os.environ["DILOCO_LEARNER_ID"], rate, epoch, file=open("log", "a"), flush=True)
@@ -300,12 +301,16 @@ torch.save(net.state_dict(), "final.pt")
 """
 
 
-@pytest.mark.parametrize(("epochs", "kill_at"), [(5, -1), (2, -1), (5, 4)], ids=["early-stop", "whole", "killed"])
-def test_a_sweep_around_the_loop_goes_on_in_the_first_learner(launch, epochs, kill_at):
+@pytest.mark.parametrize(
+    ("epochs", "kill_at", "ranks"),
+    [(5, -1, 1), (2, -1, 1), (5, 4, 1), (5, -1, 2)],
+    ids=["early-stop", "whole", "killed", "islands"],
+)
+def test_a_sweep_around_the_loop_goes_on_in_the_first_learner(launch, epochs, kill_at, ranks):
     if kill_at > 0:  # in the second training
         launch(SWEEP, epochs, kill_at, words="--learners 2", status=1)
         Path("before").touch()
-    said = launch(SWEEP, epochs, kill_at, words="--learners 2")
+    said = launch(SWEEP, epochs, kill_at, words=f"--learners 2 --ranks {ranks}")
     assert "[trains-alone]" in said and "weights-loaded-late" not in said and Path("final.pt").exists()
     rows = [f"learner-0 {rate} {epoch}" for rate in (0.001, 0.002) for epoch in (0, 1)]
     assert list(dict.fromkeys(Path("log").read_text().splitlines())) == rows
