@@ -6,6 +6,7 @@
 #include <numeric>
 
 #include "diloco/codec/codec.h"
+#include "diloco/kernels/int4_blocks.h"
 #include "diloco/kernels/kernels.h"
 #include "diloco/merge/segment_merge.h"
 
@@ -33,8 +34,10 @@ void block_squares(Codec codec, const std::byte* payload, std::uint64_t n, doubl
   alignas(64) std::array<float, kBlock> decoded;
   for (std::uint64_t begin = 0; begin < n; begin += kBlock) {
     const std::uint64_t count = std::min(kBlock, n - begin);
-    decode(codec, payload + codec_bytes(codec, begin), count, decoded.data());
-    squares[begin / kBlock] = kernels::norm_squared_f32(decoded.data(), count);
+    const std::byte* block = payload + codec_bytes(codec, begin);
+    const auto known = codec == Codec::kInt4 && count == kBlock ? kernels::int4_block_squares(block) : std::nullopt;
+    if (!known) decode(codec, block, count, decoded.data());
+    squares[begin / kBlock] = known ? *known : kernels::norm_squared_f32(decoded.data(), count);
   }
 }
 

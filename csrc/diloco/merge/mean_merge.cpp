@@ -2,6 +2,7 @@
 #include <array>
 
 #include "diloco/codec/codec.h"
+#include "diloco/kernels/int4_blocks.h"
 #include "diloco/merge/segment_merge.h"
 
 namespace diloco {
@@ -22,6 +23,10 @@ void Terms::sum(std::uint64_t begin, std::uint64_t count, float* sum, double* sq
     const std::uint64_t n = std::min(kBlock, count - at);
     for (std::size_t i = 0; i < members_.size(); ++i) {
       const SegmentMember& from = sources_[i];
+      if (from.codec == Codec::kInt4 && !from.parted && n == kBlock) {
+        const std::byte* block = from.payload + codec_bytes(from.codec, begin + at);
+        if (kernels::int4_block_scaled(block, members_[i].weight, i > 0, sum + at)) continue;
+      }
       if (from.parted) from.parted->decode(from.payload, from.segment, begin + at, n, decoded.data());
       else decode(from.codec, from.payload + codec_bytes(from.codec, begin + at), n, decoded.data());
       if (i == 0) kernels::scale(decoded.data(), members_[i].weight, sum + at, n);

@@ -1,6 +1,7 @@
 target_sources(diloco_numeric_tests PRIVATE
   bf16_test.cpp
   quantise_test.cpp
+  int4_blocks_test.cpp
   fragment_diff_test.cpp
   adopt_test.cpp
   merge_kernels_test.cpp
