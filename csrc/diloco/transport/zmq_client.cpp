@@ -4,6 +4,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/transport/endpoint.h"
 #include "diloco/transport/greeting.h"
+#include "diloco/transport/send_buffer.h"
 #include "diloco/transport/tcp_bytes.h"
 #include "diloco/transport/zmq_common.h"
 
@@ -185,6 +186,7 @@ void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEve
     if (event->event == ZMQ_EVENT_CONNECTED) {
       line.tcp = monotonic_now();
       line.fd = event->value;
+      shrink_send_buffer_within_host(line.fd);
     } else if (event->event == ZMQ_EVENT_HANDSHAKE_SUCCEEDED) {
       line.connected = true;
       events->emplace_back(Connected{channel});

@@ -7,6 +7,7 @@
 #include "diloco/transport/connection_table.h"
 #include "diloco/transport/endpoint.h"
 #include "diloco/transport/frame_check.h"
+#include "diloco/transport/send_buffer.h"
 #include "diloco/transport/turned_away.h"
 #include "diloco/transport/zap_handler.h"
 #include "diloco/transport/zmq_common.h"
@@ -134,6 +135,7 @@ void Server::drain_monitor() {
     if (event->event == ZMQ_EVENT_ACCEPTED) {
       on_disconnected(event->value);  // libzmq has used the descriptor again
       table_.on_accepted(event->value);
+      shrink_send_buffer_within_host(event->value);
       if (ended_early_.erase(event->value) > 0) on_disconnected(event->value);
     }
     if (event->event == ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL) turned_away_.handshake_failed(event->value, zap_ != nullptr);

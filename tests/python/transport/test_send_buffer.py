@@ -15,3 +15,16 @@ def test_a_syncer_asks_for_a_send_buffer_only_if_that_gives_it_more(asks, host, 
     syncer(place=site)
     sizes = re.findall(r",tb(\d+),", site.run("ss", "--listening", "--tcp", "--memory"))
     assert sizes == [str(granted if asks else first)]
+
+
+@pytest.mark.netns
+def test_only_a_connection_within_one_host_has_a_small_buffer(host, link, syncer, learner):
+    site, far = host("site"), host("far")
+    cable = link(site, far)
+    running = syncer(place=site, bind=f"{cable.address(site)}:0", insecure=True)
+    small = 2 * min(int(Path("/proc/sys/net/core/wmem_max").read_text()), 256 << 10)
+    for name, place in (("site", site), ("far", far)):
+        learner(running, name, place=place)
+        running.wait_for("merge", lambda merge, name=name: name in merge["pulled"])
+        listed = site.run("ss", "--tcp", "--memory", "state", "established", "dst", cable.address(place))
+        assert {int(size) == small for size in re.findall(r",tb(\d+),", listed)} == {place is site}
