@@ -236,6 +236,12 @@ py::list wanted_objects(PyLearner& self) {
   return out;
 }
 
+// The state, tokens and reconnects of stats(), whose dictionary takes too long to make at every step.
+std::tuple<std::string, std::uint64_t, std::uint64_t> standing(PyLearner& self) {
+  const LearnerStats stats = self.get().stats();
+  return {stats.state, stats.tokens, stats.reconnects};
+}
+
 py::dict stats_dict(PyLearner& self) {
   LearnerStats stats;
   TransportCounters counters;
@@ -304,6 +310,7 @@ void bind_learner(py::module_& m) {
            py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"), py::arg("peak_stride"), py::arg("scalable"),
            py::arg("rate_scale"), GilFree())
       .def("inner_scale", [](PyLearner& self) { return to_tuple(self.get().inner_scale()); }, GilFree())
+      .def("is_fitted", [](PyLearner& self) { return self.get().is_fitted(); }, GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("report_script", [](PyLearner& self, std::map<std::string, std::string> script) { self.get().report_script(std::move(script)); },
            py::arg("script"), GilFree())
@@ -329,6 +336,7 @@ void bind_learner(py::module_& m) {
       }, py::arg("ticket"), py::arg("why"))
       .def("largest_fragment", [](PyLearner& self) { return self.get().largest_fragment(); })
       .def("stats", &stats_dict)
+      .def("standing", &standing, GilFree())
       .def("learner_id", [](PyLearner& self) { return self.get().learner_id(); })
       .def("incarnation", [](PyLearner& self) { return self.get().incarnation(); })
       .def("anchor", &PyLearner::anchor, py::arg("index"), py::arg("like"), py::arg("into") = py::none(), GilFree())

@@ -237,8 +237,7 @@ class Runtime:
         """Tells the syncer and the loaders of the step. Steps that are replayed from a checkpoint have no data."""
         session = self.session
         is_urgent = not self.replica.weights.replays and self.inner_step.count()
-        # The early phase needs the rate of every step. Later, once per sync is enough.
-        if is_urgent or self.completed_sync or session.progress.steps <= light.EARLY_STEPS:
+        if is_urgent or self.completed_sync or self._needs_early_report():
             self.inner_step.report(recount=self.completed_sync)
         self.replica.watch.look()
         if self.replica.weights.replays:
@@ -251,6 +250,15 @@ class Runtime:
             unattached.at_first_step(session.learner_id, has_loader=has_loader, restarted=restarted)
             self.starting_over.check_first_step(self.replica.state.optimizer)
         session.readers.after_step()
+
+    def _needs_early_report(self) -> bool:
+        """The preset's early phase needs the rate of every step. Otherwise the powers of two show a warm-up begin."""
+        session, steps = self.session, self.session.progress.steps
+        return (
+            steps <= light.EARLY_STEPS
+            and bool(session.syncer)
+            and (steps.bit_count() <= 1 or session.native.is_fitted())
+        )
 
     def _warn_of_state(self) -> None:
         if self._state_warning:

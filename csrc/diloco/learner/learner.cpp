@@ -306,6 +306,12 @@ InnerScale Learner::inner_scale() const {
   return impl_->options.island ? impl_->island_scale : impl_->core->inner_scale();
 }
 
+bool Learner::is_fitted() const {
+  impl_->check_process("step()");
+  const std::lock_guard lock(impl_->mutex);
+  return impl_->core && impl_->settings().fit;
+}
+
 std::uint64_t Learner::tokens_under_way(const std::function<void()>& interrupted) {
   impl_->check_process("tokens_under_way()");
   return impl_->tokens_under_way(interrupted);

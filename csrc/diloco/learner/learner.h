@@ -141,6 +141,7 @@ class Learner {
   std::pair<std::uint64_t, std::uint64_t> budget() const;
   // For the next inner step. In an island it is the same on all ranks, and changes at boundaries only.
   InnerScale inner_scale() const;
+  bool is_fitted() const;  // Whether the syncer's preset follows the reports of this rank's optimizer.
   // Tokens of the island's last step if no boundary has counted them yet. Waits until all ranks have made that step.
   std::uint64_t tokens_under_way(const std::function<void()>& interrupted = {});
   ExchangeWaits exchange_waits() const;

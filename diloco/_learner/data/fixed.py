@@ -187,5 +187,4 @@ class FixedShare(Source):
                     ', or share="lease"',
                 ),
             )
-        if reports.client.is_ready():
-            reports.ask()
+        reports.ask()

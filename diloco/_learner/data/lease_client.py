@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from diloco._base.shard_status import addresses
+from diloco._learner.data.courier import Courier
 from diloco._learner.data.journal import Journal
 from diloco._learner.parts.session import Session
 from diloco._model.native import _C
@@ -36,26 +37,29 @@ class LeaseClient:
         self._incarnation = session.native.incarnation()
         self._connection: _C.LeaseLine | None = None
         self._reply: Future[_Answer] | None = None
+        self._courier: Courier | None = None
         self._asked_at = 0.0
         self._reconnects = session.native.stats()["reconnects"]
         self._unsent = session.readers.unsent_reports
         self._unsent.pop(repr(dataset), None)
 
     def is_connected(self) -> bool:
-        return bool(self.session.native.stats()["state"] == "training")
+        state, _, _ = self.session.native.standing()
+        return state == "training"
 
     def next_token(self) -> int:
         """Returns the number of the first token that travels with the coming step's update."""
-        return int(self.session.native.stats()["tokens"]) + 1
+        _, tokens, _ = self.session.native.standing()
+        return tokens + 1
 
     def is_ready(self) -> bool:
         """Whether it can ask. After an outage it connects anew, because TCP may take long to retry the old request."""
-        stats = self.session.native.stats()
+        state, _, reconnects = self.session.native.standing()
         self._incarnation = self.session.native.incarnation()  # new if it has joined again
-        if stats["reconnects"] != self._reconnects:
-            self._reconnects, self._reply, self._connection = stats["reconnects"], None, None
+        if reconnects != self._reconnects:
+            self._reconnects, self._reply, self._connection = reconnects, None, None
             self.journal.acknowledge(heard=0)  # It may be a new syncer.
-        return self._reply is None and stats["state"] == "training"
+        return self._reply is None and state == "training"
 
     def ask(self, request: dict[str, Any]) -> None:
         """Returns at once. The request has the connection to itself until its reply is taken."""
@@ -71,8 +75,8 @@ class LeaseClient:
             except Exception as error:
                 reply.set_exception(error)
 
-        # A daemon thread that returns from native code while the interpreter ends would abort the process.
-        threading.Thread(target=run, name="diloco-lease", daemon=False).start()
+        if not (self._courier and self._courier.offer(run)):
+            self._courier = Courier(run)
 
     def wait(self, patience_s: float) -> None:
         """Waits until the request is that old, but only while the learner is connected."""
@@ -108,6 +112,8 @@ class LeaseClient:
         """Sends the last report. If that is slow, the learner tries again when it has delivered its work."""
         wait(filter(None, [self._reply]), _LAST_REPORT_S)
         self.reply()
+        if self._courier:
+            self._courier.offer(None)
         connection, self._connection, self._reply = self._connection, None, None
         if last_report is not None and not (connection and self._report(last_report, connection)):
             self._unsent[repr(self.dataset)] = partial(self._report, last_report, None)

@@ -8,6 +8,8 @@ from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease_client import LeaseClient
 
 _STATE_EVERY = 8  # steps
+# A batch counts only when all fragments have its step, so its report can wait for a small part of a sync.
+_REPORTS_PER_SYNC, _MOST_STEPS_PER_REPORT = 8, 3
 
 
 def cursor_of_share(cursors: Iterable[Cursor], share: int, learner: str) -> Cursor | None:
@@ -25,12 +27,13 @@ class ShareReports:
         self._is_recalling = False
         self._target: Cursor | None = None
         self._last: tuple[int, Cursor] | None = None  # with its token
-        self._state_due_in = 0
+        self._state_due_in = self._report_due_in = self._report_every = 0
 
     def add(self, token: int, cursor: Cursor) -> None:
         """Records the position after the step that begins with `token`."""
         is_due = self._state_due_in <= 0 or self._last is None or self._last[1].epoch != cursor.epoch
         self._state_due_in, self._last = (_STATE_EVERY if is_due else self._state_due_in) - 1, (token, cursor)
+        self._report_due_in -= 1
         self.client.journal.add(token, cursors=[cursor if is_due else cursor._replace(state="")])
 
     def take_reply(self) -> list[str]:
@@ -39,6 +42,7 @@ class ShareReports:
         if (reply := self.client.reply()) is None:
             return []
         if not self._is_recalling:
+            self._report_every = min(reply.sync_every // _REPORTS_PER_SYNC, _MOST_STEPS_PER_REPORT)
             journal.acknowledge(reply.heard, reply.settled, reply.rewinds)
             return reply.learners
         cursor = cursor_of_share((Cursor(*one) for one in reply.marks), self.client.dataset["share"], self._learner)
@@ -50,10 +54,11 @@ class ShareReports:
         return []
 
     def ask(self) -> None:
-        """Sends the next request. The client must be ready."""
-        if self._target is None:
-            self._is_recalling = not self._knows_record or self.client.journal.must_rewind
-            self.client.ask({"recalls": True} if self._is_recalling else self.client.journal.report())
+        """Sends the next request if it is due, and the client is ready."""
+        recalls = not self._knows_record or self.client.journal.must_rewind
+        if self.client.is_ready() and self._target is None and (recalls or self._report_due_in <= 0):
+            self._is_recalling, self._report_due_in = recalls, self._report_every
+            self.client.ask({"recalls": True} if recalls else self.client.journal.report())
 
     def take_target(self) -> Cursor | None:
         """Returns the run's cursor once, if the share must go there."""

@@ -19,7 +19,7 @@ def is_loss(value: object) -> bool:
         # A rank has only a term of a partial DTensor, and the ranks do not read their means at the same step.
         is_replicated = all(placement.is_replicate() for placement in getattr(value, "placements", ()))
         return is_replicated and value.numel() == 1 and not value.is_complex()
-    return isinstance(value, numbers.Real)
+    return isinstance(value, (float, numbers.Real))  # The second test is slow.
 
 
 def check_number(argument: str, value: object, wanted: str) -> None:
@@ -49,6 +49,8 @@ class LossMean:
 
     def add(self, loss: float | Tensor) -> float | None:
         """Returns the next mean, or None if it is not due or has not arrived yet."""
+        if type(loss) is Tensor and loss.is_cpu and loss.numel() == 1 and loss.is_floating_point():
+            loss = loss.item()  # That takes less time than one operation on it.
         check_number("loss", loss, "the mean loss of the batch")
         self._sum = self._sum + (scalar(loss).float() if isinstance(loss, Tensor) else float(loss))
         self._count += 1

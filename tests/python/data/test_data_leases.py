@@ -22,6 +22,7 @@ from toys import small_model
 
 import diloco
 from diloco._learner.data import unattached
+from diloco._learner.data.courier import Courier
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.spans import Spans
 from diloco.data import ShareLoader
@@ -143,6 +144,18 @@ def test_a_learner_that_is_cut_off_reads_other_samples_than_the_rest(syncer, rea
     assert len(set(far.train(50) + near.train(100))) == 600
     assert caplog.text.count("it has no lease on data") == 1
     assert "[no-lease]" in caplog.text
+
+
+def test_one_thread_runs_requests_in_turn_and_takes_none_while_it_is_busy_or_after_its_end() -> None:
+    threads, may_end = [], threading.Event()
+    courier = Courier(may_end.wait)
+    assert not courier.offer(print)
+    may_end.set()
+    for job in (lambda: threads.append(threading.current_thread()), None):
+        let_replies_arrive()
+        assert courier.offer(job)
+    courier.join(60)
+    assert threads == [courier] and not courier.is_alive() and not courier.offer(print)
 
 
 def test_no_batch_waits_for_a_frozen_syncer(syncer, reader) -> None:

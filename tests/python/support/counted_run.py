@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from itertools import chain, repeat
+from operator import itemgetter
 from types import SimpleNamespace
 from typing import Any
 
@@ -49,6 +50,7 @@ class _Incarnation(Session):
         super().__init__(Ranks(), "tcp://simulated:1")
         cores, self.learner_id = run.cluster.cluster, str(index)
         self.native = SimpleNamespace(stats=lambda: cores.stats(index), incarnation=lambda: 0)
+        self.native.standing = lambda: itemgetter("state", "tokens", "reconnects")(cores.stats(index))
         self.lease = lambda request: cores.lease(index, request) if run.answers else None
         self.budget = lambda: (cores.stats(index)["run_tokens"], run.budget)
         self.warn = lambda code, text: run.warnings.append(text)

@@ -8,13 +8,14 @@ from toys import small_model
 
 import diloco
 from diloco._base import shard_status
+from diloco._learner.data.courier import Courier
 
 
 def let_replies_arrive():
     """A real step takes longer than a request. Waiting here keeps the tests independent of the machine's load."""
     for thread in threading.enumerate():
-        if thread.name == "diloco-lease":
-            thread.join()
+        while isinstance(thread, Courier) and thread.is_alive() and thread.busy.locked():
+            thread.join(2e-4)
 
 
 def one_call(learner, loader):
