@@ -68,7 +68,7 @@ FIELDS: dict[str, dict[str, object]] = {
     "join": {"learner": str, "incarnation": str},
     "leave": {"learner": str, "incarnation": str, "why": str},
     "init": {"fragment": int, "version": VERSION},
-    "recover": {"fragment": int, "version": VERSION, "from_version": VERSION},
+    "recover": {"fragment": int, "version": VERSION, "from_version": VERSION, "merged_to": [(str, int)]},
     "snapshot": {"versions": [VERSION]},
     "open": {"pulled": [str]},
     "refuse": {"text": str},
@@ -472,6 +472,20 @@ class Account:
         if fragment not in self._tracks:  # Its discards were passed over, perhaps for the whole log of another shard.
             self._entries, self._read_to = enumerate(self._ledger.discards()), 0
         self._book(fragment, start, end, fate, where)
+        self._book_discards_before(end)
+
+    def take_unlogged(self, fragment: int, end: int, fate: str, where: str) -> int:
+        """Books the holes before `end`, whose merges a lost host has taken with it. Returns their tokens."""
+        if fragment not in self._tracks:
+            self._entries, self._read_to = enumerate(self._ledger.discards()), 0
+        explained = self._tracks[fragment].explained
+        self._book_discards_before(end)
+        holes = [(start, min(to, end)) for start, to in [*explained.holes(), (max(explained, default=0), end)]]
+        for start, to in (holes := [(start, to) for start, to in holes if start < to]):
+            self._book(fragment, start, to, fate, where)
+        return sum(to - start for start, to in holes)
+
+    def _book_discards_before(self, end: int) -> None:
         while self._read_to < end and (entry := next(self._entries, None)):
             number, discard = entry
             self._read_to = discard[1]
@@ -547,12 +561,16 @@ def faults_of(merge: Event, before: Version | None) -> Iterator[str]:
 def book_merges(
     events: Iterable[Event], history: History, accounts: dict[str, Account], errors: Errors
 ) -> Counter[str]:
-    """Returns the number of merges by their fate, and that of "refused" contributions."""
+    """Returns the number of merges by their fate, that of "refused" contributions, and the "unlogged" tokens."""
     counts: Counter[str] = Counter()
     newest: dict[int, Version] = {}
     unknown: set[str] = set()
     for event in events:
         counts["refused"] += event["event"] == "refuse"
+        for incarnation, end in event.get("merged_to", ()) if event["event"] == "recover" else ():
+            if account := accounts.get(incarnation):
+                fate = history.fate({"fragment": event["fragment"], "version": event["from_version"]})
+                counts["unlogged"] += account.take_unlogged(event["fragment"], end, fate, "recovered weights")
         if event["event"] != "merge":
             continue
         fragment, fate = event["fragment"], history.fate(event)
@@ -578,6 +596,8 @@ def report_of(events: Iterable[Event], history: History, ledgers: list[LedgerFil
     by_incarnation = {ledger.incarnation: ledger for ledger in ledgers}
     accounts = {incarnation: Account(ledger, errors) for incarnation, ledger in by_incarnation.items()}
     counts = book_merges(events, history, accounts, errors)
+    if counts["unlogged"]:
+        notes.append(f"the log lacks the merges of {counts['unlogged']} tokens, which recovered weights list as theirs")
     total = {"processed": 0, "merged": 0, "outstanding": 0, "in_flight": 0}
     discarded: Counter[str] = Counter()
     learners: dict[str, dict[str, Any]] = {}

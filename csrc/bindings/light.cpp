@@ -53,6 +53,7 @@ std::string order(const std::string& endpoint, const std::string& name, std::map
     ctl.order = static_cast<Order>(static_cast<int>(ctl.order) + 1);
   }
   if (ctl.order == Order::kConfirm && ctl.settings.contains("weights")) ctl.weights = ctl.settings.extract("weights").mapped();
+  if (ctl.order > Order::kConfirm && ctl.settings.contains("text")) ctl.text = ctl.settings.extract("text").mapped();
   return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
 }
 

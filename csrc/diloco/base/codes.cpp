@@ -373,6 +373,16 @@ std::span<const CodeInfo> codes_table() {
        "Check this site's disk, and prefer another site for a take-over."},
       {"copy-ahead", kQuality, "A joined site has kept newer weights than the syncer has.",
        "Let the run train those steps again, or stop the first site and [take the run over](take-over.md) here."},
+      {"may-not-host", kOther, "A site has joined with `--listen`, and has no consent to host shards.",
+       "At the first site, give `diloco invite --may-host run1 SITE`. The site trains meanwhile, and need not be launched again."},
+      {"cannot-host", kOther, "A site could not copy or start a shard, so the first site keeps it.",
+       "The message has the cause. Check the site's free disk, and that no other program uses the ports of its `--listen`."},
+      {"shard-taken-back", kOther, "The host of a shard has vanished or was revoked, or some site cannot reach it.",
+       "The run goes on by itself. If the host is alive, open its ports to all sites. It is tried again after ten minutes, and then "
+       "less and less often."},
+      {"shard-stranded", kOther, "A site has ended with the newest weights of a shard, and no learner is left that has them.",
+       "Repeat the launch commands of the first site and of that one. If that site is lost, [go back](go-back.md) to a snapshot, or "
+       "[take the run over](take-over.md) at a third site."},
       {"awaiting-weights", kOther, "The first site has lost its state, and waits for the weights of another site.",
        "If no other site is still training, stop this launch and [take the run over](take-over.md) at one of them. To begin anew, remove "
        "`run1/keys/timeline` and launch again."},

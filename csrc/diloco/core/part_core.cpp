@@ -126,7 +126,10 @@ class PartCore::Impl {
     };
     switch (header.type) {
       case MessageType::kHeartbeat: break;
-      case MessageType::kObjectRequest: actions.push_back(ObjectAsked{header, frame.payload}); break;
+      case MessageType::kObjectRequest:
+        if (frame.shard != 0) return bad("only shard 0 may ask for objects");
+        actions.push_back(ObjectAsked{header, frame.payload});
+        break;
       case MessageType::kCredit:
         link.bulk().grant(header.offset);
         pump(link);

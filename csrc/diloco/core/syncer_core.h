@@ -125,6 +125,7 @@ struct SyncerCoreOptions {
   std::string site;                           // the name in the ids of this site's learners, if it has taken the run over
   bool launched = false;                      // a bare Learner that no launcher has started gives first weights only once it trains
   bool awaits_weights = false;                // first weights come only from `saved`, or from a learner that holds a version
+  bool serves_own_files = false;              // the objects `files` are those of this shard's folder (syncer/hosting.h)
   std::function<std::uint64_t()> random;      // session ids and lane tokens
 };
 

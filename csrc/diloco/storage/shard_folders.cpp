@@ -129,6 +129,11 @@ std::string shard_folder(const std::string& directory, Shard shard) {
   return shard.count == 1 ? directory : fmt::format("{}/shard-{}-of-{}", directory, shard.index, shard.count);
 }
 
+bool is_hosted_elsewhere(const std::string& folder) {
+  std::error_code none;
+  return std::filesystem::exists(folder + "/hosted.json", none);
+}
+
 GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_ptr<const SavedRun> own, const Settings* settings,
                        const Wanted& wanted) {
   std::vector<Folder> folders = other_folders(directory, shard.count);
@@ -160,6 +165,12 @@ GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_pt
   GatheredRun gathered{run, {}, {}, {}};
   for (const Folder& folder : folders) {
     if (std::ranges::count(folder.gives, true) == 0) continue;
+    if (is_hosted_elsewhere(folder.path)) {
+      throw StorageError(fmt::format(
+          "the weights in '{}' are outdated, because the site that its hosted.json names has hosted that shard since. Repeat the run's "
+          "launch command, here and at that site, so that the shard comes back",
+          folder.path));
+    }
     const ReadState state = read_state(folder.path, [&](const RunModel&, FragmentId p) { return folder.gives.at(p); }).value();
     if (settings) {
       check_usable("state directory", folder.path, state, *settings);

@@ -14,6 +14,9 @@ namespace diloco {
 
 std::string shard_folder(const std::string& directory, Shard shard);
 
+// Whether the launcher has noted in a shard's folder that another site has hosted it. Its weights here are then outdated.
+bool is_hosted_elsewhere(const std::string& folder);
+
 struct GatheredRun {
   std::shared_ptr<const SavedRun> run;  // with the plan for the new number of shards; null if there are no weights
   std::vector<std::string> taken_from;  // other folders than the shard's own

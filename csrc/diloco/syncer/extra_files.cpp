@@ -12,6 +12,7 @@
 #include "diloco/base/checksum.h"
 #include "diloco/base/errors.h"
 #include "diloco/storage/disk.h"
+#include "diloco/storage/state_directory.h"
 
 namespace diloco {
 namespace {
@@ -19,6 +20,8 @@ namespace {
 namespace fs = std::filesystem;
 
 constexpr const char* kReceived = "received";
+constexpr const char* kHostedLog = "events.jsonl";
+constexpr const char* kManifestFile = "manifest.json";
 
 // It follows no symbolic link, and waits for no pipe.
 class ExtraFile {
@@ -72,6 +75,27 @@ std::string list_files(const fs::path& folder) {
   return lines;
 }
 
+// The log grows, so it has no stamp.
+std::string list_shard_files(const fs::path& folder) {
+  std::string lines;
+  if (fs::exists(folder / kHostedLog)) lines = fmt::format("{} {} 0\n", kHostedLog, fs::file_size(folder / kHostedLog));
+  const auto state = read_state(folder, [](const RunModel&, FragmentId) { return false; });
+  if (!state || state->before) return lines;
+  for (const auto& versions : state->manifest.fragments) {
+    if (!versions.empty()) lines += fmt::format("{} {} {}\n", versions.front().name, versions.front().bytes, versions.front().checksum);
+  }
+  return lines + fmt::format("{} {} {}\n", kManifestFile, fs::file_size(folder / kManifestFile), file_stamp(folder / kManifestFile));
+}
+
+OutFrame read_list(const std::string& list, const ObjectRequest& request) {
+  return reply_frame(request, ObjectOutcome::kDone, list.substr(request.offset, request.piece_bytes(list.size())), list.size());
+}
+
+OutFrame read_piece(const fs::path& file, const ObjectRequest& request) {
+  const ExtraFile in(file, O_RDONLY);
+  return reply_frame(request, ObjectOutcome::kDone, in.piece(request.offset, request.count), in.size());
+}
+
 // Gives the draft its name, and removes those of uploads that were given up.
 void complete(const fs::path& draft, const fs::path& file) {
   fs::rename(draft, file);
@@ -105,16 +129,10 @@ OutFrame serve_in(const fs::path& folder, bool receiving, const ObjectRequest& r
   using enum ObjectOutcome;
   const bool reads = request.verb == ObjectVerb::kRead;
   if (!reads && !receiving) return reply_frame(request, kSkipped, {}, request.count);
-  if (reads && request.name.empty()) {
-    const std::string list = list_files(folder);
-    return reply_frame(request, kDone, list.substr(request.offset, request.piece_bytes(list.size())), list.size());
-  }
+  if (reads && request.name.empty()) return read_list(list_files(folder), request);
   if (folder.empty() || !is_extra_file(request.name)) throw StorageError("expected the name of one of the model's files");
   const fs::path file = folder / request.name;
-  if (reads) {
-    const ExtraFile in(file, O_RDONLY);
-    return reply_frame(request, kDone, in.piece(request.offset, request.count), in.size());
-  }
+  if (reads) return read_piece(file, request);
   if (request.verb == ObjectVerb::kWrite) return write_piece(file, request);
   fs::remove(file);
   return reply_frame(request, kDone);
@@ -146,6 +164,18 @@ std::uint64_t file_stamp(const fs::path& file) {
 OutFrame serve_file(const fs::path& state_dir, const ObjectRequest& request) {
   try {
     return state_dir.empty() ? serve_in({}, false, request) : serve_in(state_dir / "learners", request);
+  } catch (const std::exception& error) {
+    return reply_frame(request, ObjectOutcome::kFailed, error.what());
+  }
+}
+
+OutFrame serve_shard_file(const fs::path& folder, const ObjectRequest& request) {
+  try {
+    const std::string& name = request.name;
+    if (name.empty()) return read_list(list_shard_files(folder), request);
+    const bool is_fragment = name.starts_with("fragment-") && name.find('/') == std::string::npos;
+    if (!is_fragment && name != kHostedLog && name != kManifestFile) throw StorageError("expected the name of one of the shard's files");
+    return read_piece(folder / name, request);
   } catch (const std::exception& error) {
     return reply_frame(request, ObjectOutcome::kFailed, error.what());
   }

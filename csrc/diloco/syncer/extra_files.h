@@ -15,4 +15,8 @@ std::uint64_t file_stamp(const std::filesystem::path& file);
 // Returns the reply, after waiting for the disk. The empty name is that of the list. `state_dir` is empty if the syncer has none.
 OutFrame serve_file(const std::filesystem::path& state_dir, const ObjectRequest& request);
 
+// The same for a shard that moves between sites. Its files can only be read. They are the event log in `folder`, the newest version of
+// each fragment, and last the manifest.
+OutFrame serve_shard_file(const std::filesystem::path& folder, const ObjectRequest& request);
+
 }  // namespace diloco

@@ -22,7 +22,9 @@
 #include "diloco/base/log_line.h"
 #include "diloco/base/typed_text.h"
 #include "diloco/base/version.h"
+#include "diloco/client/status_query.h"
 #include "diloco/syncer/descriptors.h"
+#include "diloco/syncer/link_target.h"
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/syncer.h"
 #include "diloco/watch/dashboard.h"
@@ -205,6 +207,11 @@ void describe(CLI::App& app, Arguments& arguments) {
       ->type_name(fmt::format("{}", fmt::join(kLevels, "|")))
       ->transform(CLI::IsMember(kLevels, CLI::ignore_case));
   app.add_flag("--die-with-parent", arguments.die_with_parent, "Shut down, as after SIGTERM, when the parent process exits");
+  // The launcher alone gives these four, so --help leaves them out.
+  app.add_flag("--parked", syncer.hosting.parked)->group("");
+  app.add_option("--moved-to", syncer.hosting.moved_to)->group("");
+  app.add_option("--host-key-file", syncer.hosting.host_key_file)->group("");
+  app.add_option("--hosted", syncer.hosting.term)->group("");
   app.set_version_flag("--version", fmt::format("diloco {}, protocol {}, libzmq {}", kVersion, kProtocolVersion,
                                                 zmq_version_text()),
                        "Print the versions of the package, the protocol and libzmq");
@@ -216,6 +223,7 @@ void describe(CLI::App& app, Arguments& arguments) {
 [[noreturn]] void refuse_extra(const CLI::App& app, const std::string& extra) {
   std::vector<std::string> known;
   for (const CLI::Option* option : app.get_options()) {
+    if (option->get_group().empty()) continue;
     for (const std::string& name : option->get_lnames()) known.push_back("--" + name);
   }
   const std::string wrong = extra.substr(0, extra.find('='));
@@ -269,6 +277,15 @@ std::function<void(LogLevel, const std::string&)> logger(const std::string& leve
   };
 }
 
+// The page of a parked shard shows its host's status, so the run's page and the metrics keep their addresses.
+std::function<std::string()> status_of_host(const SyncerOptions& options) {
+  constexpr Seconds kAnswerS = 10.0;
+  return [address = options.hosting.moved_to, keys = KeyFiles{link_target(options.key_file), options.hosting.host_key_file}] {
+    if (address.empty()) throw TransportError("this shard is moving between two sites");
+    return query_status(address, kAnswerS, keys);
+  };
+}
+
 int serve(Arguments arguments) {
   second_signal_ends = !arguments.syncer.launched;
   const SignalGuard signals;
@@ -285,11 +302,14 @@ int serve(Arguments arguments) {
   watch::DashboardPort http = watch::open_dashboard_port(arguments.http, arguments.syncer.shard.count);
   const std::string endpoint_file = arguments.syncer.endpoint_file;
   if (http.server && !endpoint_file.empty()) write_endpoint_file(endpoint_file + ".http", http.server->url());
+  http.is_relayed = arguments.syncer.hosting.parked;
+  std::function<std::string()> status = http.is_relayed ? status_of_host(arguments.syncer) : nullptr;
   Syncer syncer(std::move(arguments.syncer));
+  if (!status) status = [&syncer] { return syncer.status_json(); };
   std::printf("listening on %s\n", syncer.endpoint().c_str());
   std::optional<watch::Dashboard> dashboard;
   if (http.server) {
-    dashboard.emplace(std::move(http), [&syncer] { return syncer.status_json(); },
+    dashboard.emplace(std::move(http), std::move(status),
                       [&](const std::string& text) { log(LogLevel::kWarning, coded("history-failed", text)); },
                       [&syncer](const FigureReport& earlier) { syncer.recall_figures(earlier); });
     std::printf("dashboard at %s\n", dashboard->url().c_str());

@@ -45,6 +45,7 @@ namespace diloco {
 namespace {
 
 constexpr Seconds kStopSlack = 1.0;       // past the time stop() allows, the loop ends whatever the core says
+constexpr Seconds kPermitLook = 1.0;      // an idle hosted shard looks at its permit this often
 constexpr std::uint64_t kControlBytes = 16 << 20;  // unsent beside chunks: a WELCOME is about as long as a HELLO
 
 std::string checked_bind(const SyncerOptions& options) {
@@ -108,6 +109,7 @@ void clear_momentum(const SavedRun& run, OuterOptions outer) {
 struct Syncer::Impl {
   Impl(SyncerOptions given, std::unique_ptr<ServerTransport> given_transport)
       : options(with_stored_rule(std::move(given))),
+        gate(options.hosting, link_target(options.key_file)),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
         offload(options.merge_device,
@@ -116,8 +118,8 @@ struct Syncer::Impl {
     const Settings& settings = options.settings;
     const std::string bind = checked_bind(options);
     SyncerCoreOptions core_options;
-    if (!options.state_dir.empty()) open_state(core_options);
-    if (!options.from_snapshot.empty()) open_snapshot(core_options);
+    if (!options.state_dir.empty() && !options.hosting.parked) open_state(core_options);
+    if (!options.from_snapshot.empty() && !core_options.awaits_weights) open_snapshot(core_options);
     TransportLimits limits;
     limits.chunk_bytes = settings.chunk_bytes;
     limits.max_peers = most_connections();
@@ -139,7 +141,8 @@ struct Syncer::Impl {
     core_options.timeline = options.timeline;
     core_options.site = options.site;
     core_options.launched = options.launched;
-    core_options.awaits_weights = options.awaits_weights;
+    core_options.awaits_weights = core_options.awaits_weights || options.awaits_weights;
+    core_options.serves_own_files = options.hosting.is_active();
     core_options.payload_memory_bytes =
         settings.payload_memory_bytes ? settings.payload_memory_bytes : memory_limit_bytes() / 2;
     expect_log_of_run(options.event_log, settings.run_id);
@@ -189,7 +192,9 @@ struct Syncer::Impl {
           fmt::format("the stored order {} = {} no longer holds: this syncer was started with another {} "
                       "than the last", name, value, name));
     }
-    if (core_options.saved) {
+    if (is_hosted_elsewhere(directory->path())) {
+      await_newer_weights(core_options);
+    } else if (core_options.saved) {
       const auto fragments = std::ranges::count(core_options.saved->model.plan.fragments, options.shard.index, &Fragment::shard);
       log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {}, of epochs up to {}; newer ones will be recovered "
                                        "from the learners", directory->path(), count_text(fragments, "fragment"),
@@ -205,6 +210,19 @@ struct Syncer::Impl {
                        post([this, level, text = std::move(text)] { log(level, text); });
                      }},
         pace);
+  }
+
+  // The stored weights are from before another site hosted this shard. Shard 0 has stored the orders that were given since.
+  void await_newer_weights(SyncerCoreOptions& core_options) {
+    core_options.awaits_weights = true;
+    if (core_options.saved) {
+      auto run = std::make_shared<SavedRun>(*core_options.saved);
+      std::ranges::fill(run->fragments, std::nullopt);
+      core_options.saved = std::move(run);
+    }
+    const auto first = read_state(shard_folder(options.state_dir, {0, options.shard.count}), [](const RunModel&, FragmentId) { return false; });
+    if (first) core_options.ordered = first->manifest.ordered;
+    log(LogLevel::kInfo, "storage: another site has hosted this shard since its weights were stored, so they are taken from a learner");
   }
 
   // The command line that began a run from a snapshot also starts its syncer again, later.
@@ -242,8 +260,12 @@ struct Syncer::Impl {
     while (!stopped) {
       const Seconds wait = clock.begin_wait(core->next_deadline(), tick_served, slack);
       events.clear();
-      guarded("poll", [&] { transport->poll(wait, &events); });
+      guarded("poll", [&] { transport->poll(options.hosting.term.empty() ? wait : std::min(wait, kPermitLook), &events); });
       clock.works(slack);
+      if (gate.has_expired(time_since_boot())) {
+        end_without_permit();
+        break;
+      }
       for (TransportEvent& event : events) take(event);
       take_posted();
       if (keeper) keeper->set_urgent(is_paused || core->parts_of_learners().empty());
@@ -291,8 +313,18 @@ struct Syncer::Impl {
     options.restart();
   }
 
+  // No open round is finished, because the first site may be about to start this shard itself.
+  void end_without_permit() {
+    log(LogLevel::kInfo, "the first site has not renewed this shard's permit, so it stores its state and exits");
+    finish();
+    if (options.restart) options.restart();
+  }
+
   void take(TransportEvent& event) {
     if (auto* frame = std::get_if<InFrame>(&event)) {
+      if (auto reply = options.hosting.is_active() ? gate.intercept(*frame, time_since_boot()) : std::nullopt) {
+        return static_cast<void>(transport->send(frame->peer, std::move(*reply)));
+      }
       const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kObjectRequest;
       handle(FrameEvent{frame->peer, frame->header, frame->payload, frame->admitted_as, order && transport->is_local(frame->peer)});
       if (frame->header.type == MessageType::kCtl) store_orders();
@@ -338,7 +370,7 @@ struct Syncer::Impl {
   }
 
   void execute(SendTo& action) {
-    if (action.frame.header.type == MessageType::kStatusReply) action.frame.body = status_of(action.frame.body);
+    if (action.frame.header.type == MessageType::kStatusReply) action.frame.body = gate.completed(status_of(action.frame.body), time_since_boot());
     if (action.frame.header.type == MessageType::kWelcome) transport->set_max_peers(most_connections(core->parts_of_learners()));
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
@@ -412,8 +444,10 @@ struct Syncer::Impl {
   }
   void execute(ServeFile& action) {
     if (!file_worker) file_worker.emplace(1);
-    file_worker->submit(Workers::Priority::kMerge,
-                        [this, work = std::move(action)] { answer(FileServed{serve_file(options.state_dir, work.request)}); });
+    file_worker->submit(Workers::Priority::kMerge, [this, work = std::move(action)] {
+      answer(FileServed{options.hosting.is_active() ? serve_shard_file(shard_folder(options.state_dir, options.shard), work.request)
+                                                    : serve_file(options.state_dir, work.request)});
+    });
   }
   void execute(Log& action) { log(action.level, action.text); }
   void execute(Stopped&) { finish(); }
@@ -491,6 +525,7 @@ struct Syncer::Impl {
   const SyncerOptions options;
   const pid_t pid = ::getpid();
   CoreClock clock;  // I/O thread until `ended`
+  HostingGate gate;  // I/O thread
   EventLog event_log;
   Disk disk;
   std::unique_ptr<Keeper> keeper;              // null without a state directory

@@ -15,6 +15,7 @@
 #include "diloco/core/syncer_core.h"
 #include "diloco/merge/merge.h"
 #include "diloco/syncer/capture.h"
+#include "diloco/syncer/hosting.h"
 #include "diloco/syncer/offload.h"
 #include "diloco/transport/transport.h"
 
@@ -38,11 +39,12 @@ struct SyncerOptions {
   std::string endpoint_file;         // written with the real endpoint once bound; "" = none
   std::string timeline, site;        // these and the next two are as in SyncerCoreOptions
   bool launched = false, awaits_weights = false;
+  HostingOptions hosting;
   Seconds shutdown_s = 10.0;         // how long stop() lets open rounds finish
   // Given every log line (level, text), on the I/O thread; null = stderr in one line format.
   std::function<void(LogLevel, const std::string&)> log;
-  // Called at most once, on the I/O thread, when only a new process can get the merge device back and the state is being stored. It must
-  // not wait. Null where nothing would start that process.
+  // Called at most once, on the I/O thread, when only a new process can get the merge device back and the state is being stored, or when
+  // a hosted shard's permit has expired. It must not wait. Null where nothing would start that process.
   std::function<void()> restart;
 };
 

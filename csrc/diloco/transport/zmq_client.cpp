@@ -7,6 +7,7 @@
 #include "diloco/transport/send_buffer.h"
 #include "diloco/transport/tcp_bytes.h"
 #include "diloco/transport/zmq_common.h"
+#include "diloco/wire/messages.h"
 
 namespace diloco {
 namespace {
@@ -19,6 +20,7 @@ constexpr Seconds kProbeLimit = 1.0;  // what the other side speaks, once a hand
 struct Remote {
   std::string endpoint, address;
   std::uint16_t port = 0;
+  std::string key = {};  // of a site that hosts the shard
 };
 
 std::vector<Remote> remotes_of(const std::string& list) {
@@ -45,6 +47,11 @@ struct Line {
   std::string why;
   std::string refusal;  // its code, if the keys do not fit
   std::unique_ptr<GreetingProbe> probe;  // looks why the handshake has failed; `ended` waits for it
+  // A shard that another site hosts answers the first frame with kMoved. The frames are then sent again, to the host. The first
+  // connection stays open, and the line ends with it, so the first site can always call a client away from a host.
+  std::optional<std::vector<OutFrame>> unanswered = std::vector<OutFrame>();  // nullopt once a frame has come
+  std::unique_ptr<const Remote> host;
+  std::unique_ptr<Line> signpost;
 
   void end(const std::string& reason) {  // the first reason counts
     if (!std::exchange(ended, true)) why = reason;
@@ -56,6 +63,7 @@ struct Line {
     return read > before;
   }
   void close(Seconds linger) {
+    if (signpost) signpost->close(0);
     monitor.stop();
     socket.close(linger);
     *this = {};
@@ -80,6 +88,7 @@ class Client {
   Seconds connect_limit() const { return kConnectTimeout + limits_.first_frame_deadline_s + 0.5; }
   Line& line(Channel channel) { return lines_[static_cast<std::size_t>(channel)]; }
   void open(Line& fresh);
+  void follow(Line& line, const std::string& place);
   void serve(Channel channel, TimePoint now, std::vector<TransportEvent>* events);
   void drain_monitor(Line& line, Channel channel, std::vector<TransportEvent>* events);
   void ask_why(Line& line);
@@ -119,7 +128,7 @@ void Client::open(Line& fresh) {
   fresh.socket.set(ZMQ_IPV6, is_ipv6(fresh.remote->address));
   fresh.socket.set(ZMQ_CONNECT_TIMEOUT, static_cast<int>(kConnectTimeout * 1000));
   if (keys_) {
-    fresh.socket.set_text(ZMQ_CURVE_SERVERKEY, keys_->syncer);
+    fresh.socket.set_text(ZMQ_CURVE_SERVERKEY, fresh.host ? fresh.host->key : keys_->syncer);
     fresh.socket.set_text(ZMQ_CURVE_PUBLICKEY, keys_->own.open);
     fresh.socket.set_text(ZMQ_CURVE_SECRETKEY, keys_->own.secret);
   }
@@ -132,6 +141,28 @@ void Client::open(Line& fresh) {
                               ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL |
                               ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL | ZMQ_EVENT_HANDSHAKE_FAILED_AUTH);
   if (zmq_connect(fresh.socket.get(), fresh.remote->endpoint.c_str()) != 0) throw TransportError(error_text());
+}
+
+// A host cannot send the client on to a third place.
+void Client::follow(Line& line, const std::string& place) {
+  const auto space = place.find(' ');
+  if (line.signpost || !line.unanswered || !keys_ || space == std::string::npos || !is_key(place.substr(space + 1))) {
+    return line.end("the shard of " + line.remote->endpoint + " is moving between two sites");
+  }
+  auto signpost = std::make_unique<Line>(std::exchange(line, {}));
+  line.remote = signpost->remote;
+  line.signpost = std::move(signpost);
+  line.started = monotonic_now();
+  try {
+    Remote host = remotes_of(place.substr(0, space)).front();
+    host.key = place.substr(space + 1);
+    line.host = std::make_unique<const Remote>(std::move(host));
+    line.remote = line.host.get();
+    open(line);
+  } catch (const std::exception& error) {
+    return line.end("cannot connect to the site that hosts this shard: " + std::string(error.what()));
+  }
+  for (OutFrame& frame : *line.signpost->unanswered) send_frame(line.socket.get(), "", std::move(frame), nullptr, &counters_);
 }
 
 void Client::poll(Seconds timeout, std::vector<TransportEvent>* events) {
@@ -154,6 +185,7 @@ void Client::poll(Seconds timeout, std::vector<TransportEvent>* events) {
       if (!line.socket) continue;
       items.push_back({line.socket.get(), 0, ZMQ_POLLIN, 0});
       items.push_back({line.monitor.get(), 0, ZMQ_POLLIN, 0});
+      if (line.signpost) items.push_back({line.signpost->monitor.get(), 0, ZMQ_POLLIN, 0});
       if (!line.connected) next = std::min(next, line.started + connect_limit());
     }
     if (!wait(items.data(), static_cast<int>(items.size()), next)) return;
@@ -176,6 +208,11 @@ void Client::serve(Channel channel, TimePoint now, std::vector<TransportEvent>* 
   const bool watched = one.connected && !one.ended && channel_in(channel) != Channel::kControl;
   if (watched && one.has_read_more(now) && events->size() == told) events->emplace_back(Arriving{.channel = channel});
   if (!one.connected && now >= one.started + connect_limit()) one.end("no answer from " + one.remote->endpoint);
+  if (one.signpost) {
+    drain_monitor(*one.signpost, channel, events);
+    if (one.signpost->ended) one.end("the first site no longer names " + one.remote->endpoint + " as the host of this shard");
+    one.refusal.clear();  // The host's allow-list may be a few seconds old.
+  }
   if (!one.ended) return;
   events->emplace_back(Disconnected{channel, one.why, !one.refusal.empty(), one.refusal});
   one.close(0);
@@ -189,13 +226,13 @@ void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEve
       shrink_send_buffer_within_host(line.fd);
     } else if (event->event == ZMQ_EVENT_HANDSHAKE_SUCCEEDED) {
       line.connected = true;
-      events->emplace_back(Connected{channel});
+      if (!line.signpost) events->emplace_back(Connected{channel});
     } else if (event->event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH) {
       line.refusal = "key-not-admitted";
       line.end("the key " + (keys_ ? keys_->own.open : "") + " is not on the allow-list of the syncer at " + line.remote->endpoint +
                "; have its .public file added there");
     } else if (is_handshake_failure(event->event)) {
-      if (!line.ended) ask_why(line);
+      if (!line.ended && !line.signpost) ask_why(line);
       line.end("the handshake with " + line.remote->endpoint + " failed: not a syncer, or one that is overloaded");
     } else if (event->event == ZMQ_EVENT_CLOSED && !line.tcp) {
       const bool quick = monotonic_now() < line.started + kConnectTimeout;
@@ -251,6 +288,12 @@ bool Client::drain_frames(Line& line, Channel channel, std::vector<TransportEven
     const auto payload = received.payload_bytes();
     ++counters_.frames_in;
     counters_.bytes_in += received.header->bytes().size() + payload.size();
+    const auto reject = header->type == MessageType::kReject ? decode_reject(payload, &why) : std::nullopt;
+    if (reject && reject->code == kMoved) {
+      follow(line, reject->text);
+      return true;
+    }
+    line.unanswered.reset();
     events->emplace_back(InFrame{0, channel, *header, payload, received.payload});
   }
   return false;
@@ -258,7 +301,10 @@ bool Client::drain_frames(Line& line, Channel channel, std::vector<TransportEven
 
 bool Client::send(Channel channel, OutFrame frame) {
   Line& one = line(channel);
-  return one.connected && !one.ended && send_frame(one.socket.get(), "", std::move(frame), nullptr, &counters_);
+  if (one.ended || !(one.connected || one.signpost)) return false;
+  if (frame.slice.buffer || !keys_) one.unanswered.reset();  // Only a session sends tensors.
+  if (one.unanswered && !one.signpost) one.unanswered->push_back(frame);
+  return send_frame(one.socket.get(), "", std::move(frame), nullptr, &counters_);
 }
 
 void Client::close() {

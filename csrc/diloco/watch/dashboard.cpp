@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <pthread.h>
 
+#include <algorithm>
 #include <chrono>
 #include <utility>
 
@@ -19,6 +20,7 @@ namespace diloco::watch {
 namespace {
 
 constexpr Seconds kStaleAfter = 15.0;  // without the sample that was due
+constexpr Seconds kRelayEvery = 4.0;
 constexpr Seconds kStoreEvery = 30.0;
 constexpr Seconds kStoreCurvesEvery = 3.0;  // A figure may be the only one in hours, so a killed syncer should not take it along.
 
@@ -56,7 +58,7 @@ Dashboard::Dashboard(DashboardPort port, std::function<std::string()> status, st
                      const std::function<void(const FigureReport&)>& recall)
     : status_(std::move(status)), warn_(std::move(warn)), port_(std::move(port)) {
   if (const std::string fault = port_.record.empty() ? "" : restore_record(port_.record, view_); !fault.empty()) warn_(fault);
-  const Seconds pause = sample();
+  const Seconds pause = port_.is_relayed ? 0.0 : sample();
   recall(view_.curves().newest());
   port_.server->serve([this](const std::string& path) { return reply_to(path); });
   sampler_ = std::thread(&Dashboard::keep_sampling, this, pause, stop_.get_future());
@@ -101,6 +103,7 @@ void Dashboard::keep_sampling(Seconds pause, const std::future<void>& stop) {
       pause = sample();
       if (store_is_due()) store();
     } catch (const std::exception& error) {  // the run matters more than its page
+      pause = std::max(pause, 1.0);
       const std::lock_guard lock(mutex_);
       trouble_ = error.what();
     }
@@ -111,7 +114,7 @@ Seconds Dashboard::sample() {
   const auto snapshots = port_.record.empty() ? std::vector<SnapshotFolder>() : snapshots_.look(port_.record);
   std::vector<ShardAnswer> answers = fetch_statuses(port_.other_shards);
   const std::string status = status_();
-  const Seconds pause = pause_between_statuses(status.size());
+  const Seconds pause = std::max(pause_between_statuses(status.size()), port_.is_relayed ? kRelayEvery : 0.0);
   answers.insert(answers.begin(), {status, ""});
   view_text_ = view_.update(answers, monotonic_now(), snapshots);
   std::map<std::string, HttpReply> replies{{kStatusPath, prepared("application/json", status)},

@@ -32,6 +32,7 @@ struct DashboardPort {
   std::unique_ptr<HttpServer> server;  // null without an address
   std::vector<Endpoint> other_shards;
   std::string record;
+  bool is_relayed = false;  // The status comes from another site, so it is asked for less often, and may fail from the start.
 };
 // Throws ConfigError and TransportError.
 DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_count);

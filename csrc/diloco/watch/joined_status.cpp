@@ -187,6 +187,7 @@ json shard_row(const json& answer) {
   for (const char* key : {"epoch", "uptime_s", "run_tokens", "rounds_merged", "bytes"}) row[key] = status.at(key);
   row["fragments"] = status.at("fragments").size();
   row["rss_bytes"] = status.at("memory").at("rss_bytes");
+  if (status.contains("hosted")) row["hosted"] = status.at("hosted");
   return row;
 }
 

@@ -112,6 +112,9 @@ struct Welcome {
 // The refusals that are not final: the learner trains on and tries again.
 constexpr const char* kStaleSyncer = "stale_syncer";
 constexpr const char* kOtherTimeline = "timeline";
+// The shard runs at another site. The text is its address and its public key, or empty while it is on its way. The client's transport
+// follows this refusal by itself.
+constexpr const char* kMoved = "moved";
 
 struct Reject {
   std::string code;  // "layout", "buffers", "run_id", "protocol", "settings", "duplicate_id", "superseded", "role", "full",
@@ -202,16 +205,17 @@ struct Verdict {
 
 // An operator's order to a running syncer. Each is complete by itself, so their sequence has no numbers; one that is repeated
 // because no answer came does nothing twice.
-enum class Order : std::uint8_t { kSet = 0, kPause, kResume, kDrain, kReadmit, kStop, kFinalise, kConfirm };
-constexpr Order kLastOrder = Order::kConfirm;
+enum class Order : std::uint8_t { kSet = 0, kPause, kResume, kDrain, kReadmit, kStop, kFinalise, kConfirm, kPost, kPermit };
+constexpr Order kLastOrder = Order::kPermit;
 const char* order_name(Order order);
 struct Ctl {
   std::string id;  // of this order, 1..64 bytes of text; random from `diloco ctl`
   Order order = Order::kSet;
   std::map<std::string, std::string> settings;  // set: all of them or none
   std::string learner;                          // drain, readmit
-  Seconds within_s = 0.0;                       // drain: how long it may take to bring the rest of its work
+  Seconds within_s = 0.0;                       // drain: how long it may take to bring the rest of its work; permit: its end
   std::string weights = {};                     // confirm: names the weights that the site has saved
+  std::string text = {};                        // post: what the status is to show for the sender; permit: the hosted shard's term
   bool operator==(const Ctl&) const = default;
 };
 struct CtlReply {

@@ -52,9 +52,9 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
 
 TEST(Permissions, EveryCallerMayDoExactlyWhatTheTableSays) {
   const std::string trains = " status probe join donors lease report", orders = " set pause resume drain readmit stop finalise";
-  const std::string of_operator = " status probe" + orders + " confirm snapshot", of_site = trains + " drain-own confirm";
-  const std::string of_learner = trains + " define drain-own confirm",
-                    of_both = trains + " define drain-own" + orders + " confirm snapshot";
+  const std::string of_operator = " status probe" + orders + " confirm post snapshot", of_site = trains + " drain-own confirm post";
+  const std::string of_learner = trains + " define drain-own confirm post",
+                    of_both = trains + " define drain-own" + orders + " confirm post snapshot";
   for (const bool loopback : {false, true}) {
     SCOPED_TRACE(loopback);
     for (const std::string timeline : {"", "t"}) {

@@ -37,6 +37,22 @@ def test_status_from_inside_and_outside() -> None:
         assert len(syncer.status()["learners"]) == 1
 
 
+def test_a_syncer_that_stops_merges_the_work_of_a_learner_that_has_left(tmp_path: Path) -> None:
+    log = tmp_path / "events.jsonl"
+    with (
+        diloco.Syncer(sync_every=4000, num_fragments=2, event_log=log) as syncer,
+        diloco.Learner(small_model(), syncer.endpoint, learner_id="goes on") as other,
+        diloco.Learner(small_model(), syncer.endpoint, learner_id="leaves") as leaver,
+    ):
+        other.step(1)
+        leaver.step(7)
+        leaver.close(0.5, finish=True)
+        assert syncer.status()["ledger"]["in_flight"] + syncer.status()["ledger"]["merged"] == 2 * 7
+        syncer.stop()
+    merges = [event for event in map(json.loads, log.read_text().splitlines()) if event["event"] == "merge"]
+    assert [one["to"] for merge in merges for one in merge["members"] if one["learner"] == "leaves"] == [7, 7]
+
+
 def test_weights_are_the_models() -> None:
     model = small_model()
     with diloco.Syncer(**QUICK, shutdown_s=0.5) as syncer, diloco.Learner(model, syncer.endpoint):

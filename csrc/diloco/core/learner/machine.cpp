@@ -177,7 +177,7 @@ void LearnerMachine::on_message(ShardLink& link, const ChannelFrame& frame) {
       if (const auto verdict = decode_verdict(frame.payload, &why); usable(verdict)) return uploads_.on_verdict(*verdict);
       break;
     case MessageType::kObjectRequest:
-      return emit(ObjectAsked{header, frame.payload});
+      return link.shard == 0 ? emit(ObjectAsked{header, frame.payload}) : bad("only shard 0 may ask for objects");
     case MessageType::kFinish:
       return context().ask_to_finish(static_cast<double>(std::max<std::uint64_t>(header.offset, 1)) / 1000.0);
     case MessageType::kFinishAck:

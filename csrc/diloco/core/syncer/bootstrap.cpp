@@ -321,11 +321,16 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
   slot.saved.reset();
   if (recovered) {
     // Merges of later versions, as far as the log shows any, went down with the old state.
-    record(nlohmann::json{{"event", "recover"},
-                          {"fragment", p},
-                          {"from_version", to_json(base)},
-                          {"version", to_json(slot.state->version)},
-                          {"from", stored ? "storage" : slot.init.learner_}});
+    nlohmann::json recovery{{"event", "recover"},
+                            {"fragment", p},
+                            {"from_version", to_json(base)},
+                            {"version", to_json(slot.state->version)},
+                            {"from", stored ? "storage" : slot.init.learner_}};
+    // The last lines of the log may have been lost with the state.
+    for (const auto& [incarnation, to] : options().awaits_weights ? begin.merged : MergedTable{}) {
+      recovery["merged_to"].push_back(nlohmann::json::array({hex(incarnation), to}));
+    }
+    record(recovery);
   }
   nlohmann::json line{{"event", "init"},
                       {"fragment", p},

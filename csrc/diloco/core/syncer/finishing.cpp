@@ -69,9 +69,10 @@ void Finishing::collect_rest() {
   }
 }
 
+// A learner that has left cannot send its work again, so a syncer that stops merges that first.
 void Finishing::open_last_rounds() {
-  if (context().shutdown_at() || context().paused() || budget_.ended() || settings().trigger == Trigger::kArrival || !last_rounds_are_due())
-    return;
+  if (context().paused() || budget_.ended() || settings().trigger == Trigger::kArrival) return;
+  if (!context().shutdown_at() && !last_rounds_are_due()) return;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (fragments_[p].state) open_last_round(p);
   }
@@ -193,7 +194,7 @@ void Finishing::open_last_round(FragmentId p) {
   if (!wanted) return;
   for (const auto& [id, session] : sessions_.all()) {
     if (sessions_.makes_steps(session) && session.has(p) && !session.account->mailbox[p]) ++members;
-    if (session.control == 0 || !session.finish.owes(p)) continue;
+    if (session.control == 0 || !session.finish.owes(p) || context().shutdown_at()) continue;
     // More is to come. If there is no memory for it, one round at a time makes room.
     if (session.pulls.has(p) || !rounds_.all_are_collecting() || !collector_.eligible(session, p, clock) ||
         memory_.payload_fits(session, p))

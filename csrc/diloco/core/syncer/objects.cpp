@@ -29,10 +29,11 @@ ObjectPlace Objects::find(PeerId peer, const ObjectRequest& request) {
   if (area == "run") return {.bytes = text_object(fragments_.layout() ? encode(fragments_.outline(fragments_.extents().back())) : "")};
   if (area == "weights") return of_weights(pop_number(name), request);
   if (area == "snapshot") return of_snapshot(peer, name);
+  const bool has_files = options().shard == 0 || (options().serves_own_files && request.verb == ObjectVerb::kRead);
+  if (area == "files" && has_files) return {.kind = ObjectPlace::Kind::kDisk, .name = std::string(name)};
   if (options().shard != 0) throw NoObject(fmt::format("expected shard 0 at the first address, got shard {}", options().shard));
   if (area == "donors" && (name.empty() || name == "expected")) return {.bytes = text_object(donors_for(request.caller, !name.empty()))};
   if (area == "donors") return of_learner(area, name);
-  if (area == "files") return {.kind = ObjectPlace::Kind::kDisk, .name = std::string(name)};
   throw NoObject("the syncer has no object of that name; install the same diloco version on both sides");
 }
 

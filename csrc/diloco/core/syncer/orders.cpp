@@ -97,6 +97,7 @@ void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
 CtlReply Orders::answer(const Ctl& order, const FrameEvent& frame) {
   const Party party = party_of(frame, options());
   const Right right = right_for(order, frame.admitted_as);
+  if (order.order == Order::kPost) return sites_.post(frame.admitted_as, order.text);
   if (right == Right::kConfirm) return sites_.confirm(frame.admitted_as, order.weights);
   if (right == Right::kEndRun) return announce(order);
   const std::string_view sender = party == Party::kOperator ? std::string_view() : frame.admitted_as;
@@ -165,6 +166,9 @@ std::string Orders::carry_out(const Ctl& order) {
       }
       return fmt::format("learner '{}' may join again", order.learner);
     }
+    case Order::kPermit:
+      throw ConfigError(fmt::format("this is not the hosted shard '{}'", order.text));
+    case Order::kPost:
     case Order::kStop:
     case Order::kFinalise:
     case Order::kConfirm:

@@ -21,7 +21,7 @@ constexpr auto kPermissions = std::to_array<Permission>({
     {Right::kRead, {true, true, true}, "read the status and the weights"},
     {Right::kTrain, {true, true, true}, "train"},
     {Right::kDrainOwn, {true, true, true}, "drain its own learners"},
-    {Right::kConfirm, {true, true, true}, "confirm the model"},
+    {Right::kConfirm, {true, true, true}, "confirm the model, or offer to host shards"},
     {Right::kDefineData, {true, true, false}, "define the run's data"},
     {Right::kSteer, {true, false, false}, "steer the run"},
     {Right::kEndRun, {true, false, false}, "end the run"},
@@ -47,7 +47,7 @@ Party party_of(const FrameEvent& frame, const SyncerCoreOptions& syncer) {
 }
 
 Right right_for(const Ctl& order, std::string_view ids) {
-  if (order.order == Order::kConfirm) return Right::kConfirm;
+  if (order.order == Order::kConfirm || order.order == Order::kPost) return Right::kConfirm;
   if (order.order == Order::kStop || order.order == Order::kFinalise) return Right::kEndRun;
   return order.order == Order::kDrain && !ids.empty() && may_be(ids, order.learner) ? Right::kDrainOwn : Right::kSteer;
 }

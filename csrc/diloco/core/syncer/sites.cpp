@@ -31,6 +31,12 @@ CtlReply Sites::confirm(std::string_view ids, const std::string& weights) {
   return {true, fmt::format("'{}' has confirmed its weights", ids)};
 }
 
+CtlReply Sites::post(std::string_view ids, const std::string& text) {
+  if (ids.empty()) return {false, "post: expected a key that names the site, and this syncer uses none; launch the run with --listen"};
+  posts_[std::string(ids)] = text;
+  return {true, "the status shows it"};
+}
+
 void Sites::asked_by(std::string_view ids) {
   if (!options().timeline.empty() && !ids.empty()) asked_at_[std::string(ids)] = now();
 }
@@ -42,6 +48,7 @@ void Sites::add_to(nlohmann::json& status) const {
   for (const auto& [ids, at] : asked_at_) asked[ids] = now() - at;
   status["sites"] = {
       {"timeline", options().timeline}, {"stopping", stopping_}, {"final", is_final()}, {"confirmed", confirmed_}, {"asked_s", asked}};
+  if (!posts_.empty()) status["sites"]["posts"] = posts_;
   bool lacks = fragments_.size() == 0;
   for (FragmentId p = 0; p < fragments_.size(); ++p) lacks = lacks || (fragments_.owns(p) && !fragments_[p].state && !fragments_[p].saved);
   if (options().awaits_weights && lacks) status["sites"]["awaits_weights"] = true;

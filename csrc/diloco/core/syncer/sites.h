@@ -1,5 +1,6 @@
-// What the sites of a run agree on through the syncer: the timeline, and the end of the run. It owns what they have announced and
-// confirmed, and calls no component. Nothing is stored, since launchers repeat their orders until they see them in the status.
+// What the sites of a run agree on through the syncer: the timeline, the hosts of shards, and the end of the run. It owns what they have
+// announced, posted and confirmed, and calls no component. Nothing is stored, since launchers repeat their orders until they see them in
+// the status.
 //
 // The timeline names the history of the weights, and changes when the run goes back to a snapshot. A learner names the timeline in which
 // it started, so none can bring abandoned weights back.
@@ -24,13 +25,15 @@ class Sites : Component {
   bool is_final() const { return final_; }
   void resume() { stopping_ = final_ = false; }
   CtlReply confirm(std::string_view ids, const std::string& weights);
+  // Shows a launcher's text to the others in the status, in place of its last one.
+  CtlReply post(std::string_view ids, const std::string& text);
   void asked_by(std::string_view ids);
   void add_to(nlohmann::json& status) const;
 
  private:
   bool stopping_ = false, final_ = false;
-  // The keys of these two are the ids of the allow-list, which bounds their number.
-  std::map<std::string, std::string> confirmed_;
+  // The keys of these three are the ids of the allow-list, which bounds their number.
+  std::map<std::string, std::string> confirmed_, posts_;
   std::map<std::string, TimePoint> asked_at_;
 };
 
