@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
@@ -30,14 +30,17 @@ def addresses(syncer: str) -> list[str]:
     return [one.removeprefix("tcp://") for one in light.parse_endpoints(syncer)]
 
 
-def ask(syncer: str, timeout_s: float, keys: tuple[str, str], *, need_all: bool) -> list[Answer]:
-    """Asks all shards for their status at once.
+def ask(
+    syncer: str, timeout_s: float, keys: tuple[str, str], *, need_all: bool, known: Mapping[int, Answer] | None = None
+) -> list[Answer]:
+    """Asks all shards for their status at once, except those whose answers are `known`.
 
     Raises ValueError if the list is not that of one run, and ConnectionError if no shard answers, or with `need_all` if
     one does not. A shard that refuses the caller tells more than a silent one, so its code is preferred.
     """
-    calls = {one: started(partial(light.query_status, one, timeout_s, keys)) for one in addresses(syncer)}
-    answers = [_answer(address, call) for address, call in calls.items()]
+    shards, known = dict(enumerate(addresses(syncer))), known or {}
+    calls = {at: started(partial(light.query_status, shards[at], timeout_s, keys)) for at in shards.keys() - known}
+    answers = [known[at] if at in known else _answer(address, calls[at]) for at, address in shards.items()]
     check(answers)
     failed = [(index, answer) for index, answer in enumerate(answers) if answer.error]
     if len(failed) == len(answers) or (failed and need_all):

@@ -78,6 +78,11 @@ class RunDirectory:
         return self.path / "fetched.json"
 
     @property
+    def hosted(self) -> Path:
+        """The shards that a joined site hosts."""
+        return self.path / "hosted"
+
+    @property
     def ledgers(self) -> Path:
         return self.path / "ledgers"
 

@@ -69,10 +69,13 @@ def connect_for_files(
 
 
 class AtSyncer:
-    """The model's extra files at a running syncer. Raises ConnectionError and ValueError, as its client does."""
+    """The model's extra files at a running syncer, or the weights of a parked shard.
 
-    def __init__(self, syncer: str, keys: tuple[str, str]) -> None:
-        self._client = connect_for_files(syncer, keys)
+    Raises ConnectionError and ValueError, as its client does.
+    """
+
+    def __init__(self, syncer: str, keys: tuple[str, str], while_waiting: Callable[[], None] = lambda: None) -> None:
+        self._client = connect_for_files(syncer, keys, while_waiting=while_waiting)
         rows = map(str.split, self._client.read("files").decode().splitlines())
         self.manifest = {name: int(stamp) for name, _, stamp in rows if Path(name).name == name}
 
@@ -80,6 +83,6 @@ class AtSyncer:
         with draft.open("wb") as out:
             out.writelines(self._client.stream(f"files/{name}"))
         if light.file_stamp(draft) != self.manifest[name]:
-            raise ConnectionError(f"a learner has replaced {name} during its download; try again")
+            raise ConnectionError(f"{name} was replaced during its download, or is damaged; try again")
         with suppress(OSError):
             os.utime(draft, (0, 0))  # It must not pass for one that a learner of this launch has written.

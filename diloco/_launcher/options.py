@@ -61,6 +61,8 @@ class LaunchOptions:
     secrets: list[str] = field(default_factory=list)  # of Kubernetes, whose entries become the learners' variables
     variables: dict[str, str] = field(default_factory=dict)  # of the learners' pods
     accelerate: dict[str, str] = field(default_factory=dict)  # the variables that its configuration stands for
+    hosts_at: list[str] = field(default_factory=list)  # at a joined site, an address for each shard that it can host
+    hosts_bind: list[str] = field(default_factory=list)  # the addresses to which those are forwarded
 
     @property
     def bound(self) -> str:
@@ -74,7 +76,7 @@ class LaunchOptions:
 
     @property
     def shards_of_host(self) -> int:
-        return 0 if self.join else 1 if self.shard_nodes else self.shards
+        return int(bool(self.hosts_at)) if self.join else 1 if self.shard_nodes else self.shards
 
     @cached_property
     def names(self) -> list[str]:

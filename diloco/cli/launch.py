@@ -15,9 +15,9 @@ from diloco._base.display.command import CommandError, exits
 from diloco._base.errors import coded
 
 _OF_THE_SYNCER = (
-    *("listen", "max_tokens", "preset", "setting", "config", "shards", "merge_device", "merge_threads", "syncer_node"),
+    *("max_tokens", "preset", "setting", "config", "shards", "merge_device", "merge_threads", "syncer_node"),
     *("shard_nodes", "snapshot_every_s", "keep_snapshots", "from_snapshot", "http", "http_public", "take_over"),
-    *("keep_momentum", "bind"),
+    "keep_momentum",
 )
 _OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s", "syncer")
 
@@ -193,7 +193,8 @@ def launch(
             metavar="HOST:PORT",
             help="Let the sites of `diloco invite` join, which dial this address. Shard N uses PORT + N, unless you "
             "list an address for each. Port 0 chooses a free port once. With --slurm, HOST is a node, which the job "
-            "asks for. With --kubernetes, it must lead to the run's load balancer.",
+            "asks for. With --kubernetes, it must lead to the run's load balancer. With --join, this site offers to "
+            "host shards, on the ports from PORT upwards.",
         ),
     ] = None,
     join: Annotated[
@@ -292,6 +293,8 @@ def launch(
         _refuse(context, _OF_A_JOINING_SITE, "without --join; add that, or leave it out")
     else:
         _refuse(context, _OF_THE_SYNCER, "with --join, since the first site has the syncer; leave it out")
+        if on_cluster:
+            _refuse(context, ("listen",), "with --join on a cluster, whose nodes cannot host shards; leave it out")
     if (nodes > 1 or shard_nodes) and not on_cluster:
         _refuse(context, ("shard_nodes", "nodes"), "on one machine; add --slurm or --kubernetes, or leave it out")
     if listen is None:
@@ -306,7 +309,7 @@ def launch(
         _refuse(context, ("keep_momentum",), "without --from-snapshot; add that, or leave it out")
     if not trainer:
         _refuse(context, ("accelerate_config",), "without --trainer; add that, or leave it out")
-    if not learners and listen is None:
+    if not learners and (listen is None or join):
         raise CommandError("--learners: expected at least 1, or --listen so that other sites bring them; got 0")
     if slurm and kubernetes is not None:
         raise CommandError("expected --slurm or --kubernetes, got both")
@@ -381,7 +384,9 @@ def launch(
     if has_keys and kubernetes is None:
         options = replace(options, key_dir=os.path.abspath(key_dir) if key_dir else choose_key_dir(options.keys))
     if join:
-        options = addresses.as_joined(options, addresses.invitation_at(join, syncer), key_file, way_out)
+        invitation = addresses.invitation_at(join, syncer)
+        options = options if listen is None else addresses.offering(options, invitation, listen, bind)
+        options = addresses.as_joined(options, invitation, key_file, way_out)
     else:
         options = addresses.as_first(options, listen, on_cluster, in_pods=kubernetes is not None, bind=bind)
     if on_cluster and way_out and is_loopback(way_out.host):

@@ -151,6 +151,7 @@ def shard_row(shard: dict[str, Any]) -> dict[str, object]:
     return {
         "shard": shard["index"],
         "address": shard["address"],
+        "site": shard["hosted"]["term"].partition(".")[0] if "hosted" in shard else "-" if shard["error"] else "first",
         "state": "down" if shard["error"] else "up",
         "fragments": shard.get("fragments", "-"),
         "rounds": shard.get("rounds_merged", "-"),

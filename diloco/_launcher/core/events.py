@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from diloco._launcher.core.posts import Term
 from diloco._launcher.core.view import Steps, View
 
 FETCH = "fetch"  # the process that downloads the model at a joined site
@@ -117,10 +118,79 @@ class Kill:
 
 @dataclass(frozen=True)
 class Command:
-    """Send a control command to the syncer. `subject` is the learner of "drain", or the label of "confirm"."""
+    """Send a control command to the syncer.
+
+    `subject` is the learner of "drain", the label of "confirm", or the text of "post".
+    """
 
     verb: str
     subject: str = ""
+
+
+class Role(NamedTuple):
+    """What a shard's process does. By default it merges, and at a host it needs a permit for its `term`."""
+
+    parked: bool = False  # It only serves the shard's files, and sends clients on to `moved_to` if that is set.
+    term: Term | None = None
+    moved_to: str = ""
+
+
+@dataclass(frozen=True)
+class Assign:
+    """Give a shard's process this role from its next start on."""
+
+    shard: int
+    role: Role
+
+
+@dataclass(frozen=True)
+class Mark:
+    """Record in the first site's folder of the shard that its weights there become outdated."""
+
+    term: Term
+
+
+@dataclass(frozen=True)
+class Unmark:
+    term: Term
+
+
+@dataclass(frozen=True)
+class Permit:
+    """Let a hosted shard merge until this time of its own clock."""
+
+    term: Term
+    until: float
+
+
+@dataclass(frozen=True)
+class CopyLog:
+    """Append what a host has logged to the first site's event log of the shard."""
+
+    term: Term
+    address: str
+
+
+@dataclass(frozen=True)
+class FetchShard:
+    """Copy a parked shard's weights, and the rest of its log, from its host to the first site."""
+
+    term: Term
+    address: str
+
+
+@dataclass(frozen=True)
+class CopyShard:
+    """Copy a parked shard's weights from the first site to this one."""
+
+    term: Term
+
+
+@dataclass(frozen=True)
+class DropShard:
+    """Remove the files of a term that is over."""
+
+    term: Term
 
 
 @dataclass(frozen=True)
@@ -184,7 +254,8 @@ class Exit:
 
 _OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget
 _OfModel = WriteModel | ModelFromCopy | LeaveWithCopy | WriteFolder
-Action = _OfState | _OfModel | Open | Begin | Start | Terminate | Kill | Command | Cancel | Say | Exit
+_OfHosts = Assign | Mark | Unmark | Permit | CopyLog | FetchShard | CopyShard | DropShard
+Action = _OfState | _OfModel | _OfHosts | Open | Begin | Start | Terminate | Kill | Command | Cancel | Say | Exit
 
 
 class FoundOnDisk(NamedTuple):
@@ -219,6 +290,12 @@ class Observation(NamedTuple):
     uploaded: int = 0  # bytes so far of an export template that has not arrived completely
     new_model: object = None  # It identifies model.safetensors, if this launch has written that.
     activity: Mapping[str, float] = {}  # It changes while a learner or the fetch computes, transfers or writes.
+    # These three are about hosted shards at the first site, and the last two at a host.
+    hosts: Sequence[str] = ()  # the sites that may host
+    charter: str = ""  # as in the Roster
+    marked: Sequence[Term] = ()  # whose marks are in the shards' folders, while the launch is starting
+    held: Collection[Term] = ()  # whose files are here
+    listening: Mapping[str, str] = {}  # by process, the address at which the other sites reach it
 
     def succeeded(self, action: Action) -> bool:
         return action in self.results and self.results[action].outcome is Outcome.FINISHED

@@ -11,7 +11,9 @@ from diloco._launcher.core.events import Begin, Command, Forget, Open, Say
 from diloco._launcher.core.guests import SILENT_S, Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
+from diloco._launcher.core.lending import Lending
 from diloco._launcher.core.opening import Opening
+from diloco._launcher.core.posts import Term
 from diloco._launcher.core.safekeeping import Safekeeping
 from diloco._launcher.core.shards import Shards
 from diloco._launcher.core.snapshots import SnapshotSchedule
@@ -28,10 +30,10 @@ class FirstSite:
     def __init__(self, context: Context, learners: Learners) -> None:
         self._context, self._learners, self._options = context, learners, context.options
         self._shards, self._guests = Shards(context), Guests(context)
-        self._safe = Safekeeping(context, self._shards)
+        self._safe, self._lending = Safekeeping(context, self._shards), Lending(context, self._shards)
         self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
         self._opening, self._snapshots = Opening(context), SnapshotSchedule(context)
-        self._begun = self._started = False
+        self._begun = self._started = self._has_recalled = False
         self._since_open, self._held, self._unheard = context.timer(), context.timer(), context.timer()
         self._others_leave, self._last_rounds, self._away_at_end = Departure(context), context.timer(), context.timer()
         self._rounds_at_end: int | None = None
@@ -50,6 +52,10 @@ class FirstSite:
     def sites(self) -> dict[str, bool]:
         """Whether each invited site has that model."""
         return self._guests.having(self._safe.written) if self.is_current else {}
+
+    @property
+    def moves_shards(self) -> bool:
+        return self._lending.is_moving
 
     @property
     def _weights(self) -> Steps:
@@ -76,6 +82,7 @@ class FirstSite:
         self._opening.observe(self.trained)
         if context.seen.succeeded(Open()):
             shards.started()
+            self._lending.begin()
             self._since_open.start()
         self._safe.observe()
         shards.observe(trains_on=phase is Phase.TRAINING and not (context.spent or context.stopping))
@@ -85,14 +92,19 @@ class FirstSite:
         trains = phase in (Phase.STARTING, Phase.TRAINING, Phase.DRAINING)
         self._away_at_end.run_while(not (trains or context.full_answer))
         shards.supervise(
-            wanted=trains or (self._serves and phase is not Phase.CLOSING),
+            wanted=trains or ((self._serves or self._lending.has_loans) and phase is not Phase.CLOSING),
             patient=self.trained and self._away_at_end.elapsed_s < context.late_s,  # Other sites wait no longer.
             needed=trains and self.trained and self._learners.may_hold_newest_weights(),
         )
+        goes_on = phase is Phase.TRAINING and not (context.spent or context.stopping)
+        if self._opening.is_done and phase is not Phase.CLOSING and not shards.is_ending:
+            self._lending.advance(may_move=goes_on and not self._snapshots.is_pending)
         if self._opening.is_done and trains and shards.lost:
             context.fail("syncer-lost", "the syncer has no restart left", shards.lost[0])
             context.stop("the syncer is lost")
-        self._snapshots.advance(trains=phase is Phase.TRAINING and not (context.spent or context.stopping))
+        if terms := self._lending.stranded(_EXPLAIN_AFTER_S):
+            context.say_once(("stranded", terms[0]), f"The run waits, because {_about(terms[0])}.", "shard-stranded")
+        self._snapshots.advance(trains=goes_on, shards_move=self._lending.is_moving)
 
     def dismiss_learners(self) -> None:
         """Makes the learners leave during a stop, unless they may hold newer weights than the syncer."""
@@ -148,7 +160,8 @@ class FirstSite:
                 "If none is still running, stop this launch and give --take-over at one of those sites, or "
                 f"remove {self._options.directory.remembered_timeline} and launch again to begin anew."
             )
-            context.say_once("awaits", text, "awaiting-weights")
+            if not self._lending.has_loans:
+                context.say_once("awaits", text, "awaiting-weights")
             return
         self._started = True
         if self._runs_script and not context.stopping:
@@ -219,12 +232,20 @@ class FirstSite:
     def finalise(self) -> Phase:
         """Waits for the last merges and then pauses the syncer, so that the weights change no more."""
         context, view = self._context, self._context.answer
-        if not self._hears_syncer():
+        if self._lending.stranded(SILENT_S if context.stopping else context.late_s):
+            return self.close(at_once=False)
+        if self._lending.is_moving:  # The end of the run need not wait for another shard's whole journey.
+            self._lending.recall_all(only_leaving=True)
+        if self._lending.is_moving or not self._hears_syncer():
             return Phase.FINALISING
         is_open = self._rounds_at_end is None and not (context.spent or context.stopping or context.failures)
         if is_open and view and view.connected and self._others_train():  # A site has come at the last moment.
             return Phase.TRAINING
         if view and self._last_rounds_go_on(view):
+            return Phase.FINALISING
+        if self._lending.has_loans:
+            self._lending.recall_all()
+            self._has_recalled = True
             return Phase.FINALISING
         if view and not view.paused:
             context.do(Command("pause"))
@@ -244,7 +265,8 @@ class FirstSite:
             return False
         if view.paused:
             return view.rounds_open and bool(view.in_flight or view.connected)
-        enough = view.rounds_merged >= self._rounds_at_end + 2 * len(view.versions)
+        # A shard that has come back from its host counts its rounds from zero.
+        enough = self._has_recalled or view.rounds_merged >= self._rounds_at_end + 2 * len(view.versions)
         return view.in_flight and not (view.connected and (enough or waited_s > self._options.save_s / 2))
 
     def _hears_syncer(self) -> bool:
@@ -292,10 +314,13 @@ class FirstSite:
         """Ends the shards, and then writes the model. With `at_once`, it kills them."""
         context = self._context
         self._opening.cancel()
+        self._lending.cancel()
         self._shards.end(at_once)
         if self._opening.changes_files or self._shards.running or self._learners.running or self._write_model():
             return Phase.CLOSING
-        if self.is_current:
+        if terms := self._lending.marked:
+            context.fail("shard-stranded", f"no model is written, because {_about(terms[0])}")
+        elif self.is_current:
             self._safe.report(may_have_merged=bool(self._learners.processes or self._shards.newest))
         elif not self.trained and context.seen.stored is not None:
             context.do(Forget(timeline=self._begun))
@@ -308,4 +333,12 @@ class FirstSite:
         return Phase.EXPORTING
 
     def _write_model(self) -> bool:
-        return self.trained and (self._begun or self.merged) and self._safe.write_model()
+        has_weights = self.trained and not self._lending.marked
+        return has_weights and (self._begun or self.merged) and self._safe.write_model()
+
+
+def _about(term: Term) -> str:
+    return (
+        f"only {term.site} has the newest weights of shard {term.shard}. Repeat that site's launch command while this "
+        "one runs. If that site is lost, give --from-snapshot here, or --take-over at another site"
+    )

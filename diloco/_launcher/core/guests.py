@@ -6,9 +6,8 @@ import math
 
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import LEFT, STORING
-from diloco._launcher.core.view import Steps, site_of
+from diloco._launcher.core.view import QUIET_S, Steps, site_of
 
-_QUIET_S = 12.0  # a site's launcher asks for the status more often than this
 # A silent site is usually awaited for this long, so that a finished run still ends within a minute.
 SILENT_S = 40.0
 
@@ -84,7 +83,7 @@ class Guests:
     def await_sites(self, model: Steps) -> bool:
         """Whether to wait for sites without the model: those that still ask, and for a while those cut off."""
         context, view = self._context, self._context.view
-        if any(view.confirmed.get(site) == STORING and ago_s < _QUIET_S for site, ago_s in view.asked_s.items()):
+        if any(view.confirmed.get(site) == STORING and ago_s < QUIET_S for site, ago_s in view.asked_s.items()):
             self._serving.stop()
         self._serving.start()
         awaited = []
@@ -92,7 +91,7 @@ class Guests:
             silent_s = view.asked_s.get(site, view.uptime_s)
             may_return = self._silent_s(site) < self._patience_s(site)
             cut_off = site in self._expected and not has_it and may_return
-            if (silent_s < _QUIET_S or cut_off) and view.confirmed.get(site) not in (LEFT, view.label):
+            if (silent_s < QUIET_S or cut_off) and view.confirmed.get(site) not in (LEFT, view.label):
                 awaited.append(site)
         if awaited:
             text = f"The syncer stays so that {', '.join(awaited)} can fetch the model. Ctrl-C ends it now."

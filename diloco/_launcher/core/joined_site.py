@@ -23,6 +23,7 @@ from diloco._launcher.core.events import (
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.opening import START_S
 from diloco._launcher.core.process import ProcessState, Supervised
+from diloco._launcher.core.tenancy import Tenancy
 from diloco._launcher.core.view import View, lacking
 
 _FETCHES = 6  # So many downloads of the model may fail while the syncer answers.
@@ -39,7 +40,7 @@ class JoinedSite:
         self._context, self._learners, self._options = context, learners, context.options
         self.trained = self.merged = False  # whether this site has been merged in the run, and in this launch
         self.sites: dict[str, bool] = {}
-        self._contact = Contact()
+        self._contact, self._tenancy = Contact(), Tenancy(context)
         self._begun = self._lost = self._told_to_stop = self._has_model = False
         self._run_trained = False  # whether it has had a model, which a restarted syncer may have lost
         self._has_stepped_down = False
@@ -61,6 +62,10 @@ class JoinedSite:
     @property
     def is_over(self) -> bool:
         return self._has_final and (self._context.spent or not self._told_to_stop)
+
+    @property
+    def moves_shards(self) -> bool:
+        return self._tenancy.is_moving
 
     @property
     def _has_final(self) -> bool:
@@ -93,6 +98,9 @@ class JoinedSite:
     def observe(self, phase: Phase) -> None:
         context, view = self._context, self._context.full_answer
         self._follow_contact(phase)
+        self._tenancy.observe()
+        if phase is not Phase.CLOSING:
+            self._tenancy.advance()
         members = list(filter(None, map(self._learners.member, self._options.names)))
         if self._learners.running and (adopted := max((one.outer_steps for one in members), default=0)):
             self._adopted[context.view.timeline] = max(adopted, self._adopted.get(context.view.timeline, 0))
@@ -171,13 +179,15 @@ class JoinedSite:
     def _follow_contact(self, phase: Phase) -> None:
         """Reports when the syncer falls silent or returns, and gives the run up after too long a silence."""
         context, answer, was_away = self._context, self._context.seen.answer, self._away.is_running
-        self._away.run_while(not context.full_answer)
-        if context.full_answer:
+        is_heard = bool(context.full_answer or (context.answer and context.answer.awaits_hosts))
+        self._away.run_while(not is_heard)
+        if not context.full_answer:
+            self._fetch_errors = 0
+        if is_heard:
             self._contact.answered()
             if was_away and self._begun:
                 context.do(Say("The syncer answers again."))
             return
-        self._fetch_errors = 0
         if self._lost or self._has_final or phase in (Phase.SERVING, Phase.CLOSING):
             return
         silence = answer if isinstance(answer, Silence) else Silence("no-answer", "one of its shards is away")
@@ -270,10 +280,16 @@ class JoinedSite:
         return not (context.spent or context.stopping) or any(map(self._learners.is_connected, names))
 
     def finalise(self) -> Phase:
-        """Waits until the first site has declared the weights final, if the whole run is ending."""
+        """Waits until the weights are final, if the whole run is ending, and until it has handed its shards back."""
+        if self._awaits_the_end():
+            return Phase.FINALISING
+        self._tenancy.withdraw()
+        return Phase.FINALISING if self._tenancy.is_needed and not self._lost else Phase.SAVING
+
+    def _awaits_the_end(self) -> bool:
         context, view = self._context, self._context.view
         if self._lost or view.final or self._has_final or self._leaves_alone or not self._took_part:
-            return Phase.SAVING
+            return False
         # Under --trainer all scripts follow one plan, so the others are about to end too.
         has_failed = context.failures or self._learners.failed
         ends_soon = self._options.trainer and bool(view.connected) and not (view.ends_by_budget or has_failed)
@@ -284,7 +300,7 @@ class JoinedSite:
         limit_s = context.late_s + last_steps_s if ends_soon else self._options.stop_s if may_end else 0
         timer = self._others_finish if ends_soon else self._no_end
         timer.run_while(bool(context.full_answer) and not ends)
-        return Phase.FINALISING if timer.elapsed_s < limit_s else Phase.SAVING
+        return timer.elapsed_s < limit_s
 
     def save(self) -> Phase:
         view = self._context.full_answer
@@ -309,7 +325,8 @@ class JoinedSite:
 
     def close(self, at_once: bool) -> Phase:
         self._fetch.kill()
-        if self._fetch.running or self._writes_from_copy or self._learners.running:
+        self._tenancy.end(at_once)
+        if self._fetch.running or self._tenancy.running or self._writes_from_copy or self._learners.running:
             return Phase.CLOSING
         needs_copy = self._wants_model or self._lost or (self._begun and self._context.view.awaits_weights)
         if self._wants_model:

@@ -36,6 +36,11 @@ class Machine:
         return list(self._context.failures)
 
     @property
+    def moves_shards(self) -> bool:
+        """Whether a shard is on its way to or from this site, so that the shell should observe often."""
+        return self._site.moves_shards
+
+    @property
     def drain_s(self) -> float:
         """The time limit that a drained learner gets for its uploads."""
         return self._context.options.stop_s if self._context.has_deadline else WHILE_PROGRESSING_S

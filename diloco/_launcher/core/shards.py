@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from diloco._base.errors import counted
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import Say
+from diloco._launcher.core.events import Assign, Role, Say
 from diloco._launcher.core.process import ProcessState, Supervised
 from diloco._launcher.core.view import Steps, lacking
 
@@ -16,6 +16,7 @@ class Shards:
         self._context, options = context, context.options
         names = options.shard_names[: 1 if context.in_pod and options.shard_nodes else None]  # the others are pods
         self._processes = [Supervised(name, context) for name in names]
+        self.count, self._roles = len(names), [Role()] * len(names)
         self.newest: dict[int, int] = {}  # the outer steps of each fragment, as a shard last reported them
         self.stored: Steps = {}
         self.may_have_lost_rounds = False  # whether a shard has ended that may have had newer weights than `newest`
@@ -25,6 +26,10 @@ class Shards:
     @property
     def running(self) -> bool:
         return any(one.running for one in self._processes)
+
+    @property
+    def is_ending(self) -> bool:
+        return self._closing.is_running
 
     @property
     def lost(self) -> list[str]:
@@ -40,8 +45,24 @@ class Shards:
         )
 
     def started(self) -> None:
+        """Notes that all have been opened. Those whose weights are at other sites begin parked."""
+        away = {term.shard for term in self._context.seen.marked}
+        self._roles = [Role(parked=index in away) for index in range(self.count)]
         for process in self._processes:
             process.state = ProcessState.RUNNING
+
+    def role_of(self, index: int) -> Role:
+        return self._roles[index]
+
+    def assign(self, index: int, role: Role) -> None:
+        """Stops a shard's process that has another role, and starts the next when it has ended."""
+        process, differs = self._processes[index], role != self._roles[index]
+        if process.running and differs:
+            process.terminate()
+        elif not process.running and (differs or process.terminated):
+            self._roles[index], self.settled = role, False
+            self._context.do(Assign(index, role))
+            process.start()
 
     def reset_failures(self) -> None:
         for process in self._processes:
@@ -75,9 +96,9 @@ class Shards:
         weights, the launch fails and restarts it only for that.
         """
         context = self._context
-        for process in self._processes:
+        for process, role in zip(self._processes, self._roles, strict=True):
             if ending := context.seen.ended.get(process.name):
-                self.may_have_lost_rounds |= not self.settled and not process.terminated
+                self.may_have_lost_rounds |= not (self.settled or process.terminated or role.parked)
                 if process.terminated:
                     process.state = ProcessState.STOPPED
                 elif not wanted:

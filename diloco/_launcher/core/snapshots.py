@@ -18,11 +18,15 @@ class SnapshotSchedule:
         self._tokens = 0  # at the last try
         self._is_announced = self._is_pending = False
 
+    @property
+    def is_pending(self) -> bool:
+        return self._is_pending
+
     def begin(self) -> None:
         """Counts the interval from the run's last snapshot, since each launch may be shorter than the interval."""
         self._due_at = self._context.now + max(0.0, self._every_s - self._context.seen.snapshot_age_s)
 
-    def advance(self, trains: bool) -> None:
+    def advance(self, trains: bool, *, shards_move: bool = False) -> None:
         context, view = self._context, self._context.answer
         if result := context.seen.results.get(TakeSnapshot()):
             self._is_pending, self._due_at = False, context.now + self._every_s
@@ -39,7 +43,7 @@ class SnapshotSchedule:
         if not self._is_announced:
             self._is_announced = True
             context.do(AnnounceSnapshots())
-        if not self._is_pending and self._is_due(view):
+        if not (self._is_pending or shards_move) and self._is_due(view):
             self._is_pending, self._tokens = True, view.tokens
             context.do(TakeSnapshot())
 

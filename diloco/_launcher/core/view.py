@@ -7,9 +7,12 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from diloco._base.shard_status import Status, has_stopped_early
+from diloco._launcher.core.posts import Offer, Roster
 
 Steps = Mapping[int, int]  # the number of outer steps, by fragment
 NO_LABEL = "none"  # A site that returns confirms this, since the syncer takes no empty label.
+QUIET_S = 12.0  # A site's launcher asks for the status more often than this.
+REUSE_S = 16.0  # It asks the shards after the first only this often, while nothing happens in the run.
 
 
 def lacking(held: Steps, wanted: Steps) -> int:
@@ -36,6 +39,21 @@ class LearnerView(NamedTuple):
     step_s: float = 0.0
     upload_s: float = 0.0  # for the updates of one sync
     outer_steps: int = 0  # of the weights that it has adopted, summed over fragments
+
+
+class ShardView(NamedTuple):
+    """What one shard says, as far as the decisions about its host need that."""
+
+    epoch: int
+    steps: Steps  # empty until it has the weights of all its fragments
+    learners: frozenset[str] = frozenset()  # that are connected, and have work to deliver
+    sites: frozenset[str] = frozenset()  # whose launchers have asked it lately
+    upload_s: Mapping[str, float] = {}  # by learner, for its updates to this shard in one sync, once that is measured
+    storage_error: str = ""
+    # Only a hosted shard has the rest.
+    term: str = ""
+    clock_s: float = 0.0
+    permit_s: float = 0.0  # that are left
 
 
 class View(NamedTuple):
@@ -67,6 +85,9 @@ class View(NamedTuple):
     final: bool = False
     asked_s: Mapping[str, float] = {}  # by site, the time since its last request
     confirmed: Mapping[str, str] = {}  # by site, the `label` of the weights that it has
+    shards: Mapping[int, ShardView] = {}  # those that have answered
+    roster: Roster | None = None
+    offers: Mapping[str, Offer] = {}  # by site
 
     @property
     def spent(self) -> bool:
@@ -100,6 +121,11 @@ class View(NamedTuple):
         """Whether a new learner would get the run's weights. Otherwise it would train alone from its initial ones."""
         return not (self.silent or self.awaits_weights)
 
+    @property
+    def awaits_hosts(self) -> bool:
+        """Whether only shards that are with other sites or on their way are silent. The first site sees to those."""
+        return bool(self.silent and self.roster and self.silent <= {term.shard for term in self.roster.wants})
+
     def has_trained(self, site: str) -> bool:
         return self.has_model and site in map(site_of, self.trained)
 
@@ -111,6 +137,9 @@ class View(NamedTuple):
 
 def view_of(status: Status) -> View:
     sites, storage, shards = status.get("sites", {}), status["storage"], status.get("shards", ())
+    answers = {one["index"]: one["status"] for one in shards if one.get("status") and sites}
+    posts = dict(answers[0]["sites"].get("posts", {})) if 0 in answers else {}  # A host could forge those of its shard.
+    roster = posts.pop("@operator", "")
     return View(
         members={row["id"]: _member(row) for row in status["learners"]},
         tokens=status["run_tokens"],
@@ -139,6 +168,24 @@ def view_of(status: Status) -> View:
         final=sites.get("final", False),
         asked_s={site_of(ids): seconds for ids, seconds in sites.get("asked_s", {}).items()},
         confirmed={site_of(ids): label for ids, label in sites.get("confirmed", {}).items() if label != NO_LABEL},
+        shards={index: _shard(answer) for index, answer in answers.items()},
+        roster=Roster.parse(roster) if roster else None,
+        offers={site_of(ids): offer for ids, text in posts.items() if site_of(ids) and (offer := Offer.parse(text))},
+    )
+
+
+def _shard(status: Status) -> ShardView:
+    versions = {one["index"]: one["version"] for one in status["fragments"]}
+    rows = [row for row in status["learners"] if row["state"] != "gone" and not row["finished"]]
+    asked_s, reuse_s = status.get("sites", {}).get("asked_s", {}), REUSE_S if status["shard"][0] else 0.0
+    return ShardView(
+        epoch=status["epoch"],
+        steps={index: n for index, (_, n) in versions.items()} if all(epoch for epoch, _ in versions.values()) else {},
+        learners=frozenset(row["id"] for row in rows),
+        sites=frozenset(site_of(ids) for ids, seconds in asked_s.items() if seconds < QUIET_S + reuse_s),
+        upload_s={row["id"]: row["upload_s_per_sync"] for row in rows if row["upload_s_per_sync"]},
+        storage_error=(status["storage"] or {}).get("error", ""),
+        **{key: status["hosted"][key] for key in ("term", "clock_s", "permit_s") if "hosted" in status},
     )
 
 

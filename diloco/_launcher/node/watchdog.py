@@ -28,6 +28,7 @@ from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.state.endings import STATUS_OF
 
 _LONGEST_POLL_S = 5.0
+_REUSE_S = 60.0  # The learner's steps show at shard 0, so the answers of distant shards may be old.
 _STACKS_S = 0.3  # for each process to write them
 _KILL_S = 35.0  # a process that waits inside the kernel may never end
 
@@ -67,7 +68,7 @@ class Watchdog:
         activity, now = Activity(time.monotonic()), 0.0
         contact, idle_s = Contact(), 0.0
         while not self._ended.wait(self._poll_s):
-            answer, finished = client.status(), self._listener.ranks.finished
+            answer, finished = client.status(_REUSE_S), self._listener.ranks.finished
             if isinstance(answer, Silence):
                 why = contact.verdict(answer, self._alone_s, time.monotonic())
                 if why and self._alone_s and not (finished or self.judge.spent):

@@ -61,9 +61,13 @@ class Child:
     def returncode(self) -> int | None:
         return self._process.poll() if self._process else _NOT_STARTED
 
+    @property
+    def has_untaken_end(self) -> bool:
+        return self._ends_taken != self.starts and self.returncode is not None
+
     def take_end(self) -> int | None:
         """Returns the return code, once for each start."""
-        if self._ends_taken == self.starts or self.returncode is None:
+        if not self.has_untaken_end:
             return None
         self._ends_taken = self.starts
         return self.returncode

@@ -15,11 +15,12 @@ from diloco._launcher.core import events
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Action, Ending, Observation, Outcome, Say, Silence
 from diloco._launcher.core.machine import Machine
-from diloco._launcher.core.view import View, view_of
+from diloco._launcher.core.view import QUIET_S, REUSE_S, View, view_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.child import Child, module_child
 from diloco._launcher.shell.display import Display, details_of, rows_of, share_of_plan
+from diloco._launcher.shell.hosting import HostedShards
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.kernels import missing_kernels
 from diloco._launcher.shell.notices import Notices
@@ -39,6 +40,8 @@ from diloco._launcher.state.roles import check_role, step_down, survey
 from diloco._launcher.state.writes import last_write
 
 _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
+_LONGEST_POLL_S = QUIET_S / 3
+_REUSE_OF_HOSTS_S = {True: 8.0, False: 1.0}  # by whether the run trains; a permit is renewed every ten seconds
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
@@ -80,6 +83,7 @@ class _Shell:
         self._children: dict[str, Child] = {}
         self._kept_texts: dict[Say, str] = {}  # failure messages with the log that they quote, from before a restart
         self._client: SyncerClient | None = None
+        self._hosted: HostedShards | None = None  # at a joined site
         self._first: Status = {}  # the status with which the launch began
         self._status: Status = {}
         self._trains = self._has_checked_room = False
@@ -95,6 +99,7 @@ class _Shell:
             key_file = secrets_of(self._placement.keys) / "learner.secret"
             client = self._connect(FollowingClient(options.join, key_file, options.proxy, options.directory))
             words = ["diloco._launcher.state.fetch", options.out, client.address, str(key_file)]
+            self._hosted = HostedShards(options, self._placement, client)
             self._children[events.FETCH] = module_child(events.FETCH, words, options)
         with closing(self._waits), closing(self._tasks):
             while True:
@@ -108,6 +113,19 @@ class _Shell:
                     ends = before in (Phase.STARTING, Phase.FINALISING, Phase.SAVING, Phase.CLOSING)
                     is_brief = (ends and self._syncer) or before is Phase.EXPORTING
                     time.sleep(_ENDING_POLL_S if is_brief else _POLL_S if self._syncer else _FAR_POLL_S)
+                    self._spare_the_links()
+
+    def _spare_the_links(self) -> None:
+        """Waits longer in a run with many sites, unless something happens at this one."""
+        if self._client and not self._machine.moves_shards:
+            until = time.monotonic() + min(_LONGEST_POLL_S, self._client.poller.pause_s) - _FAR_POLL_S
+            while time.monotonic() < until and not self._has_news():
+                time.sleep(_POLL_S)
+
+    def _has_news(self) -> bool:
+        has_ended = any(child.has_untaken_end for child in self._children.values())
+        is_asked = self._machine.phase is Phase.TRAINING and (self._signals or self._options.directory.stop_asked())
+        return bool(has_ended or is_asked or self._tasks.has_results)
 
     def _connect(self, client: SyncerClient) -> SyncerClient:
         self._client = client
@@ -122,7 +140,8 @@ class _Shell:
             self._signals.append(signal.SIGTERM)
         seen = Observation({name: self._islands.ending(name, code) for name, code in codes.items()}, results=done)
         if self._client and self._machine.phase not in (Phase.CLOSING, Phase.EXPORTING):
-            if isinstance(status := self._client.status(), Silence):
+            reuse_s = REUSE_S if self._options.join else _REUSE_OF_HOSTS_S[self._machine.phase is Phase.TRAINING]
+            if isinstance(status := self._client.status(reuse_s), Silence):
                 seen = seen._replace(answer=status)
             else:
                 self._status, seen = status, seen._replace(answer=view_of(status))
@@ -132,7 +151,9 @@ class _Shell:
         if self._options.join and isinstance(seen.answer, View) and seen.answer.final:
             activity[events.FETCH] = last_write(self._options.directory)
         seen = seen._replace(new_model=None if model == self._earlier_model else model, activity=activity)
-        return self._syncer.add_to(seen, self._machine.phase) if self._syncer else seen
+        if self._syncer:
+            return self._syncer.add_to(seen, self._machine.phase, shards_move=self._machine.moves_shards)
+        return self._hosted.add_to(seen) if self._hosted else seen
 
     def _carry_out(self, action: Action) -> None:
         syncer, tasks, say = self._syncer, self._tasks, self._display.say
@@ -144,8 +165,8 @@ class _Shell:
             case events.Start(name):
                 self._kept_texts |= {one: self._text(one) for one in self._machine.failures if one.log_of == name}
                 self._islands.prepare(name)
-                if syncer:
-                    syncer.prepare(name)
+                if owner := syncer or self._hosted:
+                    owner.prepare(name)
                 self._children[name].start()
             case events.Terminate(name):
                 learner = self._machine.learners.processes.get(name)
@@ -168,6 +189,18 @@ class _Shell:
                 tasks.start(action, in_thread(self._write_folder))
             case _ if syncer:
                 self._carry_out_at_first_site(action, syncer)
+            case _ if self._hosted:
+                self._carry_out_at_host(action, self._hosted)
+
+    def _carry_out_at_host(self, action: Action, hosted: HostedShards) -> None:
+        match action:
+            case events.CopyShard(term):
+                self._tasks.start(action, hosted.copy(term))
+            case events.Assign(_, role):
+                child = hosted.child(role)
+                self._children[child.name] = child
+            case events.DropShard(term):
+                hosted.drop(term)
 
     def _carry_out_at_first_site(self, action: Action, syncer: LaunchedSyncer) -> None:
         tasks = self._tasks
@@ -190,6 +223,18 @@ class _Shell:
                 tasks.report(action, syncer.write_model(action, tell=self._machine.learners.running))
             case events.Forget(timeline):
                 syncer.forget(timeline)
+            case events.Assign(shard, role):
+                syncer.shards.assign(shard, role)
+            case events.Mark(term):
+                tasks.run(action, lambda: syncer.lent.mark(term))
+            case events.Unmark(term):
+                tasks.run(action, lambda: syncer.lent.unmark(term))
+            case events.Permit():
+                syncer.shards.client.permit(action)
+            case events.CopyLog(term, address):
+                tasks.start(action, syncer.lent.copy_log(term, address))
+            case events.FetchShard(term, address):
+                tasks.start(action, syncer.lent.fetch(term, address))
 
     def _open(self, syncer: LaunchedSyncer) -> Task:
         yield from syncer.open()
@@ -254,6 +299,8 @@ class _Shell:
             starts = view.has_weights and not view.paused and {row.state for row in rows} == {"starting"}
             expects_rounds = view.connected and trains and not starts
             waiting = "the syncer does not answer" if away else status["waiting"] if expects_rounds else ""
+            if waiting and view.awaits_hosts and not away:
+                waiting = f"shard {min(view.silent)} is moving, or its host does not answer"
             if waiting and view.paused and not away:
                 waiting = "merging is paused; `diloco ctl DIRECTORY resume` at the first site resumes it"
             self._display.show(

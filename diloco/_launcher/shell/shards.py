@@ -8,7 +8,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -17,17 +17,18 @@ from urllib.parse import urlsplit
 import diloco
 from diloco._base.patience import Patience
 from diloco._launcher.clusters.placement import Placement
-from diloco._launcher.core.events import Ending, Outcome, ending_of
+from diloco._launcher.core.events import Ending, Outcome, Role, ending_of
 from diloco._launcher.core.timeline import Timeline
 from diloco._launcher.node.tied import ended_by_sigint
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.client import NEAR_S, SyncerClient
 from diloco._launcher.sites.private import secrets_of
+from diloco._launcher.state.moving import marked
 from diloco._launcher.state.timeline_files import enter_timeline
 from diloco._launcher.state.writes import last_write
 
-_PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
+SYNCER_PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
@@ -42,11 +43,20 @@ class Ports(NamedTuple):
 
 
 def syncer_command(
-    options: LaunchOptions, placement: Placement, index: int, ports: Ports, others: Sequence[Ports] = ()
+    options: LaunchOptions,
+    placement: Placement,
+    index: int,
+    ports: Ports,
+    others: Sequence[Ports] = (),
+    role: Role | None = None,
 ) -> list[str]:
-    """Returns a shard's command. With the ports of all `others`, this shard's page shows the whole run."""
+    """Returns a shard's command. With the ports of all `others`, this shard's page shows the whole run.
+
+    Without a `role`, it is parked if another site has its newest weights.
+    """
+    role = role or Role(parked=bool(marked(options.state_folders[index])))
     with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", options.merge_device]
-    command = with_torch if options.merge_device else [str(_PROGRAM)]
+    command = with_torch if options.merge_device and not role.parked else [str(SYNCER_PROGRAM)]
     command += ["--merge-threads", str(placement.cores.of_shard)]
     command += ["--bind", f"{placement.bind}:{ports.syncer}", "--http", f"{options.http_host}:{ports.http}"]
     if options.http_public:
@@ -55,11 +65,13 @@ def syncer_command(
         hosts = _hosts(options, placement, _LOOPBACK_OF.get(options.http_host, options.http_host))[1:]
         command += ["--http-shards", ",".join(f"{host}:{one.http}" for host, one in zip(hosts, others, strict=True))]
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
-    command += ["--event-log", str(event_log(options, index))]
+    command += ["--parked"] if role.parked else ["--event-log", str(event_log(options, index))]
+    if role.term:
+        command += ["--moved-to", role.moved_to, "--host-key-file", str(host_key_file(options, role.term.site))]
     if index == 0:
         command += ["--http-record", options.out]
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
-    if origin := options.directory.origin():  # it is read only until the state directory has the weights
+    if not role.parked and (origin := options.directory.origin()):  # It is read only until the weights are stored.
         command += ["--from-snapshot", str(origin.folder)]
         if options.clears_momentum:
             command.append("--clear-momentum")
@@ -68,10 +80,17 @@ def syncer_command(
         command += ["--allow-list", str(placement.allow_list or placement.keys / "allowed")]
     if options.config:
         command += ["--config", options.config]
-    for name, value in options.settings.items():
-        command += [f"--{name.replace('_', '-')}", value]
+    command += as_flags(options.settings)
     elsewhere = placement.shard_hosts.get(index)
     return [*elsewhere.prefix, *ended_by_sigint(command)] if elsewhere and elsewhere.prefix else command
+
+
+def as_flags(settings: Mapping[str, str]) -> list[str]:
+    return [word for name, value in settings.items() for word in (f"--{name.replace('_', '-')}", value)]
+
+
+def host_key_file(options: LaunchOptions, site: str) -> Path:
+    return secrets_of(options.keys) / f"host-{site}.public"
 
 
 def event_log(options: LaunchOptions, index: int) -> Path:
@@ -125,8 +144,13 @@ class ShardProcesses:
     def _at(self, hosts: list[str]) -> str:
         return ",".join(f"{host}:{one.syncer}" for host, one in zip(hosts, self._ports, strict=False))
 
-    def _command(self, options: LaunchOptions, index: int) -> list[str]:
-        return syncer_command(options, self._placement, index, self._ports[index], () if index else self._ports[1:])
+    def _command(self, options: LaunchOptions, index: int, role: Role | None = None) -> list[str]:
+        others = () if index else self._ports[1:]
+        return syncer_command(options, self._placement, index, self._ports[index], others, role)
+
+    def assign(self, index: int, role: Role) -> None:
+        self.children[index].command = self._command(self._options, index, role)
+        self.client.poller.forget(index)
 
     def move(self, index: int, out: Path) -> None:
         """Makes a shard keep its state and its event log there, from its next start on."""

@@ -22,6 +22,7 @@ from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.display import LearnerRow
+from diloco._launcher.shell.lending import LentShards
 from diloco._launcher.shell.shards import ShardProcesses, event_log
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.shell.strays import no_process_left
@@ -39,6 +40,7 @@ from diloco._launcher.state.going_back import (
 )
 from diloco._launcher.state.model import stored_weights, write_model
 from diloco._launcher.state.model_folder import expect_extra_files
+from diloco._launcher.state.moving import marked
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._launcher.state.roles import take_over_state, with_run_settings
@@ -49,6 +51,7 @@ class LaunchedSyncer:
     """Carries out the machine's actions on the syncer's processes and the run's state directory."""
 
     shards: ShardProcesses  # from open() on
+    lent: LentShards  # likewise
     snapshots: Snapshots  # from begin() on
 
     def __init__(
@@ -61,7 +64,7 @@ class LaunchedSyncer:
         self._settings_before = settings_at_last("merge", options)
         self._served: list[str] = read_record(options.directory.result_file).get("sites_with_model", [])
         self._invited: list[str] = []
-        self._awaits_weights = False
+        self._awaits_weights = self._can_lend = False
         self._undo, self._running = ExitStack(), ExitStack()
         self._about_the_state: list[str] = []
         self._about_the_model: str | None = None
@@ -71,13 +74,15 @@ class LaunchedSyncer:
         with self._undo:
             self._running.close()
 
-    def add_to(self, seen: Observation, phase: Phase) -> Observation:
+    def add_to(self, seen: Observation, phase: Phase, *, shards_move: bool) -> Observation:
         """Completes an observation with what only the first site can see, such as the stored weights."""
+        if self._can_lend:
+            seen = self.lent.add_to(seen)._replace(marked=self.lent.marked() if phase is Phase.STARTING else ())
         if self._options.listen:
             with suppress(OSError):
                 sites = invited_sites((self._placement.allow_list or self._options.keys / "allowed").parent)
                 self._invited = [site for site in sites if site != self._options.site]  # a pod has only the list
-        if phase is not Phase.TRAINING or seen.ended:
+        if phase is not Phase.TRAINING or seen.ended or shards_move:
             with suppress(OSError, ValueError):
                 seen = seen._replace(stored=stored_weights(self._options)[1])
         if self._awaits_weights and isinstance(seen.answer, View) and seen.answer.has_weights:
@@ -121,6 +126,8 @@ class LaunchedSyncer:
             if self._options.listen and not self._placement.in_pod:
                 record_address(self._options.keys, self.shards.public_address)
         self._running.callback(self.shards.stop)
+        self.lent = LentShards(self._options)
+        self._can_lend = bool(self._options.listen) and self._options.shards > 1 and not self._placement.in_pod
         self._awaits_weights = self.shards.timeline.awaits_weights
         if not self._options.model.exists():  # the run has gone back, or that model is of other weights
             self._served = []
@@ -142,7 +149,9 @@ class LaunchedSyncer:
     def prepare(self, name: str) -> None:
         """Moves a shard that cannot write its state to another disk, before its process is started."""
         names = self._options.shard_names
-        if name in names and (place := self._places.move_shard(names.index(name))):
+        if name not in names or marked(self._options.state_folders[names.index(name)]):
+            return
+        if place := self._places.move_shard(names.index(name)):
             self.shards.move(names.index(name), place)
             text = f"Error: {name} cannot write to {self._options.state}, and stores its weights in {place} until this"
             self._say(coded("state-moved", f"{text} launch ends. Make room, stop the run, and launch it again."))

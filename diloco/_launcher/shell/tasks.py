@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 
 from diloco._base.display.command import CommandError
@@ -22,10 +24,30 @@ def in_thread(work: Callable[[], None]) -> Task:
         result.result()
 
 
+def cancellable(work: Callable[[Callable[[], None]], None]) -> Task:
+    """Like in_thread(), for work that often calls the function that it gets. That raises once the task is closed."""
+    cancelled = threading.Event()
+
+    def look() -> None:
+        if cancelled.is_set():
+            raise InterruptedError("the task was cancelled")
+
+    with closing(task := in_thread(partial(work, look))):
+        try:
+            for _ in task:
+                yield
+        finally:
+            cancelled.set()
+
+
 class Tasks:
     def __init__(self) -> None:
         self._running: dict[Action, Task] = {}
         self._results: dict[Action, Ending] = {}
+
+    @property
+    def has_results(self) -> bool:
+        return bool(self._results)
 
     def report(self, action: Action, result: Ending) -> None:
         self._results[action] = result

@@ -25,6 +25,21 @@ def invitation_at(file: Path, syncer: str | None) -> Invitation:
     return replace(invitation, address=_joined(given))
 
 
+def offering(options: LaunchOptions, invitation: Invitation, listen: str, bind: str | None) -> LaunchOptions:
+    """Adds the addresses at which a joining site hosts shards. Without --bind, one stands for consecutive ports."""
+    if not (most := invitation.address.count(",")):
+        raise CommandError(
+            "--listen: a joined site offers to host shards with it, and this run has only shard 0, which stays at the "
+            "first site. Leave it out, or ask for a run with more --shards"
+        )
+    count = most if bind is None and "," not in listen else listen.count(",") + 1
+    given, bound = _one_for_each("--listen", listen, count), []
+    _check_dialled(given, listen)
+    if bind is not None:
+        bound = _bound(replace(options, shards=count), bind, _joined(given)).split(",")
+    return replace(options, hosts_at=_joined(given).split(","), hosts_bind=bound)
+
+
 def as_joined(
     options: LaunchOptions, invitation: Invitation, key_file: Path | None, proxy: Proxy | None
 ) -> LaunchOptions:
@@ -72,15 +87,19 @@ def _of_all_shards(options: LaunchOptions, listen: str, before: str, is_forwarde
     """Ports that the kernel chose for an earlier launch are taken again."""
     given = _one_for_each("--listen", listen, options.shards)
     hosts = [host for host, _ in given]
-    if set(EVERYWHERE) & set(hosts):
-        raise CommandError(
-            f"--listen: expected the name or address by which other sites reach this one; got '{listen}'"
-        )
+    _check_dialled(given, listen)
     if options.shard_nodes and len(set(hosts)) < options.shards and not is_forwarded:
         raise CommandError("--listen: with --shard-nodes, expected HOST:PORT,HOST:PORT with a host for each shard")
     if not any(port for _, port in given) and hosts == [host for host, _ in endpoints(before)]:
         return before
     return _joined(given)
+
+
+def _check_dialled(given: list[tuple[str, int]], listen: str) -> None:
+    if any(host in EVERYWHERE for host, _ in given):
+        raise CommandError(
+            f"--listen: expected the name or address by which other sites reach this one; got '{listen}'"
+        )
 
 
 def _bound(options: LaunchOptions, bind: str, listen: str) -> str:

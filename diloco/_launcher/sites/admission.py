@@ -26,11 +26,27 @@ from diloco._launcher.sites.private import (
 from diloco._launcher.sites.proxy import Proxy
 
 _OF_SITE = re.compile(r"\s*\S{40}\s+([\w-]+)\.learner-\*(\s+#.*)?\s*")
+_MAY_HOST = " # may host shards"  # It ends a site's line, so a revocation takes it away too.
 
 
 def invited_sites(keys: Path) -> list[str]:
     sites, own = map(_site_of, (keys / "allowed").read_text().splitlines()), membership.of(keys).site
     return [site for site in sites if site not in ("", own)]
+
+
+def is_invited(keys: Path, site: str) -> bool:
+    return bool(listens_at(keys)) and site in invited_sites(keys)
+
+
+def hosts_in(allow_list: str) -> dict[str, str]:
+    """Returns the public keys of the sites that may host shards."""
+    lines = (line for line in allow_list.splitlines() if line.rstrip().endswith(_MAY_HOST))
+    return {site: line.split()[0] for line in lines if (site := _site_of(line))}
+
+
+def allow_hosting(keys: Path, site: str) -> None:
+    with _editing(keys) as lines:
+        lines[:] = [line + _MAY_HOST if _site_of(line) == site and not hosts_in(line) else line for line in lines]
 
 
 def listens_at(keys: Path) -> str:

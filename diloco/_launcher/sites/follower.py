@@ -24,14 +24,16 @@ _OTHER_HISTORY = (
 class FollowingClient(SyncerClient):
     """The client of a joined site. `site` is its --out, which a pod may lack."""
 
+    _IS_DISTANT = True
+
     def __init__(self, address: str, key_file: Path | str | None, proxy: str, site: RunDirectory | None) -> None:
         super().__init__(address, key_file, proxy=proxy)
         self._site = site
         self._lineage = TimelineGuard()
 
-    def status(self) -> Status | Silence:
+    def status(self, reuse_s: float = 0.0) -> Status | Silence:
         """Asks for the status. A syncer that would replace trained weights against the user's will is silent."""
-        if isinstance(status := super().status(), Silence):
+        if isinstance(status := super().status(reuse_s), Silence):
             return status
         view = view_of(status)
         kept = kept_steps(self._site) if self._site and view.timeline != self._lineage.timeline else {}

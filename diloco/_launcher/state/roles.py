@@ -65,7 +65,7 @@ def take_over_state(options: LaunchOptions, say: Callable[[str], None]) -> None:
         aside = Aside(options, ExitStack())
         aside.move(directory.path, [one.path for one in directory.timelines() if one != joined])
         _move_learners(joined, directory, options.site)
-        aside.move(directory.path, [joined.path])
+        aside.move(directory.path, [directory.hosted, joined.path])
         say(f"What this site kept as a joined one is now in {aside.folder}, which you can remove.")
 
 

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import Phase as Stage
 from hypothesis import strategies as st
 from simulated_run import directory
-from simulated_run.faults import FAULTS
+from simulated_run.faults import FAULTS, HOST_FAULTS
 from simulated_run.rules import BrokenRuleError
 from simulated_run.world import Event, Plan, World
 
@@ -19,12 +19,15 @@ from diloco._launcher.core.events import (
     Command,
     Ending,
     Exit,
+    FetchShard,
     Observation,
     Open,
     Outcome,
+    Say,
     Silence,
     TakeOver,
     TakeSnapshot,
+    Unmark,
 )
 from diloco._launcher.core.export import FolderExport
 from diloco._launcher.core.first_site import FirstSite
@@ -37,7 +40,7 @@ from diloco._launcher.core.snapshots import SnapshotSchedule
 from diloco._launcher.core.view import LearnerView, View
 from diloco._launcher.options import LaunchOptions
 
-BATCH, SLOW_BATCH, SOAK_BATCHES = 2000, 200, 50
+BATCH, SLOW_BATCH, HOSTS_BATCH, SOAK_BATCHES = 2000, 200, 300, 50
 FIRST_SEED = int(os.environ.get("LIVES_SEED", 0))
 PHASES = [phase for phase in Phase if phase is not Phase.ENDED]
 PLANS = st.builds(
@@ -153,6 +156,90 @@ def test_the_rules_hold_in_random_lives_whose_scripts_must_leave_their_files():
         assert events or not failures
         codes |= failures
     assert "files-not-kept" in codes
+
+
+def life_with_hosts(number):
+    draw = Random(number).choice
+    sites = draw([1, 2, 2])
+    shape = (
+        sites,
+        draw([1, 1, 1, 2] + [0] * (sites > 1)),
+        draw([2, 3, 4]),
+        draw(["asks", "ignores", "counts"]),
+        draw([0, 5]),
+    )
+    plan = Plan(*shape, False, None, draw([False, True]), patient=draw([True, False]))
+    phases, faults = [Phase.TRAINING] * 8 + PHASES, [*FAULTS, *[*HOST_FAULTS, "host_dies", "link_is_cut", "ctrl_c"] * 3]
+    events = []
+    for _ in range(number % 8):
+        phase = draw(phases)
+        ticks = draw(range(14, 54) if phase is Phase.TRAINING else range(12))
+        events.append(Event(draw([0, 1, 1, 2]), phase, ticks, draw(faults), draw(range(4))))
+    return World(plan._replace(hosts=draw([1, 3, 3]), copy_s=draw([1, 1, 8])), events)
+
+
+def said(world, code):
+    return [line for line in world.story if isinstance(line[-1], Say) and line[-1].code == code]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
+def test_the_rules_hold_in_random_lives_with_hosts(batch):
+    fetched = recovered = 0
+    for number in range(batch * HOSTS_BATCH, (batch + 1) * HOSTS_BATCH):
+        world = life_with_hosts(number)
+        try:
+            world.live()
+        except AssertionError as error:
+            error.add_note(f"life_with_hosts({number}): {world.plan}\n{world.happened}")
+            raise
+        assert world.happened or not (world.ledger.destroyed or said(world, "shard-taken-back"))
+        fetched += any(isinstance(line[-1], FetchShard) for line in world.story)
+        recovered += bool(said(world, "shard-taken-back"))
+    assert fetched > HOSTS_BATCH / 2 and recovered > HOSTS_BATCH / 20
+
+
+def life_of_three_sites(*events):
+    """Lyon and oslo host a shard each when the events come, and the budget lasts far beyond them."""
+    plan = Plan(2, 1, 3, "asks", 0, False, None, True, hosts=2)
+    world = World(plan, [Event(site, Phase.TRAINING, ticks, fault, size) for site, ticks, fault, size in events])
+    world.budget = 900
+    return world
+
+
+def moments(world, kind):
+    return [now for now, site, *_, what in world.story if site == "first" and isinstance(what, kind)]
+
+
+def test_the_shard_of_a_vanished_host_is_back_within_two_minutes_and_only_after_its_permit(monkeypatch):
+    (world := life_of_three_sites((1, 40, "link_is_cut", 3))).live()
+    (cut_at,) = (line[0] for line in world.story if "link_is_cut" in line)
+    assert len(said(world, "shard-taken-back")) == 1 and moments(world, Unmark)[0] < cut_at + 120
+    monkeypatch.setattr("diloco._launcher.core.loan._CLOCK_RATES", 0.5)
+    with pytest.raises(BrokenRuleError, match="two sites may merge one shard"):
+        life_of_three_sites((1, 40, "link_is_cut", 3)).live()
+
+
+def test_a_host_that_one_site_cannot_reach_hands_its_shard_back():
+    (world := life_of_three_sites((2, 40, "site_reaches_no_host", 3))).live()
+    (taken_back,) = said(world, "shard-taken-back")
+    assert taken_back[0] < moments(world, FetchShard)[0] < taken_back[0] + 10
+
+
+def test_a_host_that_has_lost_its_files_does_not_copy_the_outdated_ones():
+    (world := life_of_three_sites((1, 40, "host_loses_its_disk", 0))).live()
+    codes = [what.code for *_, what in world.story if isinstance(what, Say)]
+    assert "cannot-host" in codes and "shard-taken-back" in codes
+
+
+def test_no_model_is_written_while_only_an_absent_host_has_a_shard():
+    world = life_of_three_sites((0, 40, "everything_dies", 3))
+    world.launch_all()
+    world.sites, away = world.sites[:1], world.sites[1:]
+    world.launch_all()
+    assert "shard-stranded" in {one.code for one in world.first.exit.failures} and not world.first.model
+    world.sites += away
+    world.live()
 
 
 def test_a_slow_life_shows_a_stop_that_goes_by_the_clock(monkeypatch):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import sites_rules as rules
-from sites_events import BLOWS, LAST_TURNS, TURNS, draw, has_trainer, live
+from sites_events import BLOWS, LAST_TURNS, TURNS, draw, has_host, has_trainer, live
 
 SOAK_SEEDS, CI_SEED = range(20), 11
 USUAL_SEEDS = SOAK_SEEDS if os.environ.get("DILOCO_SOAK") == "1" else [CI_SEED]
@@ -94,6 +94,7 @@ def test_a_random_life_keeps_the_rules(seed: int, tmp_path: Path, sized) -> None
     if found := rules.violations(seen):
         said = (f"==> {file}\n{file.read_text()[-3000:]}" for file in sorted(tmp_path.glob("*.txt")))
         pytest.fail("\n".join([*found, *said]), pytrace=False)
+    assert bool(seen.hosted_acts) == has_host(seed)
     for rule in rules.RULES:
         for number, forgery in enumerate(FORGERIES[rule]):
             forgery(forged := deepcopy(seen))

@@ -358,6 +358,10 @@ def is_large(seed: int) -> bool:
     return seed % 5 in (0, 2)
 
 
+def has_host(seed: int) -> bool:
+    return seed % 5 == 3 or seed % 10 == 4
+
+
 def draw(seed: int, acts: int = 4) -> list[list[Event]]:
     if seed in KEPT:
         return KEPT[seed]
@@ -377,7 +381,8 @@ def live(seed: int, folder: Path) -> Evidence:
     dice, acts = Random(seed), draw(seed)
     shapes = [(1, 2), (2, 1), (1, 1)][: dice.choice([2, 3])]
     with ExitStack() as stack, suppress(BrokenOff):
-        world = World(folder, dice.sample(shapes, len(shapes)), stack, has_trainer(seed), is_large(seed))
+        shapes = shapes[:2] if has_host(seed) else dice.sample(shapes, len(shapes))  # A host has the most learners.
+        world = World(folder, shapes, stack, has_trainer(seed), is_large(seed), has_host(seed))
         stack.callback(world.close)
         if any(stop_run_without_a_site in act for act in acts):
             world.first.options["stop-s"] = 8  # It waits five times as long for that site.
@@ -389,6 +394,8 @@ def live(seed: int, folder: Path) -> Evidence:
                 raise BrokenOff
             if world.is_large:
                 world.await_pacing()
+            if world.has_host:
+                world.await_host()
             if act is acts[-1]:
                 world.read_lost_samples()
             world.command(dice.choice(world.sites), "status")

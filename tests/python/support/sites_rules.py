@@ -51,6 +51,7 @@ class Evidence:
     spent: list[tuple[int, int, list[set[int]]]] = field(default_factory=list)  # budget, the run's count, and parts
     forgotten_before: int = 0  # the batch at which the first site has last lost its state
     inherited_steps: int = 0  # outer steps from before a take-over
+    hosted_acts: int = 0  # that began with a shard at another site
     waited_in_vain: str = ""
     audit: dict[str, Any] | None = None
     went_back: bool = False
@@ -175,7 +176,9 @@ def the_audit_is_exact(seen: Evidence) -> Iterator[str]:
     if not seen.audit:
         return
     yield from seen.audit["errors"]
-    if seen.audit["rounds"] != (steps := sum(seen.joint_endings[-1][FIRST].stored.values()) - seen.inherited_steps):
+    steps = sum(seen.joint_endings[-1][FIRST].stored.values()) - seen.inherited_steps
+    lacks_lines = seen.hosted_acts and seen.audit["notes"]  # that a lost host has taken with it
+    if seen.audit["rounds"] > steps or (seen.audit["rounds"] < steps and not lacks_lines):
         yield f"the audit counts {seen.audit['rounds']} merges, and the weights have {steps}"
     if seen.went_back != ("abandoned" in seen.audit["ledger"]["discarded"]):
         yield f"the run {'went' if seen.went_back else 'never went'} back, and the audit has {seen.audit['ledger']}"

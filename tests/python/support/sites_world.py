@@ -27,7 +27,7 @@ from diloco._tools.replay.replay import write_safetensors
 from diloco.testing import Host, Link, Process, connect
 
 SETTINGS = 'num_fragments = 4\nweights = "equal"\n'  # Beside the large last steps, others would be rounded away.
-HANG_S, STOP_S = 8, 30
+HANG_S, STOP_S, HOSTED_WITHIN_S = 8, 30, 25
 SLOW_DISK_BYTES_PER_S = 10e6  # The syncer of a large life then stores only about every fifth sync.
 
 
@@ -89,17 +89,24 @@ def checksum(file: Path) -> str:
 class World:
     """`shapes` has the learners and ranks of each site. A third site reaches the first through a SOCKS proxy.
 
-    A large run has one shard, which paces its writes, and learners that economise on their copies.
+    A large run has one shard, which paces its writes, and learners that economise on their copies. With
+    `has_host`, the one joined site offers to host a shard.
     """
 
     patience_s = 200.0
 
     def __init__(
-        self, folder: Path, shapes: list[tuple[int, int]], stack: ExitStack, has_trainer: bool, is_large: bool
+        self,
+        folder: Path,
+        shapes: list[tuple[int, int]],
+        stack: ExitStack,
+        has_trainer: bool,
+        is_large: bool,
+        has_host: bool = False,
     ) -> None:
         self._script = ["--trainer"] * has_trainer + [SUPPORT / "sites_script.py"] + ["trainer"] * has_trainer
         self._script += ["large"] * is_large
-        self.is_large, self.shards = is_large, 1 if is_large else 2
+        self.is_large, self.has_host, self.shards = is_large, has_host, 1 if is_large else 2
         self.folder, self._stack, self._began = folder, stack, time.monotonic()
         self.seen, self.sites = Evidence(), []
         self.retired: set[str] = set()  # learners whose loops have ended before the budget
@@ -128,6 +135,8 @@ class World:
             site.cable = self._stack.enter_context(connect(site.host, self.first.host))
             site.options["join"] = f"{site.name}.invite"
             site.options.pop("proxy", None)
+            if self.has_host:
+                site.options["listen"] = f"{site.cable.address(site.host)}:0"
             (self.folder / site.options["join"]).unlink(missing_ok=True)
         public = self.joined[0].cable.address(self.first.host)
         self.first.options["listen"] = f"{public}:0"
@@ -229,7 +238,7 @@ class World:
             self.until(lambda: self.first.has_written("address"), "the syncer to start")
         for site in self.joined:
             if not (self.folder / site.options["join"]).exists():
-                self.command(self.first, "invite", site.name)
+                self.command(self.first, "invite", site.name, *["--may-host"] * self.has_host)
             if not site.launcher:
                 self.launch(site)
         before, start = self._merges.copy(), len(self.seen.batches)
@@ -240,6 +249,16 @@ class World:
         self.seen.recoveries.append(range(start, len(self.seen.batches)))
         self.end_outages()
         self.tell("all sites train")
+
+    def await_host(self) -> None:
+        """Gives a shard the time to move. After a fault of the host, or a take-over, it may rightly stay."""
+        end = time.monotonic() + (HOSTED_WITHIN_S if self.seen.hosted_acts else self.patience_s)
+        self.until(lambda: self._is_hosted() or time.monotonic() > end, "a shard to be hosted")
+        self.seen.hosted_acts += self._is_hosted()
+        self.heal()
+
+    def _is_hosted(self) -> bool:
+        return any((folder / "hosted-log.json").exists() for folder in self.state_folders())
 
     def await_pacing(self) -> None:
         def is_ahead_of_the_cut() -> bool:

@@ -1,5 +1,6 @@
 """The first site's directory, and the actions that prepare it. The choice of a timeline is the real one."""
 
+from diloco._launcher.core.events import Role
 from diloco._launcher.core.timeline import choose_timeline, taken_over
 
 from . import rules
@@ -18,11 +19,12 @@ class Directory:
     def lose(self):
         """Only the keys are left."""
         syncer, first = self.syncer, self.world.first
-        for weights in (syncer.rescued or syncer.stored).values():
+        for weights in (syncer.rescued or syncer.weights).values():
             self.world.ledger.destroyed.update(samples_in(weights))
         self.world.ledger.saved_tokens = 0
         self.was_lost = bool(self.remembered and self.world.invited)
         syncer.stored, syncer.rescued, self.timeline, self.went_back = {}, {}, "", False
+        syncer.marked = {}
         first.model, first.folder, first.served, self.world.goes_back = None, None, (), False
         self.forget(timeline=False)
 
@@ -35,7 +37,7 @@ class Directory:
 
     def go_back(self):
         syncer, first = self.syncer, self.world.first
-        syncer.stored, syncer.rescued = dict(self.snapshot), {}
+        syncer.stored, syncer.rescued, syncer.marked = dict(self.snapshot), {}, {}
         self.world.ledger.go_back_to(syncer.stored)
         first.model = first.folder = None
         self.timeline, self.went_back, self.world.goes_back, self.was_lost = "", True, False, False
@@ -57,7 +59,8 @@ class Directory:
             syncer.timeline, syncer.awaits_weights = chosen
         if not syncer.awaits_weights:
             self.timeline = self.remembered = syncer.timeline
-        syncer.shards = {index: Shard(syncer, index) for index in range(syncer.count)}
+        syncer.parked = dict.fromkeys(syncer.marked, Role(parked=True))
+        syncer.shards = {index: Shard(syncer, index) for index in range(syncer.count) if index not in syncer.marked}
 
     def forget(self, timeline):
         syncer, first = self.syncer, self.world.first

@@ -4,13 +4,19 @@ import signal
 
 from diloco._launcher.core.events import FETCH, Outcome
 
-FAULTS = {}
+FAULTS, HOST_FAULTS = {}, {}
 _SECONDS = (2, 15, 70, 400)
 _GRACE_S = 30
 
 
 def fault(function):
     FAULTS[function.__name__] = function
+    return function
+
+
+def host_fault(function):
+    """Only lives with hosts draw these."""
+    HOST_FAULTS[function.__name__] = function
     return function
 
 
@@ -139,7 +145,7 @@ def launcher_dies(site, size):
 @fault
 def host_dies(site, size):
     launcher_dies(site, size)
-    for name in [*site.learners, *(site.options.shard_names[at] for at in site.syncer.shards if not site.joins)]:
+    for name in [*site.learners, *site.shard_processes]:
         site.end(name, Outcome.KILLED)
 
 
@@ -207,3 +213,27 @@ def budget_grows(site, size):
 def run_goes_back(site, size):
     site.world.goes_back = site.world.first.wanted = True
     (run_is_stopped if size % 2 else ctrl_c)(site.world.first, 0)
+
+
+@host_fault
+def site_reaches_no_host(site, size):
+    site.world.begin(("blind", site.name), _SECONDS[size])
+
+
+@host_fault
+def consent_is_withdrawn(site, size):
+    site.world.begin(("no consent", (site if site.joins else site.world.sites[1]).name), _SECONDS[size])
+
+
+@host_fault
+def any_shard_process_dies(site, size):
+    for name in _one_of(site.shard_processes, size):
+        site.end(name, Outcome.KILLED)
+
+
+@host_fault
+def host_loses_its_disk(site, size):
+    site = site if site.joins else site.world.sites[1]
+    host_dies(site, size)
+    site.world.lost_terms |= site.hosting.files.keys()
+    site.hosting.files = {}

@@ -89,7 +89,7 @@ class Learner:
             self._enter("leaving", "spent")
         elif self.drained:
             self._enter("leaving", "stopped")
-        elif script == "counts" and (self.step == STEPS or finds_plan_done):
+        elif script == "counts" and (self.step == STEPS * self.world.length or finds_plan_done):
             self.done = True
             self.site.has_finished[self.name] = self.task
             self._enter("leaving", "finished")

@@ -29,7 +29,33 @@ def _on_disk(syncer, index):
 
 
 def shard_is_not_the_last_holder(site, shard):
-    check((shard.steps or 0) <= _on_disk(site.syncer, shard.index) or _insists(site), "the last holder was ended")
+    """A shard that moves stores its weights as it stops, and the learners have them too."""
+    is_stored = (shard.steps or 0) <= _on_disk(site.syncer, shard.index)
+    check(is_stored or _insists(site) or site.machine.moves_shards, "the last holder was ended")
+
+
+def a_shard_merges_at_one_site(guest):
+    """It counts whether or not a learner reaches the host. Learners of an abandoned timeline are of no concern."""
+    syncer = guest.syncer
+    if guest.timeline == guest.world.directory.timeline and not guest.world.directory.has_lost_merges:
+        check(syncer.marked.get(guest.index) == guest.term, "a host may merge a shard that is not marked as away")
+        check(guest.index not in syncer.shards, "two sites may merge one shard")
+
+
+def a_mark_stays_until_the_weights_are_back(syncer, term):
+    shard = syncer.shards.get(term.shard)
+    is_unchanged = shard and shard.steps and shard.began_with <= syncer.stored.get(term.shard)
+    check(
+        term in syncer.renewed or term not in syncer.permitted or is_unchanged, "outdated weights were declared current"
+    )
+
+
+def outdated_files_are_not_copied(syncer, index):
+    check(index not in syncer.marked, "a host has copied outdated weights")
+
+
+def the_newest_files_are_kept(syncer, term):
+    check(syncer.marked.get(term.shard) != term, "a host has removed weights that the first site lacks")
 
 
 def learner_is_not_the_last_holder(site, learner):
@@ -80,7 +106,7 @@ def only_a_deadline_ends_a_learner_that_works(learner, is_killed):
 
 
 def _is_only_preempted(world):
-    is_quick = not (world.plan.step_s or world.plan.store_s or world.plan.pods)
+    is_quick = not (world.plan.step_s or world.plan.store_s or world.plan.pods or world.plan.copy_s > 1)
     return is_quick and [fault for fault, _ in world.happened] == ["machine_is_preempted"]
 
 
@@ -173,7 +199,7 @@ def an_untrained_start_leaves_no_run(site):
 
 
 def no_process_is_left(site):
-    left = (site.learners and not site.in_pod) or (site.syncer.shards and not site.joins) or site.fetch is not None
+    left = (site.learners and not site.in_pod) or site.shard_processes or site.fetch is not None
     check(not (left or site.pending), "a process outlives its launcher")
 
 

@@ -14,6 +14,7 @@ from diloco._launcher.core.view import site_of
 from diloco._launcher.options import LaunchOptions
 
 from . import rules
+from .hosts import Hosting
 from .learner import Learner
 from .ledger import samples_in
 from .syncer import NO_ANSWER, Shard
@@ -33,6 +34,7 @@ class Site:
     def __init__(self, world, name):
         self.world, self.syncer, self.in_pod = world, world.syncer, world.plan.pods
         self.take_role(name, joins=bool(name))
+        self.hosting = Hosting(self)
         self.machine = self.exit = self.model = self.folder = self.fetch = self.copy = None
         self.new_model, self.was_first, self.lineage = None, False, TimelineGuard()
         self.pending = {}  # by action, when its result comes
@@ -47,6 +49,8 @@ class Site:
         plan, self.name, self.joins = self.world.plan, name, joins
         role = {"join": "a:1"} if joins else {"listen": "a:1" if plan.sites else ""}
         role["trainer"] = plan.trainer
+        if joins and name in ["lyon", "oslo", "paris"][: plan.hosts]:
+            role["hosts_at"] = ["a:1"] * (plan.shards - 1)
         count = 1 if joins else plan.learners
         self.options = LaunchOptions(
             [], "run", count, 2, plan.shards, 0, plan.max_restarts, site=name, patient=plan.patient, **LIMITS, **role
@@ -57,8 +61,18 @@ class Site:
         return self.joins and self.world.has(("cut", self.name))
 
     @property
+    def is_blind(self):
+        """Whether it reaches only the first site."""
+        return self.world.has(("blind", self.name))
+
+    @property
+    def shard_processes(self):
+        of_first = [] if self.joins else [*self.syncer.shards, *self.syncer.parked]
+        return [*self.hosting.guests, *(self.options.shard_names[index] for index in of_first)]
+
+    @property
     def idle(self):
-        return not (self.machine or (self.learners and not self.in_pod) or (self.syncer.shards and not self.joins))
+        return not (self.machine or (self.learners and not self.in_pod) or self.shard_processes)
 
     def launch(self):
         self.killed_at = None
@@ -77,6 +91,7 @@ class Site:
             self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back, self.unfinished_script
         )
         self.done, self.shard_deaths, self.unreachable_s = set(), Counter(), Counter()
+        self.hosting.roles = {}
         self.longest_cut_s = Counter()  # of those that last beyond the training
         self.pods = set(self.options.names if self.in_pod else ())
         self.world.progress_at = self.world.now
@@ -88,6 +103,8 @@ class Site:
             learner.terminate()
         for shard in () if self.joins else self.syncer.shards.values():
             shard.terminated = True
+        for name in self.shard_processes:
+            self.hosting.terminate(name)
 
     def delete_pods(self):
         self.world.ledger.destroyed.update(sample for one in self.learners.values() for sample in one.undelivered)
@@ -97,16 +114,23 @@ class Site:
         """Returns the samples that end with a process. A launcher that is left in peace must lose none with a shard."""
         if name in self.learners:
             return self.learners[name].undelivered
-        if name == FETCH or (how is Outcome.FINISHED and self.machine and not (self.signals or self.machine.failures)):
+        if name == FETCH:
             return []
         index = self.options.shard_names.index(name)
-        return self.syncer.samples_of(index)[len(samples_in(self.syncer.stored.get(index))) :]
+        shard = self.hosting.guests.get(name) if self.joins else self.syncer.shards.get(index)
+        is_in_peace = how is Outcome.FINISHED and self.machine and not (self.signals or self.machine.failures)
+        if not shard or shard.steps is None or (is_in_peace and not (self.world.plan.hosts and shard.unstored)):
+            return []
+        return [*samples_in(shard.steps), *shard.in_flight][len(samples_in(shard.on_disk)) :]
 
     def end(self, name, how):
         self.world.note(self, name, how)
         self.world.ledger.destroyed.update(self._lost_with(name, how))
-        if name in self.options.shard_names:
-            del self.syncer.shards[self.options.shard_names.index(name)]
+        if self.hosting.guests.pop(name, None):
+            self.syncer.view = None
+        elif name in self.options.shard_names:
+            index = self.options.shard_names.index(name)
+            del (self.syncer.shards if index in self.syncer.shards else self.syncer.parked)[index]
             self.syncer.view = None
             self.shard_deaths[name] += how is not Outcome.FINISHED
         elif name == FETCH:
@@ -117,7 +141,8 @@ class Site:
             self.ended[name] = Ending(how, "ended")
 
     def tick_processes(self):
-        view = self.syncer.view if self.syncer.view and not self.cut and self._accepts(self.syncer.view) else None
+        view = self.syncer.view_at(self)
+        view = view if view and not self.cut and self._accepts(view) else None
         for name in sorted(self.pods - self.learners.keys()):
             self.learners[name] = Learner(self, name)
         for name, learner in list(self.learners.items()):
@@ -131,9 +156,10 @@ class Site:
             if how:
                 self.end(name, how)
         for shard in () if self.joins else self.syncer.awake:
-            if shard.terminated:
-                shard.store()
+            if shard.terminated and not shard.term:
+                shard.stop()
                 self.end(self.options.shard_names[shard.index], Outcome.FINISHED)
+        self.hosting.tick()
         if self.fetch is not None and self.world.now >= self.fetched_at + self.world.plan.fetch_s:
             self.fetched_at = self.world.now
             self._fetch_a_fragment(view)
@@ -154,7 +180,7 @@ class Site:
         return True
 
     def _ask(self):
-        answer = self.syncer.ask(self.name if self.joins else "")
+        answer = self.syncer.ask(self)
         return answer if answer is NO_ANSWER or self._accepts(answer) else OTHER_HISTORY
 
     def _write_model(self, weights):
@@ -189,6 +215,8 @@ class Site:
                 return self._prepare(action, world.directory.go_back)
             case events.RestoreRescued():
                 return self._prepare(action, world.directory.restore_rescued)
+            case events.CopyLog() | events.FetchShard() | events.CopyShard():
+                return self.hosting.complete(action)
             case events.WriteFolder():
                 if world.loses(("folders", self.name)) or (world.has("full disk") and not self.joins):
                     return FAILED
@@ -198,6 +226,7 @@ class Site:
             return FAILED
         if action == events.Open():
             world.directory.open()
+            self.hosting.roles = {self.options.shard_names[index]: role for index, role in syncer.parked.items()}
         elif not (syncer.view and syncer.view.has_weights):
             return FAILED
         elif all(syncer.weights.values()):
@@ -241,6 +270,10 @@ class Site:
             found=self.found,
             new_model=self.new_model,
             activity={name: one.busy_at for name, one in self.learners.items()} | {FETCH: self.fetched_at},
+            hosts=[name for name in self.world.invited if not self.world.has(("no consent", name))],
+            marked=list(self.syncer.marked.values()),
+            held=list(self.hosting.files),
+            listening=self.hosting.listening,
         )
         self.ended, self.results = {}, {}
         return seen
@@ -276,8 +309,9 @@ class Site:
             case events.ModelFromCopy() if self.copy:
                 self._write_model(self.copy.weights)
             case events.Start(name) if name in shards:
-                assert shards.index(name) not in syncer.shards
-                syncer.shards[shards.index(name)] = Shard(syncer, shards.index(name))
+                assert self.joins or shards.index(name) not in syncer.shards
+                if not self.hosting.start(name):
+                    syncer.shards[shards.index(name)] = Shard(syncer, shards.index(name))
                 if world.has("bad syncer"):
                     self.end(name, Outcome.FAILED)
             case events.Start(events.FETCH):
@@ -297,6 +331,7 @@ class Site:
             case events.WriteModel(current, rescued):
                 syncer.rescued = syncer.rescued if rescued else {}
                 weights = dict(syncer.rescued or syncer.stored)
+                rules.check(not syncer.marked, "a model was written from outdated weights")
                 self._write_model(
                     weights if current and len(weights) == syncer.count and not world.has("full disk") else None
                 )
@@ -313,6 +348,8 @@ class Site:
                 self.machine, self.served = None, [name for name, has_it in action.sites.items() if has_it]
                 if action.complete:
                     self.reports, self.has_finished = {}, {}
+            case _:
+                return self.hosting.carry_out(action)
 
     def _end_process(self, name, at_once):
         if learner := self.learners.get(name):
@@ -320,15 +357,17 @@ class Site:
             rules.learner_is_not_the_last_holder(self, learner)
             rules.only_a_deadline_ends_a_learner_that_works(learner, at_once)
             learner.terminate()
-        elif name != FETCH and (shard := self.syncer.shards.get(self.options.shard_names.index(name))):
-            rules.shard_is_not_the_last_holder(self, shard)
-            shard.terminated = True
+        elif name != FETCH:
+            self.hosting.terminate(name)
+            if not self.joins and (shard := self.syncer.shards.get(self.options.shard_names.index(name))):
+                rules.shard_is_not_the_last_holder(self, shard)
+                shard.terminated = True
         if at_once and name not in self.ended:
             self.end(name, Outcome.KILLED)
 
     def _give(self, order):
         """An order that is lost reaches only the later shards."""
-        shards = [] if self.cut else self.syncer.awake[self.world.loses(("orders", self.name)) :]
+        shards = [] if self.cut else self.syncer.reached_by(self)[self.world.loses(("orders", self.name)) :]
         self.syncer.obey(self.name, order, shards)
         for learner in self.world.connected if shards and order.verb == "drain" else ():
             if learner.name == order.subject and learner.stage == "training":

@@ -1,9 +1,11 @@
 """The shards of a syncer and their disk. Each shard has one fragment, whose weights are its number of outer steps."""
 
 import math
+from collections import defaultdict
 
 from diloco._launcher.core.events import Silence
-from diloco._launcher.core.view import LearnerView, View
+from diloco._launcher.core.posts import Offer, Roster
+from diloco._launcher.core.view import QUIET_S, LearnerView, ShardView, View
 
 from . import rules
 from .ledger import merged, samples_in
@@ -16,22 +18,35 @@ class Shard:
         self.syncer, self.index, self.world = syncer, index, syncer.world
         self.epoch, self.started_at = next(self.world.numbers), self.world.now
         self.merged_at = -math.inf
-        self.steps = None  # until a learner has joined
+        self.steps = self.began_with = None  # until a learner has joined
         self.in_flight, self.rounds, self.gathered = [], 0, 0
         self.paused = self.final = self.stopping = self.terminated = False
         self.members, self.heard_at, self.asked_at, self.confirmed = {}, {}, {}, {}
+        self.posts, self.term, self.permitted_until = {}, None, None
+        self.is_outdated = index in syncer.marked
+
+    @property
+    def on_disk(self):
+        return None if self.is_outdated else self.syncer.stored.get(self.index)
 
     @property
     def unstored(self):
-        return self.steps is not None and self.steps != self.syncer.stored.get(self.index)
+        return self.steps is not None and self.steps != self.on_disk
 
     @property
     def awaits_weights(self):
-        return self.syncer.awaits_weights and self.steps is None and self.index not in self.syncer.stored
+        return (self.syncer.awaits_weights or self.is_outdated) and self.steps is None and self.on_disk is None
 
     def store(self):
         if self.unstored and not self.world.has("full disk"):
-            self.syncer.stored[self.index] = self.steps
+            self.syncer.stored[self.index], self.is_outdated = self.steps, False
+            self.syncer.renewed.add(self.syncer.marked.get(self.index))
+
+    def stop(self):
+        """A shard that moves ends its rounds, and its learners send the rest again."""
+        if self.world.plan.hosts and self.in_flight and not self.paused:
+            self.in_flight, self.steps = [], merged(self.steps, self.in_flight)
+        self.store()
 
     def tick(self, learners):
         if not self.world.has("slow disk"):
@@ -42,9 +57,12 @@ class Shard:
                 self.members[name] = member._replace(connected=False)
         self.gathered = self.gathered + 1 if learners else 0
         if self.steps is None and self.gathered > 1:
-            steps = max(held.get(self.index, 0) for held in [self.syncer.stored, *(one.held for one in learners)])
-            if steps or not self.awaits_weights or any(any(one.held.values()) for one in learners):
-                self.steps = steps
+            steps = max([self.on_disk or 0, *(one.held.get(self.index, 0) for one in learners)])
+            if self.is_outdated and steps:  # The host has taken the rest with it.
+                ledger.destroyed.update(self.syncer.received[self.index] - {*samples_in(steps), *ledger.destroyed})
+            is_held = not self.is_outdated and any(any(one.held.values()) for one in learners)
+            if steps or not self.awaits_weights or is_held:
+                self.steps = self.began_with = steps
                 rules.a_lost_run_does_not_begin_anew(self.world, learners)
         if self.in_flight and not self.paused and self.world.now >= self.merged_at + self.syncer.merge_s:
             self.in_flight, self.steps, self.rounds = [], merged(self.steps, self.in_flight), self.rounds + 1
@@ -55,6 +73,7 @@ class Shard:
             if self.steps is not None:
                 self.in_flight += (new := one.samples[one.sent.get(self.index, 0) :])
                 (ledger.destroyed if self.paused else ledger.delivered).update(new)  # A late learner is told so.
+                self.syncer.received[self.index].update(new)
                 one.sent[self.index], one.held[self.index] = one.step, self.steps
             is_merged = bool(before and before.step and self.rounds)
             self.members[one.name] = LearnerView(
@@ -72,19 +91,48 @@ class Shard:
 class Syncer:
     def __init__(self, world, count):
         self.world, self.count = world, count
-        self.shards = {}  # those that run
+        self.shards, self.parked = {}, {}  # the first site's processes that merge, and the roles of the others
+        self.marked, self.renewed = {}, set()  # terms by shard, and those whose weights the first site has stored
+        self.permitted = set()  # terms
+        self.received = defaultdict(set)  # samples by shard
         self.stored, self.rescued = {}, {}
         self.budget, self.timeline, self.trained = 0, "", frozenset()
         self.awaits_weights, self.merge_s = False, 0
         self.view = None  # what the shards that are awake would answer
 
     @property
+    def guests(self):
+        return [guest for site in self.world.sites for guest in site.hosting.guests.values()]
+
+    def host_of(self, index):
+        """Returns the process to which the first site sends the clients of a shard, if they get there."""
+        role = self.parked.get(index)
+        found = (one for one in self.guests if one.address == role.moved_to) if role and role.moved_to else ()
+        return next((one for one in found if not (one.is_parked or one.site.cut)), None)
+
+    @property
     def awake(self):
-        return [one for index, one in sorted(self.shards.items()) if not self.world.has(("frozen", index))]
+        shards = (self.shards.get(index) or self.host_of(index) for index in range(self.count))
+        return [one for one in shards if one and not self.world.has(("frozen", one.index))]
+
+    def reached_by(self, site):
+        return [one for one in self.awake if not (site.is_blind and one.term and one.site is not site)]
+
+    @property
+    def merging(self):
+        hosted = {one.index: one for one in self.guests if self.marked.get(one.index) == one.term and not one.is_parked}
+        return hosted | self.shards
+
+    def _newest_copy(self, term):
+        held = [one.held.get(term.shard, 0) for site in self.world.sites for one in site.learners.values()]
+        return max(
+            [self.stored.get(term.shard, 0), *held, *(site.hosting.files.get(term, 0) for site in self.world.sites)]
+        )
 
     @property
     def weights(self):
-        return self.stored | {index: one.steps for index, one in self.shards.items() if one.steps is not None}
+        away = {index: self._newest_copy(term) for index, term in self.marked.items() if term not in self.renewed}
+        return self.stored | away | {at: one.steps for at, one in self.merging.items() if one.steps is not None}
 
     @property
     def stored_tokens(self):
@@ -92,27 +140,61 @@ class Syncer:
 
     def samples_of(self, index):
         """Returns those that are merged or under way in that fragment."""
-        return [*samples_in(self.weights.get(index)), *(self.shards[index].in_flight if index in self.shards else ())]
+        return [*samples_in(self.weights.get(index)), *(self.merging[index].in_flight if index in self.merging else ())]
 
     def tick(self, learners):
         shards = self.awake
         for shard in shards:
-            shard.tick(learners)
+            shard.tick([one for one in learners if shard in self.reached_by(one.site)] if shard.term else learners)
+        for guest in self.guests:
+            if guest not in shards and not self.world.has(("frozen", guest.index)):
+                guest.tick([])
         self.trained |= {one.name for one in learners if one.sent and one.step}
         self.view = self._view(shards) if shards else None
 
+    def view_at(self, site):
+        if not (site.is_blind and self.view):
+            return self.view
+        return self._view(shards) if (shards := self.reached_by(site)) else None
+
     def ask(self, site):
-        for shard in self.awake if site else ():
-            shard.asked_at[site] = self.world.now
-        return self.view or NO_ANSWER
+        for shard in self.reached_by(site) if site.joins else ():
+            shard.asked_at[site.name] = self.world.now
+        return self.view_at(site) or NO_ANSWER
 
     def obey(self, site, order, shards):
+        going_on = {sample for one in self.world.connected if one.stage == "training" for sample in one.samples}
         for shard in shards:
+            if order.verb == "pause":  # The last rounds cannot wait for a learner that keeps training.
+                self.world.ledger.destroyed.update(going_on.intersection(shard.in_flight))
             shard.paused |= order.verb in ("pause", "finalise")
             shard.final |= order.verb == "finalise"
             shard.stopping |= order.verb == "stop"
             if order.verb == "confirm":
                 shard.confirmed[site] = order.subject
+            if order.verb == "post" and shard.index == 0:
+                shard.posts[site] = order.subject
+
+    def _about_hosts(self, shards):
+        posts = dict(shards[0].posts) if shards[0].index == 0 else {}
+        roster, now = posts.pop(self.world.first.name, None), self.world.now
+        views = {}
+        for one in shards:
+            learners = frozenset(
+                name for name, member in one.members.items() if member.connected and not member.delivered
+            )
+            views[one.index] = ShardView(
+                one.epoch,
+                {} if one.steps is None else {one.index: one.steps},
+                learners,
+                frozenset(site for site, at in one.asked_at.items() if now - at < QUIET_S),
+                {name: 1.0 for name in learners if one.members[name].merged},
+                term=str(one.term or ""),
+                clock_s=now,
+                permit_s=(one.permitted_until or now) - now,
+            )
+        offers = {site: Offer.parse(text) for site, text in posts.items()}
+        return {"shards": views, "roster": roster and Roster.parse(roster), "offers": offers}
 
     def _view(self, shards):
         now, members, asked, confirmed = self.world.now, {}, {}, {}
@@ -143,4 +225,5 @@ class Syncer:
             final=all(one.final for one in shards),
             asked_s=asked,
             confirmed=confirmed,
+            **(self._about_hosts(shards) if self.world.plan.hosts else {}),
         )

@@ -10,7 +10,7 @@ from diloco._launcher.core.events import Open
 from diloco._launcher.core.opening import START_TRAINED_S
 
 from .directory import Directory
-from .faults import FAULTS
+from .faults import FAULTS, HOST_FAULTS
 from .ledger import Ledger
 from .rules import LONGEST_TICK_S, a_preemption_needs_no_kill, check
 from .site import Site
@@ -34,6 +34,8 @@ class Plan(NamedTuple):
     patient: bool = False  # whether the user has left --stop-s unset
     fetch_s: float = 0  # for each fragment of the model
     trainer: bool = False
+    hosts: int = 0  # the joined sites that offer to host shards
+    copy_s: float = 1  # of one shard
 
 
 class Event(NamedTuple):
@@ -51,7 +53,8 @@ class World:
         self.plan, self.numbers, self.story, self.happened = plan, count(1), [], []
         self.now = self.progress_at = self.merged_at = 0.0
         self.until, self.losses, self._cut_s = {}, Counter(), {}
-        self.budget, self.goes_back = 0 if plan.script == "counts" else 16, False
+        self.length, self.lost_terms = 10 if plan.hosts else 1, set()  # Shards move only in a run that lasts.
+        self.budget, self.goes_back = 0 if plan.script == "counts" else 16 * self.length, False
         self.was_stopped = self.changes_hands = False
         self.syncer, self.invited = Syncer(self, plan.shards), ["lyon", "oslo"][: plan.sites]
         self.sites = [Site(self, name) for name in ["", *self.invited]]
@@ -94,6 +97,9 @@ class World:
 
     def _follow_the_advice(self):
         """A run whose syncer lacks the trained weights is taken over, or begins anew if no site has a copy."""
+        if {*self.syncer.marked.values()} & self.lost_terms:  # Nobody has that shard's newest weights.
+            self.goes_back, self.was_stopped = True, False
+            self.launch_all()
         advised = any(TAKE_OVER in failure.text for site in self.sites for failure in site.exit.failures)
         has_copy = any(site.copy for site in self.sites)
         is_lost = self.syncer.awaits_weights and not self.syncer.stored
@@ -176,7 +182,7 @@ class World:
             if at == self._ticks:
                 self.note(site, event.fault, event.size)
                 self.happened.append((event.fault, site.machine and site.machine.phase))
-                FAULTS[event.fault](site, event.size)
+                (FAULTS | HOST_FAULTS)[event.fault](site, event.size)
 
     def _stop_what_waits_for_a_person(self, quiet_s):
         """A run without learners stays open for other sites, and a site trains for hours without the first one."""

@@ -1,0 +1,169 @@
+"""Decides which joined sites host the first site's shards, and when the shards come back."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import Command, Role
+from diloco._launcher.core.loan import Loan, Stage
+from diloco._launcher.core.posts import Roster, Term
+from diloco._launcher.core.shards import Shards
+from diloco._launcher.core.spread import FIRST, Candidate, Links, spread
+from diloco._launcher.core.view import QUIET_S, View, site_of
+
+SETTLE_S = 10.0  # A move waits until the sites and their links have been the same for so long.
+_RESTARTING_S = 600.0  # for which a learner that has vanished still counts
+_BARRED_S = 600.0  # A host that has failed gets no shard for so long, and for twice as long after each further failure.
+
+
+class Lending:
+    """Has a Loan for each shard that is not simply at the first site. Shard 0 always is."""
+
+    def __init__(self, context: Context, shards: Shards) -> None:
+        self._context, self._shards = context, shards
+        self._loans: dict[int, Loan] = {}
+        self._failures: Counter[str] = Counter()
+        self._barred_until: dict[str, float] = {}
+        self._links = Links()
+        self._candidates: dict[str, Candidate] = {}
+        self._solved: object = None  # the last facts for which the shards were where they should be
+        self._unchanged = context.timer()
+
+    @property
+    def has_loans(self) -> bool:
+        return bool(self._loans)
+
+    @property
+    def is_moving(self) -> bool:
+        return any(loan.stage is not Stage.AWAY for loan in self._loans.values())
+
+    @property
+    def marked(self) -> list[Term]:
+        """The terms whose shards are outdated at this site."""
+        return [loan.term for loan in self._loans.values() if loan.is_marked]
+
+    def stranded(self, for_s: float = 0.0) -> list[Term]:
+        """Returns the terms whose weights nobody has been able to give for so long."""
+        return [loan.term for loan in self._loans.values() if loan.stranded.elapsed_s >= for_s]
+
+    def begin(self) -> None:
+        """Recalls the shards that an earlier launch has left at their hosts, since its settings may have differed."""
+        for term in self._context.seen.marked:
+            self._loans[term.shard] = Loan(term, self._context, self._shards, is_left_over=True)
+
+    def advance(self, *, may_move: bool) -> None:
+        """Advances all loans. With `may_move` it also begins moves that only make the run faster."""
+        context, view = self._context, self._context.full_answer
+        for loan in self._loans.values():
+            loan.advance()
+            if (offer := context.view.offers.get(loan.term.site)) and not offer.room:
+                loan.recall()
+            if loan.fault and context.now >= self._barred_until.get(loan.term.site, 0.0):
+                self._barred_until[loan.term.site] = context.now + _BARRED_S * 2 ** self._failures[loan.term.site]
+                self._failures[loan.term.site] += 1
+        self._loans = {index: loan for index, loan in self._loans.items() if loan.stage is not Stage.OVER}
+        if view and view.offers and view.has_weights and all(view.steps.values()):
+            self._survey(view)
+            if may_move and not (view.paused or view.storage_error or context.seen.displaced):
+                self._spread(view)
+                self._send_off()
+        self._post()
+        for index in range(1, self._shards.count):
+            self._shards.assign(index, self._loans[index].role if index in self._loans else Role())
+
+    def recall_all(self, *, only_leaving: bool = False) -> None:
+        for loan in self._loans.values():
+            if not (only_leaving and loan.stage is Stage.AWAY):
+                loan.recall()
+
+    def cancel(self) -> None:
+        for loan in self._loans.values():
+            loan.cancel()
+
+    def _survey(self, view: View) -> None:
+        """Notes the sites that can host, with their learners and links."""
+        context, count = self._context, self._shards.count
+        for site in view.offers.keys() - set(context.seen.hosts):
+            text = f"{site} offers to host shards. To allow that, give `diloco invite --may-host DIRECTORY {site}`."
+            context.say_once((site, "consent"), text)
+        learners = self._learners(view)
+        upload_s = {
+            site: max(took_s, view.members[name].step_s / count)  # A link that needs less than a step limits nothing.
+            for name, took_s in view.shards[0].upload_s.items()
+            if (site := self._site_of(name)) != FIRST
+        }
+        at_first = count - sum(loan.stage is Stage.AWAY for loan in self._loans.values())
+        crowding = (learners.total() - learners[FIRST]) * at_first / count
+        self._links.measure(upload_s, min(view.shards[0].steps.values()), crowding, context.now)
+        offers = {site: offer for site, offer in view.offers.items() if self._can_host(site, view)}
+        candidates = {
+            site: Candidate(one.learners, self._links.slowness(site), one.room) for site, one in offers.items()
+        }
+        candidates[FIRST] = Candidate(learners[FIRST], self._links.slowness(FIRST), count)
+        if candidates != self._candidates:
+            self._candidates = candidates
+            self._unchanged.restart()
+
+    def _site_of(self, learner: str) -> str:
+        return FIRST if site_of(learner) == self._context.options.site else site_of(learner)
+
+    def _learners(self, view: View, *, trained: bool = False) -> Counter[str]:
+        """Counts the learners of each site, or only those that have `trained` and so hold the weights."""
+        return Counter(
+            self._site_of(name)
+            for name, one in view.members.items()
+            if (one.step or not trained) and not one.delivered and (one.connected or one.silent_s < _RESTARTING_S)
+        )
+
+    def _can_host(self, site: str, view: View) -> bool:
+        """A site that has all learners does not host, because its loss would leave nobody with the weights."""
+        context = self._context
+        if self._learners(view, trained=True).keys() <= {site}:
+            return False
+        is_barred = context.now < self._barred_until.get(site, 0.0)
+        is_here = view.asked_s.get(site, QUIET_S) < QUIET_S or self._terms_at(site)  # A loan notices a loss itself.
+        return site in context.seen.hosts and bool(view.offers[site].room and is_here) and not is_barred
+
+    def _terms_at(self, site: str) -> list[Loan]:
+        staying = (Stage.ANNOUNCED, Stage.LEAVING, Stage.AWAY)
+        return [loan for loan in self._loans.values() if loan.term.site == site and loan.stage in staying]
+
+    def _spread(self, view: View) -> None:
+        """Moves shards towards the best placement. One that goes from host to host passes through this site."""
+        if self._unchanged.elapsed_s < SETTLE_S or self.is_moving:
+            return
+        placed = Counter(loan.term.site for loan in self._loans.values() if loan.term.site in self._candidates)
+        placed[FIRST] = self._shards.count - placed.total()
+        announced = Counter({site: one.learners for site, one in self._candidates.items()})
+        learners = (self._learners(view) | announced).total()
+        if (task := (self._candidates, placed, learners)) == self._solved:
+            return
+        wanted = Counter(spread(self._candidates, {site: placed[site] for site in self._candidates}, learners))
+        for site in {loan.term.site for loan in self._loans.values()}:
+            for loan in self._terms_at(site)[wanted[site] :]:
+                loan.recall()
+        if self.is_moving:
+            return
+        self._solved = task if wanted == placed else None
+        for site in (wanted - placed).elements():
+            index = min(set(range(1, self._shards.count)) - self._loans.keys())
+            term = Term.after(site, index, view.timeline, view.shards[index].epoch)
+            self._loans[index] = Loan(term, self._context, self._shards)
+        for site in (site for site in self._candidates if not wanted[site]):
+            text = f"{site} gets no shard for now, because a sync would not be faster with one there."
+            self._context.say_once((site, "no shard"), text)
+
+    def _send_off(self) -> None:
+        """Lets all announced shards go at once. Their rounds would fill this site's link, and starve the copies."""
+        announced = [loan for loan in self._loans.values() if loan.stage is Stage.ANNOUNCED]
+        for loan in announced if all(loan.is_ready for loan in announced) else ():
+            loan.send_off()
+
+    def _post(self) -> None:
+        context, view = self._context, self._context.answer
+        if not (view and 0 in view.shards and (view.offers or view.roster or self._loans)):
+            return
+        wants = {loan.term: loan.want for loan in self._loans.values()}
+        if (roster := Roster(wants, tuple(context.seen.hosts), context.seen.charter)) != view.roster:
+            context.do(Command("post", roster.text()))

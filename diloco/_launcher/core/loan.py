@@ -1,0 +1,265 @@
+"""Leads one shard from the first site to a host and back. docs/design/failures.md#hosted-shards explains the steps."""
+
+from __future__ import annotations
+
+import enum
+
+from diloco._base.display import units
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import Cancel, CopyLog, FetchShard, Mark, Permit, Role, Say, Unmark
+from diloco._launcher.core.posts import Report, Stay, Term, Want
+from diloco._launcher.core.shards import Shards
+from diloco._launcher.core.view import QUIET_S, ShardView, Steps, lacking
+
+PERMIT_S = 60.0  # A hosted shard ends so long after the status from which its last permit counts.
+LOST_S = 45.0  # A host counts as lost when some site has not reached it for so long.
+_RENEW_S = 10.0  # between two permits, and between two copies of the event log
+_CLOCK_RATES = 1.02  # The clocks of two machines run at rates that differ by less than this.
+_FETCH_AGAIN_S = 10.0
+
+
+class Stage(enum.Enum):
+    ANNOUNCED = enum.auto()  # until its host, and those of the shards that leave with it, are ready
+    LEAVING = enum.auto()  # until the host has copied and started it
+    AWAY = enum.auto()
+    RECALLED = enum.auto()  # until the host has stopped it, or its permit has expired
+    FETCHING = enum.auto()  # until the host's files are here
+    RECOVERING = enum.auto()  # until the weights of a learner are stored here
+    HOMING = enum.auto()  # until it answers here
+    OVER = enum.auto()
+
+
+_WANTS = {
+    Stage.AWAY: Want.HOST,
+    Stage.RECALLED: Want.RETURN,
+    Stage.FETCHING: Want.RETURN,
+    Stage.RECOVERING: Want.RETURN,
+}
+
+
+class Loan:
+    """The first site's view of one term. From the first permit until the shard is back, its folder is marked."""
+
+    def __init__(self, term: Term, context: Context, shards: Shards, *, is_left_over: bool = False) -> None:
+        self.term, self._context, self._shards = term, context, shards
+        self.stage = Stage.RECALLED if is_left_over else Stage.ANNOUNCED
+        self.fault = ""  # why its host should not get shards for a while
+        self.stranded = context.timer()  # runs while neither the host nor a learner can give the weights
+        self._address = ""  # of the host, from the mark on
+        # An earlier launch may have given a permit just before this one began.
+        self._permitted_until = context.now + _CLOCK_RATES * PERMIT_S if is_left_over else 0.0
+        self._counted_from: float | None = None  # the host's time in the status of the last permit
+        self._missed_since: dict[str, float] = {}  # by site or learner that does not reach the host
+        self._fetch: FetchShard | None = None
+        self._log: CopyLog | None = None
+        self._fetch_at = self._log_at = 0.0
+        self._recovered: Steps | None = None
+
+    @property
+    def is_marked(self) -> bool:
+        return self.stage in _WANTS
+
+    @property
+    def want(self) -> Want:
+        if self.stage is Stage.LEAVING and self._shards.role_of(self.term.shard).parked:
+            return Want.COPY
+        return _WANTS.get(self.stage, Want.WAIT)
+
+    @property
+    def role(self) -> Role:
+        """What the shard's process at the first site must be. Clients stay with a host only while it names that."""
+        is_away = self.stage in (Stage.AWAY, Stage.RECALLED, Stage.FETCHING)
+        if is_away and self._address and not self.fault:
+            return Role(parked=True, term=self.term, moved_to=self._address)
+        return Role(parked=is_away or self.stage is Stage.LEAVING)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the host has seen the announcement, and so will copy the shard as soon as it has stopped."""
+        return self.stage is Stage.ANNOUNCED and self._is_heard and self.term in self._reports
+
+    def send_off(self) -> None:
+        self.stage = Stage.LEAVING
+
+    def recall(self, fault: str = "") -> None:
+        """Ends the term. A shard that has had no permit simply goes on from its files here."""
+        back = {Stage.ANNOUNCED: Stage.OVER, Stage.LEAVING: Stage.HOMING, Stage.AWAY: Stage.RECALLED}
+        if self.stage not in back:
+            return
+        if fault and self.stage is not Stage.ANNOUNCED:
+            text = f"Warning: {fault}, so this site takes shard {self.term.shard} back."
+            self._context.do(Say(text, "shard-taken-back"))
+        if self._address and not self._permitted_until:
+            self._context.do(Unmark(self.term))
+            self.stage = Stage.LEAVING
+        self.stage, self.fault = back[self.stage], fault
+
+    def advance(self) -> None:
+        context = self._context
+        if self._log in context.seen.results:
+            self._log, self._log_at = None, context.now + _RENEW_S
+        if self.stage is Stage.LEAVING:
+            self._await_host()
+        if self.stage in (Stage.ANNOUNCED, Stage.LEAVING, Stage.AWAY) and (fault := self._fault()):
+            self.recall(fault)
+        match self.stage:
+            case Stage.AWAY:
+                self._keep_going()
+            case Stage.RECALLED:
+                self._await_stop()
+            case Stage.FETCHING:
+                self._await_files()
+            case Stage.RECOVERING:
+                self._await_weights()
+            case Stage.HOMING if (self._view and not self._view.term) or self._is_given_up:
+                self.stage = Stage.OVER
+        if self.stage is not Stage.AWAY:
+            self._cancel_log()
+
+    def cancel(self) -> None:
+        """Ends the transfers that are under way, because the launch ends."""
+        self.recall()
+        self._cancel_log()
+        self._cancel_fetch()
+
+    @property
+    def _view(self) -> ShardView | None:
+        return self._context.answer.shards.get(self.term.shard) if self._context.answer else None
+
+    @property
+    def _is_given_up(self) -> bool:
+        """Whether the process that should merge at the first site has no restart left."""
+        index = self.term.shard
+        return not self._shards.role_of(index).parked and self._context.options.shard_names[index] in self._shards.lost
+
+    @property
+    def _reports(self) -> dict[Term, Report]:
+        offer = self._context.view.offers.get(self.term.site)
+        return dict(offer.reports) if offer else {}
+
+    @property
+    def _report(self) -> Report:
+        return self._reports.get(self.term, Report(Stay.WAITING))
+
+    @property
+    def _is_heard(self) -> bool:
+        return self._context.view.asked_s.get(self.term.site, LOST_S) < QUIET_S
+
+    @property
+    def _is_trusted(self) -> bool:
+        return self.term.site in self._context.seen.hosts
+
+    @property
+    def _can_fetch(self) -> bool:
+        report = self._report
+        is_offered = report.stay is Stay.PARKED and bool(report.address) and self._is_heard and self._is_trusted
+        return is_offered and self._context.now >= self._fetch_at
+
+    def _fault(self) -> str:
+        """Returns why the host is of no use, or ""."""
+        context, site, view = self._context, self.term.site, self._view
+        if not self._is_trusted:
+            return f"{site} may no longer host shards"
+        if self._report.stay is Stay.FAILED:
+            return f"{site} cannot run the shard, as its launcher explains"
+        if view and view.term and view.storage_error:
+            return f"{site} cannot store the shard's weights"
+        self._missed_since = {name: self._missed_since.get(name, context.now) for name in self._missed()}
+        for name, since in self._missed_since.items():
+            if context.now - since >= LOST_S:
+                return f"{name or 'this site'} has not reached {site} for {units.duration(LOST_S)}"
+        return ""
+
+    def _missed(self) -> set[str]:
+        """Returns the sites and learners that reach shard 0 and not the host. This site has the empty name."""
+        answer, view = self._context.answer, self._view
+        if self.stage is not Stage.AWAY:
+            return set() if self._is_heard and self.term in self._reports else {""}
+        if not (answer and view and view.term == str(self.term)):
+            return {""}
+        first = answer.shards.get(0, view)
+        return {*(first.sites - view.sites) & set(self._context.seen.invited), *first.learners - view.learners}
+
+    def _await_host(self) -> None:
+        context, mark = self._context, Mark(self.term)
+        if result := context.seen.results.get(mark):
+            if not context.seen.succeeded(mark):
+                self.recall(f"the move cannot be recorded ({result.text})")
+                return
+            self.stage, self._missed_since = Stage.AWAY, {}
+            context.do(Say(f"{self.term.site} hosts shard {self.term.shard}, at {self._address}."))
+        elif self.want is Want.COPY and self._report.stay is Stay.SERVING and self._report.address:
+            self._address = self._report.address
+            context.do(mark)
+
+    def _keep_going(self) -> None:
+        """Renews the permit, and copies the event log. A host that has restarted may have another port."""
+        context, view = self._context, self._view
+        if self._report.stay is Stay.SERVING:
+            self._address = self._report.address or self._address
+        if not (view and view.term == str(self.term)):
+            return
+        if view.permit_s < PERMIT_S - _RENEW_S and view.clock_s != self._counted_from:
+            self._permitted_until, self._counted_from = context.now + _CLOCK_RATES * PERMIT_S, view.clock_s
+            context.do(Permit(self.term, view.clock_s + PERMIT_S))
+        if not self._log and context.now >= self._log_at:
+            self._log = CopyLog(self.term, self._address)
+            context.do(self._log)
+
+    def _await_stop(self) -> None:
+        if self._can_fetch:
+            self.stage = Stage.FETCHING
+        elif self._report.stay is Stay.PARKED or self._context.now >= self._permitted_until:
+            self.stage = Stage.RECOVERING
+
+    def _await_files(self) -> None:
+        context = self._context
+        if self._fetch and (result := context.seen.results.get(self._fetch)):
+            has_files, self._fetch = context.seen.succeeded(self._fetch), None
+            if has_files:
+                self._take_back("is back from")
+                return
+            text = f"Warning: shard {self.term.shard} could not be copied from {self.term.site}: {result.text}."
+            context.say_once((self.term, "fetch"), f"{text} A learner's weights can stand in.", "shard-taken-back")
+            self._give_up_fetch()
+        elif self._fetch:
+            if not self._is_trusted or context.view.asked_s.get(self.term.site, 0.0) >= LOST_S:
+                self._give_up_fetch()
+        elif not self._can_fetch:
+            self._give_up_fetch()
+        elif self._shards.role_of(self.term.shard).parked:  # A process that has awaited weights must end first.
+            self._fetch = FetchShard(self.term, self._report.address)
+            context.do(self._fetch)
+
+    def _give_up_fetch(self) -> None:
+        self._cancel_fetch()
+        self.stage, self._fetch_at = Stage.RECOVERING, self._context.now + _FETCH_AGAIN_S
+
+    def _await_weights(self) -> None:
+        """Waits until the shard has stored a learner's weights. Without such a learner, only the host has them."""
+        context, view = self._context, self._view
+        view = view if view and not view.term and not self._shards.role_of(self.term.shard).parked else None
+        has_holder = any(one.connected and one.step for one in context.view.members.values())
+        self.stranded.run_while(not (view and (has_holder or view.steps)))
+        if view and view.steps:
+            self._recovered = self._recovered or view.steps
+            if context.seen.stored is not None and not lacking(context.seen.stored, self._recovered):
+                self._take_back("is recovered from the learners, without")
+        elif not has_holder and self._can_fetch:
+            self.stage, self._recovered = Stage.FETCHING, None
+            self.stranded.stop()
+
+    def _take_back(self, how: str) -> None:
+        self._context.do(Unmark(self.term))
+        self._context.do(Say(f"Shard {self.term.shard} {how} {self.term.site}."))
+        self.stage = Stage.HOMING
+
+    def _cancel_log(self) -> None:
+        if self._log:
+            self._context.do(Cancel(self._log))
+        self._log = None
+
+    def _cancel_fetch(self) -> None:
+        if self._fetch:
+            self._context.do(Cancel(self._fetch))
+        self._fetch = None

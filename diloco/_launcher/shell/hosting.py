@@ -1,0 +1,112 @@
+"""What the shell does at a joined site for the shards that it hosts."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from diloco._base import shard_status
+from diloco._launcher.clusters.placement import Placement
+from diloco._launcher.core.events import Observation, Role
+from diloco._launcher.core.posts import Term
+from diloco._launcher.core.view import View
+from diloco._launcher.options import LaunchOptions, endpoints, is_loopback
+from diloco._launcher.shell.child import Child
+from diloco._launcher.shell.shards import SYNCER_PROGRAM, as_flags
+from diloco._launcher.shell.tasks import Task, cancellable
+from diloco._launcher.sites.charter import Charter
+from diloco._launcher.sites.client import SyncerClient
+from diloco._launcher.sites.private import secrets_of, write_private
+from diloco._launcher.state.moving import HOSTED_LOG, copy_shard
+
+
+class HostedShards:
+    """Keeps each term's files in OUT/hosted/TERM, and gives each shard's process one of the site's addresses."""
+
+    def __init__(self, options: LaunchOptions, placement: Placement, client: SyncerClient) -> None:
+        self._options, self._placement, self._client = options, placement, client
+        self._addresses = shard_status.addresses(client.address)
+        self._home, self._secrets = options.directory.hosted, secrets_of(options.keys)
+        self._charter, self._timeline = Charter({}, "", ""), ""
+        self._terms: dict[str, Term] = {}  # by the name of its process
+        self._places: dict[Term, int] = {}  # in `hosts_at`
+
+    def add_to(self, seen: Observation) -> Observation:
+        """Completes an observation. It also keeps the shards' allow-list as current as the first site's."""
+        if isinstance(view := seen.answer, View) and view.roster and self._options.hosts_at:
+            with suppress(OSError):
+                if (charter := Charter.parse(view.roster.charter)).allowed != self._charter.allowed:
+                    write_private(self._secrets / "hosted.allowed", charter.allowed)
+                self._charter, self._timeline = charter, view.timeline
+        held = []
+        for manifest in self._home.glob("*/shard-*/manifest*.json"):
+            with suppress(ValueError):
+                held.append(Term.parse(manifest.parents[1].name))
+        listening = {name: address for name, term in self._terms.items() if (address := self._address_of(term))}
+        return seen._replace(held=held, listening=listening)
+
+    def copy(self, term: Term) -> Task:
+        for other in self._home.glob(f"*.{term.shard}.*"):  # of copies that were never finished
+            if other.name != str(term):
+                shutil.rmtree(other, ignore_errors=True)
+        source = self._addresses[term.shard], self._client.keys
+        return cancellable(lambda look: copy_shard(*source, self._folder(term), look))
+
+    def drop(self, term: Term) -> None:
+        self._terms = {name: one for name, one in self._terms.items() if one != term}
+        self._places.pop(term, None)
+        shutil.rmtree(self._home / str(term), ignore_errors=True)
+        with suppress(OSError):
+            self._home.rmdir()
+
+    def child(self, role: Role) -> Child:
+        """Returns a shard's next process. This site's key is the shard's own, so it never gets the syncer's."""
+        assert role.term
+        term, options, name = role.term, self._options, f"syncer-{role.term.shard}"
+        self._terms[name] = term
+        self._places.setdefault(term, min(set(range(len(self._places) + 1)) - set(self._places.values())))
+        command = [str(SYNCER_PROGRAM), "--shard", f"{term.shard}/{len(self._addresses)}", "--bind", self._bind(term)]
+        command += ["--state-dir", str(self._home / str(term)), "--endpoint-file", str(self._endpoint_file(term))]
+        command += ["--key-file", str(self._secrets / "learner.secret")]
+        command += ["--allow-list", str(self._secrets / "hosted.allowed")]
+        command += ["--merge-threads", str(self._placement.cores.of_shard), *as_flags(self._charter.settings)]
+        if role.parked:
+            command.append("--parked")
+        else:
+            command += ["--hosted", str(term), "--event-log", str(self._folder(term) / HOSTED_LOG)]
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("DILOCO_")}
+        variables |= {"DILOCO_LAUNCHED": "1", "DILOCO_TIMELINE": self._timeline, "DILOCO_SITE": self._charter.site}
+        return Child(name, command, variables, options.log(name), signal.SIGINT)
+
+    def prepare(self, name: str) -> None:
+        """Forgets where a shard's last process listened, before the next one is started."""
+        if name in self._terms:
+            self._endpoint_file(self._terms[name]).unlink(missing_ok=True)
+
+    def _folder(self, term: Term) -> Path:
+        return self._home / str(term) / f"shard-{term.shard}-of-{len(self._addresses)}"
+
+    def _endpoint_file(self, term: Term) -> Path:
+        return Path(self._options.out, f".endpoint-{term.shard}")
+
+    def _place(self, addresses: list[str], term: Term) -> tuple[str, int]:
+        return endpoints(addresses[self._places[term] % len(addresses)])[0]
+
+    def _bind(self, term: Term) -> str:
+        options = self._options
+        host, port = self._place(options.hosts_bind or options.hosts_at, term)
+        everywhere = "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"  # The public address may be a router's.
+        return f"{host if options.hosts_bind or is_loopback(host) else everywhere}:{port}"
+
+    def _address_of(self, term: Term) -> str:
+        """Returns the address at which the other sites reach the shard, or "" while it does not listen."""
+        host, port = self._place(self._options.hosts_at, term)
+        with suppress(OSError, ValueError):
+            bound = urlsplit(self._endpoint_file(term).read_text().strip()).port
+            return f"{host}:{port or bound}"
+        return ""

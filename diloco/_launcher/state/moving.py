@@ -1,0 +1,77 @@
+"""The files of a shard that moves between sites: their copy, the mark in its folder, and its event log.
+
+While another site hosts a shard, the first site's folder of it has the file `hosted.json`. Whoever finds that knows
+that the weights beside it are outdated.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from diloco._checkpoint.atomic import replace_text, sync
+from diloco._checkpoint.client import Request
+from diloco._checkpoint.sources import AtSyncer, connect_for_files, copy_missing, weights_in
+from diloco._launcher.core.posts import Term
+from diloco._launcher.state.presence import read_record, write_record
+
+HOSTED_LOG = "events.jsonl"  # in the host's folder of the shard
+_MARK, _COPIED = "hosted.json", "hosted-log.json"
+_FRAGMENT = re.compile(r"fragment-[\w.-]+\.safetensors", re.ASCII)
+_MOST_LOG_BYTES = 256 << 20  # in one copy
+
+
+def copy_shard(address: str, keys: tuple[str, str], folder: Path, while_waiting: Callable[[], None]) -> None:
+    """Copies a parked shard's weights. The manifest comes last, and so commits the copy. Raises OSError."""
+    try:
+        source = AtSyncer(address, keys, while_waiting)
+        fragments = list(filter(_FRAGMENT.fullmatch, source.manifest))
+        if not fragments or "manifest.json" not in source.manifest:
+            raise ValueError(f"the shard at {address} has stored no weights")
+        copy_missing(source, folder, [*fragments, "manifest.json"])
+        weights_in(folder)
+    except ValueError as error:
+        raise OSError(str(error)) from error
+
+
+def mark(folder: Path, term: Term) -> None:
+    (folder / _COPIED).unlink(missing_ok=True)
+    replace_text(folder / _MARK, json.dumps({"term": str(term), "site": term.site}) + "\n")
+
+
+def unmark(folder: Path) -> None:
+    """Declares the folder's weights current. The manifest before them must not stand in for them after damage."""
+    for name in ("manifest.before.json", _MARK, _COPIED):
+        (folder / name).unlink(missing_ok=True)
+    sync(folder)
+
+
+def marked(folder: Path) -> Term | None:
+    with suppress(ValueError):
+        return Term.parse(str(read_record(folder / _MARK).get("term")))
+    return None
+
+
+def read_new_events(address: str, keys: tuple[str, str], folder: Path) -> bytes:
+    """Downloads the whole lines that a host has logged since the last append_events(). Raises OSError."""
+    copied = read_record(folder / _COPIED).get("bytes", 0)
+    try:
+        with closing(connect_for_files(address, keys)) as client:
+            sizes = {name: int(size) for name, size, _ in map(str.split, client.read("files").decode().splitlines())}
+            if (count := min(sizes.get(HOSTED_LOG, 0) - copied, _MOST_LOG_BYTES)) <= 0:
+                return b""
+            client.ask(Request(f"files/{HOSTED_LOG}", copied, count))
+            events = b"".join(piece.data for piece in client.pieces())
+    except ValueError as error:
+        raise OSError(str(error)) from error
+    return events[: events.rfind(b"\n") + 1]
+
+
+def append_events(events: bytes, folder: Path, log: Path) -> None:
+    if events:
+        with log.open("ab") as file:
+            file.write(events)
+        write_record(folder / _COPIED, bytes=read_record(folder / _COPIED).get("bytes", 0) + len(events))

@@ -1,0 +1,224 @@
+"""Sites that host shards, with real processes. test_lives.py has the launcher's decisions under every kind of fault."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import urllib.request
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from launch import run_diloco
+from launched import SCRIPT, events, logs, syncer_pids, training, until
+
+import diloco
+from diloco import audit
+from diloco._launcher.core.loan import PERMIT_S
+from diloco._launcher.core.posts import Term
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
+
+
+def succeeds(*words):
+    done = run_diloco(*words)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+class Sites:
+    """A first site with three shards, and the sites that join it. Each has one learner and a directory of its name."""
+
+    def __init__(self, program, folder):
+        self._program, self.folder, self.out, self.launchers = program, folder, folder / "first", {}
+
+    def launch(self, site, *more):
+        role = ["--shards", 3, "--preset", "auto", "--setting", "num_fragments=4", "--max-tokens", "1e8"]
+        role = role if site == "first" else ["--join", self.folder / f"{site}.invite"]
+        self.launch_with(site, *role, *more)
+
+    def launch_with(self, site, *words):
+        words = [*words, "--listen", "127.0.0.1:0", "--learners", 1, "--out", self.folder / site]
+        self.launchers[site] = self._program("launch", *words, SCRIPT, "127.0.0.1:9", self.folder, module="diloco")
+
+    def begin(self, *hosts):
+        self.launch("first")
+        until((self.out / "address").exists, self.story)
+        for site in hosts:
+            self.invite(site, "--may-host")
+            self.launch(site)
+
+    def invite(self, site, *more):
+        succeeds("invite", self.out, site, "--file", self.folder / f"{site}.invite", *more)
+
+    def story(self):
+        return "\n".join(
+            f"==> {site}\n{one.tail(60)}\n{logs(self.folder / site)}" for site, one in self.launchers.items()
+        )
+
+    def status(self):
+        launch = json.loads((self.out / "launch.json").read_text())
+        return diloco.status(launch["syncer"], key_file=launch["key_file"], syncer_key_file=launch["syncer_key_file"])
+
+    def hosts(self):
+        """Returns the sites that have a permit, by shard, or None unless all shards answer."""
+        with suppress(OSError, ValueError):
+            shards = self.status()["shards"]
+            hosted = [one["hosted"] for one in shards if one.get("hosted", {}).get("permit_s")]
+            if not any(one["error"] for one in shards) and len(hosted) == len(self.marks()):
+                return {(term := Term.parse(one["term"])).shard: term.site for one in hosted}
+
+    def marks(self):
+        return list(self.out.glob("state/*/hosted.json"))
+
+    def await_hosts(self, *sites, timeout_s=100):
+        """Waits until these sites have a shard each, and every shard has merged all connected learners again."""
+        until(
+            lambda: (hosts := self.hosts()) is not None and sorted(hosts.values()) == sorted(sites),
+            self.story,
+            timeout_s,
+        )
+        before = self.versions()
+        until(lambda: all(now > then + 2 for now, then in zip(self.versions(), before, strict=True)), self.story)
+
+    def versions(self):
+        return [one["version"][1] for one in self.status()["fragments"]]
+
+    def await_end(self, *sites, status=0):
+        for site in sites:
+            assert self.launchers[site].wait(150) == status, self.story()
+
+    def finish(self, *sites):
+        (self.folder / "hurry").touch()
+        self.await_end(*sites)
+        assert len({(self.folder / site / "model.safetensors").read_bytes() for site in sites}) == 1
+        assert not self.marks()
+
+    def audited(self):
+        report = audit.audit_files([self.folder / site for site in self.launchers])
+        assert report["errors"] == []
+        return report
+
+    def kill(self, *sites, number=signal.SIGKILL):
+        """Signals the launchers and the shards of these sites. A learner ends with its launcher."""
+        pids = [pid for site in sites for pid in (*syncer_pids(self.folder / site), self.launchers[site].pid)]
+        for pid in pids:
+            os.kill(pid, number)
+        return pids
+
+
+@pytest.fixture
+def sites(program, tmp_path: Path):
+    return Sites(program, tmp_path)
+
+
+def test_sites_host_shards_and_hand_them_back_without_a_restart_or_a_lost_token(sites, tmp_path):
+    sites.begin("lyon")
+    sites.invite("oslo")
+    sites.launch("oslo")
+    sites.launchers["oslo"].wait_line("[may-not-host]", stream="stdout", timeout_s=100)
+    sites.await_hosts("lyon")
+    succeeds("invite", "--may-host", sites.out, "oslo")
+    sites.await_hosts("lyon", "oslo")
+
+    assert "site=lyon" in succeeds("status", sites.out)
+    succeeds("snapshot", sites.out, tmp_path / "snapshot")
+    succeeds("export", tmp_path / "oslo", tmp_path / "meanwhile.safetensors")
+    succeeds("ctl", sites.out, "set", "max_norm_ratio=500")
+    assert "got that of an invited site" in run_diloco("ctl", tmp_path / "lyon", "pause").stderr
+    assert not list(tmp_path.glob("lyon/keys/*operator*")) and not list(tmp_path.glob("lyon/keys/syncer.secret"))
+    page = re.search(r"http://[\d.:]+/", "\n".join(sites.launchers["first"].stdout_lines))[0]
+
+    def shards_on_the_page():
+        with urllib.request.urlopen(f"{page}view.json") as reply:
+            return json.load(reply)["shards_answering"]
+
+    until(lambda: shards_on_the_page() == 3, sites.story)
+
+    succeeds("stop", tmp_path / "lyon")
+    sites.await_end("lyon")
+    assert not (tmp_path / "lyon/hosted").exists()
+    sites.await_hosts("oslo")
+    sites.finish("first", "oslo")
+    assert {one["from"] for one in events(sites.out, "recover")} == {"storage"}
+    assert len({one["incarnation"] for one in events(sites.out, "join")}) == 3
+    report = sites.audited()
+    assert report["notes"] == [] and report["ledger"]["merged"] == report["ledger"]["processed"]
+
+
+def test_a_host_that_freezes_loses_its_shard_and_merges_nothing_when_it_wakes(sites, tmp_path):
+    sites.begin("lyon", "oslo")
+    sites.await_hosts("lyon", "oslo")
+    succeeds("ctl", sites.out, "set", "max_norm_ratio=500")
+    (log,) = tmp_path.glob("lyon/hosted/*/*/events.jsonl")
+    with log.open() as of_lyon:
+        frozen = sites.kill("lyon", number=signal.SIGSTOP)
+        try:
+            sites.await_hosts("oslo", timeout_s=2 * PERMIT_S + 60)
+            of_lyon.read()
+        finally:
+            for pid in frozen:
+                os.kill(pid, signal.SIGCONT)
+        until(lambda: not syncer_pids(tmp_path / "lyon") and not (tmp_path / "lyon/hosted").exists(), sites.story)
+        assert '"merge"' not in of_lyon.read() and '"published"' not in of_lyon.read()
+    assert "[shard-taken-back]" in sites.launchers["first"].tail(200)
+    sites.finish("first", "lyon", "oslo")
+    ordered = [json.loads(one.read_text())["manifest"]["ordered"] for one in sites.out.glob("state/*/manifest.json")]
+    assert ordered == [{"max_norm_ratio": "500"}] * 3
+    assert len({one["incarnation"] for one in events(sites.out, "join")}) == 3
+    report = sites.audited()
+    assert report["ledger"]["merged"] == report["ledger"]["processed"]
+
+
+def test_a_run_whose_sites_are_all_killed_continues_from_the_hosts_weights(sites, tmp_path):
+    sites.begin("lyon")
+    sites.await_hosts("lyon")
+    until(lambda: min(sites.versions()) > 60, sites.story)
+    reached = sites.versions()
+    sites.kill("first", "lyon")
+    sites.await_end("first", "lyon", status=-signal.SIGKILL)
+    refused = run_diloco("export", sites.out, tmp_path / "mixed.safetensors")
+    assert refused.returncode and "hosted.json" in refused.stderr and not (tmp_path / "mixed.safetensors").exists()
+    earlier = len(events(sites.out, "recover"))
+    sites.launch("first")
+    sites.launch("lyon")
+    training(sites.out, "learner-0", life=2)
+    continued = {one["fragment"]: one["from_version"][1] for one in events(sites.out, "recover")}
+    assert len(events(sites.out, "recover")) > earlier and all(continued[p] >= n - 3 for p, n in enumerate(reached))
+    sites.await_hosts("lyon")
+    sites.finish("first", "lyon")
+    sites.audited()
+
+
+def test_a_revoked_host_loses_its_shard_and_a_host_can_take_the_run_over(sites, tmp_path):
+    sites.begin("lyon", "oslo")
+    sites.await_hosts("lyon", "oslo")
+    succeeds("invite", "--revoke", sites.out, "oslo")
+    sites.await_hosts("lyon", timeout_s=2 * PERMIT_S + 60)
+    sites.await_end("oslo", status=1)
+    assert "storage" not in {one["from"] for one in events(sites.out, "recover") if "merged_to" in one}
+    sites.kill("first")
+    sites.out = tmp_path / "lyon"
+    sites.launch_with("lyon", "--take-over", "--stop-s", 5)
+    training(sites.out, "lyon.learner-0")
+    sites.finish("lyon")
+    assert not (sites.out / "hosted").exists()
+
+
+def test_a_run_with_hosts_goes_back_to_a_snapshot(sites, tmp_path):
+    sites.begin("lyon")
+    sites.await_hosts("lyon")
+    succeeds("snapshot", sites.out, tmp_path / "snapshot")
+    versions = json.loads((tmp_path / "snapshot/snapshot.json").read_text())["versions"]
+    sites.await_hosts("lyon")
+    sites.launchers["first"].send_signal(signal.SIGINT)
+    sites.await_end("first", status=128 + signal.SIGINT)
+    assert not sites.marks() and (sites.out / "model.safetensors").exists()
+    sites.launch("first", "--from-snapshot", tmp_path / "snapshot")
+    training(sites.out, "lyon.learner-0", life=2)
+    assert all(any(one["from_version"] == version for one in events(sites.out, "recover")) for version in versions)
+    sites.await_hosts("lyon")
+    sites.finish("first", "lyon")
+    assert sites.audited()["abandoned_merges"] > 0

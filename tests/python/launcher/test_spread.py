@@ -1,0 +1,77 @@
+"""Where the launcher places shards, how it judges links, and what it accepts from the other sites."""
+
+import json
+
+import pytest
+
+from diloco._launcher.core.posts import Offer, Report, Stay, Term
+from diloco._launcher.core.spread import FIRST, Candidate, Links, spread
+from diloco._launcher.sites.charter import Charter
+
+
+def placed(shards, first=(1, 1, 99), **sites):
+    candidates = {FIRST: Candidate(*first)} | {site: Candidate(*facts) for site, facts in sites.items()}
+    learners = sum(one.learners for one in candidates.values())
+    best = spread(candidates, dict.fromkeys(sites, 0) | {FIRST: shards}, learners)
+    assert spread(candidates, best, learners) == best
+    return [best[site] for site in candidates]
+
+
+def test_equal_sites_get_equal_shares():
+    assert placed(8, **{f"s{index}": (1, 1, 7) for index in range(7)}) == [1] * 8
+    assert placed(64, **{f"s{index}": (1, 1, 63) for index in range(63)}) == [1] * 64
+    assert placed(8, lyon=(1, 1, 7)) == [4, 4]
+
+
+def test_a_slow_link_gets_no_shard_a_fast_one_more_and_no_site_more_than_it_offers():
+    assert placed(4, lyon=(1, 1, 3), oslo=(1, 4, 3), rome=(1, 1, 3))[2] == 0
+    assert placed(8, (1, 0.25, 8), lyon=(1, 0.25, 7), oslo=(1, 1, 7), rome=(1, 1, 7)) == [4, 4, 0, 0]
+    assert placed(8, lyon=(1, 1, 1), oslo=(1, 1, 7)) == [4, 1, 3]
+
+
+def test_shards_stay_with_the_site_that_has_most_learners_and_shard_0_never_moves():
+    assert placed(4, (8, 1, 4), lyon=(1, 1, 3)) == [4, 0]
+    assert placed(4, (1, 1, 4), lyon=(8, 1, 3)) == [1, 3]
+
+
+def judged(links, oslo_s, syncs, crowding=1.0, now=0.0):
+    for sync in syncs:
+        links.measure({"lyon": 1.0, "rome": 1.1, "oslo": oslo_s}, sync, crowding, now)
+    return links.slowness("oslo")
+
+
+def test_a_link_counts_as_slow_only_if_that_lasts_and_a_crowded_first_site_does_not_explain_it():
+    assert judged(Links(), 1.9, range(40)) == judged(Links(), 5, range(4)) == 1
+    assert judged(Links(), 100, range(10), crowding=7) == 8
+    assert judged(links := Links(), 5, range(20), crowding=7) == judged(links, 5, range(20, 30)) == 1
+    assert judged(links, 5, range(30, 50)) == 4
+    assert judged(links, 1, range(50, 90), now=600) == 4 and judged(links, 1, range(90, 99), now=3600) == 1
+
+
+def test_the_first_sites_link_is_as_fast_as_the_fastest():
+    assert judged(links := Links(), 0.2, range(10)) == links.slowness(FIRST) == 0.25
+
+
+def test_an_offer_survives_its_post():
+    offer = Offer(3, 2, {Term.after("lyon", 2, "timeline", 5): Report(Stay.SERVING, "[::1]:29420")})
+    assert Offer.parse(offer.text()) == offer
+
+
+@pytest.mark.parametrize(
+    "reports",
+    [
+        [],
+        {"../../etc.1.00000000": ["waiting", ""]},
+        {"lyon.0.00000000": ["waiting", ""]},
+        {"lyon.1.00000000": ["asleep", ""]},
+        {"lyon.1.00000000": ["serving", "a:1 --insecure"]},
+        {"lyon.1.00000000": ["serving", None]},
+    ],
+)
+def test_a_text_that_is_no_offer_is_ignored(reports):
+    assert Offer.parse(json.dumps({"room": 1, "learners": 1, "reports": reports})) is None
+
+
+def test_a_charter_gives_the_host_only_settings_of_the_run():
+    text = Charter({"sync_every": "8", "event_log": "/etc/passwd"}, "", "").text()
+    assert Charter.parse(text).settings == {"sync_every": "8"}

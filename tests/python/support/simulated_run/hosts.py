@@ -1,0 +1,124 @@
+"""The processes, files and transfers of shards that move between sites. It stands in for that part of a shell."""
+
+from diloco._launcher.core import events
+from diloco._launcher.core.events import Ending, Outcome, Role
+
+from . import rules
+from .syncer import Shard
+
+DONE, FAILED = Ending(Outcome.FINISHED), Ending(Outcome.FAILED, "no answer")
+
+
+class Guest(Shard):
+    """The process of a shard at a host."""
+
+    def __init__(self, site, role):
+        super().__init__(site.syncer, role.term.shard)
+        self.site, self.term, self.is_parked, self.timeline = site, role.term, role.parked, site.syncer.timeline
+        self.address, self.permitted_until = f"{site.name}:{self.epoch % 65536}", None
+        self.is_outdated = False
+
+    @property
+    def on_disk(self):
+        return self.site.hosting.files.get(self.term)
+
+    @property
+    def awaits_weights(self):
+        return False
+
+    @property
+    def may_merge(self):
+        return self.permitted_until is not None and self.world.now < self.permitted_until
+
+    def store(self):
+        if self.unstored:
+            self.site.hosting.files[self.term] = self.steps
+
+    def tick(self, learners):
+        if self.may_merge:
+            rules.a_shard_merges_at_one_site(self)
+            super().tick(learners)
+
+
+class Hosting:
+    def __init__(self, site):
+        self.site, self.world, self.syncer = site, site.world, site.syncer
+        self.files, self.roles, self.guests = {}, {}, {}  # by term, and the other two by process
+
+    @property
+    def listening(self):
+        return {name: guest.address for name, guest in self.guests.items()}
+
+    def tick(self):
+        for name, guest in list(self.guests.items()):
+            if guest.terminated:
+                guest.stop()
+                self.site.end(name, Outcome.FINISHED)
+            elif guest.permitted_until is not None and not guest.may_merge:
+                guest.store()
+                self.site.end(name, Outcome.FAILED)
+        for index, role in list(self.syncer.parked.items()) if not self.site.joins else ():
+            if role is None:  # It was told to end.
+                self.site.end(self.site.options.shard_names[index], Outcome.FINISHED)
+
+    def start(self, name):
+        """Starts a shard's process, unless that is one which merges at the first site."""
+        role, index = self.roles.get(name, Role()), self.site.options.shard_names.index(name)
+        assert name not in self.guests and (self.site.joins or index not in self.syncer.parked)
+        if self.site.joins:
+            self.guests[name] = Guest(self.site, role)
+        elif role.parked:
+            self.syncer.parked[index] = role
+        return self.site.joins or role.parked
+
+    def terminate(self, name):
+        index = self.site.options.shard_names.index(name)
+        if guest := self.guests.get(name):
+            guest.terminated = True
+        elif not self.site.joins and index in self.syncer.parked:
+            self.syncer.parked[index] = None
+
+    def carry_out(self, action):
+        world, syncer, site = self.world, self.syncer, self.site
+        match action:
+            case events.Assign(shard, role):
+                self.roles[site.options.shard_names[shard]] = role
+            case events.Mark(term):
+                if world.has("full disk"):
+                    return FAILED
+                syncer.marked[term.shard] = term
+                return DONE
+            case events.Unmark(term):
+                rules.a_mark_stays_until_the_weights_are_back(syncer, term)
+                syncer.marked.pop(term.shard, None)
+                return DONE
+            case events.Permit(term, until):
+                guest = syncer.host_of(term.shard)
+                if guest and guest.term == term and not world.loses(("orders", site.name)):
+                    guest.permitted_until = until
+                    syncer.permitted.add(term)
+            case events.CopyLog() | events.FetchShard() | events.CopyShard():
+                assert action not in site.pending
+                site.pending[action] = world.now + (1 if isinstance(action, events.CopyLog) else world.plan.copy_s)
+            case events.DropShard(term):
+                rules.the_newest_files_are_kept(syncer, term)
+                self.files.pop(term, None)
+        return None
+
+    def complete(self, action):
+        syncer, index = self.syncer, action.term.shard
+        if isinstance(action, events.CopyShard):
+            if self.site.cut or not syncer.parked.get(index) or index not in syncer.stored:
+                return FAILED
+            rules.outdated_files_are_not_copied(syncer, index)
+            self.files[action.term] = syncer.stored[index]
+        elif isinstance(action, events.FetchShard):
+            guest = next((one for one in syncer.guests if one.address == action.address), None)
+            if not (guest and guest.is_parked and guest.on_disk is not None) or guest.site.cut:
+                return FAILED
+            if self.world.has("full disk"):
+                return FAILED
+            assert index not in syncer.shards
+            syncer.stored[index] = guest.on_disk
+            syncer.renewed.add(action.term)
+        return DONE
