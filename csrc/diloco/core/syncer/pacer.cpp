@@ -37,9 +37,7 @@ bool Pacer::has_delayed(TimePoint due_since) const { return active() && due_sinc
 bool Pacer::lags(const Session& session) { return active() && session.pace.steps() > 0 && !keeps_up(session); }
 
 void Pacer::note_who_keeps_up() {
-  for (Session& session : sessions_.live()) {
-    session.pacer.kept_up_ = active() && (trains(session) ? keeps_up(session) : session.link.cost().down > 0.0 && is_arriving(session));
-  }
+  for (Session& session : sessions_.live()) session.pacer.kept_up_ = active() && trains(session) && keeps_up(session);
 }
 
 // Whether the learner gets the fragments whose deltas it has missed one at a time. A whole fragment takes several times as long as a delta,
