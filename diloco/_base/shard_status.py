@@ -15,7 +15,6 @@ from diloco._base.light import light
 Status = dict[str, Any]
 
 EARLY_STOP = "early_stop"  # the metric by which one learner ends the run for all
-IN_BATCHES = "sampled batches"  # the name of a dataset whose positions are the batches of a script's own sampler
 
 
 class Answer(NamedTuple):

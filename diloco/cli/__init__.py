@@ -16,11 +16,20 @@ from diloco.cli.ctl import give
 from diloco.cli.doctor import doctor
 from diloco.cli.export import run_export
 from diloco.cli.invite import invite
-from diloco.cli.launch import launch
+from diloco.cli.launch import PANELS, launch
+from diloco.cli.panels import arranged, command_with
 from diloco.cli.replay import run_replay
 from diloco.cli.snapshot import run_snapshot
 from diloco.cli.status import show_status
 from diloco.cli.stop import stop
+
+_COMMANDS = {
+    "Train": ("launch", "invite", "status", "stop"),
+    "The model and the run": ("export", "snapshot", "ctl"),
+    "Find a fault": ("doctor", "audit", "replay"),
+    "Without the launcher": ("syncer", "keygen"),
+    "Experiments": ("demo", "bench", "simulate", "chaos", "evidence"),
+}
 
 
 class _AllCommands(CountsGroup):
@@ -33,7 +42,7 @@ class _AllCommands(CountsGroup):
 
     def list_commands(self, ctx: Any) -> list[str]:
         self._add_lab()
-        return super().list_commands(ctx)
+        return arranged(self.commands, _COMMANDS)
 
     def _add_lab(self) -> None:
         from diloco.cli import lab
@@ -52,7 +61,8 @@ app = typer.Typer(
     add_completion=False,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
-    help="Decoupled DiLoCo for PyTorch: learners that never wait, merged by a small native syncer.",
+    help="Decoupled DiLoCo for PyTorch: learners that never wait, merged by a small native syncer.\n\n"
+    "Example: diloco launch --trainer --learners 2 --out run1 train.py",
 )
 _UNPARSED = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
@@ -81,7 +91,7 @@ def _top(
     pass
 
 
-app.command("launch", context_settings={"allow_interspersed_args": False})(launch)
+app.command("launch", cls=command_with(PANELS), context_settings={"allow_interspersed_args": False})(launch)
 app.command("invite")(invite)
 app.command("stop")(stop)
 app.command("status")(show_status)

@@ -14,6 +14,20 @@ import typer
 from diloco._base.display.command import CommandError, exits
 from diloco._base.errors import coded
 
+# The options by purpose, in the order in which the help shows them.
+PANELS = {
+    "A first run": ("trainer", "learners", "out", "listen", "join", "module"),
+    "What is trained": ("max_tokens", "preset", "setting", "config"),
+    "GPUs and processes": ("ranks", "gpus", "accelerate_config", "shards", "merge_device", "merge_threads"),
+    "Several sites": ("bind", "syncer", "proxy", "key_file", "key_dir", "alone_s", "take_over"),
+    "Snapshots": ("snapshot_every_s", "keep_snapshots", "from_snapshot", "keep_momentum"),
+    "Failures and stopping": ("max_restarts", "hang_s", "stop_s", "save_s"),
+    "Watching": ("http", "http_public"),
+    "Clusters": ("slurm", "kubernetes", "nodes", "shard_nodes"),
+    "Slurm": ("sbatch", "syncer_node"),
+    "Kubernetes": ("claim", "request", "run_as", "secret", "env"),
+}
+
 _OF_THE_SYNCER = (
     *("max_tokens", "preset", "setting", "config", "shards", "merge_device", "merge_threads", "syncer_node"),
     *("shard_nodes", "snapshot_every_s", "keep_snapshots", "from_snapshot", "http", "http_public", "take_over"),
@@ -270,7 +284,10 @@ def launch(
         ),
     ] = None,
 ) -> int:
-    """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
+    """Train with your script: start the syncer and the learners, restart what dies, and save the model.
+
+    Example: diloco launch --trainer --learners 2 --out run1 train.py --epochs 3
+    """
     from diloco._launcher.clusters import kubernetes as manifests
     from diloco._launcher.clusters import layout, local
     from diloco._launcher.clusters import slurm as job

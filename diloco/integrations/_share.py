@@ -15,7 +15,6 @@ from torch.utils.data import (
 )
 
 from diloco._base.errors import Advised, log_warning
-from diloco._base.shard_status import IN_BATCHES
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import fixed_or_leased
 from diloco.data import ShareLoader, follow_run
@@ -54,7 +53,7 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int])
         return follow_run(ShareLoader(loader.dataset, share, batcher.batch_size, **options))
     batches = SampledBatches(loader.dataset, batcher, seed)
     options |= {"ranks": (0, 1)} if batches.is_of_one_rank else {}
-    return follow_run(ShareLoader(batches, share, name=IN_BATCHES, **options))
+    return follow_run(ShareLoader(batches, share, name="sampled batches", **options))
 
 
 def options_of(loader: Any) -> dict[str, Any]:

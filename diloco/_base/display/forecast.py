@@ -29,7 +29,7 @@ class Forecast:
     down_s: float
     encode_s: float = 0.0  # on a learner's CPU, which training waits for
     on_device: bool = False  # the merge
-    is_early: bool = False  # The preset still syncs more often.
+    early_steps: float = 0.0  # the shorter interval of a young run, or 0
 
     def with_fitted(self, names: Container[str], *, has_16_bits: bool = False) -> Forecast:
         """Returns the forecast after the preset has chosen these codecs. The times must be those of int4."""
@@ -95,10 +95,14 @@ class Forecast:
         times = {"of merging": self.merge_s, "on the link": self.link_s, "of a learner's CPU": self.encode_s}
         *first, last = [f"{duration(seconds)} {what}" for what, seconds in times.items() if seconds] or ["no time"]
         needs = f"{', '.join(first)} and {last}" if first else last
-        early = f" For up to {light.EARLY_STEPS} steps, the run may sync more often." if self.is_early else ""
+        expect = "Expect"
+        if 0 < round(self.early_steps) < round(self.steps):
+            expect = (
+                f"The run syncs every {self.early_steps:.0f} steps now, and less often as it goes on. Later, expect"
+            )
         return (
-            f"Expect a sync every {self.steps:.0f} steps ({duration(self.seconds)}){asked}. {bound} it: a step takes "
-            f"{duration(self.step_s)}, and one sync needs {needs}. {self.remedy}.{early}"
+            f"{expect} a sync every {self.steps:.0f} steps ({duration(self.seconds)}){asked}. {bound} it: a step takes "
+            f"{duration(self.step_s)}, and one sync needs {needs}. {self.remedy}."
         )
 
 
@@ -124,7 +128,7 @@ def forecast_of(status: Status, own: Collection[str] = ()) -> Forecast | None:
     merge_s, on_device = timings["expected_merge_s_per_sync"], "merge_device" in status
     chosen = {name: values.split(" or ")[0] for name, values in fitted.items()}  # shards may differ
     forecast = Forecast(status["settings"] | chosen, timings["step_s"], fragments, merge_s, up_s, down_s, 0, on_device)
-    if "sync_every" in fitted and status.get("effective", {}).get("extrapolation"):
-        forecast = replace(forecast, is_early=max(row["clock"] for row in rows) < light.EARLY_STEPS)
+    if "sync_every" in fitted and (steps := status.get("rule", {}).get("round_steps", 0)) < forecast.asked:
+        forecast = replace(forecast, early_steps=steps)
     in_first_sync = fitted and status["rounds_merged"] < len(status["fragments"])  # which travels in int4
     return forecast.with_fitted(fitted, has_16_bits=status["has_16_bits"]) if in_first_sync else forecast

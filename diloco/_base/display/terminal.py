@@ -38,9 +38,9 @@ class StatusScreen:
         plain: bool = False,
         transient: bool = True,
     ) -> None:
-        self._console, self._is_live = console, console.is_interactive and not plain
+        self._console, self.is_live = console, console.is_interactive and not plain
         self._live = Live(console=console, auto_refresh=False, transient=transient)
-        self._every_s = redraw_every_s if self._is_live else line_every_s
+        self._every_s = redraw_every_s if self.is_live else line_every_s
         self._due_at = -math.inf
         self._state: object = None
 
@@ -54,7 +54,7 @@ class StatusScreen:
         if now < self._due_at and state == self._state:
             return
         self._due_at, self._state = now + self._every_s, state
-        if self._is_live:
+        if self.is_live:
             self._live.start()
             self._live.update(picture(), refresh=True)
         else:

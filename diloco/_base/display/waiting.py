@@ -22,8 +22,11 @@ class WaitLine:
     def is_due(self) -> bool:
         return time.monotonic() >= self._due_at
 
-    def show(self, done: float = 0, total: float = 0) -> None:
-        """Says the line if it is due. The bytes count from the start of the wait, and `total` may be an estimate."""
+    def show(self, done: float = 0, total: float = 0, what: str = "") -> None:
+        """Says the line if it is due. The bytes count from the start of the wait, and `total` may be an estimate.
+
+        `what` names the subject of this one line, if it is not the usual one.
+        """
         if not self.is_due:
             return
         now = time.monotonic()
@@ -35,4 +38,4 @@ class WaitLine:
             state = f"{amount}, {units.duration((now - self._idle_until) * (total - done) / done)} left"
         else:
             state = f"{amount} in " * bool(done or total) + f"{units.duration(waited_s)} so far"
-        self._say(f"waiting for {self._what}: {state}")
+        self._say(f"waiting for {what or self._what}: {state}")

@@ -7,6 +7,7 @@ import re
 import time
 from collections import deque
 from contextlib import suppress
+from statistics import fmean
 from typing import NamedTuple
 
 from rich.console import Group, RenderableType
@@ -17,14 +18,16 @@ from rich.text import Text
 from diloco._base.display import units
 from diloco._base.display.metrics import metrics_text
 from diloco._base.display.terminal import LiteralConsole, StatusScreen
+from diloco._base.errors import counted
 from diloco._base.light import light
-from diloco._base.shard_status import IN_BATCHES, Status
+from diloco._base.shard_status import Status
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.options import LaunchOptions
 
 _RATE_WINDOW_S = 60.0
 _LEAST_WINDOW_S = 5.0
 _LINE_EVERY_S = 30.0
+_AT_WORK = ("training", "stalled", "outlier", "leaving")
 _CONTROL = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -66,27 +69,36 @@ def _state(name: str, row: Status | None, learners: Learners) -> str:
     return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))
 
 
-def details_of(status: Status, budget: int) -> str:
-    """Returns the scripts' metrics. Without a budget, only the data show how far the run has come."""
-    notes = [] if budget else light.data_notes(json.dumps(status.get("data", [])))[-1:]
-    clauses = [note[0].lower() + note[1:].removesuffix(".") for note in notes]
-    clauses = [
-        one.replace("samples of", "batches of").removesuffix(f" '{IN_BATCHES}'") if IN_BATCHES in one else one
-        for one in clauses
-    ]
-    if clauses and (epochs := _planned(status, "epochs")):
-        clauses[0] += f", and the script plans {epochs} epoch{'s' * (epochs != '1')}"
-    return "; ".join(filter(None, [*clauses, metrics_text(status.get("figures", {}))]))
+class Progress(NamedTuple):
+    tokens: int
+    budget: int = 0
+    of_plan: float = 0.0  # the merged share of what the scripts plan to train on
+    epochs: float = 0.0
+    loss: float | None = None  # the mean of the learners that train
+    metrics: str = ""
+
+    @property
+    def share(self) -> float:
+        """The share of the run that is done, or 0 if its end is not known."""
+        return min(1.0, self.tokens / self.budget if self.budget else self.of_plan)
+
+
+def progress_of(status: Status) -> Progress:
+    losses = [row["loss"] for row in status["learners"] if row["state"] != "gone" and row["loss"] is not None]
+    sized = [record for record in status.get("data", ()) if record["size"]]
+    return Progress(
+        status["run_tokens"],
+        int(status["settings"]["max_tokens"]),
+        share_of_plan(status),
+        (sum(sized[-1]["read"][1::2]) - sum(sized[-1]["read"][::2])) / sized[-1]["size"] if sized else 0.0,
+        fmean(losses) if losses else None,
+        metrics_text(status.get("figures", {})),
+    )
 
 
 def share_of_plan(status: Status) -> float:
     """Returns how much of what the scripts plan to train on is merged, or 0 if they have not told a plan."""
     return light.share_of_plan(json.dumps(status)) if status.get("data") else 0.0
-
-
-def _planned(status: Status, what: str) -> str:
-    plans = (row.get("script", {}).get(f"planned {what}", "") for row in status["learners"] if row["state"] != "gone")
-    return max(plans, default="")
 
 
 class _Rate:
@@ -120,48 +132,61 @@ class Display:
 
     def __init__(self) -> None:
         self._screen = StatusScreen(_Console(), _LINE_EVERY_S)
-        self._tokens, self._plan = _Rate(), _Rate()
+        self._tokens, self._share = _Rate(), _Rate()
+        self._states: dict[str, str] = {}  # of the learners, as last printed
+        self._metrics = ""  # likewise
 
     def say(self, text: str) -> None:
         with suppress(OSError):
             self._screen.say(_CONTROL.sub("", text))
 
-    def show(
-        self, tokens: int, budget: int, waiting: str, rows: list[LearnerRow], details: str = "", of_plan: float = 0.0
-    ) -> None:
-        headline = "; ".join(filter(None, [self._headline(tokens, budget, of_plan), _CONTROL.sub("", details)]))
+    def show(self, progress: Progress, rows: list[LearnerRow], waiting: str = "") -> None:
+        """Redraws the table on a terminal. Elsewhere it prints each change of a learner's state, and a line if due."""
+        headline = self._headline(progress, sum(row.state in _AT_WORK for row in rows))
+        if not self._screen.is_live:
+            for row in rows:
+                if self._states.get(row.name) != row.state:
+                    self._states[row.name] = row.state
+                    self.say(time.strftime("%T ") + f"{row.name} {row.state}")
         with suppress(OSError):
             self._screen.show(
-                lambda: _picture(headline, tokens, budget, waiting, rows),
-                lambda: _line(headline, waiting, rows),
-                state=[row.state for row in rows],
+                lambda: _picture(headline, progress, rows, waiting),
+                lambda: self._lines(headline, progress.metrics, waiting),
+                state=(progress.tokens > 0, progress.share == 1),
             )
 
     def close(self) -> None:
         with suppress(OSError):
             self._screen.close()
 
-    def _headline(self, tokens: int, budget: int, of_plan: float) -> str:
-        parts = [units.tokens_of_budget(tokens, budget)]
+    def _headline(self, progress: Progress, learners: int) -> str:
+        tokens, share = progress.tokens, progress.share
+        if progress.budget:
+            parts = [units.tokens_of_budget(tokens, progress.budget)]
+        else:
+            done = f" ({share:.1%})" if share else f" ({progress.epochs:.2f} epochs)" if progress.epochs else ""
+            parts = [f"{tokens:,} tokens{done}"]
+        if progress.loss is not None:
+            parts.append(f"loss {progress.loss:.4g}")
         if rate := self._tokens.per_second(tokens):
             parts.append(f"{rate:,.0f} tokens/s")
-            if tokens < budget:
-                parts.append(f"{units.duration((budget - tokens) / rate)} left")
-        if not budget and 0 < of_plan < 1 and (pace := self._plan.per_second(of_plan)):
-            parts.append(f"{units.duration((1 - of_plan) / pace)} left")
-        return ", ".join(parts)
+        if (pace := self._share.per_second(share)) and share < 1:
+            parts.append(f"{units.duration((1 - share) / pace)} left")
+        return ", ".join([*parts, counted(learners, "learner")])
+
+    def _lines(self, headline: str, metrics: str, waiting: str) -> str:
+        """Returns the progress line, after one with the scripts' metrics if those are new."""
+        lines = [metrics if metrics != self._metrics else "", headline + f"; waiting: {waiting}" * bool(waiting)]
+        self._metrics = metrics
+        return _CONTROL.sub("", "\n".join(time.strftime("%T ") + line for line in lines if line))
 
 
-def _line(headline: str, waiting: str, rows: list[LearnerRow]) -> str:
-    parts = [headline, ", ".join(f"{row.name} {row.state}" for row in rows), waiting and f"waiting: {waiting}"]
-    return _CONTROL.sub("", time.strftime("%T ") + "; ".join(filter(None, parts)))
-
-
-def _picture(headline: str, tokens: int, budget: int, waiting: str, rows: list[LearnerRow]) -> RenderableType:
+def _picture(headline: str, progress: Progress, rows: list[LearnerRow], waiting: str) -> RenderableType:
     table = Table("learner", "state", "step", "tokens/s", "restarts", box=None, pad_edge=False)
     for row in rows:
         table.add_row(row.name, row.state, f"{row.step:,}", f"{row.tokens_per_s:,.0f}", str(row.restarts))
     bar = Table.grid()
-    if budget:
-        bar.add_row(ProgressBar(budget, tokens, width=60))
-    return Group(Text(headline), bar, table, *([Text(f"waiting: {waiting}")] if waiting else []))
+    if progress.budget or progress.share:
+        bar.add_row(ProgressBar(1, progress.share, width=60))
+    notes = filter(None, [progress.metrics, waiting and f"waiting: {waiting}"])
+    return Group(Text(headline), bar, table, *(Text(_CONTROL.sub("", note)) for note in notes))

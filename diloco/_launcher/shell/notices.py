@@ -51,7 +51,7 @@ class Notices:
                 each = int(size[1].replace(",", "")) * int(accumulated or 1)
                 rest = ", before any gradient accumulation" if size[2] and not accumulated else ""
                 whole = counted(each * len(names), "sample" if size[2] else "token")
-                yield f"The whole batch of this site has {whole}, {each:,} in each learner{rest}."
+                yield f"One step of all learners at this site takes {whole}, {each:,} in each learner{rest}."
 
     def inner_scale(self, status: Status, own: Collection[str]) -> Iterator[str]:
         """Reports the inner scale once all learners of a joined site train. That site does not see the syncer's log."""

@@ -17,9 +17,9 @@ from diloco._launcher.core.events import Action, Ending, Observation, Outcome, S
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.view import QUIET_S, REUSE_S, View, view_of
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell import texts
+from diloco._launcher.shell import summary, texts
 from diloco._launcher.shell.child import Child, module_child
-from diloco._launcher.shell.display import Display, details_of, rows_of, share_of_plan
+from diloco._launcher.shell.display import Display, progress_of, rows_of
 from diloco._launcher.shell.hosting import HostedShards
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.kernels import missing_kernels
@@ -303,38 +303,31 @@ class _Shell:
                 waiting = f"shard {min(view.silent)} is moving, or its host does not answer"
             if waiting and view.paused and not away:
                 waiting = "merging is paused; `diloco ctl DIRECTORY resume` at the first site resumes it"
-            self._display.show(
-                view.tokens, view.budget, waiting, rows, details_of(status, view.budget), share_of_plan(status)
-            )
+            self._display.show(progress_of(status), rows, waiting)
         else:
             self._display.close()
         rotate(self._options.log("launch"))
 
     def _conclude(self, end: events.Exit) -> int:
-        options, say, seconds = self._options, self._display.say, time.monotonic() - self._began
+        """Says how the launch has ended, what needs attention, and where the model is."""
+        options, status, say = self._options, self._status, self._display.say
         self._waits.close()
         self._display.close()
-        is_repeat = not end.status and self._first.get("run_tokens") == self._status.get("run_tokens")
+        is_repeat = not end.status and self._first.get("run_tokens") == status.get("run_tokens")
         best = results.best_model(options.directory, is_repeat=is_repeat and options.trainer)
-        saved = [best, results.saved_folders(options.directory)]
-        if has_trained := self._first and (self._status["run_tokens"] or self._status["trained"]):
-            rows = rows_of(options, self._status, self._machine.learners)
-            if self._syncer:
-                summary, model = self._syncer.summary(self._first, self._status, rows, seconds)
-            else:
-                summary, model = texts.site_summary(options, self._status, rows, seconds, end)
-            remarks = [texts.last_metrics(self._status), *self._notices.summary()]
-            for line in filter(None, [*saved, summary, *remarks, model]):
-                say(line)
-        if self._first and end.has_model and not end.status and (end.is_over or end.complete):
-            room.drop_older_weights(options, self._status)
-        if self._about_the_copy:
-            say(self._about_the_copy)
-        if without := [site for site, has_it in end.sites.items() if not has_it]:
-            say(texts.without_model(options, without, may_train=bool(end.status) and not end.is_over))
         how_to_load = self._how_to_load if options.model.exists() else ""
         if best and how_to_load:
             how_to_load = f"The run's own model has the last weights, which need not be the best.\n{how_to_load}"
+        was_stopped = bool(end.status or not (end.is_over or end.complete or self._machine.learners.skipped))
+        lines = []
+        if self._first and (status["run_tokens"] or status["trained"]):
+            saved = [results.saved_folders(options.directory), best]
+            lines += [*self._summary(end, [*saved, how_to_load], was_stopped=was_stopped), *saved]
+        if self._first and end.has_model and not end.status and (end.is_over or end.complete):
+            room.drop_older_weights(options, status)
+        lines.append(self._about_the_copy)
+        if without := [site for site, has_it in end.sites.items() if not has_it]:
+            lines.append(summary.without_model(options, without, may_train=bool(end.status) and not end.is_over))
         presence.write_record(
             options.directory.result_file,
             status=end.status,
@@ -347,17 +340,32 @@ class _Shell:
         )
         if end.complete:
             self._islands.forget()
-        was_stopped = bool(end.status or not (end.is_over or end.complete or self._machine.learners.skipped))
-        if self._syncer and has_trained:
-            models = [*saved, how_to_load]
-            results.open_report(options.directory, self._status, end, seconds, models, was_stopped=was_stopped)
         if was_stopped and not end.failures:
-            say("The same command joins the run again." if options.join else "The same command continues the run.")
-        if how_to_load:
-            say(how_to_load)
+            lines.append(f"The same command {'joins the run again' if options.join else 'continues the run'}.")
+        for line in filter(None, [*lines, how_to_load]):
+            say(line)
         if end.failures:
             raise CommandError("\n".join(map(self._text, end.failures)), end.status)
         return end.status
+
+    def _summary(self, end: events.Exit, models: list[str], *, was_stopped: bool) -> list[str]:
+        """Returns the summary for the terminal. The first site puts a longer one at the top of its report."""
+        options, status, seconds = self._options, self._status, time.monotonic() - self._began
+        rows, title = (
+            rows_of(options, status, self._machine.learners),
+            summary.ending(status, end, was_stopped=was_stopped),
+        )
+        if self._syncer:
+            found = self._syncer.summary(self._first, status, rows, seconds)
+        else:
+            found = summary.of_joined_site(options, status, rows, seconds, end)
+        attention = [*found.attention, *self._notices.summary()]
+        lines = [f"{title} {found.work}".strip(), summary.last_metrics(status), *attention]
+        failures = [failure.text for failure in end.failures]
+        opening = [*failures, found.work, *attention, summary.shares_of_sites(status), *found.details, *models]
+        if self._syncer and (report := results.open_report(options.directory, title, opening)):
+            return [*lines, f"{Path(options.out, report.name)} shows how the run went."]
+        return [*lines, *found.details]
 
 
 def _identity(file: Path) -> tuple[int, int] | None:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import diloco
 from diloco._base.errors import coded
@@ -26,6 +25,7 @@ from diloco._launcher.shell.lending import LentShards
 from diloco._launcher.shell.shards import ShardProcesses, event_log
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.shell.strays import no_process_left
+from diloco._launcher.shell.summary import Summary, of_first_site
 from diloco._launcher.sites.admission import invited_sites, record_address
 from diloco._launcher.sites.keys import allow_list_of
 from diloco._launcher.sites.provision import provide_keys
@@ -67,7 +67,7 @@ class LaunchedSyncer:
         self._awaits_weights = self._can_lend = False
         self._undo, self._running = ExitStack(), ExitStack()
         self._about_the_state: list[str] = []
-        self._about_the_model: str | None = None
+        self._about_the_model: list[str] | None = None
 
     def close(self) -> None:
         """Stops the shards. If the launch has not begun, all files return to their places."""
@@ -185,15 +185,14 @@ class LaunchedSyncer:
         if forgotten and timeline and not self._awaits_weights:
             directory.remembered_timeline.unlink(missing_ok=True)
 
-    def summary(self, first: Status, last: Status, rows: list[LearnerRow], seconds: float) -> tuple[str, str]:
-        """Returns the lines about the run, and those about its files."""
+    def summary(self, first: Status, last: Status, rows: list[LearnerRow], seconds: float) -> Summary:
         self._running.close()
         if self._about_the_model is None:
-            return "", ""
+            return Summary()
         # Pods and the learners of other sites outlive the syncer of an earlier launch.
         outlived = bool(self._placement.in_pod or self._options.listen) and first["run_tokens"]
         restarted = any(child.starts > 1 for child in self.shards.children)
-        report = Path(self._options.out, "report.html")
-        files = f"{report} shows how the run went.\n" * report.exists() + self._about_the_model
-        logs = self._logs if outlived or restarted else None
-        return texts.summary(first, last, rows, seconds, logs, restarted), files.strip()
+        summary = of_first_site(first, last, rows, seconds, self._logs if outlived or restarted else None)
+        summary.attention += self._about_the_model[:-1]
+        summary.details += self._about_the_model[-1:]
+        return summary

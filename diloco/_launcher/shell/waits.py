@@ -16,12 +16,14 @@ from diloco._base.interruptible import started
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state.writes import time_to_write, written_since
+from diloco._launcher.state.writes import last_write, time_to_write, written_since
 
 # These are multiples of the weights in float32.
 _OF_LEARNER, _OF_SYNCER, _OF_MODEL_AND_FOLDER = MOMENTS // WEIGHTS, Footprint(1).version // WEIGHTS, 2
 _STEPS_TO_LEAVE, _STEPS_TO_MEASURE = 2, 8
 _MARGIN = 1.5
+_STORING = "the learners to store their state and end"
+_WRITE_PAUSE_S = 5.0
 
 
 class Waits:
@@ -50,7 +52,7 @@ class Waits:
             subjects[Phase.CLOSING] = "the model to be written", view.size
         have_left = all(one.delivered and not one.connected for one in members) or (is_away and phase is Phase.DRAINING)
         if members and have_left:
-            subjects[phase] = "the learners to store their state and end", _stored_by_learners(options, view)
+            subjects[phase] = _STORING, _stored_by_learners(options, view)
         elif any(one.connected and not one.delivered for one in members):
             subjects[Phase.DRAINING] = "the learners to finish their steps", 0
         self._subject = subjects.get(phase, ("", 0))
@@ -64,7 +66,11 @@ class Waits:
             what, total = subject = self._subject
             line, began = WaitLine(what, lambda text: self._say(f"The launcher is {text}.")), time.time()
             while not self._closed.wait(0.5) and subject == self._subject:
-                if what and line.is_due:
+                if not (what and line.is_due):
+                    continue
+                if what == _STORING and time.time() - last_write(self._options.directory) > _WRITE_PAUSE_S:
+                    line.show(what="the scripts to end")  # They may evaluate or save after their training.
+                else:
                     line.show(total and written_since(self._options.directory, began), total)
 
 

@@ -33,8 +33,8 @@ def stored_weights(options: LaunchOptions) -> tuple[Path, Steps]:
     return options.state, steps
 
 
-def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces) -> tuple[str, list[str]]:
-    """Exports the stored weights. Returns a sentence about the file, and what went wrong."""
+def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces) -> tuple[list[str], list[str]]:
+    """Exports the stored weights. Returns warnings followed by a sentence about the file, and what went wrong."""
     if not wanted.rescued:  # room was made at the last moment
         places.drop_rescued()
     faults = [_point_to(places.rescued, options)] if places.rescued else []
@@ -49,15 +49,15 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
         # Only reading them shows whether the newest versions are intact.
         file, why = _write_somewhere(write, options.outdated_model, places.new())
         if not wanted.current or lacking({index: steps for index, (_, steps) in enumerate(weights.versions)}, stored):
-            return "", [*faults, *weights.damage, f"The older weights are in {file}"]
+            return [], [*faults, *weights.damage, f"The older weights are in {file}"]
         file = file if why else file.replace(options.model)
     except (OSError, ValueError) as error:
-        return "", [*faults, f"the model was not saved: {error}. {again}"]
+        return [], [*faults, f"the model was not saved: {error}. {again}"]
     if why:
         faults.append(f"the model is in {file} on {socket.gethostname()}, and not in --out: {why}. {again}")
     size = units.size(file.stat().st_size)
     text = f"The trained parameters are in {file} ({size}), with the buffers and without frozen parameters."
-    return "\n".join([*weights.damage, text]), faults
+    return [*weights.damage, text], faults
 
 
 def _point_to(rescued: Path, options: LaunchOptions) -> str:

@@ -43,7 +43,7 @@ class SparePlaces:
                 self.rescued = place
                 _link(self._options.directory.rescued, place)
                 return []
-        return faults or ["no directory exists"]
+        return list(dict.fromkeys(faults)) or ["no directory exists"]
 
     def drop_rescued(self) -> None:
         if self.rescued:

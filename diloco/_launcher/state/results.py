@@ -5,18 +5,12 @@ from __future__ import annotations
 import html
 import os
 import re
-from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from diloco._base.display import units
-from diloco._base.display.metrics import metrics_text
-from diloco._base.shard_status import Status
 from diloco._checkpoint.atomic import replace_text
 from diloco._checkpoint.run_directory import RunDirectory
-from diloco._launcher.core.events import Exit
-from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.site_copy import learners_directory
 
@@ -66,39 +60,18 @@ def _of_scripts(run: RunDirectory, learner: str = "*", *, also_earlier: bool = F
     return []
 
 
-def open_report(
-    run: RunDirectory, status: Status, end: Exit, seconds: float, models: list[str], *, was_stopped: bool
-) -> None:
-    """Puts how the launch has ended at the top of the syncer's report, in place of what the syncer last waited for."""
-    lines = [f"It has trained on {status['run_tokens']:,} tokens, and this launch took {units.duration(seconds)}."]
-    if metrics := metrics_text(status.get("figures", {})):
-        lines.append(f"Its last metrics are {metrics}.")
-    rows = "".join(f"<div>{html.escape(line)}</div>" for line in [*lines, _shares(status), *models] if line)
-    title = html.escape(_ending(status, end, was_stopped))
-    opening = f'<section id="ending"><h1>{title}</h1>{rows}</section><p id="limit" hidden>'
+def open_report(run: RunDirectory, title: str, lines: list[str]) -> Path | None:
+    """Puts this text at the top of the syncer's report, in place of what the syncer last waited for.
+
+    Returns the report, or None if it cannot be written.
+    """
+    rows = "".join(f"<div>{html.escape(line)}</div>" for line in lines if line)
+    opening = f'<section id="ending"><h1>{html.escape(title)}</h1>{rows}</section><p id="limit" hidden>'
     with suppress(OSError, UnicodeError):
         report = run.path / "report.html"
         replace_text(report, _OPENING.sub(lambda _: opening, report.read_text("utf-8"), count=1))
-
-
-def _ending(status: Status, end: Exit, was_stopped: bool) -> str:
-    if end.failures:
-        return f"The launch has failed: {end.failures[0].text}."
-    if end.is_over:
-        return "The run has spent its budget."
-    if view_of(status).stopped_early:
-        return "A script has stopped the run early."
-    return "The run was stopped, and the same command continues it." if was_stopped else "The run has finished."
-
-
-def _shares(status: Status) -> str:
-    by_site: Counter[str] = Counter()
-    for learner, tokens in status["counted_tokens"].items():
-        by_site[site_of(learner) or "the first site"] += tokens
-    if len(+by_site) < 2:
-        return "One site did all the work."
-    shares = (f"{site} {tokens / by_site.total():.0%}" for site, tokens in by_site.most_common())
-    return f"The sites' shares of the work are: {', '.join(shares)}."
+        return report
+    return None
 
 
 def _short(path: str) -> str:

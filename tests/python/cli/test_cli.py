@@ -51,6 +51,14 @@ def test_help_lists_the_verbs() -> None:
     assert done.returncode == 0
     for verb in ("demo", "doctor", "syncer", "status", "audit"):
         assert verb in done.stdout
+    assert " Commands " not in done.stdout  # the panel of those without a purpose
+
+
+def test_the_help_of_launch_begins_with_a_first_run() -> None:
+    text = run("launch", "--help").stdout
+    assert "─ Options ─" not in text  # the panel of those without a purpose
+    first = re.findall(r"(?m)^│ (--[\w-]+)", text.partition("What is trained")[0])
+    assert first == ["--trainer", "--learners", "--out", "--listen", "--join", "--module"]
 
 
 @pytest.mark.parametrize("verb", ["syncer", "audit", "demo", "doctor", "status"])

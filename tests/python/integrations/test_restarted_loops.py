@@ -15,7 +15,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from launch import run_diloco
-from launched import logs
+from launched import has_merged_all, logs
 from safetensors.torch import load_file
 
 from diloco._learner.parts.ranks import Ranks
@@ -272,8 +272,8 @@ if (me := os.environ["DILOCO_LEARNER_ID"]) == "learner-0":
 
 def test_epochs_that_are_shorter_than_a_sync_are_no_plateau(launch):
     loop = BY_HISTORY.replace("STOPS", "bad >= 1 or epoch == 4") + "torch.nn.init.zeros_(net.bias)"
-    said = launch(loop, 9, sync_every=100)
-    assert "merged 100% of the new tokens" in said
+    launch(loop, 9, sync_every=100)
+    assert has_merged_all(Path("run"))
     assert len(set(json.loads(Path("history").read_text()))) == 5
 
 

@@ -25,7 +25,7 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRand
 import diloco
 from diloco._base.errors import Advised, log_warning, logger
 from diloco._checkpoint.run_directory import RunDirectory
-from diloco._launcher.shell.display import Display, LearnerRow, share_of_plan
+from diloco._launcher.shell.display import Display, Progress, share_of_plan
 from diloco._launcher.state.results import best_model
 from diloco._learner.data.identity import digests_of
 from diloco._learner.parts.ranks import Ranks
@@ -356,8 +356,8 @@ def test_advice_that_names_an_argument_is_a_field_of_its_message():
 
 def test_a_run_in_epochs_shows_the_time_left(capsys):
     display, learners = Display(), [{"state": "live", "script": {"planned samples": "1,000"}}]
-    for second in (10, 20, 30):
+    for second in (0, 20, 30):
         share = share_of_plan({"learners": learners, "data": [{"read": [0, 20 * second]}]})
         with mock.patch("time.monotonic", return_value=second):
-            display.show(second, 0, "", [LearnerRow("a", str(second), 0, 0, 0)], of_plan=share)
+            display.show(Progress(1 + second, of_plan=share), [])
     assert re.search(r" 20(\.0)? s left", capsys.readouterr().out)

@@ -123,7 +123,7 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
         make_model().save_pretrained(launched.folder / "tuned")
     status = alone.alone(kind, options, batch := 8 if words else 4)
     launched.launch(kind, options, words, MEET=2)
-    assert f"The whole batch of this site has {2 * batch} samples" in launched.end(status)
+    assert f"at this site takes {2 * batch} samples" in launched.end(status)
     losses, expected = launched.losses(), alone.losses()["alone"]
     record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
     assert launched.files() == alone.files()
@@ -447,4 +447,4 @@ def test_early_stopping_at_a_joined_site_ends_the_run(place, kind):
     opening = re.search(r'<section id="ending">(.*?)</section>', (first.out / "report.html").read_text(), re.S)[1]
     assert re.search(r"stopped the run early.*took.*lyon \d+%.*Load the model with", opening, re.S)
     if kind != "accelerate":
-        assert re.search(r"The best model is in tuned/\S+, with e?val_loss.*The run has trained", said, re.S)
+        assert re.search(r"The best model is in tuned/\S+, with e?val_loss", said)

@@ -22,8 +22,8 @@ from diloco._base.light import light
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
-from diloco._launcher.shell.display import Display, LearnerRow, details_of
-from diloco._launcher.shell.texts import summary
+from diloco._launcher.shell.display import Display, LearnerRow, Progress, progress_of
+from diloco._launcher.shell.summary import Summary, of_first_site
 from diloco._launcher.state import presence
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -54,7 +54,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     for one in (again, other):
         assert_delivered(out, one)
         assert gone(one["pid"], 0)
-    assert "with 1 learner restart.\nThe syncer was restarted" in "\n".join(first.stdout_lines)
+    assert re.search(r"(?m)^The launch was stopped\. .* with 1 learner restart\.$", "\n".join(first.stdout_lines))
     stopped = saved_model(out)
     assert run_diloco("export", out / "state", tmp_path / "stored").returncode == 0
     torch.testing.assert_close(stopped, load_file(tmp_path / "stored"), rtol=0, atol=0)
@@ -261,7 +261,7 @@ def test_a_terminal_shows_tokens_rate_time_left_and_every_learner(monkeypatch, c
     for now, tokens in ((0.0, 0), (50.0, 100), (60.0, 1100)):  # the first 50 s are the start of the learners
         with monkeypatch.context() as patch:
             patch.setattr("time.monotonic", lambda now=now: now)
-            display.show(tokens, 4400, "for a[/x]", rows)
+            display.show(Progress(tokens, 4400), rows, "for a[/x]")
     display.close()
     shown = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", capsys.readouterr().out)
     assert "1,100 of 4,400 tokens (25.0%), 100 tokens/s, 33.0 s left" in shown
@@ -271,16 +271,39 @@ def test_a_terminal_shows_tokens_rate_time_left_and_every_learner(monkeypatch, c
 
 @pytest.mark.parametrize("step_s", [1, 20, 100])
 def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("diloco._launcher.shell.display._LINE_EVERY_S", 0)
     display, said = Display(), ""
     for poll in range(1000):
         steps = poll // (4 * step_s)
         with monkeypatch.context() as patch:
             patch.setattr("time.monotonic", lambda poll=poll: poll / 4)
-            # 64 tokens/s, always with 100 s to go. A new state makes it print a line.
-            display.show(64 * step_s * steps, 64 * (step_s * steps + 100), "", [LearnerRow("a", str(steps), 0, 0, 0)])
+            display.show(Progress(64 * step_s * steps, 64 * (2 * step_s + 1000)), [])
         if "left" in (said := capsys.readouterr().out):
             break
-    assert "64 tokens/s, 100.0 s left" in said
+    assert poll / 4 == 2 * step_s + (4 if step_s == 1 else 0) and "64 tokens/s, 17 min left" in said
+
+
+def test_a_log_gets_short_lines_and_each_change_of_a_learner_once(monkeypatch, capsys) -> None:
+    display = Display()
+    for now in range(70):
+        states = ["training"] * 7 + ["restarting" if 40 <= now < 43 else "training"]
+        rows = [LearnerRow(f"learner-{index}", state, now, 1, 0) for index, state in enumerate(states)]
+        with monkeypatch.context() as patch:
+            patch.setattr("time.monotonic", lambda now=now: now)
+            display.show(Progress(1000 * (now + 1), of_plan=(now + 1) / 100, loss=2.5, metrics="eval_loss 3"), rows)
+    assert [line[9:] for line in capsys.readouterr().out.splitlines()] == [
+        *(f"learner-{index} training" for index in range(8)),
+        "eval_loss 3",
+        "1,000 tokens (1.0%), loss 2.5, 8 learners",
+        "31,000 tokens (31.0%), loss 2.5, 1,000 tokens/s, 69.0 s left, 8 learners",
+        "learner-7 restarting",
+        "learner-7 training",
+        "61,000 tokens (61.0%), loss 2.5, 1,000 tokens/s, 39.0 s left, 8 learners",
+    ]
+
+
+def attention(status):
+    return of_first_site({"run_tokens": 0}, status, [], 12).attention
 
 
 def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
@@ -291,7 +314,7 @@ def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
     cluster.run_until(200)
     last = cluster.status()
     assert all(row["id"] == row["state"] for row in last["learners"])
-    assert summary({"run_tokens": 0}, last, [], 12, None).splitlines()[1:3] == [
+    assert attention(last)[:2] == [
         "That includes the last steps of live, stalled, which have not reached the weights.",
         "The last steps of gone were not delivered, so the weights lack them.",
     ]
@@ -306,23 +329,23 @@ def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
         (planned | {"data": [epoch | {"read": [0, 120]}]}, True),
         ({"settings": {"max_tokens": last["run_tokens"]}}, False),
     ]:
-        assert ("of gone" in summary({"run_tokens": 0}, last | facts, [], 12, None)) == is_named
+        assert ("of gone" in "".join(attention(last | facts))) == is_named
     all_merged = dict.fromkeys(("counted_tokens", "merged_tokens"), last["trained"])
-    assert "last steps" not in summary({"run_tokens": 0}, last | all_merged, [], 12, None)
+    assert "last steps" not in "".join(attention(last | all_merged))
 
 
-def test_the_summary_mentions_earlier_launches_and_syncers_only_if_there_were_some() -> None:
+def test_the_share_of_merged_tokens_needs_attention_only_if_it_is_low() -> None:
     last = {"run_tokens": 3000, "rounds_merged": 7, "settings": {"max_tokens": "0"}}
     last["ledger"] = {"processed": 8000, "merged": 7999}
-    assert summary({"run_tokens": 0}, last, [], 12, None).splitlines()[1:] == [
-        "This launch took 12.0 s, with 0 learner restarts.",
-        "The syncer merged 99.9% of the new tokens into the global weights, in 7 rounds.",
-    ]
+    assert of_first_site({"run_tokens": 0}, last, [], 12) == Summary(
+        "The run has trained on 3,000 tokens. This launch took 12.0 s, with 0 learner restarts.",
+        details=["The syncer merged 99.9% of the new tokens into the weights, in 7 rounds."],
+    )
     logs = [SimpleNamespace(rounds=10, merged_tokens=3000)] * 2
-    assert summary({"run_tokens": 1000}, last | {"fragments": [{}] * 4}, [], 12, logs).splitlines()[1:] == [
-        "This launch added 2,000 tokens and took 12.0 s, with 0 learner restarts.",
-        "The syncer was restarted, and merged 75% of the new tokens into the global weights, in 20 rounds.",
-    ]
+    assert of_first_site({"run_tokens": 1000}, last | {"fragments": [{}] * 4}, [], 12, logs) == Summary(
+        "The run has trained on 3,000 tokens. This launch added 2,000 tokens and took 12.0 s, with 0 learner restarts.",
+        attention=["The syncer merged 75% of the new tokens into the weights, in 20 rounds."],
+    )
 
 
 def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_path) -> None:
@@ -335,9 +358,12 @@ def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_
     assert "weights are initialised" in quoted and "received SIGINT" not in quoted
 
 
-def test_a_run_without_a_budget_shows_its_epochs() -> None:
+def test_a_run_without_a_budget_shows_its_epochs(capsys) -> None:
     data = [{"name": "", "kind": "indexed", "size": 600, "read": [0, 900]}]
-    plans = {"gone": "9", "live": "3"}
-    status = {"data": data, "learners": [{"state": k, "script": {"planned epochs": v}} for k, v in plans.items()]}
-    shown = "the run has read 1.50 epochs of the 600 samples of its dataset, and the script plans 3 epochs"
-    assert [details_of(status, budget) for budget in (0, 100)] == [shown, ""]
+    learners = [
+        {"state": state, "loss": loss} for state, loss in [("gone", 9), ("live", 2), ("live", 3), ("live", None)]
+    ]
+    Display().show(
+        progress_of({"data": data, "learners": learners, "run_tokens": 7, "settings": {"max_tokens": 0}}), []
+    )
+    assert "7 tokens (1.50 epochs), loss 2.5," in capsys.readouterr().out

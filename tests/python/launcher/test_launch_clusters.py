@@ -55,8 +55,9 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
     cluster.ask("scontrol", "requeue", job)
     stays, lost = (training(out, name, life=2) for name in ("learner-0", "learner-1"))
     progress = out / "logs/launch.log"
-    for text in ("merged 100% of the new tokens", "The trained parameters are in", "Continuing the run after"):
+    for text in ("The launch was stopped.", "load it with", "Continuing the run after"):
         assert text in progress.read_text(), logs(out)
+    assert "of the new tokens" not in progress.read_text()  # It is said only if some are not merged.
 
     cluster.ask("scontrol", "update", "nodename=n2", "state=down", "reason=test")
     assert gone(lost["pid"], 60)
@@ -81,7 +82,7 @@ def test_a_preempted_job_is_saved_and_continues_with_its_optimizer_state(host, p
     cluster.ask("sbatch", "--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=true")
     training(out, "learner-0", life=2)
     said = (out / "logs/launch.log").read_text()
-    assert "The trained parameters are in" in said and "used up" not in said, said
+    assert "load it with" in said and "used up" not in said, said
     seen = torch.load(home / "seen/start-0-0")
     assert seen["step"] == seen["schedule"] == seen["counted"] > 0
 

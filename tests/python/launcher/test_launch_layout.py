@@ -39,13 +39,13 @@ def launch(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("words", "gpus", "learners", "ranks", "text"),
     [
-        ("", 8, 2, 4, "4 GPUs for 4 ranks. The whole batch of this site is that of 8 ranks."),
-        ("", 3, 3, 1, "1 GPU for 1 rank. The whole"),
-        ("", 1, 1, 1, "1 GPU for 1 rank. The whole"),
+        ("", 8, 2, 4, "4 GPUs for 4 ranks."),
+        ("", 3, 3, 1, "1 GPU for 1 rank."),
+        ("", 1, 1, 1, "1 GPU for 1 rank."),
         ("", 0, 2, 1, "on the CPU"),
         ("--gpus 0", 8, 2, 1, "on the CPU"),
         ("--gpus 3", 8, 2, 3, "No learner has the other 2 GPUs"),
-        ("--merge-device cuda", 5, 2, 2, "2 GPUs for 2 ranks. The whole"),
+        ("--merge-device cuda", 5, 2, 2, "2 GPUs for 2 ranks."),
         ("--learners 2", 8, 2, 4, "4 GPUs for 4 ranks"),
         ("--learners 2 --ranks 1", 8, 2, 1, "--ranks 4 uses them all"),
         ("--ranks 2", 8, 2, 2, "--ranks 4 uses them all"),

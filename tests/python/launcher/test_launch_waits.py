@@ -1,7 +1,9 @@
 """Launches whose steps, links or disks take longer than any fixed wait."""
 
+import os
 import re
 import threading
+import time
 from contextlib import closing
 
 import pytest
@@ -165,7 +167,7 @@ def test_a_starting_learner_is_not_shown_as_ending_because_its_earlier_process_h
     left = LearnerView("1", 9, connected=False, delivered=True, merged=True)
     with closing(waits.Waits(options, lines.append)) as shown:
         assert "the syncer to start" in shown_after(left)
-        assert "to store their state" in shown_after(left._replace(connected=True, delivered=False), left)
+        assert "the scripts to end" in shown_after(left._replace(connected=True, delivered=False), left)
 
 
 def test_the_launcher_goes_on_while_it_measures_the_disk(monkeypatch):
@@ -183,7 +185,7 @@ def test_the_launcher_goes_on_while_it_measures_the_disk(monkeypatch):
     [
         (Phase.STARTING, 0, False, "the syncer to answer: "),
         (Phase.DRAINING, 1, False, "the learners to finish their steps: "),
-        (Phase.DRAINING, 1, True, f"the learners to store their state and end: 0 B of about {units.size(3000)} in"),
+        (Phase.DRAINING, 1, True, "the scripts to end: "),
         (Phase.SAVING, 0, False, "the model: "),
         (Phase.SAVING, 0, True, "the syncer to answer: "),
     ],
@@ -196,3 +198,18 @@ def test_a_joined_site_shows_what_it_waits_for(monkeypatch, tmp_path, capsys, ph
         shown.follow(phase, view, options.names[:running], is_away=is_away)
         until(said.is_set)
     assert capsys.readouterr().out.startswith(f"The launcher is waiting for {wanted}")
+
+
+def test_a_site_waits_for_the_learners_state_only_while_that_is_written(monkeypatch, tmp_path):
+    monkeypatch.setattr(waiting, "_FIRST_S", 0)
+    options, said = LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60), []
+    options.directory.learner_states.mkdir(parents=True)
+    (state := options.directory.learner_states / "state").write_bytes(bytes(500))
+    os.utime(state, (time.time() + 600,) * 2)
+    with closing(waits.Waits(options, said.append)) as shown:
+        shown.follow(
+            Phase.DRAINING, View({"learner-0": LearnerView("1", 9, True, False, True)}, size=1000), ["learner-0"]
+        )
+        gone = View({"learner-0": LearnerView("1", 9, False, True, True)}, size=1000)
+        shown.follow(Phase.DRAINING, gone, ["learner-0"])
+        until(lambda: any(f"store their state and end: 500 B of about {units.size(2000)}" in line for line in said))

@@ -36,7 +36,7 @@ def test_gpt2_lowers_its_held_out_loss_through_a_kill(program, tmp_path):
     assert launcher.wait(400) == 0, launcher.tail() + logs(out)
     assert_quiet(tmp_path, launcher.stdout_lines)
     said = "\n".join(launcher.stdout_lines)
-    assert "Expect a sync every 16 steps" in said and "with 1 learner restart." in said
+    assert "a sync every 16 steps" in said and "with 1 learner restart." in said
     assert len({member["incarnation"] for merge in events(out, "merge") for member in merge["members"]}) == 3
     before, *between, after = map(
         float, re.findall(r"held-out loss .*: (\S+)", (out / "logs/learner-0.log").read_text())

@@ -83,6 +83,14 @@ def saved_model(out: Path) -> dict[str, torch.Tensor]:
     return weights
 
 
+def report_of(out: Path) -> str:
+    return (out / "report.html").read_text()
+
+
+def has_merged_all(out: Path) -> bool:
+    return "merged 100% of the new tokens" in report_of(out)
+
+
 def launch_example(name: str, steps: int, directory: Path, ranks: int = 1) -> list[str]:
     """A copy of it, alone in a directory. Five rounds must merge both learners, their losses must fall by a tenth, and
     all their work must be in the model. Nothing may draw a warning. Returns their logs."""
@@ -91,8 +99,7 @@ def launch_example(name: str, steps: int, directory: Path, ranks: int = 1) -> li
     together = ["--setting", "min_quorum=2", "--setting", "mode=lockstep"]  # or one may end before the other starts
     done = run_diloco("launch", "--ranks", ranks, *SMALL, *together, "--out", out, script, "--steps", steps)
     assert done.returncode == 0, done.stdout + done.stderr + logs(out)
-    for text in ("with 0 learner restarts", "merged 100% of the new tokens"):
-        assert text in done.stdout, done.stdout + logs(out)
+    assert "with 0 learner restarts" in done.stdout and has_merged_all(out), done.stdout + logs(out)
     assert sum(len(merge["members"]) == 2 for merge in events(out, "merge")) >= 5
     assert load_file(out / "model.safetensors")
     assert_quiet(directory, done.stdout.splitlines())

@@ -232,9 +232,12 @@ def stop_run_without_a_site(world: World, dice: Random) -> None:
 
 
 def signal_while_storage_fails(world: World, dice: Random) -> None:
-    """As in `diloco chaos` without a mount, a directory is in the way of each shard's next manifest."""
+    """As in `diloco chaos` without a mount, a directory is in the way of each shard's next manifest.
+
+    That stands for a full disk only while a shard runs. So it spares the shards that may return from a host.
+    """
     world.heal()
-    obstacles = [shard / "manifest.next.json" for shard in world.state_folders()]
+    obstacles = [shard / "manifest.next.json" for shard in world.state_folders()[: 1 if world.has_host else None]]
     for obstacle in obstacles:
         while not obstacle.is_dir():
             with suppress(FileExistsError):

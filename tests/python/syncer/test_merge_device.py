@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 from launch import SUPPORT, output_of, run_diloco, run_program
-from launched import events, logs
+from launched import events, has_merged_all, logs, report_of
 from toys import small_model, train_step
 
 import diloco
@@ -130,12 +130,12 @@ def test_the_shards_of_a_launch_merge_an_fsdp2_island_on_their_device_or_say_why
     words = ["--learners", 1, "--ranks", 2, "--gpus", 0, "--shards", 2, "--preset", "pretrain", "--out", out]
     words += ["--merge-device", "mock", Path(__file__).parents[3] / "examples/fsdp2_island.py", "--steps", 40]
     done = run_diloco("launch", *words, env={"PYTHONPATH": path}, timeout_s=280)
-    assert done.returncode == 0 and "merged 100% of the new tokens" in done.stdout, done.stderr + logs(out)
+    assert done.returncode == 0 and has_merged_all(out), done.stderr + logs(out)
     rounds, launches = len(events(out, "merge")), map(int, re.findall(r"kernel launches: (\d+)", logs(out)))
     if broken:
         assert f"Merges: 0 on mock:0, and {rounds} fell back to the host (no kernel image" in done.stdout
         assert (out / "logs/syncer-1.log").read_text().count("no kernel image") == 1
         assert done.stdout.count("warning: a round was merged on the host instead of mock:0") == 1
     else:
-        assert f"Merges: {rounds} on mock:0, and 0 fell back to the host." in done.stdout
+        assert f"Merges: {rounds} on mock:0, and 0 fell back to the host." in report_of(out)
         assert sum(launches) >= rounds >= 16

@@ -75,6 +75,15 @@ def test_the_launcher_restates_the_interval_only_after_a_lasting_change():
     assert [said(*moment) for moment in run] == [[], [16], [], [], [], [], [40], []]
 
 
+@pytest.mark.parametrize(("steps", "begins"), [(2, "The run syncs every 2 steps now"), (16, "Expect a sync every 16")])
+def test_a_young_run_states_the_interval_that_it_has(steps, begins):
+    learner = {"state": "live", "step": 9, "upload_s_per_sync": 1, "download_s_per_sync": 1}
+    status = {"settings": PRETRAIN, "quorum": 1, "fragments": [{"shard": 0}] * 16, "learners": [learner]}
+    status |= {"fitted": {"sync_every": "16"}, "rule": {"round_steps": steps}, "rounds_merged": 16}
+    status["timings"] = {"step_s": 1.0, "expected_merge_s_per_sync": 1}
+    assert next(Notices().interval(status, 0)).startswith(begins)
+
+
 @pytest.mark.parametrize(("given", "group_bytes"), [([], 34), (["--setting", "wire_dtype=int4"], 66)], ids=str)
 def test_doctor_states_the_interval_for_a_model_a_step_and_a_link(tmp_path, given, group_bytes):
     torch.save({f"w{i}": torch.zeros(128, 128) for i in range(16)}, tmp_path / "model.pt")

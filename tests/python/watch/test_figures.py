@@ -18,7 +18,7 @@ from watching import ODD_IDS, QUICK, fetch, installed, two_shards, url_of, view_
 import diloco
 from diloco._base.display.metrics import snapshot_texts
 from diloco._base.light import light
-from diloco._launcher.shell.display import Display, details_of
+from diloco._launcher.shell.display import Display, progress_of
 from diloco._learner.parts.metrics import Metrics
 from diloco.metrics import flatten
 
@@ -56,7 +56,7 @@ def test_figures_stay_text_wherever_a_sharded_run_shows_them(syncer, program, ca
     said = run_diloco("status", address).stdout
     assert all(f"{name} -2.5 at 7 tokens" in said for name in ODD_IDS)
     line = f"eval_loss not finite at 7 tokens, {ODD_IDS[2]} -2.5 at 7 tokens, a[/x] -2.5 at 7 tokens and 2 more"
-    Display().show(7, 0, "", [], details_of(status, 0))
+    Display().show(progress_of(status), [])
     assert line in capsys.readouterr().out
     program("status", "--watch", address, module="diloco").wait_line(line, stream="stdout")
 
@@ -164,7 +164,7 @@ def test_the_page_follows_a_run_through_a_refusal_a_restart_and_going_back(synce
     with closing(Browser(installed("chromium-headless-shell"), tmp_path / "one-value")) as browser:
         browser.open(url_of(running))
         until(lambda: browser.texts("#figures h2"))
-        assert not browser.texts("#figures svg")
+        assert not browser.texts("#figures svg") and len(browser.texts("#figures section")) == 1
     train(3.0)
     assert "nearest figures: eval_loss 2.5 at 3,000 tokens" in train(2.5, "good")
     train(7.0)

@@ -41,25 +41,26 @@ function duration(seconds) {
 
 // ---- charts ----
 
-const timeAxis = (now) => html("div", { class: "axis" }, html("span", {}, `${duration(now.at_s)} ago`), html("span", {}, "now"));
+const isRecord = () => byId("record") !== null; // The page is the report of a run, and no syncer serves it.
+const timeAxis = (now) => html("div", { class: "axis" }, html("span", {}, "start"), html("span", {}, `after ${duration(now.at_s)}`));
 const xOf = (at, now) => (WIDTH * at) / (now.at_s || 1);
 
 // `lines` maps keys of the history to CSS classes. The scale includes the values of `including`.
-function chart(history, { title, value, note, lines, format, including }) {
+function chart(history, { title, value, note, lines, format, including, skipsRepeats = false }) {
   const now = history.at(-1);
   const values = Object.keys(lines).flatMap((key) => history.map((point) => point[key]).filter((one) => one !== null));
   const low = Math.min(...values, ...including);
   const high = Math.max(...values, ...including);
   const paths = Object.entries(lines).map(([key, style]) => {
     const steps = history.map((point, index) => {
-      if (point[key] === null) return "";
+      if (point[key] === null || (skipsRepeats && point[key] === history[index - 1]?.[key])) return "";
       const to = `${xOf(point.at_s, now)} ${HEIGHT * (high > low ? (high - point[key]) / (high - low) : 1)}`;
       return index > 0 && history[index - 1][key] !== null ? `L${to}` : `M${to}h0`;
     });
     return svg("path", { class: style, d: steps.join("") });
   });
   const tick = (at) => html("div", { class: "axis" }, values.length ? format(at) : "\u00a0");
-  const bottom = html("div", { class: "axis" }, tick(low), html("span", {}, `last ${duration(now.at_s)}`));
+  const bottom = html("div", { class: "axis" }, tick(low), html("span", {}, `over ${duration(now.at_s)}`));
   return html("section", {}, html("h2", {}, title), html("strong", {}, value), html("small", {}, note), tick(high), drawing(paths), bottom);
 }
 
@@ -68,10 +69,14 @@ function lossNote(view, now) {
   return now.loss === null ? "No training learner calls optimizer.report_loss(loss)." : "mean of the learners, with the lowest and highest";
 }
 
+// A young run syncs more often than its fitted interval says.
+const fittedText = (name, values) => `${name === "sync_every" ? "at most " : ""}${values.join(" or ")}`;
+
 function charts(view, now) {
+  const loss = { title: "Loss", value: precise(now.loss), note: lossNote(view, now),
+    lines: { loss_min: "faint", loss_max: "faint", loss: "" }, format: precise, including: [], skipsRepeats: true };
   return [
-    { title: "Loss", value: precise(now.loss), note: lossNote(view, now),
-      lines: { loss_min: "faint", loss_max: "faint", loss: "" }, format: precise, including: [] },
+    ...(isRecord() && lossPoints(view.history).length >= 2 ? [] : [loss]),
     { title: "Tokens per second", value: count(now.tokens_per_s), note: "of all learners",
       lines: { tokens_per_s: "" }, format: count, including: [0] },
     { title: "Completeness of rounds", value: percent(now.completeness), note: "of the expected contributions were in their round",
@@ -79,7 +84,7 @@ function charts(view, now) {
     { title: "Link use of the syncer", value: `${bitRate(now.bytes_in_per_s)} in`, note: `${bitRate(now.bytes_out_per_s)} out (amber)`,
       lines: { bytes_out_per_s: "second", bytes_in_per_s: "" }, format: bitRate, including: [0] },
     { title: "Effective sync interval", value: `${count(now.effective_sync_every)} steps`,
-      note: `${view.sync_interval_s ? `${duration(view.sync_interval_s)}; ` : ""}sync_every is ${view.fitted?.sync_every?.join(" or ") ?? view.sync_every}`,
+      note: `${view.sync_interval_s ? `${duration(view.sync_interval_s)}; ` : ""}sync_every is ${view.fitted?.sync_every ? fittedText("sync_every", view.fitted.sync_every) : view.sync_every}`,
       lines: { effective_sync_every: "" }, format: count, including: [0, 2 * view.sync_every] },
   ].map((one) => chart(view.history, one));
 }
@@ -93,12 +98,14 @@ function ticks(low, high) {
   return Array.from({ length: 7 }, (_, index) => (Math.ceil(low / step) + index) * step).filter((value) => value <= high);
 }
 
-// A run that went back to a snapshot has abandoned the points beyond it.
+// A run that went back to a snapshot has abandoned the points beyond it. A script may report its loss less often than the page samples
+// it, so a repeated value is no new point.
 function lossPoints(history) {
   const points = [];
   for (const { tokens, loss_sum, losses } of history.filter((point) => point.losses > 0)) {
     while (points.length && points.at(-1).tokens >= tokens) points.pop();
-    points.push({ tokens, loss: loss_sum / losses });
+    const loss = loss_sum / losses;
+    if (!points.length || Math.abs(loss - points.at(-1).loss) > 1e-9 * Math.abs(loss)) points.push({ tokens, loss });
   }
   return points;
 }
@@ -140,15 +147,21 @@ function lossCurve(view) {
 const figureText = (value) => (value === null ? "not finite" : precise(value));
 const lossesFirst = (names) => [...new Set(names)].sort().sort((a, b) => b.endsWith("loss") - a.endsWith("loss"));
 
+// Each figure with several values has a plot, and all others share one box.
 function figurePlots(view) {
-  return lossesFirst(Object.keys(view.curves.figures)).filter((name) => name !== "early_stop").map((name, index) => {
-    const points = view.curves.figures[name];
-    const [tokens, value] = points.at(-1);
+  const { figures } = view.curves;
+  const names = lossesFirst(Object.keys(figures)).filter((name) => name !== "early_stop");
+  const title = (name) => {
+    const [tokens, value] = figures[name].at(-1);
+    return html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), ` at ${count(tokens)} tokens`);
+  };
+  const plots = names.filter((name) => figures[name].length > 1).map((name, index) => {
+    const points = figures[name];
     const scale = points.map((point) => point[1]).filter((one) => one !== null);
-    const title = html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), ` at ${count(tokens)} tokens`);
-    if (points.length === 1) return html("section", {}, title);
-    return html("section", {}, title, plot(view, points, { scale, dots: points.length <= 60, ...(index > 0 && { width: 330, height: 110 }) }));
+    return html("section", {}, title(name), plot(view, points, { scale, dots: points.length <= 60, ...(index > 0 && { width: 330, height: 110 }) }));
   });
+  const single = names.filter((name) => figures[name].length === 1);
+  return single.length ? [...plots, html("section", {}, ...single.map(title))] : plots;
 }
 
 function markText({ kind, tokens, until, learner, cause }) {
@@ -235,12 +248,12 @@ function draw(view) {
     `${count(view.rounds_merged)} rounds merged since the syncer started`;
   byId("limit").textContent = view.limit.sentence;
   byId("limit").className = view.limit.cause;
-  const fitted = Object.entries(view.fitted ?? {}).map(([name, values]) => `${name} = ${values.join(" or ")}`).join(", ");
+  const fitted = Object.entries(view.fitted ?? {}).map(([name, values]) => `${name} = ${fittedText(name, values)}`).join(", ");
   Object.assign(byId("fitted"), { hidden: !fitted, textContent: `The preset has chosen ${fitted}.` });
   for (const id of ["data", "differences"]) show(id, (view[id] ?? []).map((sentence) => html("div", {}, sentence)));
   byId("tokens").textContent = progressText(view);
   Object.assign(byId("bar"), { hidden: !view.budget, max: view.budget || 1, value: view.tokens });
-  byId("charts").replaceChildren(...charts(view, (byId("record") && view.history.findLast((point) => point.loss !== null)) || now));
+  byId("charts").replaceChildren(...charts(view, (isRecord() && view.history.findLast((point) => point.loss !== null)) || now));
   byId("learners").replaceChildren(...learnerRows(view.learners, now));
   show("figures", figurePlots(view));
   show("curve", lossCurve(view));
@@ -262,5 +275,5 @@ async function refresh() {
   setTimeout(refresh, REFRESH_MS);
 }
 
-if (byId("record")) draw(JSON.parse(byId("record").textContent));
+if (isRecord()) draw(JSON.parse(byId("record").textContent));
 else refresh();
