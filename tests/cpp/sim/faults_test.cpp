@@ -149,6 +149,19 @@ TEST(Faults, TwoLearnersWithOneIdTheLiveOneStays) {
   EXPECT_EQ(cluster.learner(1)->stats().state, "rejected");
 }
 
+TEST(Faults, TheProbeOfAHolderOfAnIdKeepsWhatItHasReported) {
+  auto options = cluster_of({1.0, 1.0});
+  options.learners[0].stride = 1e-3;
+  options.learners[1].id = "learner-0";
+  options.learners[1].start_s = 20.0;
+  Cluster cluster(options);
+  for (int tick = 0; tick < 500; ++tick) {
+    cluster.run_until(19.0 + (0.01 * tick));
+    ASSERT_EQ(status(cluster)["learners"][0]["scalable"], true) << cluster.now();
+  }
+  EXPECT_EQ(cluster.learner(1)->stats().state, "rejected");
+}
+
 TEST(Faults, AFrozenHolderOfAnIdIsSuperseded) {
   auto options = cluster_of({1.0, 1.0});
   options.learners[1].id = "learner-0";

@@ -167,7 +167,7 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
       if (const auto step = decode_step(frame.payload, &why)) return presence_.on_step(session, *step, header.offset);
       break;
     case MessageType::kHeartbeat:
-      if (own) return;  // a sign of life is all it is
+      if (own || header.transfer != 0) return;  // On a lane, and as the answer to a probe, it is only a sign of life.
       if (const auto beat = decode_heartbeat(frame.payload, &why)) {
         if (presence_.on_heartbeat(session, *beat)) next_tick_ = now();
         guard_.review_loss(*session.account);
