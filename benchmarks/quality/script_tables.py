@@ -74,6 +74,15 @@ def panel_row(results: Results, runs: Sequence[ScriptRun]) -> list[str]:
     return [str(one) for one in (*speed_ups, mean_of(speed_ups))]
 
 
+def speed_ups_of(results: Results, script: str) -> list[SpeedUp]:
+    """Returns those of the learners, of DDP at the root rule, and of DDP at its best rate, in that order."""
+    runs = [ScriptRun(AUTO, script, learners) for learners in LEARNERS]
+    runs += [at_root_rule(script, ranks) for ranks in LEARNERS]
+    results.of(*runs)  # They train side by side.
+    runs += [results.at_best(at_root_rule(script, ranks), "ddp_rate") for ranks in TUNED_RANKS]
+    return [speed_up_of(results, run) for run in runs]
+
+
 def speed_up(results: Results) -> Table:
     yield [
         "script",
@@ -84,11 +93,7 @@ def speed_up(results: Results) -> Table:
     for group, scripts in {"the panel": PANEL, "the short scripts": SHORT}.items():
         rows = []
         for script in scripts:
-            runs = [ScriptRun(AUTO, script, learners) for learners in LEARNERS]
-            runs += [at_root_rule(script, ranks) for ranks in LEARNERS]
-            results.of(*runs)  # They train side by side.
-            runs += [results.at_best(at_root_rule(script, ranks), "ddp_rate") for ranks in TUNED_RANKS]
-            rows.append([speed_up_of(results, run) for run in runs])
+            rows.append(speed_ups_of(results, script))
             yield [named(script), *map(str, rows[-1])]
         yield [f"**mean of {group}**", *(f"**{mean_of(column)}**" for column in zip(*rows, strict=True))]
 

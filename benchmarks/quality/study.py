@@ -1,4 +1,4 @@
-"""Trains what results.json lacks, then rewrites the tables of docs/results/quality.md.
+"""Trains what results.json lacks, then rewrites the tables of docs/results/quality.md and the README's picture.
 
     .venv/bin/python -m benchmarks.quality.study [--fresh {diloco,all}] [--workers N] [TABLE ...]
 
@@ -18,6 +18,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 import torch
 
 from benchmarks.quality import ablation, pretraining_tables, script_tables
+from benchmarks.quality.picture import PICTURE, picture
 from benchmarks.quality.results import FILE, PAGE, VARIANTS, Results, every, is_baseline, none, uses_diloco
 
 NOT_MEASURED = "not measured"
@@ -95,6 +96,7 @@ def main() -> None:
     if set(names) == set(TABLES):
         results.drop_unasked()
     PAGE.write_text(with_tables(PAGE.read_text(), Results()))  # Tables share runs, so any of them may have changed.
+    picture(Results()).savefig(PICTURE)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -12,10 +13,12 @@ import pytest
 sys.path.append(str(Path(__file__).parents[3]))
 
 from benchmarks.quality import ablation, results
+from benchmarks.quality.picture import picture
 from benchmarks.quality.results import Results, is_baseline, uses_diloco
 from benchmarks.quality.run import DATA_PARALLEL, Outcome
 from benchmarks.quality.script_run import ScriptRun
-from benchmarks.quality.script_tables import AUTO, SpeedUp, mean_of
+from benchmarks.quality.script_tables import AUTO, LEARNERS, SpeedUp, mean_of, speed_up
+from benchmarks.quality.scripts import PANEL
 from benchmarks.quality.speed_up import equal_share
 
 OURS = ScriptRun(AUTO, "lstm", 8)
@@ -94,3 +97,16 @@ def test_a_variants_file_is_a_row_of_the_ablation(tmp_path, monkeypatch, trained
     _, unchanged, *_, variant = ablation.ablation(Results(tmp_path / "results.json", executor, is_baseline))
     assert variant[:3] == ["without a part", "6.0 (20x)", "6.0 (20x)"]
     assert all("nan" in cell for cell in unchanged[1:])
+
+
+def test_the_picture_shows_the_table_of_the_speed_up():
+    recorded = Results()
+    _, *rows = speed_up(recorded)
+    groups = rows[: len(PANEL) + 1], rows[len(PANEL) + 1 :]
+    for axes, group in zip(picture(recorded).axes, groups, strict=True):
+        *scripts, means = ([float(re.search(r"[\d.]+", cell)[0]) for cell in row[1:]] for row in group)
+        *drawn, ideal = (list(line.get_ydata()) for line in axes.lines)
+        assert [round(value, 1) for line in drawn for value in line] == means and ideal == list(LEARNERS)
+        band = {(x, round(y, 1)) for x, y in axes.collections[0].get_paths()[0].vertices}
+        columns = zip(LEARNERS, zip(*scripts, strict=True), strict=False)
+        assert band == {(learners, end(column)) for learners, column in columns for end in (min, max)}
