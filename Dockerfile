@@ -1,4 +1,4 @@
-# The image for `diloco launch --kubernetes IMAGE --run-as 1000`. docs/guides/kubernetes.md shows how to add your script.
+# The image for `diloco launch --kubernetes IMAGE --run-as 1000`. docs/guides/clusters.md shows how to add your script.
 # CUDA comes with torch from pip, and the driver from the node. The compiler stays, because torch.compile needs one.
 # NCCL loads libibverbs and its providers at run time, and without them it silently uses TCP in place of InfiniBand.
 FROM debian:12-slim

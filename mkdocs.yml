@@ -39,53 +39,72 @@ plugins:
             show_root_heading: true
             show_source: false
 
-not_in_nav: /tests/released/README.md
+# All but the first have moved, and stay because messages of earlier releases name them (tests/released/pages.txt).
+not_in_nav: |
+  /tests/released/README.md
+  /docs/chaos.md
+  /docs/collective.md
+  /docs/concepts.md
+  /docs/decisions.md
+  /docs/design/decisions.md
+  /docs/design/ledger.md
+  /docs/design/memory.md
+  /docs/evidence.md
+  /docs/guides/collective.md
+  /docs/guides/frameworks.md
+  /docs/guides/gpus.md
+  /docs/guides/model.md
+  /docs/guides/shards.md
+  /docs/guides/troubleshooting.md
+  /docs/integrations.md
+  /docs/islands.md
+  /docs/lab.md
+  /docs/operations.md
+  /docs/protocol.md
+  /docs/quickstart.md
+  /docs/recovery.md
+  /docs/settings.md
+  /docs/simulate.md
 
 nav:
   - Overview: README.md
   - docs/tutorial.md
-  - Prepare a script:
+  - Contents: docs/README.md
+  - Guides:
       - docs/guides/install.md
       - docs/guides/trainer.md
-      - docs/guides/accelerate.md
       - docs/guides/training.md
       - docs/guides/data.md
-      - docs/guides/frameworks.md
       - docs/guides/islands.md
-      - docs/guides/gpus.md
-      - docs/guides/recovery.md
-      - docs/guides/collective.md
-  - Run it:
-      - docs/guides/launch.md
-      - docs/guides/sites.md
-      - docs/guides/rented.md
-      - docs/guides/slurm.md
-      - docs/guides/kubernetes.md
-      - docs/guides/watch.md
       - docs/guides/operate.md
-      - docs/guides/model.md
+      - docs/guides/sites.md
+      - docs/guides/clusters.md
       - docs/guides/stages.md
-  - When something goes wrong:
-      - docs/guides/troubleshooting.md
-      - docs/guides/go-back.md
-      - docs/guides/take-over.md
-  - Large or unusual runs:
+      - docs/guides/recovery.md
       - docs/guides/sizing.md
-      - docs/guides/shards.md
-      - docs/guides/hosts.md
   - Reference:
-      - Python API: docs/reference/python.md
+      - docs/reference/troubleshooting.md
       - Command line: docs/reference/cli.md
+      - Python API: docs/reference/python.md
       - Settings: docs/reference/settings.md
       - docs/reference/stacks.md
+      - docs/reference/unchanged.md
+      - docs/reference/frameworks.md
+      - docs/reference/learners.md
       - docs/reference/optimizers.md
-      - docs/reference/status.md
-      - docs/reference/files.md
-      - docs/reference/launcher.md
       - docs/reference/datasets.md
-      - Cluster file: docs/reference/cluster.md
+      - docs/reference/launcher.md
+      - docs/reference/sites.md
+      - docs/reference/gpus.md
+      - docs/reference/memory.md
+      - docs/reference/by-hand.md
+      - docs/reference/status.md
       - docs/reference/timeouts.md
+      - docs/reference/rounds.md
+      - docs/reference/faults.md
+      - docs/reference/files.md
       - docs/reference/protocol.md
+      - Cluster file: docs/reference/cluster.md
       - docs/reference/compatibility.md
       - docs/reference/glossary.md
       - SECURITY.md
@@ -94,10 +113,7 @@ nav:
       - docs/design/algorithm.md
       - docs/design/rule.md
       - docs/design/failures.md
-      - docs/design/ledger.md
       - docs/design/compression.md
-      - docs/design/memory.md
-      - docs/design/decisions.md
       - docs/design/comparison.md
   - Results:
       - docs/results/quality.md
@@ -110,6 +126,7 @@ nav:
   - Contributors:
       - CONTRIBUTING.md
       - docs/dev/architecture.md
+      - docs/dev/decisions.md
       - docs/dev/testing.md
       - docs/dev/invariants.md
       - Guarantees: docs/dev/guarantees.md

@@ -1,4 +1,4 @@
-"""Classic and Streaming DiLoCo inside one torchrun job, without a syncer: docs/guides/collective.md."""
+"""Classic and Streaming DiLoCo inside one torchrun job, without a syncer: docs/reference/learners.md."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ class Learner:
         split_replicas: Whether the DDP ranks of one host split the transfers and the host memory among them
             (docs/guides/islands.md). The default is False. With None, launched ones do if that saves 8 GB or more.
         device_kernels: Whether a GPU encodes and decodes its parameters itself, where diloco's kernels are built
-            (docs/guides/gpus.md). The default is True. False leaves that to the CPU, and does not pin the anchors.
+            (docs/reference/gpus.md). The default is True. False leaves that to the CPU, and does not pin the anchors.
         masters: The optimizer's master weights (docs/reference/optimizers.md). A mapping from parameters or names to
             masters synchronises the masters in their own precision. A function from a parameter to its master or None
             suits masters that are created later or exist on some ranks only.
@@ -308,7 +308,7 @@ class Learner:
         """Returns what a restart needs: the anchors with their versions, the trained tensors and the counters.
 
         Save it with the model and the optimizer, between two steps. The trained tensors are not copied. In an island it
-        is this rank's state (docs/guides/islands.md), and rank 0 waits until all ranks have made the last step.
+        is this rank's state (docs/reference/learners.md), and rank 0 waits until all ranks have made the last step.
         """
         return self._runtime.state_dict()
 

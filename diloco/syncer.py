@@ -27,7 +27,7 @@ class Syncer:
 
     Args:
         bind: The "host:port" to listen on. With port 0 the kernel chooses, and `endpoint` has the result.
-        shard: "I/N" makes this shard I of N, counted from 0 (docs/guides/shards.md).
+        shard: "I/N" makes this shard I of N, counted from 0 (docs/reference/by-hand.md).
         insecure: Allows an address other than loopback without keys. Anyone who reaches the port can then join.
         key_file: The syncer's `.secret` file from `diloco keygen`. Connections are then encrypted.
         allow_list: A file with the public keys that may connect, one per line.

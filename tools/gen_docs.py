@@ -38,7 +38,7 @@ The exceptions are `staging_bytes`, `staging_threads` and `device_buffer_bytes`,
 | File | `sync_every = 24` in the TOML file of `--config`, without sections |
 
 An argument overrides the environment, which overrides the file. An unknown name or `DILOCO_*` variable is an error.
-`diloco ctl set` can change the settings marked *live* during a run. [The algorithm](../design/algorithm.md) explains
+`diloco ctl set` can change the settings marked *live* during a run. [Rounds](rounds.md) explains
 how the settings work together.
 
 Whole numbers may be written as `1000`, `1_000` or `1e3`. Sizes may also end in `kB`, `MB`, `GB` or `TB`, which count in
@@ -61,8 +61,8 @@ The package installs two commands: `diloco`, and the native `diloco-syncer`.
 """
 
 CLUSTER_INTRO = """\
-`diloco simulate run --config FILE.toml` reads this description of a cluster. [Sizing](../guides/sizing.md) shows how to
-use it.
+`diloco simulate run --config FILE.toml` reads this description of a cluster.
+[Size a run](../guides/sizing.md#simulate-a-cluster) shows how to use it.
 
 ```toml
 [fleet]
@@ -223,7 +223,7 @@ def cluster_page() -> str:
 
 def troubleshooting_page() -> str:
     """Only what follows the mark is generated."""
-    written = (ROOT / "docs/guides/troubleshooting.md").read_text().partition(CODES_MARK)[0]
+    written = (ROOT / "docs/reference/troubleshooting.md").read_text().partition(CODES_MARK)[0]
     lines = [written.rstrip(), "", CODES_MARK, "", "## Codes", "", CODES_INTRO]
     for kind, (heading, intro) in CODE_KINDS.items():
         codes = [info for info in light.codes_table() if info.kind == kind]
@@ -263,7 +263,7 @@ PAGES = {
     "docs/reference/settings.md": settings_page,
     "docs/reference/cli.md": cli_page,
     "docs/reference/cluster.md": cluster_page,
-    "docs/guides/troubleshooting.md": troubleshooting_page,
+    "docs/reference/troubleshooting.md": troubleshooting_page,
 }
 
 

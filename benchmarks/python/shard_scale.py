@@ -1,4 +1,4 @@
-"""What shards give, with real syncer processes and light learners (docs/guides/shards.md).
+"""What shards give, with real syncer processes and light learners (docs/reference/by-hand.md).
 
 shard_scale.py links      bytes merged per second with 4 shards against 1, each behind its own rate-limited link
 shard_scale.py size       time, memory and CPU of 1 and 4 shards for each of --parameters

@@ -30,7 +30,7 @@ def draw_group(axes: Axes, results: Results, scripts: Sequence[str]) -> None:
     draw_means(axes, LEARNERS, ours, "diloco, mean", OURS, "o-")
     spread = values.min(axis=1), values.max(axis=1)
     axes.fill_between(LEARNERS, *spread, color=OURS, alpha=0.15, lw=0, label="diloco, worst to best script")
-    draw_means(axes, LEARNERS, root_rule, "DDP, learning rate × √learners", DDP, "s-")
+    draw_means(axes, LEARNERS, root_rule, "DDP, at √ranks times the rate", DDP, "s-")
     draw_means(axes, TUNED_RANKS, best, "DDP, best rate for each script", DDP, "^--")
     axes.plot(LEARNERS, LEARNERS, ":", color=IDEAL, label="ideal")
     steps = sorted({SCRIPTS[script].steps for script in scripts})

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-LARGE = 10_000_000  # parameters. From here on a launched run economises, as docs/design/memory.md describes.
+LARGE = 10_000_000  # parameters. From here on a launched run economises, as docs/reference/memory.md describes.
 SNAPSHOTS_BYTES = 600 * 10**9  # for all that the launcher keeps by default, with the one that it is writing
 MOST_SNAPSHOTS = 7  # that it keeps by default
 

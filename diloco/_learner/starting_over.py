@@ -74,6 +74,6 @@ class StartingOver:
                 "schedule-restarts",
                 f"it had trained on {self._tokens:,} tokens and starts again at step 0, so a script that counts steps "
                 "repeats its whole schedule on the trained model. Continue from the step that recover() returns, as in "
-                "docs/guides/recovery.md, or from a checkpoint in $DILOCO_LEARNER_DIR, or use --max-tokens with "
+                "docs/guides/training.md, or from a checkpoint in $DILOCO_LEARNER_DIR, or use --max-tokens with "
                 "diloco.ProgressLR",
             )

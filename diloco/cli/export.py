@@ -87,7 +87,7 @@ def _to_folder(source: str, reach: Callable[[], Target], folder: Path, export: C
         if not (template := _template_in(source) or _template_of_syncer(source, reach, draft)):
             raise CommandError(
                 f"cannot write {folder}: a folder needs a launch whose learners have trained a framework's model "
-                f"(docs/guides/model.md), and {source} has none. Name a FILE.safetensors instead"
+                f"(docs/reference/launcher.md), and {source} has none. Name a FILE.safetensors instead"
             )
         what = export(exported := draft / "exported.safetensors")
         print(f"The global weights for {folder}: {what}\n{fill(template, exported, folder, draft, _refuse_edits)}")

@@ -5,7 +5,7 @@
     diloco.integrations.deepspeed      a DeepSpeed engine in a loop of your own
     diloco.integrations.torchtitan     a program that runs a torchtitan configuration
 
-Loops over accelerate, and loops of your own, need nothing from here: docs/guides/frameworks.md shows them.
+Loops over accelerate, and loops of your own, need nothing from here: docs/reference/frameworks.md shows them.
 """
 
 from importlib import import_module

@@ -20,8 +20,8 @@ std::span<const CodeInfo> codes_table() {
        "Compare that learner's loss and learning rate with the others', and check its tokenizer, data and hardware. `diloco ctl run1 drain "
        "ID` takes it out of the run."},
       {"outer-step-diverges", kQuality, "The outer step on a tensor keeps overshooting.",
-       "Watch the held-out loss. If it rises, stop the run and continue it with the `--setting` that the message names, from "
-       "[an earlier snapshot](go-back.md) if there is one. Repeat that flag in every later launch."},
+       "Watch the held-out loss. If it rises, stop the run and continue it with the `--setting` that the message names, from [an earlier "
+       "snapshot](../guides/stages.md#go-back-after-a-divergence) if there is one. Repeat that flag in every later launch."},
       {"outer-settings", kQuality, "The settings of the outer optimizer are known to train badly.",
        "Change the settings that the message names, or begin a new run with `--preset auto`. A stored run cannot change its "
        "`outer_optimizer`."},
@@ -32,7 +32,7 @@ std::span<const CodeInfo> codes_table() {
       {"preset-choice", kOther, "The preset has fitted a setting to the run.",
        "No action is needed. `--setting fit=false` keeps the preset's fixed values, also in later launches, until you give `fit=true`."},
       {"inner-scale", kOther, "The preset scales the inner optimizer's step, or has to leave an optimizer alone.",
-       "No action is needed. [Optimizers](../reference/optimizers.md#the-scaled-inner-step) lists those that can be scaled. `--setting "
+       "No action is needed. [Optimizers](optimizers.md#the-scaled-inner-step) lists those that can be scaled. `--setting "
        "scale_inner=false` keeps the script's values, also in later launches, until you give `scale_inner=true`."},
       {"syncer-waits", kRoutine, "Something keeps the syncer from making outer steps.",
        "Look the reason up under [Nothing is merged](#nothing-is-merged)."},
@@ -40,7 +40,7 @@ std::span<const CodeInfo> codes_table() {
        "Stop the run, and launch it with a larger `sync_every`, more `--merge-threads` or `--merge-device cuda`. `--setting merge=rda` "
        "costs far less, and gives a worse model."},
       {"slow-sync", kOther, "The links make the sync interval longer than `sync_every`.",
-       "Training goes on at the longer interval. [Sizing](sizing.md) shows which link or `wire_dtype` would shorten it."},
+       "Training goes on at the longer interval. [Size a run](../guides/sizing.md#bandwidth) shows which link would shorten it."},
       {"learner-late", kOther, "A learner keeps missing rounds.", "Its work is merged later and counts less. Give it a faster link."},
       {"upload-dropped", kOther, "An island's upload was given up before all of its parts had come.",
        "A single one does no harm, because the work is asked for again. If it recurs, check the links of that island's hosts."},
@@ -48,19 +48,21 @@ std::span<const CodeInfo> codes_table() {
        "`diloco audit run1` gives the causes. Look for samples that make the loss infinite, and for a learner with a poor link or frequent "
        "restarts."},
       {"work-dropped", kQuality, "Local work that was not merged is dropped.",
-       "The global weights are intact, and no action is needed if that work has been merged since, or if the run has "
-       "[trained its samples again](../design/ledger.md). Otherwise load checkpoints with the "
-       "same learner id and ranks while the syncer is running, and give `diloco ctl run1 resume` before you stop a paused run."},
+       "The global weights are intact, and no action is needed if that work has been merged since, or if the run has [trained its samples "
+       "again](faults.md#work-that-is-written-off). Otherwise load checkpoints with the same learner id and ranks while the syncer is "
+       "running, and give `diloco ctl run1 resume` before you stop a paused run."},
       // Weights
       {"progress-lost", kQuality, "The syncer continues from older weights than the run once had.",
-       "If a snapshot or another site has newer weights, [go back](go-back.md) to it or [take the run over](take-over.md). After a crash "
-       "of the syncer, let running learners reconnect before you start new ones."},
+       "If a snapshot or another site has newer weights, [go back](../guides/stages.md#go-back-after-a-divergence) to it or [take the run "
+       "over](../guides/recovery.md#take-the-run-over). After a crash of the syncer, let running learners reconnect before you start new "
+       "ones."},
       {"weights-differ", kQuality, "Learners hold different weights under one version.",
        "The run has had two syncers at once. Stop the second one, whose merges are lost."},
       {"anchor-damaged", kQuality, "A learner's copy of the global weights has changed in its memory.",
        "Test the memory of that learner's machine, and evaluate the model."},
       {"shard-untrained", kQuality, "One shard has no trained weights, while another has.",
-       "Stop the run, and start that shard with its state directory, or [go back](go-back.md) to a snapshot."},
+       "Stop the run, and start that shard with its state directory, or [go back](../guides/stages.md#go-back-after-a-divergence) to a "
+       "snapshot."},
       {"first-weights-unusable", kOther, "The weights that the syncer was to begin with are not finite, so it takes others.",
        "If the message names a learner, check how that learner initialises or loads its model."},
       {"first-weights-idle", kQuality, "The run began with the weights of a bare learner that has not trained.",
@@ -74,17 +76,18 @@ std::span<const CodeInfo> codes_table() {
        "A learner that trains joins when they arrive. For one that only evaluates, raise `join_timeout_s`."},
       {"weights-loaded-late", kQuality, "Weights were loaded into a model that had already joined a run.",
        "Load the model before you wrap the optimizer, or under `--trainer` before the training loop. To take a whole run back, [use a "
-       "snapshot](go-back.md)."},
+       "snapshot](../guides/stages.md#go-back-after-a-divergence)."},
       {"weights-swapped", kQuality, "Parameters were changed between two steps.",
        "Put the trained weights back before the next step. To change weights as part of training, do so in a step post hook of the inner "
        "optimizer."},
       {"adoption-undone", kQuality, "The inner optimizer writes its own copy of the weights over the global ones.",
-       "Pass that copy as [`masters=`](../reference/optimizers.md)."},
+       "Pass that copy as [`masters=`](optimizers.md)."},
       {"optimizer-copies", kQuality, "The inner optimizer has copies of the initial weights that receive no adoptions.",
        "If the copies must keep the initial values, set them again after wrapping the optimizer and making one step."},
       {"replicas-differ", kQuality, "The ranks of an island start with different copies of the weights.",
        "Build the model with the same seed on all ranks, or wrap it in DDP before you wrap the optimizer. Independent workers need "
-       "`island=False`, and [pipeline stages](islands.md#pipeline-stages) must keep the names of the whole model."},
+       "`island=False`, and [pipeline stages](../guides/islands.md#tensor-parallelism-and-pipelines) must keep the names of the whole "
+       "model."},
       // The model and the script
       {"frozen-tensors-differ", kQuality, "Learners have different values in tensors that are not synchronised.",
        "Give all learners the same script and base model, or build the model with the same seed. No action is needed if a new stage "
@@ -93,7 +96,7 @@ std::span<const CodeInfo> codes_table() {
        "Give the optimizer all trainable parameters, and add or unfreeze the same ones on every learner. If the run began without them, "
        "add them with `add_param_group()` after you wrap the optimizer."},
       {"parameters-missing", kQuality, "A learner lacks parameters that were added to the run.",
-       "[Add the same parameters](training.md#add-parameters-during-training) in that learner's script."},
+       "[Add the same parameters](learners.md#added-parameters) in that learner's script."},
       {"growth-refused", kQuality, "The syncer has too little memory for the parameters that learners have added.",
        "Stop the run, and launch it with a larger `payload_memory_bytes`."},
       {"buffers-local", kQuality, "Some buffers are not synchronised.",
@@ -107,8 +110,7 @@ std::span<const CodeInfo> codes_table() {
       {"less-precision", kQuality, "A parameter is synchronised with less precision than it has.",
        "No action is needed unless the model depends on more than 32 bits."},
       {"no-model-folder", kOther, "The model cannot be written in the form that its framework loads.",
-       "The trained weights are still in `model.safetensors`. [Load the trained model](model.md#if-something-is-missing) lists the "
-       "causes."},
+       "The trained weights are still in `model.safetensors`. [The model's folder](launcher.md#the-models-folder) lists the causes."},
       {"export-names", kQuality, "The export will not match the model's `state_dict()`.",
        "For a file that loads strictly, save `optimizer.learner.global_state_dict()` in the script."},
       {"tokens-not-counted", kQuality, "Steps or samples are counted in place of tokens.",
@@ -121,36 +123,38 @@ std::span<const CodeInfo> codes_table() {
        "Launch the first site with `--max-tokens`. A learner that may start before its syncer also needs `DILOCO_MAX_TOKENS`."},
       {"argument-replaced", kRoutine, "The launcher has replaced an argument of the script.", "No action is needed."},
       {"figure-dropped", kOther, "A figure that the script has reported is not shown.",
-       "Keep to the [limits of figures](../reference/status.md#figures), and report before the learner closes."},
+       "Keep to the [limits of figures](status.md#figures), and report before the learner closes."},
       {"figure-not-finite", kOther, "A figure that the script has reported is NaN or Inf.",
-       "Check that the evaluation has data. If the training loss has risen too, [go back](go-back.md)."},
+       "Check that the evaluation has data. If the training loss has risen too, [go "
+       "back](../guides/stages.md#go-back-after-a-divergence)."},
       // Data
       {"same-data", kQuality, "Learners seem to train on the same batches.",
-       "Give each learner [its own data](data.md). If they have that, the updates of 16-bit weights may all round to zero, so train with "
-       "master weights."},
+       "Give each learner [its own data](../guides/data.md). If they have that, the updates of 16-bit weights may all round to zero, so "
+       "train with master weights."},
       {"no-share", kQuality, "A learner reads all the data instead of a share.",
        "Use `diloco launch`, or set `DILOCO_SHARE=INDEX/COUNT`. An integration also needs `share=diloco.data.share()`, or `share=False` "
        "if the learners' data differ already."},
       {"shares-overlap", kQuality, "The learners' shares of the data may overlap.",
        "Use a `ShareLoader` with `diloco.data.share()`, and keep `--learners` unchanged. With `share=\"lease\"` their number may change."},
       {"few-files", kQuality, "A leased stream has so few files that some ranks begin the next epoch long before others end this one.",
-       "Store the data in [about 20 files for each rank](../reference/datasets.md#streams-with-leases) of the run."},
+       "Store the data in [about 20 files for each rank](datasets.md#streams-with-leases) of the run."},
       {"refused-data", kOther, "The learner's dataset is not the one that the run leases under that name.",
        "Give all sites the same files, tokenizer and seed. If a site has other data by design, give its loader another `name=`, and if the "
-       "difference does not matter, give all loaders one `identity=`. To change the run's data, begin [another stage](stages.md)."},
+       "difference does not matter, give all loaders one `identity=`. To change the run's data, begin [another "
+       "stage](../guides/stages.md)."},
       {"no-lease", kQuality, "A learner chooses samples itself, because it has no lease.",
        "It gets one when the syncer answers again. Until then some samples may be trained on twice."},
       {"data-differ", kQuality, "Learners lease one dataset, and its samples differ between them.",
        "Give all sites the same files and tokenizer. If the difference is intended, give all loaders one `identity=`."},
       {"data-position", kQuality, "The exact position in the data is not restored, so samples may be repeated or skipped.",
-       "Call `optimizer.recover(data=loader)` on all ranks before the loop. [Datasets](../reference/datasets.md) says what each kind "
-       "repeats after a restart."},
+       "Call `optimizer.recover(data=loader)` on all ranks before the loop. [Datasets](datasets.md) says what each kind repeats after a "
+       "restart."},
       {"uneven-ranks", kQuality, "The ranks of an island drop or repeat samples.",
        "If the dataset divides itself by rank, pass `per_rank=True`, and if it shuffles, give all ranks one seed. Random augmentation also "
        "causes this warning, and does no harm."},
       {"slow-reading", kOther, "The dataset is read more often, or by fewer workers, than it could be.",
-       "If reading slows your steps, change what the message names. Most streams need [more files](data.md#streams), and no `skip()` or "
-       "`take()`."},
+       "If reading slows your steps, change what the message names. Most streams need [more files](../guides/data.md#streams), and no "
+       "`skip()` or `take()`."},
       // Recovery
       {"epochs-missed", kQuality, "The run has finished epochs that the script of a site's first learner has not evaluated.",
        "If you need the best epoch, compare the evaluations in the other learners' logs. Their files are below `run1/learners/ID`."},
@@ -158,24 +162,24 @@ std::span<const CodeInfo> codes_table() {
        "Begin a new run with more patience, or with a `sync_every` below the steps that a learner makes between two evaluations."},
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",
        "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
-       "[`recover(shared=...).step`](recovery.md#recover-from-another-learner). A Trainer needs `recover=True`. Add the first step to the "
-       "seed of random batches, or they repeat."},
+       "[`recover(shared=...).step`](../guides/training.md#count-steps-instead-of-tokens). A Trainer needs `recover=True`. Add the first "
+       "step to the seed of random batches, or they repeat."},
       {"script-changed", kOther, "The script has other settings, constants or data than before, and they take effect.",
-       "No action is needed if you meant to begin [another stage](stages.md)."},
+       "No action is needed if you meant to begin [another stage](../guides/stages.md)."},
       {"no-donor", kQuality, "No other learner gave its optimizer state, so this one's is older or fresh.",
        "Training goes on, and the loss may rise briefly. Without the launcher, pass the newest snapshot to `recover()` as `snapshot=`."},
       {"donor-failed", kOther, "A transfer of optimizer state between two learners has failed.",
        "The learner asks the next donor. If all fail, look for the reason in a donor's log."},
       {"state-arriving", kRoutine, "A learner is still receiving optimizer state.", "Wait for the transfer to end."},
       {"long-wait", kRoutine, "A learner or a download has been waiting for more than ten seconds.",
-       "No action is needed while it [makes progress](../reference/timeouts.md#waits-that-follow-progress)."},
+       "No action is needed while it [makes progress](timeouts.md#waits-that-follow-progress)."},
       {"state-not-restored", kQuality, "A part of a learner's stored or recovered state is not used.",
        "That part starts fresh. If the script calls `recover()`, give it the same objects under the same names at every start. For an "
-       "unchanged loop, see [what a restart restores](accelerate.md#after-a-restart)."},
+       "unchanged loop, see [what a restart restores](unchanged.md#a-loop-after-a-restart)."},
       {"state-not-kept", kQuality,
        "A learner's optimizer state or its loop's variables are missing from a snapshot or from the next start.",
-       "The weights are not affected. If the message names a variable, keep [only plain values](accelerate.md#after-a-restart) in it. "
-       "Otherwise check the room on the disk, and that learner's log."},
+       "The weights are not affected. If the message names a variable, keep [only plain values](unchanged.md#a-loop-after-a-restart) in "
+       "it. Otherwise check the room on the disk, and that learner's log."},
       {"state-by-position", kQuality, "Optimizer state is paired with parameters by position, although their order has changed.",
        "Build the optimizer with its parameters in their earlier order."},
       {"steps-differ", kOther, "The ranks of a collective run continue from different steps.",
@@ -203,7 +207,7 @@ std::span<const CodeInfo> codes_table() {
        "The results are complete, but the later trainings use only one learner. To speed them up too, launch each as a run of its own."},
       {"never-joined", kQuality, "A script has trained without ever having reached the syncer.",
        "If the script wraps its optimizer in `diloco.DiLoCoOptimizer`, see [No syncer answers](#no-syncer-answers). Otherwise wrap it, or "
-       "launch [a supported script](trainer.md) with `--trainer`."},
+       "launch [a supported script](../guides/trainer.md) with `--trainer`."},
       {"error-at-exit", kOther, "An error occurred while a learner was ending.",
        "Correct the error in that learner's log. If it arose while closing at exit, close the learner yourself before the script ends."},
       // Connections
@@ -222,26 +226,27 @@ std::span<const CodeInfo> codes_table() {
       {"other-run", kOther, "The syncer at the address has another key than the expected one, or uses none.",
        "Check the address, and ask the first site for a new invitation."},
       {"other-history", kOther, "The syncer's weights do not continue the trained ones that a joined site has.",
-       "To go on from this site's weights, [take the run over](take-over.md). To join the new beginning, choose another `--out`."},
+       "To go on from this site's weights, [take the run over](../guides/recovery.md#take-the-run-over). To join the new beginning, choose "
+       "another `--out`."},
       {"other-protocol", kOther, "The syncer at the address speaks another version of the protocol.",
        "Compare `diloco --version` on both machines, and install the same version."},
       {"other-timeline", kOther,
        "A learner is kept out, because it started before the run went back to a snapshot, or was not told the run's timeline.",
        "Its launcher restarts it. One that you start by hand needs the variable that the message names."},
       {"key-trouble", kOther, "The syncer has rejected a connection for its keys, or cannot use the changed allow-list.",
-       "No action is needed for a revoked site. Otherwise check the [keys](hosts.md#keys) and the allow-list."},
+       "No action is needed for a revoked site. Otherwise check the [keys](by-hand.md#keys) and the allow-list."},
       {"allow-list-link", kOther, "The allow-list is a symbolic link, which the syncer follows only once.",
        "Edit the file that the link led to when the syncer started."},
       {"port-in-use", kOther, "Another program listens on the syncer's port.", "Choose another port, or port 0 to have a free one chosen."},
       {"loopback-name", kOther, "The syncer's host name leads to an address that other machines cannot reach.",
-       "Give an IP address of the machine in place of its name. The syncer then needs [keys](hosts.md#keys)."},
+       "Give an IP address of the machine in place of its name. The syncer then needs [keys](by-hand.md#keys)."},
       // Refusals of a learner
       {"refused-protocol", kOther, "The learner and the syncer speak different versions of the protocol.",
        "Compare `diloco --version` on both machines, and install the same version."},
       {"refused-malformed", kOther, "A message between the learner and the syncer could not be used.",
        "Make sure that only one syncer is behind the address, and start the learner again."},
       {"refused-role", kOther, "The peer did not introduce itself as a learner.",
-       "Connect with diloco's own learner, or follow [the protocol](../reference/protocol.md)."},
+       "Connect with diloco's own learner, or follow [the protocol](protocol.md)."},
       {"refused-shard", kOther, "The learner's addresses are not those of one run's shards in order.",
        "List every shard once, in the order of their `--shard`."},
       {"refused-key", kOther, "The learner's keys do not fit the syncer or the learner's id.",
@@ -258,8 +263,8 @@ std::span<const CodeInfo> codes_table() {
       {"refused-superseded", kOther, "The run has given up this process of the learner, so it must start again.",
        "Start it again, unless a newer process has its id already."},
       {"refused-ejected", kOther, "The learner was ejected for unusable updates or weights.",
-       "Find the cause in its log, and start it again, or [go back](go-back.md) if the global weights have diverged. `diloco ctl run1 "
-       "readmit ID` ends the wait of `readmit_after_s`."},
+       "Find the cause in its log, and start it again, or [go back](../guides/stages.md#go-back-after-a-divergence) if the global weights "
+       "have diverged. `diloco ctl run1 readmit ID` ends the wait of `readmit_after_s`."},
       {"refused-tokens", kOther, "The learner has counted more tokens for a step than is plausible.",
        "Pass only the tokens of the present batch to `add_tokens()`. If steps really are that large, set `max_tokens_per_step`."},
       {"refused-full", kOther, "The run has no room for another learner.",
@@ -269,7 +274,7 @@ std::span<const CodeInfo> codes_table() {
       {"refused-buffers", kOther, "The learner has the run's model, but lacks some of its buffers.",
        "Pass the whole module to the optimizer on every learner, with the same `local_buffers`."},
       {"refused-parts", kOther, "The ranks of the island do not hold the whole model between them.",
-       "Pass a process group that has all ranks of the [island](islands.md)."},
+       "Pass a process group that has all ranks of the [island](../guides/islands.md)."},
       {"refused-memory", kOther, "The syncer has too little memory for the contributions of a round.",
        "Launch with a larger `payload_memory_bytes`, or begin a new run with a larger `num_fragments`."},
       {"refused-stale-syncer", kOther, "The learner has trained weights that this syncer does not descend from, and keeps retrying.",
@@ -279,12 +284,13 @@ std::span<const CodeInfo> codes_table() {
        "Make room or repair the disk, and keep the syncer running meanwhile."},
       {"storage-recovered", kOther, "The state directory is being written again.", "No action is needed."},
       {"storage-damaged", kOther, "Stored files are damaged, so the run continues from older ones.",
-       "Check the disk. If a snapshot is newer than the intact files, [go back](go-back.md) to it."},
+       "Check the disk. If a snapshot is newer than the intact files, [go back](../guides/stages.md#go-back-after-a-divergence) to it."},
       {"storage-space", kOther, "The disk has less room than the state directory may need.", "Make room, or lower `keep_versions`."},
       {"no-locks", kOther, "The file system has no locks, so nothing keeps a second syncer out of the state directory.",
        "Make sure that you never start two launches with the same `--out`."},
       {"snapshot-unused", kRoutine, "The syncer continues its stored run instead of the snapshot that it was given.",
-       "To go back, give the syncer an empty state directory, or let [the launcher](go-back.md) do it."},
+       "To go back, give the syncer an empty state directory, or let [the launcher](../guides/stages.md#go-back-after-a-divergence) do "
+       "it."},
       {"snapshot-discarded", kRoutine, "A snapshot was begun and not collected.", "Take the snapshot again."},
       {"event-log-failed", kOther, "Lines of the event log are lost.",
        "Make room on the disk. The weights are not affected, but `diloco audit` will fail for this run."},
@@ -293,7 +299,7 @@ std::span<const CodeInfo> codes_table() {
       {"history-failed", kOther, "The history of the run's page cannot be read or kept.",
        "Make room on the disk. Only the page's curves and the report are affected."},
       {"order-refused", kOther, "The syncer has refused an order.",
-       "Give [control commands](operate.md#control) at the first site, and change only settings that are marked as live."},
+       "Give [control commands](../guides/operate.md#control-it) at the first site, and change only settings that are marked as live."},
       {"order-lapsed", kOther, "A stored order of `diloco ctl set` no longer holds.", "Repeat the command if you still want that value."},
       // The launcher
       {"launch-running", kOther, "Another launch uses the same `--out`.", "Stop it with `diloco stop`, or choose another `--out`."},
@@ -304,7 +310,7 @@ std::span<const CodeInfo> codes_table() {
       {"cannot-join", kOther,
        "The run has no room for the site's learners, they are training already, or the syncer has lost the trained weights.",
        "Stop this site's earlier launch, or have the first site launched again with a larger `max_learners`. If the weights are lost, "
-       "[take the run over](take-over.md)."},
+       "[take the run over](../guides/recovery.md#take-the-run-over)."},
       {"no-preset", kOther, "The run has no preset, and the default settings train worse.",
        "Begin a new run with `--preset auto` and another `--out`."},
       {"settings-changed", kOther, "The launch has other settings than the one that it continues.",
@@ -320,9 +326,9 @@ std::span<const CodeInfo> codes_table() {
       {"proxy-refused", kOther, "The proxy refuses the site's password, or a connection to the syncer's address.",
        "Check the user in `--proxy` and `DILOCO_PROXY_PASSWORD`. If the proxy allows only port 443, let the first site listen there."},
       {"secret-exposed", kOther, "Other users could read a secret key or a password.",
-       "If you do not trust them, change the password, or [replace the keys](rented.md#lost-or-leaked-keys)."},
+       "If you do not trust them, change the password, or [replace the keys](sites.md#lost-or-leaked-keys)."},
       {"keys-missing", kOther, "The run's secret keys were kept outside its directory, and this machine lacks them.",
-       "Restore your backup of them, or [replace the keys](rented.md#lost-or-leaked-keys)."},
+       "Restore your backup of them, or [replace the keys](sites.md#lost-or-leaked-keys)."},
       {"volume-not-kept", kOther, "Deleting the run's manifests would delete its model.",
        "Delete only the Jobs until you have copied the model."},
       {"files-not-kept", kOther, "A learner has no place for its files, or the script's folders lack its last ones.",
@@ -356,7 +362,8 @@ std::span<const CodeInfo> codes_table() {
       {"state-moved", kOther, "A shard has been restarted on another disk, because that of `--out` is full.",
        "Make room, stop the run, and launch it again."},
       {"does-not-fit", kOther, "The run is expected to need more memory or disk than this site has.",
-       "Stop it, and launch it with more of that or with fewer learners. [Sizing](sizing.md) has the figures."},
+       "Stop it, and launch it with more of that or with fewer learners. [Size a run](../guides/sizing.md#memory-and-disk) has the "
+       "figures."},
       {"no-room-for-weights", kOther, "No disk takes the newest weights, so the syncer keeps them and waits.",
        "Make room, or copy the weights to another disk with the command in the message."},
       {"weights-lost", kOther, "The syncer ended before its newest weights were known to be stored.",
@@ -372,7 +379,8 @@ std::span<const CodeInfo> codes_table() {
       {"copy-damaged", kQuality, "A site's newest copy of the weights or of a learner's state is damaged, so an older one is used.",
        "Check this site's disk, and prefer another site for a take-over."},
       {"copy-ahead", kQuality, "A joined site has kept newer weights than the syncer has.",
-       "Let the run train those steps again, or stop the first site and [take the run over](take-over.md) here."},
+       "Let the run train those steps again, or stop the first site and [take the run over](../guides/recovery.md#take-the-run-over) "
+       "here."},
       {"may-not-host", kOther, "A site has joined with `--listen`, and has no consent to host shards.",
        "At the first site, give `diloco invite --may-host run1 SITE`. The site trains meanwhile, and need not be launched again."},
       {"cannot-host", kOther, "A site could not copy or start a shard, so the first site keeps it.",
@@ -381,11 +389,12 @@ std::span<const CodeInfo> codes_table() {
        "The run goes on by itself. If the host is alive, open its ports to all sites. It is tried again after ten minutes, and then "
        "less and less often."},
       {"shard-stranded", kOther, "A site has ended with the newest weights of a shard, and no learner is left that has them.",
-       "Repeat the launch commands of the first site and of that one. If that site is lost, [go back](go-back.md) to a snapshot, or "
-       "[take the run over](take-over.md) at a third site."},
+       "Repeat the launch commands of the first site and of that one. If that site is lost, [go "
+       "back](../guides/stages.md#go-back-after-a-divergence) to a snapshot, or [take the run "
+       "over](../guides/recovery.md#take-the-run-over) at a third site."},
       {"awaiting-weights", kOther, "The first site has lost its state, and waits for the weights of another site.",
-       "If no other site is still training, stop this launch and [take the run over](take-over.md) at one of them. To begin anew, remove "
-       "`run1/keys/timeline` and launch again."},
+       "If no other site is still training, stop this launch and [take the run over](../guides/recovery.md#take-the-run-over) at one of "
+       "them. To begin anew, remove `run1/keys/timeline` and launch again."},
       {"take-over-refused", kOther, "The old syncer still answers, or this site has no weights to take the run over with.",
        "Give `diloco stop` at the first site if that is alive, and take the run over at a site that has trained."},
       {"site-without-model", kOther, "An invited site has not confirmed that it got the model.",
@@ -398,14 +407,14 @@ std::span<const CodeInfo> codes_table() {
       {"merge-device-lost", kOther, "The merge device keeps failing, so the shard exits for its launcher to restart it.",
        "If it recurs, check the device, or launch without `--merge-device`."},
       {"no-cuda-kernels", kOther, "The launch uses GPUs, and diloco was built without its CUDA kernels.",
-       "[Install nvcc](install.md#install-nvcc-if-you-have-gpus), and build diloco again with the command in the warning."},
+       "[Install nvcc](../guides/install.md#install-nvcc-if-you-have-gpus), and build diloco again with the command in the warning."},
       {"gpus-unused", kOther, "A learner does not train on the GPUs that the launcher has given it.",
-       "If torch cannot use them, install [a driver that suits its CUDA](install.md#the-driver), or a torch that suits the driver. "
-       "Otherwise let the script choose the device `cuda`. To train on the CPU, launch with `--gpus 0`."},
+       "If torch cannot use them, install [a driver that suits its CUDA](../guides/install.md#the-driver), or a torch that suits the "
+       "driver. Otherwise let the script choose the device `cuda`. To train on the CPU, launch with `--gpus 0`."},
       {"slow-device-path", kOther, "A learner moves or encodes its parameters in a slower way than its device could.",
-       "[Install diloco with its CUDA kernels](install.md), and move the model to its device before you wrap the optimizer. The kernels "
-       "are not used with the codec `topk` or with `device_kernels=False`. If the message says that memory cannot be pinned, give the job "
-       "more host memory."},
+       "[Install diloco with its CUDA kernels](../guides/install.md), and move the model to its device before you wrap the optimizer. The "
+       "kernels are not used with the codec `topk` or with `device_kernels=False`. If the message says that memory cannot be pinned, give "
+       "the job more host memory."},
       {"small-device-buffer", kOther, "Training waits, because the fragments of one step do not fit into the device buffer.",
        "Raise `DILOCO_DEVICE_BUFFER_BYTES` in the learners' environment, or begin a new run with a larger `num_fragments`."},
       {"device-failed", kOther, "A learner's device failed during its last transfers.",

@@ -21,7 +21,7 @@ struct CodeInfo {
   std::string_view name;
   CodeKind kind;
   std::string_view meaning;
-  std::string_view remedy;  // Its links start from docs/guides/troubleshooting.md.
+  std::string_view remedy;  // Its links start from docs/reference/troubleshooting.md.
 };
 std::span<const CodeInfo> codes_table();
 

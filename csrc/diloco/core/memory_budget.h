@@ -1,4 +1,4 @@
-// What a run takes of host memory, before it is started: docs/design/memory.md. Bytes, from layout and settings alone.
+// What a run takes of host memory, before it is started: docs/reference/memory.md. Bytes, from layout and settings alone.
 #pragma once
 
 #include <cstddef>

@@ -128,7 +128,7 @@ class Learner {
   // Waits (bounded) until everything sent so far has reached the syncer and tells it goodbye. Idempotent.
   void close(Seconds flush_s);
 
-  // For snapshots and learners that return (docs/guides/recovery.md). Training thread; none of them waits.
+  // For snapshots and learners that return (docs/reference/learners.md). Training thread; none of them waits.
   std::optional<RecordedCut> take_cut();               // once; in an island after the same boundary on all ranks
   bool snapshot_goes_on(std::uint32_t colour) const;  // false: nobody will ask for that record any more
   std::vector<WantedObject> wanted_objects() const;  // each until it is given or declined, or its reader has gone

@@ -1,5 +1,5 @@
 // finite, and with check_values: merge_value, displacement, adoption. The numbers once more, in double precision and by
-// the formulas of docs/design/algorithm.md.
+// the formulas of docs/reference/rounds.md.
 #include <algorithm>
 #include <bit>
 #include <cmath>

@@ -156,7 +156,7 @@ bool is_handshake_failure(int event);
 
 // Wakes a poll from any thread, after a delay and by a timer. Waking another thread directly would be a scheduling point
 // in the caller, which is the training thread at the end of a boundary: on a busy machine it lost its core there in one
-// step of fifteen, and half of all its time in DiLoCo with it (docs/design/decisions.md).
+// step of fifteen, and half of all its time in DiLoCo with it (docs/dev/decisions.md).
 class Waker {
  public:
   explicit Waker(std::chrono::microseconds delay);  // below a second

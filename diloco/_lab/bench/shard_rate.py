@@ -22,7 +22,7 @@ from diloco._lab.bench.rows import Row
 from diloco._lab.bench.timing import ratios, spread
 from diloco._lab.testing import Keys, SyncerProcess
 
-LEARNERS, CORES, GBIT_PER_S = 8, 5, 4.4  # the first row of docs/guides/sizing.md
+LEARNERS, CORES, GBIT_PER_S = 8, 5, 4.4  # the first row of shards in docs/reference/memory.md
 _BITS = 4.125  # of an element in int4
 _TENSORS = 16
 _MERGE_THREAD = "diloco-worker"  # There are as many of these as cores.

@@ -1,4 +1,4 @@
-"""The batches that a learner has trained on, until the run has merged or lost their steps (docs/design/ledger.md)."""
+"""The batches that a learner has trained on, until their steps are merged or lost (docs/reference/faults.md)."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The new incarnation gets the global weights from the syncer. The unmerged work of the earlier one is added to them only
 if none of it can have been merged or be on its way. Otherwise it is dropped, so that nothing counts twice.
-docs/design/failures.md says what is exact.
+docs/reference/faults.md says what is exact.
 
 In an island, rank 0 decides and all ranks load together.
 """

@@ -83,7 +83,7 @@ def test_the_guide_gives_a_folder_the_names_of_the_hub(train, tmp_path, monkeypa
     train(model := language_model("mixtral"))
     monkeypatch.chdir(tmp_path)
     model.save_pretrained("plain")
-    (recipe,) = blocks(Path(__file__).parents[3] / "docs/guides/model.md", "python")
+    (recipe,) = blocks(Path(__file__).parents[3] / "docs/reference/launcher.md", "python")
     exec(recipe.replace("run1/", ""))
     expected = load_file("plain/model.safetensors")
     assert expected.keys() != load_file("model/model.safetensors").keys()

@@ -134,7 +134,7 @@ def test_the_guides_commands_make_and_remove_every_object(sized, host, process, 
         pytest.skip("only `make soak` installs Kubernetes")
     monkeypatch.chdir(tmp_path)
     cluster = ControlPlane(tmp_path, host("cluster"), process)
-    commands = "".join(blocks(DOCS / "guides/kubernetes.md", "sh")).splitlines()
+    commands = "".join(blocks(DOCS / "guides/clusters.md", "sh", "Kubernetes")).splitlines()
     assert run_diloco(*commands[1].split()[1:], cwd=tmp_path).returncode == 0
     for command in commands:
         if command.startswith(("kubectl apply", "kubectl delete")):

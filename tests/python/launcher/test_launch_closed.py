@@ -1,4 +1,4 @@
-"""Mapped ports, proxies and SSH tunnels, with the commands of docs/guides/rented.md."""
+"""Mapped ports, proxies and SSH tunnels, with the commands of docs/guides/sites.md."""
 
 import json
 import re
@@ -27,7 +27,7 @@ from diloco._launcher.sites.proxy import PASSWORD_VARIABLE, Proxy, RefusedError
 from diloco.testing import Process
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
-COMMANDS = "".join(blocks(DOCS / "guides/rented.md", "sh")).splitlines()
+COMMANDS = "".join(blocks(DOCS / "guides/sites.md", "sh")).splitlines()
 INVITATION = Path(__file__).parents[2] / "released/invitation-1/lyon.invite"
 TELLTALE = "s3same"  # a part of the password that no quoting changes
 

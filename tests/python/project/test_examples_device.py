@@ -95,9 +95,8 @@ def test_a_trainer_that_the_launcher_joins(launch, changed):
     assert "step 20: loss" in launch(script, "--steps", 24, options=["--trainer"])
 
 
-def test_the_tutorial(launch, changed):
-    moves = {'").train()': '").train().to("mock")', "tensor(tokens)": 'tensor(tokens, device="mock")'}
-    script = changed(recipe("docs/tutorial.md", "DiLoCoOptimizer"), moves)
+def test_the_guides_loop(launch, changed):
+    script = changed(recipe("docs/guides/training.md", "DiLoCoOptimizer"), {'else "cpu"': 'else "mock"'})
     launch(script, "--text", argparse.__file__, options=["--max-tokens", 64 * 14, "--setting", "sync_every=4"])
 
 
@@ -120,28 +119,26 @@ WRAP = MOVE + "optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parame
 # The page, a word of the recipe, and a script that has the recipe in place of RECIPE.
 RECIPES = {
     "readme": ("README.md", "+import diloco", MOVE + "batches = [(batch, batch)] * STEPS\nRECIPE"),
-    "budget": ("docs/guides/training.md", "ProgressLR", MOVE + "train = lambda: evaluate(model).backward()\nRECIPE"),
     "muon": (
-        "docs/guides/training.md",
+        "docs/reference/learners.md",
         "Muon",
         MOVE + "matrices, rest = ([p for p in model.parameters() if p.dim() == n] for n in (2, 1))\nRECIPE" + LOOP,
     ),
     "data": ("docs/guides/data.md", "recover(", MOVE + "RECIPE"),
     "recovery": (
-        "docs/guides/recovery.md",
+        "docs/guides/training.md",
         "range(first",
         WRAP + "loader, scheduler = diloco.data.ShareLoader(dataset, (0, 1)), diloco.ProgressLR(optimizer)\nRECIPE",
     ),
     "checkpoint": (
-        "docs/guides/recovery.md",
+        "docs/reference/learners.md",
         "load_state_dict",
         WRAP
         + "saved = {'model': model.state_dict(), 'optimizer': optimizer.state_dict()}\noptimizer.close()\nRECIPE"
         + LOOP,
     ),
-    "evaluation": ("docs/guides/watch.md", "global_weights", WRAP + "for _ in range(20):\n    train()\nRECIPE" + LOOP),
     "accelerate": (
-        "docs/guides/frameworks.md",
+        "docs/reference/frameworks.md",
         "accelerator.prepare",
         "from accelerate import Accelerator\n"
         "accelerator, loader = Accelerator(), torch.utils.data.DataLoader(dataset, 32)\n"

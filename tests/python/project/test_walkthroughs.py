@@ -1,6 +1,5 @@
 """The commands of the tutorial and the walkthroughs work as their pages say."""
 
-import os
 import re
 import signal
 from pathlib import Path
@@ -19,16 +18,17 @@ from diloco.testing import connect
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.frameworks, pytest.mark.usefixtures("warm_starts")]
 BASE, GUIDES = "distilbert/distilgpt2", DOCS / "guides"
+LOOP = GUIDES / "training.md"
 
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    """It has the tutorial's files, and under the name of its model a narrow one with the same vocabulary."""
+    """It has the guides' files, and under the name of its model a narrow one with the same vocabulary."""
     tokenizer = AutoTokenizer.from_pretrained(BASE)
     monkeypatch.chdir(tmp_path)
     tokenizer.save_pretrained(BASE)
     GPT2LMHeadModel(GPT2Config(n_embd=32, n_layer=1, n_head=2, n_positions=32)).save_pretrained(BASE)
-    Path("train.py").write_text(blocks(TUTORIAL, "python")[0])
+    Path("train.py").write_text(blocks(LOOP, "python")[0])
     Path("text.txt").write_text((text := " ".join(topics.values()))[:100_000])
     Path("more.txt").write_text(text[-50_000:])
     return tmp_path
@@ -56,25 +56,42 @@ def assert_trained(*folders):
 
 
 def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(tmp_path, sized):
-    """The budget is smaller than on the page. The first learner is suspended while the other starts, or it would spend
-    that budget alone."""
-    for name, script in zip(("train.py", "generate.py"), blocks(TUTORIAL, "python"), strict=True):
-        (tmp_path / name).write_text(script)
+    """It is rehearsed on one machine, as the page describes."""
+    make_data, ask = blocks(TUTORIAL, "python")
+    (tmp_path / "make_data.py").write_text(make_data.replace("40_000", str(sized("samples", 4000, 40_000))))
+    (tmp_path / "ask.py").write_text(ask)
+    (tmp_path / "sft.yaml").write_text(*blocks(TUTORIAL, "yaml"))
     out = tmp_path / "run1"
     with Walk(TUTORIAL, tmp_path) as walk:
-        walk.run(walk.take("python -c"))
-        first = walk.start(walk.take("diloco launch").replace("32000", str(sized("tokens", 3000, 32000))))
-        os.kill(survivor := merged(walk, out, "learner-0"), signal.SIGSTOP)
+
+        def launch():
+            command = walk.take("diloco launch").replace("paris.example.org:29410", "127.0.0.1:0")
+            return walk.start(command.replace("launch", "launch --learners 1"))
+
+        walk.run(walk.take("python make_data.py"))
+        first = launch()
+        merged(walk, out, "learner-0")
         walk.run(walk.take("diloco invite"))
-        second = walk.start(walk.take("diloco launch --join"))
-        os.kill(victim := merged(walk, out, "lyon.learner-0"), signal.SIGSTOP)
+        second = launch()
+        victim = merged(walk, out, "lyon.learner-0")
         assert re.search(rf"lyon.learner-0.*\b{victim}\b", walk.run(walk.take("diloco status")))
         walk.run(f"sh -c '{walk.take('kill').replace('PID', str(victim))}'")
         merged(walk, out, "lyon.learner-0", life=2)
-        os.kill(survivor, signal.SIGCONT)
+        walk.until(lambda: max(merged_to(out, lives(out, "learner-0")[0]["incarnation"]).values()) > 3000)  # 50 steps
+        walk.run(walk.take("diloco stop"))
         walk.ends(first), walk.ends(second)
-        assert len(set(re.findall("An exception is raised when .+", walk.run(walk.take("python generate.py"))))) == 2
-    assert_trained(out / "model", tmp_path / "lyon/model")
+        assert re.search(r"What follows 51234\? After \d+ comes \d+", walk.run(walk.take("python ask.py")))
+    paris, lyon = (load_file(tmp_path / site / "model/adapter_model.safetensors") for site in ("run1", "lyon"))
+    torch.testing.assert_close(lyon, paris, rtol=0, atol=0)
+
+
+def test_the_guides_loop_ends_with_a_better_model(tmp_path, sized):
+    (tmp_path / "train.py").write_text(blocks(LOOP, "python")[0])
+    out = tmp_path / "run1"
+    with Walk(LOOP, tmp_path) as walk:
+        walk.run(walk.take("python -c"))
+        walk.run(walk.take("diloco launch").replace("32000", str(sized("tokens", 3000, 32000))))
+    assert_trained(out / "model")
     text = " ".join((tmp_path / "text.txt").read_text().split()[:300])
     held_out = AutoTokenizer.from_pretrained(BASE)(text, return_tensors="pt").input_ids[0, :256].view(8, 32)
     before, after = (
@@ -84,12 +101,14 @@ def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(tmp_path, siz
 
 
 def test_a_launch_stops_with_its_model(home):
-    with Walk(GUIDES / "launch.md", home) as walk:
+    with Walk(GUIDES / "operate.md", home) as walk:
         launch = walk.start(walk.take("diloco launch"))
         merged(walk, home / "run1", "learner-0")
+        assert "learner-0" in walk.run(walk.take("diloco status"))
+        walk.run(walk.take("diloco export"))
         walk.run(walk.take("diloco stop"))
         walk.ends(launch)
-    assert_trained("run1/model")
+    assert_trained("today"), assert_trained("run1/model")
 
 
 @pytest.mark.netns
@@ -105,7 +124,7 @@ def test_two_hosts_train_together_and_the_revoked_one_takes_over_when_the_first_
             "-A", "INPUT", "-i", link.device(place), "-p", "tcp", "--syn", "!", "--dport", port, "-j", "DROP"
         )
 
-    with Walk(GUIDES / "sites.md", home, place=paris) as walk:
+    with Walk(GUIDES / "sites.md", home, "Connect two sites", place=paris) as walk:
         first = walk.start(listen := walk.take("diloco launch --listen"))
         first.wait_line("lets another site join", stream="stdout")
         walk.run(walk.take("diloco invite"))
@@ -123,7 +142,7 @@ def test_two_hosts_train_together_and_the_revoked_one_takes_over_when_the_first_
         first.send_signal(signal.SIGINT)
         walk.ends(first, 130)
 
-    with Walk(GUIDES / "take-over.md", home, place=lyon) as walk:
+    with Walk(GUIDES / "recovery.md", home, place=lyon) as walk:
         first = walk.start(walk.take("diloco launch --take-over"))
         first.wait_line("lets another site join", stream="stdout")
         walk.run(walk.take("diloco invite"))
@@ -137,7 +156,7 @@ def test_two_hosts_train_together_and_the_revoked_one_takes_over_when_the_first_
 
 def test_a_run_goes_back_to_a_snapshot_with_a_lower_rate(home):
     out, example = home / "run1", "0001-at-2048-tokens"
-    with Walk(GUIDES / "go-back.md", home) as walk:
+    with Walk(GUIDES / "stages.md", home, "Go back after a divergence") as walk:
         launch = walk.start(walk.take("diloco launch").replace("every-s 20", "every-s 2"))
         walk.until(lambda: len(list(out.glob("snapshots/0*/learner-0-*"))) >= 6)
         walk.run(walk.take("diloco stop"))
@@ -154,9 +173,10 @@ def test_a_run_goes_back_to_a_snapshot_with_a_lower_rate(home):
 
 
 def test_a_finished_run_trains_a_further_stage(home):
-    with Walk(GUIDES / "stages.md", home) as walk:
+    with Walk(GUIDES / "stages.md", home, "Train a further stage") as walk:
         for beginning in ("diloco launch", "diloco export", "diloco launch"):
-            walk.run(walk.take(beginning))
+            said = walk.run(walk.take(beginning))
+    assert "[script-changed]" in said
     assert_trained("stage1")
     assert Path("stage1/model.safetensors").read_bytes() != Path("run1/model/model.safetensors").read_bytes()
 
@@ -168,7 +188,7 @@ def test_a_slurm_job_leaves_the_folder_at_its_time_limit_and_the_next_continues(
 ):
     cluster, out = Cluster(tmp_path_factory.mktemp("slurm"), host("cluster"), process), home / "run1"
     cleanup.callback(cluster.close)
-    with Walk(GUIDES / "slurm.md", home, place=cluster.host, env=cluster.env) as walk:
+    with Walk(GUIDES / "clusters.md", home, "Slurm", place=cluster.host, env=cluster.env) as walk:
         (job,) = re.findall(r"Slurm job (\d+)", walk.run(submit := walk.take("diloco launch --slurm")))
         merged(walk, out, "learner-0"), merged(walk, out, "learner-1")
         assert "learner-1" in walk.run(walk.take("diloco status"))
@@ -186,7 +206,7 @@ def test_a_slurm_job_leaves_the_folder_at_its_time_limit_and_the_next_continues(
 @pytest.mark.netns
 def test_pods_without_a_volume_leave_the_folder_on_the_syncers(home, host, process):
     """Processes stand in for the pods. test_launch_api_server.py gives the page's other commands of kubectl."""
-    with Walk(GUIDES / "kubernetes.md", home, only="diloco ") as walk:
+    with Walk(GUIDES / "clusters.md", home, "Kubernetes", only="diloco ") as walk:
         walk.run(walk.take("diloco launch").replace("/app/", ""))
         manifests = read_manifests(home / "run1")
         node = node_of(manifests, "127.0.0.1", host, home)

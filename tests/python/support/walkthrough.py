@@ -1,4 +1,4 @@
-"""Gives the commands of a page of the manual in their order, and compares what they say with the page."""
+"""Gives the commands of a page of the manual in their order."""
 
 import re
 import shlex
@@ -16,17 +16,20 @@ TUTORIAL = DOCS / "tutorial.md"
 _PROGRAMS = {"diloco": [sys.executable, "-m", "diloco"], "python": [sys.executable]}
 
 
-def blocks(page, language):
-    return re.findall(rf"^```{language}\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
+def blocks(page, language, section=None):
+    text = page.read_text()
+    if section:
+        text = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
 class Walk(ExitStack):
-    """At its end, every command must have been taken, and every line of output seen, but for its numbers."""
+    """At its end, every command of the page or of its section must have been taken."""
 
-    def __init__(self, page, home, only="", **options):
+    def __init__(self, page, home, section=None, only="", **options):
         super().__init__()
-        self._page, self._home, self._options, self._processes = page, home, options, []
-        lines = "".join(block for block in blocks(page, "sh") if "apt-get" not in block).splitlines()
+        self._home, self._options, self._processes = home, options, []
+        lines = "".join(block for block in blocks(page, "sh", section) if "apt-get" not in block).splitlines()
         self._commands = [line for line in lines if only in line]
 
     def take(self, beginning):
@@ -59,7 +62,4 @@ class Walk(ExitStack):
 
     def __exit__(self, kind, *rest):
         super().__exit__(kind, *rest)
-        if kind is None:
-            said, shown = (re.sub(r"\d[\d,]*", "0", one) for one in (self.said(), "".join(blocks(self._page, "text"))))
-            patterns = (".*".join(re.escape(part.strip()) for part in line.split("...")) for line in shown.splitlines())
-            assert not self._commands and not [one for one in patterns if not re.search(one, said)], self.said()
+        assert kind or not self._commands

@@ -1,4 +1,4 @@
-// The batches that one incarnation has reported of a dataset, until their steps are merged or lost (docs/design/ledger.md). These are
+// The batches that one incarnation has reported of a dataset, until their steps are merged or lost (docs/reference/faults.md). These are
 // values, and call nothing in the core.
 #pragma once
 

@@ -1,4 +1,4 @@
-// The tokens of the steps that a run has seen, and whether a further count is believable beside them. docs/design/failures.md gives the
+// The tokens of the steps that a run has seen, and whether a further count is believable beside them. docs/reference/faults.md gives the
 // rules. It is a value, and calls nothing in the core.
 #pragma once
 

@@ -1,5 +1,5 @@
 // Finds the tokens that learners have trained on and that will not reach the weights, and takes them out of the run's count
-// (docs/design/ledger.md). It reads the other tables, and keeps its sum in the Context.
+// (docs/reference/faults.md). It reads the other tables, and keeps its sum in the Context.
 #pragma once
 
 #include <cstdint>

@@ -121,7 +121,7 @@ class TorchSlabs final : public DeviceSlabs {
   void launch(std::size_t slab, const std::function<void(kernels::cuda::Launcher&)>& kernels) override {
     if (!with_kernels_) throw std::runtime_error("device_kernels is False");
     if (backend_ == nullptr)
-      throw std::runtime_error("this build of diloco has no kernels for that device (docs/guides/gpus.md says how to build them)");
+      throw std::runtime_error("this build of diloco has no kernels for that device (docs/guides/install.md says how to build them)");
     beside_training(slabs_[slab], [&] { backend_->launch(slabs_[slab].device, kernels); });
     launched_ = true;
   }
