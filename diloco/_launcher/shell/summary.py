@@ -31,12 +31,11 @@ class Summary:
 
 
 def ending(status: Status, end: Exit, *, was_stopped: bool) -> str:
+    early = "A script has stopped the run early, at all sites." if has_stopped_early(status) else ""
     if end.failures:
-        return "The launch has failed."
-    if end.is_over:
-        return "The budget is spent."
-    if has_stopped_early(status):
-        return "A script has stopped the run early, at all sites."
+        return f"The launch has failed. {early}".strip()
+    if early or end.is_over:
+        return early or "The budget is spent."
     return "The launch was stopped." if was_stopped else "Training has finished."
 
 
