@@ -12,6 +12,7 @@ import linecache
 import math
 import re
 import sys
+import sysconfig
 import textwrap
 import threading
 import traceback
@@ -23,7 +24,6 @@ from itertools import takewhile
 from types import FrameType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
-from diloco.integrations._unchanged.loop.values import is_of_script, parsed, value_of
 from diloco.integrations._unchanged.manual_rates import sets_rate
 
 FORM = "`for batch in loader`, alone or inside `for epoch in range(...)`"
@@ -31,6 +31,7 @@ _LIMIT = "a limit such as `if steps >= max_steps: break`"
 _PLUMBING = ("diloco", "accelerate", "tqdm", "rich")
 _STARTERS = ("runpy", "fire", "click", "typer", "hydra")  # They call the script, perhaps from loops of their own.
 _WRAPPERS = ("enumerate", "tqdm", "track")
+_PURE = ("len", "int", "min", "max", "ceil", "range")
 _FUNCTIONS = (FunctionType, MethodType, staticmethod, classmethod)
 _WRAPPER = """Or leave out --trainer, give each learner its own data (docs/guides/data.md), and wrap the optimizer:
     wrapper = diloco.DiLoCoOptimizer(optimizer, model)
@@ -45,9 +46,10 @@ class Statement(NamedTuple):
     frame: FrameType
 
     def value(self, expression: ast.expr) -> Any:
-        """Evaluates a bound of the loop, or raises ValueError. It calls no function of the script."""
+        """Evaluates a bound of the loop, which may be a property. Raises ValueError for a call that may do more."""
         with suppress(Exception):  # of the script's own objects
-            return value_of(expression, self._variables())
+            if all(_only_computes(one) for one in ast.walk(expression) if isinstance(one, ast.Call)):
+                return eval(ast.unparse(expression), self.frame.f_globals, self.frame.f_locals)
         why = f"it cannot tell the value of `{ast.unparse(expression)}`. Assign that to a variable before the loop"
         raise self.refusal(why)
 
@@ -58,11 +60,8 @@ class Statement(NamedTuple):
             if isinstance(node, ast.Call) and type(function := self._look_up(node.func)) in _FUNCTIONS:
                 function = getattr(function, "__func__", function)
                 with suppress(TypeError, OSError, SyntaxError):
-                    if is_of_script(function) or not of_script:
-                        yield from ast.walk(parsed(textwrap.dedent(inspect.getsource(function))))
-
-    def _variables(self) -> ChainMap[str, Any]:
-        return ChainMap(self.frame.f_locals, self.frame.f_globals, self.frame.f_builtins)
+                    if not (of_script and is_installed(inspect.getfile(function))):
+                        yield from ast.walk(_parsed(textwrap.dedent(inspect.getsource(function))))
 
     def _look_up(self, name: ast.expr) -> Any:
         """Returns what a name stands for, or None. It runs no code, so it does not see through a property."""
@@ -70,7 +69,7 @@ class Statement(NamedTuple):
             case ast.Constant(value):
                 return value
             case ast.Name(word):
-                return self._variables().get(word)
+                return ChainMap(self.frame.f_locals, self.frame.f_globals).get(word)
             case ast.Attribute(owner, word):
                 parts = inspect.getattr_static(found := self._look_up(owner), "_modules", None)  # of a torch module
                 return inspect.getattr_static(found, word, parts.get(word) if type(parts) is dict else None)
@@ -83,7 +82,7 @@ class Statement(NamedTuple):
         """Returns the statements of the loop's function or module that begin after a line."""
         code = self.frame.f_code
         lines = {line for *_, line in code.co_lines() if line and line > after}
-        nodes = ast.walk(parsed("".join(linecache.getlines(code.co_filename))))
+        nodes = ast.walk(_parsed("".join(linecache.getlines(code.co_filename))))
         return ast.Module([one for one in nodes if isinstance(one, ast.stmt) and one.lineno in lines], [])
 
     def is_running(self, from_line: int = 0) -> bool:
@@ -102,7 +101,7 @@ class Statement(NamedTuple):
         for frame, line in takewhile(
             lambda one: _package_of(one[0]) not in _STARTERS, traceback.walk_stack(self.frame)
         ):
-            for node in ast.walk(parsed("".join(linecache.getlines(frame.f_code.co_filename)))):
+            for node in ast.walk(_parsed("".join(linecache.getlines(frame.f_code.co_filename)))):
                 is_around = isinstance(node, ast.Try) and node.lineno <= line <= (node.body[-1].end_lineno or 0)
                 if is_around and any(map(_swallows, ast.iter_child_nodes(node))):
                     return True
@@ -269,9 +268,24 @@ def _epochs_of(loop: Statement) -> range:
     raise loop.refusal(f"expected {FORM}")
 
 
+def _only_computes(call: ast.Call) -> bool:
+    """Returns whether a call is arithmetic, or looks up a key like `config.get("epochs")` and unlike `queue.get()`."""
+    return called(call) in _PURE or (called(call) == "get" and bool(call.args))
+
+
+def is_installed(file: str) -> bool:
+    """Returns whether a source file belongs to Python or to an installed package."""
+    return file.startswith(("<", sysconfig.get_path("stdlib"))) or bool(re.search("/(site|dist)-packages/", file))
+
+
+@cache
+def _parsed(source: str) -> ast.Module:
+    return ast.parse(source)
+
+
 @cache
 def _loops_at(source: str, line: int) -> list[ast.For | ast.While]:
-    loops = (node for node in ast.walk(parsed(source)) if isinstance(node, ast.For | ast.While))
+    loops = (node for node in ast.walk(_parsed(source)) if isinstance(node, ast.For | ast.While))
     return [node for node in loops if node.lineno <= line <= (node.end_lineno or 0)][::-1]
 
 

@@ -18,8 +18,7 @@ import numpy as np
 from torch import Tensor
 
 from diloco.integrations._unchanged.loop.dataflow import Dataflow, assigned
-from diloco.integrations._unchanged.loop.source import Extent, Statement
-from diloco.integrations._unchanged.loop.values import is_installed
+from diloco.integrations._unchanged.loop.source import Extent, Statement, is_installed
 
 _DEPTH = 2  # of attributes, as in self.stopper.best
 _MOST_PARTS = 10_000  # What has more before the loop is a dataset.
