@@ -23,6 +23,7 @@ from benchmarks.peers.race.inner import Inner
 from benchmarks.peers.race.rules import (
     COMMUNICATION_SHARE,
     CONTESTANTS,
+    DECAYS,
     ENTRIES,
     KILL_STEP,
     LEARNERS,
@@ -38,7 +39,7 @@ from benchmarks.peers.race.rules import (
     Record,
     Torchft,
 )
-from benchmarks.peers.race.standings import by_seed, target_of
+from benchmarks.peers.race.standings import TARGETS, by_seed, target_of
 from diloco._tools.report import common
 from diloco.testing import ProcessError, missing
 
@@ -62,9 +63,9 @@ def model_size() -> int:
 
 def targets_of(found: Record, seed: int) -> Record:
     targets = {"target": simulation.ddp_loss(found["ddp"]["lr"], REFERENCE_STEPS, seed=seed)}
-    if "decay" in found:  # The files of earlier releases lack that search.
-        lr = search.lowest(found["decay"]["ddp"])["lr"]
-        targets["decayed_target"] = simulation.ddp_loss(lr, REFERENCE_STEPS, decay=True, seed=seed)
+    for scenario in DECAYS.keys() & found.keys():  # The files of earlier releases lack those searches.
+        lr = search.lowest(found[scenario]["ddp"])["lr"]
+        targets[TARGETS[scenario]] = simulation.ddp_loss(lr, REFERENCE_STEPS, True, seed, DECAYS[scenario])
     return targets
 
 
@@ -86,7 +87,7 @@ def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
     lr = results["search"]["ddp"]["lr"]
     one = Heat(contestant, scenario, results["rate_mbit"], MOST_STEPS, lr, seed=seed, kill_step=kill_step)
     if one.decays:
-        return with_decay(one, results["search"]["decay"])
+        return with_decay(one, results["search"][scenario])
     if contestant == "ours":
         return one
     if contestant == "ddp":
@@ -207,7 +208,7 @@ def main() -> int:
         for seed in given.seeds or by_seed(results)
         for name in given.only or CONTESTANTS
         for scenario in ([given.scenario] if given.scenario else SCENARIOS)
-        if name in ENTRIES[scenario] and (scenario != "decay" or "decay" in results["search"])
+        if name in ENTRIES[scenario] and (scenario not in DECAYS or scenario in results["search"])
     ]
     if given.resume:
         heats = [one for one in heats if not is_recorded(results, one)]

@@ -157,7 +157,7 @@ class WithTorchft(Contestant):
 
         settings = heat.torchft
         assert settings is not None
-        self._inner, self._pace = inner, pace
+        self._inner, self._pace, self._learners = inner, pace, heat.learners
         self._names = fragment_names(inner.model, settings.fragments)
         fragments = [nn.ParameterList(map(inner.model.get_parameter, names)) for names in self._names]
         outers = [outer_optimizer(list(one), settings.outer_lr, settings.momentum) for one in fragments]
@@ -183,7 +183,7 @@ class WithTorchft(Contestant):
         self._manager.start_quorum()
 
     def merged(self) -> bool:
-        return self._diloco._local_step == 0 and self._manager.num_participants() == LEARNERS
+        return self._diloco._local_step == 0 and self._manager.num_participants() == self._learners
 
     def step(self) -> None:
         self._inner.prepare(self._inner.model(self._inner.batch()))

@@ -33,7 +33,7 @@ from benchmarks.peers.race.rules import (
 from benchmarks.peers.race.star import Star
 from diloco.testing import Process, ProcessError, SyncerProcess
 
-PORT = 29400  # Every heat has a hub of its own, so the port is free.
+PORT = 29400  # Every heat has hosts of its own, so the port is free.
 LONGEST_S = 600.0  # of a wait for many steps
 # One thread evaluates for all heats. It gives up the raised priority of `make race`, so the learners go first.
 EVALUATOR = ThreadPoolExecutor(1, initializer=lambda: os.nice(max(0, -os.nice(0))))
@@ -45,24 +45,28 @@ def pass_on_priority(process: Process) -> None:
         Path(f"/proc/{process.pid}/autogroup").write_text(str(os.nice(0)))
 
 
-def start_server(heat: Heat, star: Star, stack: ExitStack) -> Process | None:
-    """Starts the syncer or the lighthouse on the hub. The other contestants have no server."""
-    if heat.contestant == "ours":
-        server = SyncerProcess(bind=f"0.0.0.0:{PORT}", insecure=True, place=star.hub, preset=PRESET)
-    elif heat.contestant == "torchft":
+def start_servers(heat: Heat, star: Star, stack: ExitStack) -> list[Process]:
+    """Starts a shard of the syncer behind each learner's link, or the lighthouse, which gets no weights, on the hub."""
+    servers: list[Process] = []
+    for index, host in enumerate(star.hosts if heat.contestant == "ours" else ()):
+        options = ["--shard", f"{index}/{heat.learners}"]
+        shard = SyncerProcess(bind=f"0.0.0.0:{PORT}", insecure=True, place=host, options=options, preset=PRESET)
+        servers.append(stack.enter_context(shard))
+    if heat.contestant == "torchft":
         options = ["--bind", f"0.0.0.0:{PORT}", "--min_replicas", str(heat.fewest_learners), "--quorum_tick_ms", "10"]
         if heat.kill_step:
             options += ["--heartbeat_timeout_ms", str(1000 * TORCHFT_HEARTBEAT_TIMEOUT_S)]
-        server = Process([str(TORCHFT / "torchft_lighthouse"), *options], name="lighthouse", place=star.hub)
-    else:
-        return None
-    pass_on_priority(stack.enter_context(server))
-    return server
+        lighthouse = Process([str(TORCHFT / "torchft_lighthouse"), *options], name="lighthouse", place=star.hub)
+        servers.append(stack.enter_context(lighthouse))
+    for server in servers:
+        pass_on_priority(server)
+    return servers
 
 
 def start_learner(heat: Heat, rank: int, star: Star, directory: Path, restarted: bool = False) -> Process:
     rendezvous = directory / ("second-rendezvous" if restarted else "rendezvous")
-    meeting = f"{star.gateways[rank]}:{PORT}" if heat.contestant in ("ours", "torchft") else rendezvous.as_uri()
+    servers = {"ours": star.addresses, "torchft": [star.gateways[rank]]}.get(heat.contestant, ())
+    meeting = ",".join(f"{address}:{PORT}" for address in servers) or rendezvous.as_uri()
     python = str(TORCHFT / "python") if heat.contestant == "torchft" else sys.executable
     arguments = [json.dumps(asdict(one)) for one in (heat, Seat(rank, star.addresses[rank], meeting, restarted))]
     return Process(
@@ -82,9 +86,9 @@ def advance(learners: list[Process], stage: str) -> None:
         learner.tell("continue")
 
 
-def round_counts(events: list[Record]) -> dict[str, int]:
+def round_counts(events: list[Record], learners: int = LEARNERS) -> dict[str, int]:
     members = [len(event["members"]) for event in events if event["event"] == "merge"]
-    return {"merged": len(members), "complete": members.count(LEARNERS)}
+    return {"merged": len(members), "complete": members.count(learners)}
 
 
 def steps_of(learner: Process) -> list[Record]:
@@ -139,9 +143,9 @@ def run(heat: Heat, target: float = -math.inf) -> Record:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="diloco-race-")))
         training, _ = EVALUATOR.map(WORKLOAD.rows, (False, True))  # Both texts are tokenized before the clock starts.
         torch.save(training, directory / "rows.pt")
-        star = Star(heat.rate_mbit, stack)
-        server = start_server(heat, star, stack)
-        learners = [stack.enter_context(start_learner(heat, rank, star, directory)) for rank in range(LEARNERS)]
+        star = Star(heat.learners, heat.rate_mbit, stack)
+        servers = start_servers(heat, star, stack)
+        learners = [stack.enter_context(start_learner(heat, rank, star, directory)) for rank in range(heat.learners)]
         # The spares load now, because importing torch during the heat would make the steps of the others late.
         spares = {
             rank: stack.enter_context(start_learner(heat, rank, star, directory, restarted=True))
@@ -162,8 +166,8 @@ def run(heat: Heat, target: float = -math.inf) -> Record:
             learner.wait_for("step")
         record["pace"] = [steps_of(learner)[-1]["pace"] for learner in learners]
         record["traffic"] = star.traffic()
-        if isinstance(server, SyncerProcess):
-            record["rounds"] = round_counts(server.events)
+        if heat.contestant == "ours":
+            record["rounds"] = round_counts([event for shard in servers for event in shard.events], heat.learners)
     return record
 
 

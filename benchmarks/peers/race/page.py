@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterable, Sequence
 
 from benchmarks.peers.race import pace, rules, search, standings
-from benchmarks.peers.race.rules import CONTESTANTS, SCENARIOS, SLOWDOWNS, Record
+from benchmarks.peers.race.rules import CONTESTANTS, DECAYS, SCENARIOS, SLOWDOWNS, Record
 from benchmarks.peers.race.standings import NAMES, TITLES, spread
 
 
@@ -107,7 +107,8 @@ def kill_method() -> str:
         and connects. This is the best moment for the rivals, because they have just completed a sync, so no step is
         lost and no all-reduce waits for its timeout."""
     items = [
-        "**diloco** trains on with the other learners. The new one gets the global weights from the syncer.",
+        """**diloco** trains on with the other learners. The new one gets the global weights from the syncer, whose
+        shard on that host lives on.""",
         f"""**torchft** waits for its heartbeat timeout, which is lowered from 5 s to
         {rules.TORCHFT_HEARTBEAT_TIMEOUT_S} s, and then trains on with the other learners. The new one gets the weights
         and the outer momentum from a peer, and the next all-reduce waits for that.""",
@@ -121,8 +122,8 @@ def method(results: Record) -> str:
     items = [
         f"""**Task.** This is [the small task](quality.md#method), a GPT-style transformer with
         {results["parameters"]:,} parameters, which trains with AdamW on Python's standard library in subwords. All
-        contestants start from the same weights, and each of the {rules.LEARNERS} learners draws the same batches for
-        every contestant.""",
+        contestants start from the same weights, and each learner draws the same batches for every contestant. There
+        are {rules.LEARNERS} learners unless the scenario names another number.""",
         f"""**Schedule and target.** In the first three scenarios, the learning rate is constant after the warm-up.
         The target is the held-out loss of data-parallel training after
         {rules.REFERENCE_STEPS} steps at its best learning rate.
@@ -130,8 +131,8 @@ def method(results: Record) -> str:
         f"""**Links.** Each learner is a process in a network namespace of its own. Its link to a hub carries
         {results["rate_mbit"]} Mbit/s in each direction, without added latency. The rate comes from a short DDP run, and
         is chosen so that DDP communicates {100 * rules.COMMUNICATION_SHARE:.0f} % of the time. The hub routes between
-        the learners. The syncer and torchft's lighthouse run on the hub, so the syncer has the bandwidth of all
-        {rules.LEARNERS} links. The rivals' all-reduce cannot use a machine in that place.""",
+        the learners. The syncer has a shard on each learner's host, so every contestant has the same links for its
+        weights. Only torchft's lighthouse, which gets no weights, runs on the hub.""",
         f"""**Compute.** Sleeping pads the compute of each step to {1e3 * rules.STEP_S:.0f} ms, which stands for
         an accelerator. The straggler's step takes {SLOWDOWNS["straggler"]} times as long. Communication, merging and
         the outer step take their real time.""",
@@ -165,7 +166,7 @@ def ddp_search(found: Record) -> str:
 def decay_method(results: Record) -> str:
     if not (found := results["search"].get("decay")):
         return "These results have no settings for this scenario. A new race with `--search` has them."
-    return prose(
+    text = prose(
         f"""Equal learners follow a cosine to the end of their run, and so does the data-parallel run that sets the
         target: {targets(results, "decay")}. It has the best rate on seed {rules.SEED}, where its loss is
         {losses(found["ddp"])}. diloco and torchft make whole runs whose lengths differ by {rules.LENGTH_STEPS} steps.
@@ -174,6 +175,13 @@ def decay_method(results: Record) -> str:
         For torchft, {len(found["torchft"])} more trials of {search.DECAYED_TRIAL_STEPS} steps changed both rates and
         the momentum until no neighbour was better."""
     )
+    if eight := results["search"].get("eight"):
+        text += "\n\n" + prose(
+            f"""Eight learners have the same links, and each has the same batch. Their targets are
+            {targets(results, "eight")}, with a loss of {losses(eight["ddp"])} on seed {rules.SEED}. torchft is tuned
+            again for them, in {len(eight["torchft"])} trials."""
+        )
+    return text
 
 
 def torchft_search(found: Record) -> str:
@@ -183,8 +191,9 @@ def torchft_search(found: Record) -> str:
         for name in ("by_hand", "torchft")
         for scenario in SLOWDOWNS
     }
-    if "decay" in found:
-        best["torchft", "decay"] = search.lowest(found["decay"]["torchft"])
+    best |= {
+        ("torchft", scenario): search.lowest(found[scenario]["torchft"]) for scenario in DECAYS if scenario in found
+    }
     rows = [
         [NAMES[name], TITLES[scenario], *(trial["settings"][key] for key in keys)]
         for (name, scenario), trial in best.items()

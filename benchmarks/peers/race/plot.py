@@ -5,7 +5,7 @@ from __future__ import annotations
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.peers.race.rules import CONTESTANTS, LEARNERS, SCENARIOS, SEED, Record
+from benchmarks.peers.race.rules import CONTESTANTS, DECAYS, LEARNERS, SCENARIOS, SEED, Record
 from benchmarks.peers.race.standings import NAMES, TITLES, seconds
 
 COLOURS = {"ours": "#0072B2", "torchft": "#D55E00", "by_hand": "#009E73", "ddp": "#555555"}
@@ -37,7 +37,7 @@ def panel(axes: Axes, heats: Record, target: float) -> None:
 
 def draw(results: Record) -> Figure:
     figure = Figure(figsize=(10, 4), layout="constrained")
-    constant = [scenario for scenario in SCENARIOS if scenario != "decay"]
+    constant = [scenario for scenario in SCENARIOS if scenario not in DECAYS]
     scenarios = [scenario for scenario in constant if results["heats"].get(scenario)] or constant
     (panels,) = figure.subplots(1, len(scenarios), sharex=True, sharey=True, squeeze=False)
     for axes, scenario in zip(panels, scenarios, strict=True):

@@ -13,6 +13,7 @@ TORCHFT_RELEASE = "torchft-nightly 2026.10.26"  # as setup.sh installs it
 TORCHFT_HEARTBEAT_TIMEOUT_S = 2  # with a kill. A heartbeat may wait for half of that in the queue of a link.
 
 LEARNERS = 4
+DECAYS = {"decay": LEARNERS, "eight": 8}  # the scenarios with a decaying rate, and their learners
 VICTIM = LEARNERS - 1  # the rank that is slowed down or killed
 SEED = 0  # of the search and the plot
 SEEDS = (SEED, 1, 2)
@@ -24,9 +25,9 @@ STEP_S = 0.07
 KILL_STEP = 192  # Every interval that the search tries divides it, so each rival has just completed a sync.
 DOWN_S = 5.0  # from the kill until the new process begins to connect
 SLOWDOWNS = {"equal": 1, "straggler": 2}  # the victim's step time over that of the others
-SCENARIOS = {"equal": "equal", "straggler": "straggler", "kill": "equal", "decay": "equal"}  # to keys of SLOWDOWNS
+SCENARIOS = dict.fromkeys([*SLOWDOWNS, "kill", *DECAYS], "equal") | {"straggler": "straggler"}  # to keys of SLOWDOWNS
 CONTESTANTS = ("ours", "torchft", "by_hand", "ddp")
-ENTRIES = dict.fromkeys(SCENARIOS, CONTESTANTS) | {"decay": ("ours", "torchft")}
+ENTRIES = dict.fromkeys(SCENARIOS, CONTESTANTS) | dict.fromkeys(DECAYS, ("ours", "torchft"))
 PRESET = "auto"
 DEFAULT_LR = 6e-3  # The search for torchft's settings starts here.
 Record = dict[str, Any]  # a part of the JSON file of results
@@ -77,12 +78,16 @@ class Heat:
     down_s: float = DOWN_S
 
     @property
+    def learners(self) -> int:
+        return DECAYS.get(self.scenario, LEARNERS)
+
+    @property
     def fewest_learners(self) -> int:
-        return LEARNERS - 1 if self.kill_step else LEARNERS
+        return self.learners - 1 if self.kill_step else self.learners
 
     @property
     def decays(self) -> bool:
-        return self.scenario == "decay"
+        return self.scenario in DECAYS
 
     def slowdown(self, rank: int) -> int:
         return SLOWDOWNS[SCENARIOS[self.scenario]] if rank == VICTIM else 1

@@ -9,7 +9,7 @@ from functools import partial
 
 from benchmarks.peers.race.curves import time_to_target
 from benchmarks.peers.race.inner import held_out_loss
-from benchmarks.peers.race.rules import MOST_STEPS, REFERENCE_STEPS, SLOWDOWNS, Adam, Record, Torchft
+from benchmarks.peers.race.rules import DECAYS, MOST_STEPS, REFERENCE_STEPS, SLOWDOWNS, Adam, Record, Torchft
 from benchmarks.peers.race.simulation import (
     F32_ALL_REDUCE_STEPS,
     ddp_loss,
@@ -146,14 +146,19 @@ def descend(start: Torchft, loss_of: Callable[[Torchft], float]) -> list[Record]
     return [{"settings": asdict(settings), "loss": loss} for settings, loss in losses.items()]
 
 
-def search_decay(trials: list[Record]) -> Record:
+def search_decay(start: Torchft, count: int) -> Record:
     """Tunes the rivals again for a decaying rate. torchft keeps its interval and delay, which suit the link."""
-    ddp = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS, decay=True)} for lr in RATES[1:]]
-    start = replace(Torchft(**best_trial(trials, "equal")["settings"]), lr=lowest(ddp)["lr"])
-    return {"ddp": ddp, "torchft": descend(start, partial(torchft_loss, adam=Adam.decaying(DECAYED_TRIAL_STEPS)))}
+    ddp = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS, decay=True, count=count)} for lr in RATES[1:]]
+    loss_of = partial(torchft_loss, adam=Adam.decaying(DECAYED_TRIAL_STEPS), count=count)
+    return {"ddp": ddp, "torchft": descend(replace(start, lr=lowest(ddp)["lr"]), loss_of)}
 
 
 def everything() -> Record:
     ddp, trials = search_ddp(), []
+    found: Record
     search_torchft(ddp["target"], trials, lambda: print(f"A trial of torchft gave {trials[-1]}.", flush=True))
-    return {"ddp": ddp, "torchft": trials, "decay": search_decay(trials)}
+    found, best = {"ddp": ddp, "torchft": trials}, best_trial(trials, "equal")
+    for scenario, count in DECAYS.items():  # Each search begins where the one before has ended.
+        found[scenario] = search_decay(Torchft(**best["settings"]), count)
+        best = lowest(found[scenario]["torchft"])
+    return found

@@ -14,9 +14,9 @@ from benchmarks.peers.race.rules import COMMUNICATION_SHARE, CONSTANT, LEARNERS,
 F32_ALL_REDUCE_STEPS = 2 * COMMUNICATION_SHARE / (1 - COMMUNICATION_SHARE)
 
 
-def ddp_loss(lr: float, steps: int, decay: bool = False, seed: int = SEED) -> float:
+def ddp_loss(lr: float, steps: int, decay: bool = False, seed: int = SEED, count: int = LEARNERS) -> float:
     """The held-out loss after `steps`. With `decay` the rate follows the task's cosine, which ends at that step."""
-    learners = [Inner(rank, lr, seed, adam=Adam.decaying(steps) if decay else CONSTANT) for rank in range(LEARNERS)]
+    learners = [Inner(rank, lr, seed, adam=Adam.decaying(steps) if decay else CONSTANT) for rank in range(count)]
     first = learners[0]
     for _ in range(steps):
         first.prepare(first.model(torch.cat([one.batch() for one in learners])))
@@ -24,9 +24,9 @@ def ddp_loss(lr: float, steps: int, decay: bool = False, seed: int = SEED) -> fl
     return held_out_loss(first.model.state_dict())
 
 
-def torchft_weights(settings: Torchft, adam: Adam = CONSTANT) -> Iterator[Weights]:
+def torchft_weights(settings: Torchft, adam: Adam = CONSTANT, count: int = LEARNERS) -> Iterator[Weights]:
     """Yields the global weights after each step of torchft's (Streaming) DiLoCo. They are updated in place."""
-    learners = [Inner(rank, settings.lr, adam=adam) for rank in range(LEARNERS)]
+    learners = [Inner(rank, settings.lr, adam=adam) for rank in range(count)]
     local = [one.model.state_dict() for one in learners]
     weights = {name: tensor.clone() for name, tensor in local[0].items()}
     fragments = fragment_names(learners[0].model, settings.fragments)
@@ -49,9 +49,9 @@ def torchft_weights(settings: Torchft, adam: Adam = CONSTANT) -> Iterator[Weight
                 yield weights
 
 
-def torchft_loss(settings: Torchft, adam: Adam) -> float:
+def torchft_loss(settings: Torchft, adam: Adam, count: int = LEARNERS) -> float:
     """Returns the held-out loss at the end of the decay."""
-    return held_out_loss(next(islice(torchft_weights(settings, adam), int(adam.decay_steps) - 1, None)))
+    return held_out_loss(next(islice(torchft_weights(settings, adam, count), int(adam.decay_steps) - 1, None)))
 
 
 def torchft_step_cost(settings: Torchft, slowdown: int) -> float:

@@ -14,7 +14,9 @@ TITLES = {
     "straggler": f"One straggler, {SLOWDOWNS['straggler']}x slower",
     "kill": "One learner killed",
     "decay": "Decaying rate",
+    "eight": "Decaying rate, eight learners",
 }
+TARGETS = {"decay": "decayed_target", "eight": "target_of_eight"}  # the keys, where that is not "target"
 
 
 def by_seed(results: Record) -> dict[int, Record]:
@@ -23,7 +25,7 @@ def by_seed(results: Record) -> dict[int, Record]:
 
 
 def target_of(race: Record, scenario: str) -> float:
-    return race["decayed_target" if scenario == "decay" else "target"]
+    return race[TARGETS.get(scenario, "target")]
 
 
 def heats(results: Record, scenario: str, contestant: str) -> dict[int, Record]:

@@ -5,17 +5,16 @@ from __future__ import annotations
 import json
 from contextlib import ExitStack
 
-from benchmarks.peers.race.rules import LEARNERS
 from diloco.testing import Host, connect
 
 QUEUE_MS = 1000.0  # A queue this long drops no packet, so no contestant waits for a retransmission.
 
 
 class Star:
-    def __init__(self, rate_mbit: float, stack: ExitStack) -> None:
+    def __init__(self, learners: int, rate_mbit: float, stack: ExitStack) -> None:
         self.hub = stack.enter_context(Host("hub"))
         self.hub.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
-        self.hosts = [stack.enter_context(Host(f"learner-{rank}")) for rank in range(LEARNERS)]
+        self.hosts = [stack.enter_context(Host(f"learner-{rank}")) for rank in range(learners)]
         links = [stack.enter_context(connect(self.hub, h, rate_mbit=rate_mbit, queue_ms=QUEUE_MS)) for h in self.hosts]
         self.addresses = [link.address(link.b) for link in links]
         self.devices = [link.device(link.b) for link in links]
