@@ -227,6 +227,10 @@ class Loan:
                 self._give_up_fetch()
         elif not self._can_fetch:
             self._give_up_fetch()
+        elif context.view.storage_error:  # The shard could neither be copied nor start on a learner's weights.
+            text = f"Error: shard {self.term.shard} cannot come back from {self.term.site}, which keeps its weights."
+            advice = f"It merges nothing, and the launch does not end, until you make room for {context.options.state}."
+            context.say_once((self.term, "room"), f"{text} {advice}", "no-room-for-weights")
         elif self._shards.role_of(self.term.shard).parked:  # A process that has awaited weights must end first.
             self._fetch = FetchShard(self.term, self._report.address)
             context.do(self._fetch)

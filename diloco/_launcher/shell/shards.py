@@ -70,7 +70,6 @@ def syncer_command(
         command += ["--moved-to", role.moved_to, "--host-key-file", str(host_key_file(options, role.term.site))]
     if index == 0:
         command += ["--http-record", options.out]
-    command += ["--endpoint-file", str(_endpoint_file(options, index))]
     if not role.parked and (origin := options.directory.origin()):  # It is read only until the weights are stored.
         command += ["--from-snapshot", str(origin.folder)]
         if options.clears_momentum:
@@ -172,7 +171,9 @@ def start_shard(
 ) -> Child:
     _endpoint_file(options, index).unlink(missing_ok=True)
     name, ports = options.shard_names[index], _wanted_ports(options, placement, index)
+    # Only this first start writes its ports to a file. A later one keeps them, and must succeed on a full disk too.
     command = syncer_command(options, placement, index, ports, others)
+    command += ["--endpoint-file", str(_endpoint_file(options, index))]
     variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard), "DILOCO_LAUNCHED": "1"}
     if timeline.name:
         variables["DILOCO_TIMELINE"] = timeline.name

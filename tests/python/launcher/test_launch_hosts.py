@@ -11,11 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from launch import run_diloco
+from launch import output_of, run_diloco
 from launched import SCRIPT, events, logs, syncer_pids, training, until
 
 import diloco
 from diloco import audit
+from diloco._base.light import light
 from diloco._launcher.core.loan import PERMIT_S
 from diloco._launcher.core.posts import Term
 
@@ -222,3 +223,45 @@ def test_a_run_with_hosts_goes_back_to_a_snapshot(sites, tmp_path):
     sites.await_hosts("lyon")
     sites.finish("first", "lyon")
     assert sites.audited()["abandoned_merges"] > 0
+
+
+@pytest.fixture
+def small_disk(sites):
+    """Puts the first site's directory on a disk of its own, and yields the file that fills it."""
+    sites.out.mkdir()
+    output_of("mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", sites.out)
+    yield sites.out / "ballast"
+    output_of("umount", "-l", sites.out)
+
+
+@pytest.mark.netns  # mount needs root
+@pytest.mark.parametrize("ending", ["budget", "first", "lyon"])
+def test_a_shard_that_returns_to_a_full_disk_waits_for_room_and_loses_nothing(sites, small_disk, tmp_path, ending):
+    def fill_until_said(text):
+        def fill():
+            with suppress(OSError), small_disk.open("ab", buffering=0) as file:
+                while True:
+                    file.write(bytes(1 << 16))
+            return any(text in line for line in first.stdout_lines)
+
+        until(fill, sites.story)
+
+    sites.begin("lyon")
+    sites.await_hosts("lyon")
+    first = sites.launchers["first"]
+    fill_until_said("the weights are not being stored")
+    reached = sites.versions()
+    if ending == "budget":
+        (tmp_path / "hurry").touch()
+    else:
+        sites.launchers[ending].send_signal(signal.SIGINT)
+    fill_until_said("[no-room-for-weights]")
+    small_disk.unlink()
+    if ending != "budget":
+        sites.await_end(ending, status=128 + signal.SIGINT)
+        sites.launch(ending)
+    sites.finish("first", "lyon")
+    said = "\n".join(first.stdout_lines)
+    assert "Shard 1 is back from lyon" in said and "[restarted]" not in said and "[progress-lost]" not in said
+    stored = {p: n for folder in sites.out.glob("state/shard-*") for p, n in light.stored_state(folder)[0].items()}
+    assert all(stored[p] >= n for p, n in enumerate(reached))
