@@ -55,7 +55,7 @@ def run_export(
         typer.Option(
             metavar="FILE",
             readable=False,
-            help="An earlier export, such as the output file. What it shares with a running syncer is not downloaded.",
+            help="An earlier export, such as the output file. Parts that have not changed are not downloaded again.",
         ),
     ] = None,
 ) -> int:

@@ -84,7 +84,7 @@ def launch(
     merge_threads: Annotated[
         int | None,
         typer.Option(
-            min=1, max=256, metavar="N", help="Threads of each shard. The default spares the learners' cores."
+            min=1, max=256, metavar="N", help="Threads of each shard. By default, most cores go to learners."
         ),
     ] = None,
     gpus: Annotated[
@@ -117,7 +117,7 @@ def launch(
         bool,
         typer.Option(
             "--trainer",
-            help="Join an unchanged script around Hugging Face's Trainer, Lightning or accelerate. Without "
+            help="Train with an unchanged script that uses Hugging Face's Trainer, Lightning or accelerate. Without "
             "--max-tokens, its epochs or steps are those of the whole run. Without --ranks, it uses all GPUs.",
         ),
     ] = False,
@@ -150,8 +150,8 @@ def launch(
         typer.Option(
             min=1,
             metavar="N",
-            help="Keep only the last N. The default keeps the last 3, and up to 4 that reach back about a day, as "
-            "far as they fit into 600 GB. One that you rename is never removed.",
+            help="Keep only the last N. The default keeps the last 3, and up to 4 older ones that reach back about a "
+            "day, as far as they fit into 600 GB. One that you rename is never removed.",
         ),
     ] = None,
     from_snapshot: Annotated[
@@ -167,9 +167,9 @@ def launch(
         typer.Option(
             min=0,
             metavar="S",
-            help="A learner hangs if it makes no step and is idle for this long, or for --stop-s if the budget was "
-            "spent without it. One that starts, computes, reads or writes has 12 times as long. One that has "
-            "finished training is never ended, and 0 ends none.",
+            help="Restart a learner that makes no step and is idle for this long. One that is starting, computing or "
+            "using a disk gets 12 times as long. If the budget was spent without it, --stop-s is the limit. A learner "
+            "that has finished training is never ended. 0 turns this off.",
         ),
     ] = 900.0,
     save_s: Annotated[
@@ -225,8 +225,9 @@ def launch(
         str | None,
         typer.Option(
             metavar="URL",
-            help="With --join: http://HOST:PORT, or socks5://HOST:PORT as of `ssh -D`, which is the default kind. With "
-            "USER@ before the host, the password is taken from DILOCO_PROXY_PASSWORD. All nodes must reach it.",
+            help="With --join: http://HOST:PORT, or socks5://HOST:PORT as for `ssh -D`. Without a scheme, it is "
+            "socks5. With USER@ before the host, the password is taken from DILOCO_PROXY_PASSWORD. All nodes must "
+            "reach it.",
         ),
     ] = None,
     alone_s: Annotated[
@@ -248,8 +249,8 @@ def launch(
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="With --listen: the local address to which a provider, a router or `ssh -R` forwards that one, such "
-            "as 0.0.0.0:29410. With --slurm, this HOST names the node.",
+            help="With --listen: the local address to listen on, such as 0.0.0.0:29410, if a provider, a router or "
+            "`ssh -R` forwards the --listen address to it. With --slurm, this HOST names the node.",
         ),
     ] = None,
     syncer: Annotated[

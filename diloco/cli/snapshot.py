@@ -36,7 +36,7 @@ def run_snapshot(
     key_file: KeyFile = None,
     syncer_key_file: SyncerKeyFile = None,
     learners: Annotated[
-        str, typer.Option(metavar="PATTERN", help="Collect only these learners. 'learner-*' spares other sites' links.")
+        str, typer.Option(metavar="PATTERN", help="Collect only these learners. 'learner-*' leaves out other sites.")
     ] = "*",
 ) -> int:
     """Write a consistent snapshot of the syncer and all learners while they train."""

@@ -11,12 +11,12 @@ std::span<const CodeInfo> codes_table() {
   using enum CodeKind;
   static constexpr auto kCodes = std::to_array<CodeInfo>({
       // Merging
-      {"contribution-refused", kQuality, "A learner's update was not finite, far too long or otherwise unusable, and was not merged.",
+      {"contribution-refused", kQuality, "A learner's update was not finite, far too large or otherwise unusable, and was not merged.",
        "The learner takes the global weights again by itself. If it recurs, lower the learning rate, and check that learner's data and "
        "hardware."},
       {"update-not-finite", kQuality, "A learner's update holds NaN or Inf, so it takes the global weights again.",
        "Look at the loss in that learner's log. If it recurs, lower the learning rate or warm it up for longer."},
-      {"outlier", kQuality, "A learner's updates are far longer than those of the others, or its loss is far from theirs.",
+      {"outlier", kQuality, "A learner's updates are far larger than those of the others, or its loss is far from theirs.",
        "Compare that learner's loss and learning rate with the others', and check its tokenizer, data and hardware. `diloco ctl run1 drain "
        "ID` takes it out of the run."},
       {"outer-step-diverges", kQuality, "The outer step on a tensor keeps overshooting.",
@@ -226,7 +226,7 @@ std::span<const CodeInfo> codes_table() {
       {"other-run", kOther, "The syncer at the address has another key than the expected one, or uses none.",
        "Check the address, and ask the first site for a new invitation."},
       {"other-history", kOther, "The syncer's weights do not continue the trained ones that a joined site has.",
-       "To go on from this site's weights, [take the run over](../guides/recovery.md#take-the-run-over). To join the new beginning, choose "
+       "To go on from this site's weights, [take the run over](../guides/recovery.md#take-the-run-over). To join the restarted run, choose "
        "another `--out`."},
       {"other-protocol", kOther, "The syncer at the address speaks another version of the protocol.",
        "Compare `diloco --version` on both machines, and install the same version."},
@@ -298,9 +298,10 @@ std::span<const CodeInfo> codes_table() {
        "The run continues, and can be replayed up to here. Give the next capture more room."},
       {"history-failed", kOther, "The history of the run's page cannot be read or kept.",
        "Make room on the disk. Only the page's curves and the report are affected."},
-      {"order-refused", kOther, "The syncer has refused an order.",
+      {"order-refused", kOther, "The syncer has refused a control command.",
        "Give [control commands](../guides/operate.md#control-it) at the first site, and change only settings that are marked as live."},
-      {"order-lapsed", kOther, "A stored order of `diloco ctl set` no longer holds.", "Repeat the command if you still want that value."},
+      {"order-lapsed", kOther, "A value that `diloco ctl set` had stored no longer holds.",
+       "Repeat the command if you still want that value."},
       // The launcher
       {"launch-running", kOther, "Another launch uses the same `--out`.", "Stop it with `diloco stop`, or choose another `--out`."},
       {"start-refused", kOther, "The launch cannot prepare its state directory or start its syncer.",
@@ -348,7 +349,7 @@ std::span<const CodeInfo> codes_table() {
        "Wait if it is uploading, and press Ctrl-C if it hangs."},
       {"finished-earlier", kOther, "A learner is not started, because it finished in the launch that this one continues.",
        "To let it train again, remove `run1/endings` and launch again."},
-      {"learner-unfinished", kOther, "The launch has ended without a learner that was given up.",
+      {"learner-unfinished", kOther, "The launch has ended without a learner that it no longer restarted.",
        "Correct the error at the end of its log, and launch the run again."},
       {"too-few-learners", kOther, "Fewer than `min_quorum` learners are left.",
        "Correct the learners' errors or lower `min_quorum`, and launch the run again."},
@@ -421,7 +422,7 @@ std::span<const CodeInfo> codes_table() {
        "Only that learner's last steps are lost. Check the device before you use it again."},
       {"replicas-not-split", kOther, "The option `split_replicas` has no effect on this island.",
        "Leave the option out, unless the ranks of one host hold equal copies of the whole model."},
-      {"internal-error", kOther, "A bug in diloco has shown, and should be reported.",
+      {"internal-error", kOther, "diloco has hit a bug of its own.",
        "Report it with the log and the output of `diloco --version`."},
   });
   return kCodes;

@@ -31,8 +31,8 @@ const std::vector<PresetInfo>& presets() {
         {"anchor", "syncer"},        {"adopt", "overwrite"}}},
       {"streaming",
        "Streaming DiLoCo (2025)",
-       "Outer rate 0.4 tuned there at small scale, momentum 0.9, one step of overlap, half of the local weights kept, "
-       "interleaved layers. 8 fragments are 3 layers each of its 24-layer model; give num_fragments = layers / 3. Its FP4 "
+       "The paper has an outer rate of 0.4, a momentum of 0.9 and one step of overlap, and keeps half of the local weights. Each of its "
+       "8 fragments has 3 interleaved layers, so give num_fragments = layers / 3. Its FP4 "
        "deltas travel as bf16 here.",
        {{"mode", "lockstep"},        {"offsets", "streaming"},       {"sync_every", "100"},
         {"num_fragments", "8"},      {"overlap_steps", "1"},         {"fragmenter", "strided"},
@@ -40,8 +40,8 @@ const std::vector<PresetInfo>& presets() {
         {"outer_lr", "0.4"},         {"outer_momentum", "0.9"},      {"adopt", "blend"},          {"blend_alpha", "0.5"}}},
       {"diloco",
        "DiLoCo (2023)",
-       "All weights at once every 500 steps, plain average, Nesterov 0.7 / 0.9, the paper's best of its sweep. Deltas "
-       "travel as f32, as there.",
+       "All weights are averaged every 500 steps, and travel as f32. The outer step has Nesterov momentum with the paper's best values, "
+       "a rate of 0.7 and a momentum of 0.9.",
        {{"mode", "lockstep"},        {"sync_every", "500"},          {"num_fragments", "1"},
         {"overlap_steps", "0"},      {"weights", "equal"},           {"merge", "mean"},
         {"outer_optimizer", "nesterov"}, {"outer_lr", "0.7"},        {"outer_momentum", "0.9"},

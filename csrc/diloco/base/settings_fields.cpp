@@ -132,12 +132,13 @@ std::vector<Field> make_fields() {
              "docs/reference/settings.md has the table."),
       choice("fit", &S::fit, kSwitch,
              "With preset = auto, the syncer adapts sync_every, both codecs, outer_lr, outer_momentum and iso_gain to the learners and "
-             "their links, unless you set them. It needs mode = decoupled and grace = auto. A stored run keeps its value.")
+             "their links, unless you set them. It needs mode = decoupled and grace = auto. A stored run keeps its value. See also "
+             "scale_inner and trust_radius.")
           .needs_syncer("the syncer measures the run"),
       number("trust_radius", &S::trust_radius, "", between(0, 1e3),
-             "With fit, the syncer raises the inner learning rate as long as that rate times the matrices' width stays below this, and "
-             "lengthens the outer step up to three times as far. 0 keeps the inner step as it is and the outer step at the preset's "
-             "values, without an early phase or damping. So does a value of your own for outer_lr, outer_momentum, iso_gain or iso_floor. "
+             "With fit, the syncer raises the inner learning rate while that rate times the matrices' width stays below this value. The "
+             "inner and the outer step together may reach four times this value. 0 turns both adaptations and the frequent early syncs "
+             "off, and so does a value of your own for outer_lr, outer_momentum, iso_gain or iso_floor. "
              "A stored run keeps its value unless you set another.")
           .needs_syncer("the syncer measures the run"),
       choice("scale_inner", &S::scale_inner, kSwitch,
@@ -182,7 +183,7 @@ std::vector<Field> make_fields() {
              "long as the overlap leaves slack (equation 3 of the paper). fixed: grace_s. none: not at all.")
           .live().needs_syncer(kEverybody),
       number("grace_gamma", &S::grace_gamma, "", {.low = 0, .high = 1, .low_open = true, .high_open = true},
-             "Share of the measured slack that the adaptive grace window uses. With grace = auto that window is the least wait.")
+             "Share of the measured slack that the adaptive grace window uses. With grace = auto, a round waits at least that long.")
           .live().needs_syncer(kEverybody),
       number("grace_s", &S::grace_s, "s", between(0, 86400), "Length of the window with grace = fixed.")
           .live().needs_syncer(kEverybody),
@@ -228,7 +229,7 @@ std::vector<Field> make_fields() {
       number("outer_delay", &S::outer_delay, "outer steps", between(1, 65536),
              "delayed_nesterov: outer steps between two updates of the momentum (N); about the number of learners."),
       number("outer_delay_c", &S::outer_delay_c, "", between(0, 1),
-             "delayed_nesterov: share of the momentum applied in the outer steps between; at most 1 / outer_delay."),
+             "With delayed_nesterov, the share of the momentum that is applied between two of its updates. It is at most 1 / outer_delay."),
       choice("adopt", &S::adopt, kAdopts,
              "What a learner does with its unmerged updates when new weights arrive. rebase: keeps them on top. overwrite: drops them. "
              "blend: interpolates with blend_alpha."),
@@ -290,15 +291,15 @@ std::vector<Field> make_fields() {
       number("max_bad_payloads", &S::max_bad_payloads, "", at_least(1),
              "Number of invalid contributions (NaN, infinity, too large) after which a learner is ejected."),
       number("max_norm_ratio", &S::max_norm_ratio, "", at_least(0),
-             "A contribution is refused if its norm is more than this times the median of the last ones merged into its "
+             "A contribution is refused if its norm is more than this times the median norm of the last ones merged into its "
              "fragment. Outsized values in buffers are refused too. 0: any finite value will do.")
           .live().needs_syncer(kEverybody),
       choice("outliers", &S::outliers, kOutliers,
-             "What happens to a contribution that is several times as long as those of the other learners. warn: it is merged. "
-             "refuse: it is left out, and its learner is put back on the global weights. Either way the learner is named.")
+             "What happens to a contribution whose norm is several times that of the other learners'. warn: it is merged. "
+             "refuse: it is left out, and its learner is put back on the global weights. Either way, a warning names the learner.")
           .live().needs_syncer(kEverybody),
       number("max_tokens_per_step", &S::max_tokens_per_step, "tokens", at_least(1),
-             "A learner that counts more for a step is refused, since tokens spend the budget and are its weight in a merge. With the "
+             "A step with more tokens is refused, since tokens spend the budget and set the learner's weight in a merge. With the "
              "default, steps are also compared with those of the run so far. Any other value replaces that comparison.")
           .live().needs_syncer(kEverybody),
       number("readmit_after_s", &S::readmit_after_s, "s", at_least(0),

@@ -136,7 +136,7 @@ def _footprint(
 @app.command("pretrain")
 @exits("bench pretrain", _FAILURES)
 def _pretrain(turns: _Turns = 3, quick: _Quick = False, json_file: JsonFile = None) -> int:
-    """Time the merge of `preset = pretrain` against torch, and whole syncs at GPT-2's shapes. Exits with 1 if a goal is
+    """Time the merge of `preset = auto` against torch, and whole syncs at GPT-2's shapes. Exits with 1 if a goal is
     missed.
     """
     from diloco._lab.bench.pretrain import MEMORY_BYTES, measure
