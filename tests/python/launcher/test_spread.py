@@ -1,12 +1,14 @@
 """Where the launcher places shards, how it judges links, and what it accepts from the other sites."""
 
 import json
+from pathlib import Path
 
 import pytest
 
 from diloco._launcher.core.posts import Offer, Report, Stay, Term
 from diloco._launcher.core.spread import FIRST, Candidate, Links, spread
 from diloco._launcher.sites.charter import Charter
+from diloco._launcher.state.moving import marked
 
 
 def placed(shards, first=(1, 1, 99), **sites):
@@ -75,3 +77,7 @@ def test_a_text_that_is_no_offer_is_ignored(reports):
 def test_a_charter_gives_the_host_only_settings_of_the_run():
     text = Charter({"sync_every": "8", "event_log": "/etc/passwd"}, "", "").text()
     assert Charter.parse(text).settings == {"sync_every": "8"}
+
+
+def test_the_stored_sample_of_a_mark_names_its_host():
+    assert marked(Path(__file__).parents[2] / "released" / "hosted-1") == Term("lyon", 1, "c423db3d")

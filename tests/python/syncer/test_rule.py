@@ -324,6 +324,14 @@ def test_a_snapshot_and_a_state_directory_have_the_state(tmp_path):
             assert syncer.status()["rule"]["peak_stride"] == 0.25
 
 
+def test_the_stored_sample_of_the_state_opens(tmp_path):
+    state = shutil.copytree(RELEASED / "rule-1", tmp_path / "state")
+    with diloco.Syncer(preset="auto", num_fragments=1, state_dir=state) as syncer:
+        rule = syncer.status()["rule"]
+    assert (rule["learners"], rule["inner"], rule["peak_stride"]) == (2, [1.4, 2, 0.5], 1e-4)
+    assert rule["factors"] == {"0": pytest.approx(1.7857, abs=1e-4)}
+
+
 def test_a_released_run_keeps_its_rule_until_the_radius_is_given(tmp_path):
     state = shutil.copytree(RELEASED / "c6fbc99" / "a" / "state", tmp_path / "state")
     stored = light.stored_settings(str(state))
