@@ -83,9 +83,7 @@ def launch(
     ] = None,
     merge_threads: Annotated[
         int | None,
-        typer.Option(
-            min=1, max=256, metavar="N", help="Threads of each shard. By default, most cores go to learners."
-        ),
+        typer.Option(min=1, max=256, metavar="N", help="Threads of each shard. By default, most cores go to learners."),
     ] = None,
     gpus: Annotated[
         int | None,

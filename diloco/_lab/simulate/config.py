@@ -67,9 +67,18 @@ FIELDS: dict[str, dict[str, Field]] = {
     "run": {
         "learners": Field(8, 1, 256, is_count=True, help="number of islands, M"),
         "min_quorum": Field(1, 1, 256, is_count=True, help="learners that a round needs, K"),
-        "sync_every": Field(value("sync_every"), low=1, high=100000, is_count=True, unit="steps", help="time between two syncs of a fragment, H"),
+        "sync_every": Field(
+            value("sync_every"),
+            low=1,
+            high=100000,
+            is_count=True,
+            unit="steps",
+            help="time between two syncs of a fragment, H",
+        ),
         "num_fragments": Field(value("num_fragments"), low=1, high=1000, is_count=True, help="parts of the model, P"),
-        "overlap_steps": Field(value("overlap_steps"), high=1000, is_count=True, unit="steps", help="time that a transfer may take, tau"),
+        "overlap_steps": Field(
+            value("overlap_steps"), high=1000, is_count=True, unit="steps", help="time that a transfer may take, tau"
+        ),
         "grace": Field("adaptive", choices=("adaptive", "auto", "none"), help="whether a merge waits for more than K"),
         "wire_bits": Field(16, 1, 32, help="uplink bits per parameter, such as 16 for bf16"),
     },
