@@ -103,7 +103,7 @@ def with_decay(one: Heat, found: Record) -> Heat:
     if one.contestant == "ours":
         return replace(one, lr=search.lowest(found["ddp"])["lr"], steps=REFERENCE_STEPS // LENGTH_STEPS * LENGTH_STEPS)
     settings = Torchft(**search.lowest(found["torchft"])["settings"])
-    return replace(one, lr=settings.lr, torchft=settings, steps=search.DECAYED_TRIAL_STEPS)
+    return replace(one, lr=settings.lr, torchft=settings, steps=search.DECAYED_TRIAL_STEPS[one.scenario])
 
 
 def records_beside(results: Record, one: Heat) -> Record:

@@ -9,7 +9,16 @@ from functools import partial
 
 from benchmarks.peers.race.curves import time_to_target
 from benchmarks.peers.race.inner import held_out_loss
-from benchmarks.peers.race.rules import DECAYS, MOST_STEPS, REFERENCE_STEPS, SLOWDOWNS, Adam, Record, Torchft
+from benchmarks.peers.race.rules import (
+    DECAYS,
+    DEFAULT_LR,
+    MOST_STEPS,
+    REFERENCE_STEPS,
+    SLOWDOWNS,
+    Adam,
+    Record,
+    Torchft,
+)
 from benchmarks.peers.race.simulation import (
     F32_ALL_REDUCE_STEPS,
     ddp_loss,
@@ -19,7 +28,7 @@ from benchmarks.peers.race.simulation import (
 )
 
 RATES = (3e-3, 4.5e-3, 6e-3, 9e-3, 12e-3)
-DECAYED_TRIAL_STEPS = 864
+DECAYED_TRIAL_STEPS = {"decay": 864, "eight": 1440}  # a little fewer than torchft needs for the target
 
 
 def lowest(trials: list[Record]) -> Record:
@@ -146,19 +155,20 @@ def descend(start: Torchft, loss_of: Callable[[Torchft], float]) -> list[Record]
     return [{"settings": asdict(settings), "loss": loss} for settings, loss in losses.items()]
 
 
-def search_decay(start: Torchft, count: int) -> Record:
+def search_decay(start: Torchft, scenario: str) -> Record:
     """Tunes the rivals again for a decaying rate. torchft keeps its interval and delay, which suit the link."""
+    count = DECAYS[scenario]
     ddp = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS, decay=True, count=count)} for lr in RATES[1:]]
-    loss_of = partial(torchft_loss, adam=Adam.decaying(DECAYED_TRIAL_STEPS), count=count)
-    return {"ddp": ddp, "torchft": descend(replace(start, lr=lowest(ddp)["lr"]), loss_of)}
+    loss_of = partial(torchft_loss, adam=Adam.decaying(DECAYED_TRIAL_STEPS[scenario]), count=count)
+    return {"ddp": ddp, "torchft": descend(start, loss_of)}
 
 
 def everything() -> Record:
     ddp, trials = search_ddp(), []
-    found: Record
     search_torchft(ddp["target"], trials, lambda: print(f"A trial of torchft gave {trials[-1]}.", flush=True))
-    found, best = {"ddp": ddp, "torchft": trials}, best_trial(trials, "equal")
-    for scenario, count in DECAYS.items():  # Each search begins where the one before has ended.
-        found[scenario] = search_decay(Torchft(**best["settings"]), count)
-        best = lowest(found[scenario]["torchft"])
+    found: Record = {"ddp": ddp, "torchft": trials}
+    start = replace(Torchft(**best_trial(trials, "equal")["settings"]), lr=DEFAULT_LR)
+    for scenario in DECAYS:  # Each search begins where the one before has ended.
+        found[scenario] = search_decay(start, scenario)
+        start = Torchft(**lowest(found[scenario]["torchft"])["settings"])
     return found
