@@ -11,7 +11,7 @@ help:
 	@echo "make test-gpu    check a machine with GPUs in ten minutes after the build; reports to build/gpu/report.md"
 	@echo "make soak        run what CI leaves out and the long tests, within 150 minutes; reports to build/soak/"
 	@echo "make studies     run the measurements and random searches that take hours; reports to build/studies/"
-	@echo "make race        as root, race DDP and torchft on slow links; writes docs/results/race.md"
+	@echo "make race        as root, race DDP and torchft on slow links; updates docs/results/speed.md"
 	@echo "make soak-peers  the same as make race"
 
 setup:

@@ -1,4 +1,7 @@
-"""Writes docs/results/benchmarks.md from the report of `diloco bench all --json FILE`, given as the argument."""
+"""Rewrites the benchmark tables of docs/results/speed.md from the report of `diloco bench all --json FILE`.
+
+python -m benchmarks.results FILE
+"""
 
 from __future__ import annotations
 
@@ -7,61 +10,49 @@ import sys
 from pathlib import Path
 from typing import Any
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "results" / "benchmarks.md"
-HEAD = """<!-- Written by benchmarks/results.py. -->
-
-# Benchmark table
-
-```sh
-diloco bench all --json FILE
-python benchmarks/results.py FILE
-```
-
-Each row is measured in turns with a baseline, and its ratio is the median over the turns, with the range. Only the
-ratios are meaningful, because the memory speed of a shared machine varies by half. [Performance](performance.md)
-says what limits them.
-"""
-FLEET = """
-## One syncer as the fleet and the model grow
-
-[Performance](performance.md#many-learners) explains the cost model.
-Fleets that do not fit this machine's memory are left out.
-
-| learners | parameters | rounds/s | CPU ms a round | by the model | peak MB | p99 of an answer, ms | least merged |
-|---|---|---|---|---|---|---|---|
-"""
+from benchmarks.pages import SPEED_PAGE, Table, filled
 
 
-def line(row: dict[str, Any]) -> str:
-    measured, yardstick = (f"{row[key]:.4g} {row['unit']}" for key in ("value", "yardstick"))
-    ratio = f"{row['ratio']:.2f} ({row['ratio_least']:.2f} … {row['ratio_largest']:.2f})"
-    return f"| `{row['name']}` | {row['text']} | {measured} | {row['yardstick_text']}: {yardstick} | {ratio} |"
-
-
-def fleet(report: dict[str, Any]) -> str:
+def benchmarks(report: dict[str, Any]) -> Table:
     rows = [
-        f"| {cell['learners']} | {cell['parameters'] / 1e6:.3g} M | {cell['rounds_per_s']:.2f} | "
-        f"{1e3 * cell['cpu_s_per_round']:.1f} | {1e3 * cell['model_s_per_round']:.1f} | "
-        f"{cell['peak_bytes'] / 1e6:.0f} | "
-        f"{1e3 * cell['answer_s']['p99']:.0f} | {cell['merged_share']['least']:.0%} |\n"
+        [
+            f"`{row['name']}`",
+            row["text"],
+            f"{row['value']:,.4g} {row['unit']}",
+            f"{row['yardstick_text']}: {row['yardstick']:,.4g} {row['unit']}",
+            f"{row['ratio']:.2f} ({row['ratio_least']:.2f} to {row['ratio_largest']:.2f})",
+            f"{row['op']} {row['goal']:g}" + ("" if row["reached"] else ", **missed**"),
+        ]
+        for row in report["results"]
+    ]
+    return [["Row", "What", "Measured", "Baseline", "Ratio", "Goal"], *rows]
+
+
+def fleet(report: dict[str, Any]) -> Table:
+    rows = [
+        [
+            cell["learners"],
+            f"{cell['parameters'] / 1e6:.3g} M",
+            f"{cell['rounds_per_s']:.2f}",
+            f"{1e3 * cell['cpu_s_per_round']:.1f} ms",
+            f"{1e3 * cell['model_s_per_round']:.1f} ms",
+            f"{cell['peak_bytes'] / 1e6:.0f} MB",
+            f"{1e3 * cell['answer_s']['p99']:.0f} ms",
+            f"{100 * cell['merged_share']['least']:.0f} %",
+        ]
         for cell in report["parts"]["fleet"]["cells"]
         if "rounds_per_s" in cell
     ]
-    return FLEET + "".join(rows)
+    heading = ["Learners", "Parameters", "Rounds a second", "CPU time of a round", "By the model", "Peak memory"]
+    return [[*heading, "p99 of an answer", "Least share merged"], *rows]
 
 
-def page(report: dict[str, Any]) -> str:
-    machine = report["machine"]
-    software = ", ".join(f"{name} {version}" for name, version in report["software"].items())
-    rows = report["results"]
-    where = (
-        f"Machine: {machine['cpu']}, {machine['cores']} cores, {machine['memory_bytes'] / 2**30:.0f} GiB, "
-        f"{machine['os']}. {software}."
-    )
-    table = ["| row | what | measured | baseline | ratio |", "|---|---|---|---|---|"]
-    problems = [f"- {problem}" for problem in report["problems"]]
-    return "\n".join([HEAD, where, "", *table, *map(line, rows), *(["", *problems] if problems else []), fleet(report)])
+def main(file: str) -> None:
+    report = json.loads(Path(file).read_text())
+    if report["problems"]:
+        sys.exit(f"Expected a complete report, and {file} has problems: {'; '.join(report['problems'])}")
+    SPEED_PAGE.write_text(filled(SPEED_PAGE.read_text(), {"benchmarks": benchmarks(report), "fleet": fleet(report)}))
 
 
 if __name__ == "__main__":
-    PAGE.write_text(page(json.loads(Path(sys.argv[1]).read_text())))
+    main(sys.argv[1])

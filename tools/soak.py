@@ -3,7 +3,7 @@
     tools/soak.py [gates] [cpp] [python] [donor] [chaos]
 
 Without a name, it runs all parts. The report goes to build/soak/<date>-<commit>.md, outside version control. The part
-chaos leaves chaos.txt, .json and .png beside it, which are the source of docs/results/faults.md. The exit status is 0
+chaos leaves chaos.txt, .json and .png beside it, which are a source of docs/results/speed.md. The exit status is 0
 only if each part ran something and nothing failed. What takes hours is in benchmarks/studies.py.
 """
 

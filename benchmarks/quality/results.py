@@ -14,13 +14,14 @@ from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from benchmarks.pages import RESULTS
 from benchmarks.quality.launched import LaunchedRun, train_launched
 from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Outcome, Run, train
 from benchmarks.quality.script_run import ScriptRun, train_script
 
 FILE = Path(__file__).with_name("results.json")
 VARIANTS = FILE.with_name("variants")  # Each file in it has the results of a build with another rule.
-PAGE = FILE.resolve().parents[2] / "docs" / "results" / "quality.md"
+PAGE = RESULTS / "quality.md"
 UNMEASURED = Outcome(math.nan, steps_between_syncs=math.nan, less_traffic=math.nan)
 
 AnyRun = Run | ScriptRun

@@ -17,6 +17,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 import torch
 
+from benchmarks.pages import filled
 from benchmarks.quality import ablation, pretraining_tables, script_tables
 from benchmarks.quality.picture import PICTURE, picture
 from benchmarks.quality.results import FILE, PAGE, VARIANTS, Results, every, is_baseline, none, uses_diloco
@@ -42,14 +43,11 @@ TABLES: dict[str, Callable[[Results], script_tables.Table]] = {
 
 
 def with_tables(page: str, results: Results) -> str:
-    """A table stands below the comment that names it. A figure that needs an unmeasured run is NaN."""
+    """Returns the page with all tables. A figure that needs an unmeasured run is NaN."""
     for name, table_of in TABLES.items():
         header, *rows = table_of(results)
         rows = [[NOT_MEASURED if re.search(r"\bnan\b", cell) else cell for cell in row] for row in rows]
-        table = "".join(f"| {' | '.join(row)} |\n" for row in (header, ["---"] * len(header), *rows))
-        page, found = re.subn(rf"(<!-- {name} -->\n\n)(\|.*\n)*", rf"\g<1>{table}", page)
-        if found != 1:
-            raise ValueError(f"expected the comment <!-- {name} --> once in {PAGE}, found it {found} times")
+        page = filled(page, {name: [header, *rows]})
     return page
 
 

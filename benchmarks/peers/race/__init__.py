@@ -1,1 +1,1 @@
-"""The race to a fixed held-out loss over slow links. docs/results/race.md describes the method."""
+"""The race to a fixed held-out loss over slow links. docs/results/speed.md describes the method."""

@@ -1,4 +1,4 @@
-"""Races this package, torchft's DiLoCo, DiLoCo by hand and DDP to a fixed loss, and writes docs/results/race.*.
+"""Races this package, torchft's DiLoCo, DiLoCo by hand and DDP to a fixed loss, and updates docs/results/speed.md.
 
 Run it as root from the top of the checkout, after benchmarks/peers/setup.sh. Without options it discards the recorded
 heats and runs all of them, with the rivals' settings that the JSON file records. Each heat is saved when it ends.
@@ -18,7 +18,8 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.peers.race import heat, pace, page, plot, search, simulation
+from benchmarks import pages
+from benchmarks.peers.race import heat, pace, plot, search, simulation, tables
 from benchmarks.peers.race.inner import Inner
 from benchmarks.peers.race.rules import (
     COMMUNICATION_SHARE,
@@ -30,7 +31,6 @@ from benchmarks.peers.race.rules import (
     LENGTH_STEPS,
     MOST_STEPS,
     REFERENCE_STEPS,
-    ROOT,
     SCENARIOS,
     SEEDS,
     STEP_S,
@@ -43,6 +43,7 @@ from benchmarks.peers.race.standings import TARGETS, by_seed, target_of
 from diloco._tools.report import common
 from diloco.testing import ProcessError, missing
 
+RECORDED = pages.RESULTS / "race.json"
 PROBE_STEPS = 16
 SIDE_BY_SIDE = 3
 DDP_SAVE_EVERY = 8  # It divides REFERENCE_STEPS, so DDP is evaluated at the step that sets the target.
@@ -115,12 +116,19 @@ def is_recorded(results: Record, one: Heat) -> bool:
     return records_beside(results, one).get(one.contestant, {}).get("heat") == asdict(one)
 
 
+def page_of(file: Path) -> Path:
+    """The manual shows the recorded race. Any other file of results gets a page of its tables beside it."""
+    return pages.SPEED_PAGE if file.resolve() == RECORDED else file.with_suffix(".md")
+
+
 def save(results: Record, file: Path) -> None:
     """Also writes the page and the plot, so that they agree with the file after an interrupted race."""
     part, picture = file.with_suffix(".part"), file.with_suffix(".png")
     part.write_text(json.dumps(results, separators=(",", ":")) + "\n")
     part.replace(file)
-    file.with_suffix(".md").write_text(page.write(results, picture.name))
+    page, new = page_of(file), tables.of(results)
+    text = page.read_text() if page == pages.SPEED_PAGE else "\n".join(f"<!-- {name} -->\n\n" for name in new)
+    page.write_text(pages.filled(text, new))
     plot.draw(results).savefig(picture, dpi=130)
 
 
@@ -173,8 +181,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--scenario", choices=list(SCENARIOS), help="with --only or --resume: this scenario alone")
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, help="run only the heats of these seeds")
     parser.add_argument("--side-by-side", type=int, default=SIDE_BY_SIDE, metavar="N", help="heats of DDP at a time")
-    default = ROOT / "docs" / "results" / "race.json"
-    parser.add_argument("--json", type=Path, default=default, help="the results; the page and the plot go beside it")
+    parser.add_argument("--json", type=Path, default=RECORDED, help="the results; the tables and the plot go beside it")
     given = parser.parse_args()
     if given.scenario and not (given.only or given.resume):
         parser.error("--scenario needs --only or --resume.")
@@ -213,7 +220,7 @@ def main() -> int:
     if given.resume:
         heats = [one for one in heats if not is_recorded(results, one)]
     kept = race(results, [] if given.report else heats, given.json, given.side_by_side)
-    print(f"The results are in {given.json.with_suffix('.md')}." + ("" if kept else " Add the rest with --resume."))
+    print(f"The results are in {page_of(given.json)}." + ("" if kept else " Add the rest with --resume."))
     return 0 if kept else 1
 
 

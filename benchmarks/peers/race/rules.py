@@ -9,7 +9,6 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[3]
 TORCHFT = ROOT / "build" / "peers" / "bin"
-TORCHFT_RELEASE = "torchft-nightly 2026.10.26"  # as setup.sh installs it
 TORCHFT_HEARTBEAT_TIMEOUT_S = 2  # with a kill. A heartbeat may wait for half of that in the queue of a link.
 
 LEARNERS = 4

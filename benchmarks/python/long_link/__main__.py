@@ -3,7 +3,7 @@
     python benchmarks/python/long_link [download] [restart] [rounds] [proxy] [ssh] [sites] [scale] [--json FILE]
 
 Two network namespaces are joined by an emulated link, which needs root. Every figure stands beside a baseline of the
-same run. docs/results/performance.md has the method and the results. The exit status is 1 if a goal is missed.
+same run. docs/results/speed.md has the method and the results. The exit status is 1 if a goal is missed.
 """
 
 from __future__ import annotations

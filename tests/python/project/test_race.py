@@ -15,8 +15,9 @@ import torch
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.append(str(ROOT))
 
+from benchmarks import pages  # noqa: E402
 from benchmarks.peers.race import __main__ as command  # noqa: E402
-from benchmarks.peers.race import heat, inner, pace, page, plot, search, simulation, standings  # noqa: E402
+from benchmarks.peers.race import heat, inner, pace, plot, search, simulation, standings, tables  # noqa: E402
 from benchmarks.peers.race.curves import time_to_target  # noqa: E402
 from benchmarks.peers.race.rules import LEARNERS, SEED, Adam, Heat, Record, Torchft  # noqa: E402
 from benchmarks.quality.run import DATA_PARALLEL, Run  # noqa: E402
@@ -111,7 +112,7 @@ def test_a_missed_pace_is_named() -> None:
 def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     results: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    compute_s, ran = {"equal": 0.5, "straggler": 1.5, "kill": 0.5, "decay": 0.5}, []
+    compute_s, ran = {"equal": 0.5, "straggler": 1.5, "kill": 0.5, "decay": 0.5, "eight": 0.5}, []
 
     def run(one: Heat, target: float) -> Record:
         ran.append(one.scenario)
@@ -128,10 +129,9 @@ def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     assert sorted(json.loads(file.read_text())["heats"]["straggler"]) == ["ddp", "torchft"]
     text = file.with_suffix(".md").read_text()
     assert "| One learner killed | diloco | 7.0 s |" in text and "| diloco | 1 | 0.25 s | 6.00 s |" in text
-    assert "has 7 of the 42 heats" in " ".join(text.split())
     compute_s["straggler"] = 0.5
     assert command.main() == 0
-    assert ran == ["equal", "straggler", "kill", "decay", "straggler"]
+    assert ran == ["equal", "straggler", "kill", "decay", "eight", "straggler"]
     file.write_text(json.dumps(results | {"parameters": 7}))
     with pytest.raises(SystemExit, match="has 7"):
         command.main()
@@ -153,7 +153,7 @@ def test_the_descent_ends_where_no_neighbour_is_better():
 
 
 def test_a_file_without_the_decaying_rate_is_still_reported(results, tmp_path, monkeypatch):
-    del results["search"]["decay"], results["decayed_target"]
+    del results["search"]["decay"], results["search"]["eight"], results["decayed_target"], results["target_of_eight"]
     (file := tmp_path / "old.json").write_text(json.dumps(results))
     monkeypatch.setattr(sys, "argv", ["race", "--report", "--json", str(file)])
     assert command.main() == 0 and "| DDP | 90.0 s | 6.00x |" in file.with_suffix(".md").read_text()
@@ -194,7 +194,7 @@ def test_the_best_settings_of_torchft_depend_on_the_scenario() -> None:
 
 
 def test_the_page_and_the_plot_give_times_ratios_and_bounds(results: Record) -> None:
-    text = page.write(results, "race.png")
+    text = pages.markdown(tables.times(results))
     assert "| Equal learners | diloco | 15.0 s |  | 150 |" in text
     assert "| Equal learners | DDP | 90.0 s | 6.00x | 90 |" in text
     assert "| torchft DiLoCo | not within 30 s | more than 2.00x | - |" in text
@@ -206,7 +206,7 @@ def test_each_seed_has_its_own_target_and_ratios_pair_the_seeds(results: Record)
     for seed, target in ((1, 2.8), (2, 1.8)):  # Ours takes 11 s and 16 s, and DDP takes 50 s and 100 s.
         heats = {name: made_up(seed, one["curve"]) for name, one in results["heats"]["equal"].items()}
         results["other_seeds"][str(seed)] = {"target": target, "decayed_target": 1.0, "heats": {"equal": heats}}
-    text = page.write(results, "race.png")
+    text = pages.markdown(tables.times(results))
     assert "| DDP | 90.0 s (50.0 to 100.0) | 6.00x (4.55 to 6.25) |" in text
     assert "| not within 30 s, 21.0 s, not within 30 s |" in text
     del results["heats"]["equal"]["ours"]
@@ -220,5 +220,12 @@ def test_there_is_no_ratio_without_a_time_of_ours(results: Record) -> None:
 
 
 def test_the_recorded_page_is_that_of_the_recorded_results() -> None:
-    recorded = json.loads(RESULTS.read_text())
-    assert page.write(recorded, "race.png") == RESULTS.with_suffix(".md").read_text()
+    page = pages.SPEED_PAGE.read_text()
+    assert pages.filled(page, tables.of(json.loads(RESULTS.read_text()))) == page
+
+
+def test_a_table_replaces_the_one_below_its_comment():
+    page = "<!-- a -->\n\n| old |\n| --- |\n\nProse.\n\n<!-- b -->\n\n| kept |\n"
+    assert pages.filled(page, {"a": [["x"], [r"\1"]]}) == page.replace("| old |\n| --- |", "| x |\n| --- |\n| \\1 |")
+    with pytest.raises(ValueError, match="0 times"):
+        pages.filled(page, {"c": [["x"]]})
