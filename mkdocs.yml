@@ -117,10 +117,8 @@ nav:
       - docs/design/comparison.md
   - Results:
       - docs/results/quality.md
-      - The race: docs/results/race.md
-      - docs/results/faults.md
-      - docs/results/performance.md
-      - Benchmark table: docs/results/benchmarks.md
+      - docs/results/speed.md
+  - The papers' experiments:
       - docs/results/lab.md
       - The papers' claims: docs/results/evidence.md
   - Contributors:
