@@ -422,7 +422,7 @@ std::span<const CodeInfo> codes_table() {
        "Only that learner's last steps are lost. Check the device before you use it again."},
       {"replicas-not-split", kOther, "The option `split_replicas` has no effect on this island.",
        "Leave the option out, unless the ranks of one host hold equal copies of the whole model."},
-      {"internal-error", kOther, "diloco has hit a bug of its own.", "Report it with the log and the output of `diloco --version`."},
+      {"internal-error", kOther, "The run has hit a bug in diloco.", "Report it with the log and the output of `diloco --version`."},
   });
   return kCodes;
 }
