@@ -84,6 +84,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         f"memory: the syncer uses {units.size(memory['rss_bytes'])}; pseudo-gradients that await a merge take "
         f"{units.size(memory['payload_bytes'])} (limit {units.size(memory['payload_limit_bytes'])})",
     ]
+    if lost := written_off(status):
+        lines.append(f"progress: {status['run_tokens']:,} tokens count, because the updates of {lost:,} were lost")
     if status["fitted"]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
     if factor := effective.get("extrapolation"):

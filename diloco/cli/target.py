@@ -118,5 +118,5 @@ def _silence(run: Path, launch: _Launch | None, error: str) -> str:
     if (run / "job.sh").exists():
         return f"the run in {run} is not running{error}. Unless squeue lists its job, its launch command continues it"
     if (run / "result.json").exists() and (report := run / "report.html").exists():
-        return f"the run in {run} is not running{error}, because its launch has ended. {report} shows how it went"
+        return f"the run in {run} is not running, because its launch has ended. {report} shows how it went"
     return f"the run in {run} is not running{error}. Its launch command continues it"

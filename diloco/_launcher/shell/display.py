@@ -36,7 +36,7 @@ class LearnerRow(NamedTuple):
     state: str
     step: int
     tokens_per_s: float
-    restarts: int
+    restarts: int | None  # None for another site's learner, whose own launcher counts them
 
 
 def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[LearnerRow]:
@@ -47,9 +47,8 @@ def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[
         state = process.state if process and not process.running else _state(name, row, learners)
         state = "failed afterwards" if name in learners.finished and name in learners.failed else state
         rate = row["tokens_per_s"] if row and row["state"] == "live" else 0.0
-        rows.append(
-            LearnerRow(name, state, known.get(name, {}).get("step", 0), rate, process.restarts if process else 0)
-        )
+        restarts = (process.restarts if process else 0) if name in options.names else None
+        rows.append(LearnerRow(name, state, known.get(name, {}).get("step", 0), rate, restarts))
     return rows
 
 
@@ -184,7 +183,8 @@ class Display:
 def _picture(headline: str, progress: Progress, rows: list[LearnerRow], waiting: str) -> RenderableType:
     table = Table("learner", "state", "step", "tokens/s", "restarts", box=None, pad_edge=False)
     for row in rows:
-        table.add_row(row.name, row.state, f"{row.step:,}", f"{row.tokens_per_s:,.0f}", str(row.restarts))
+        restarts = "-" if row.restarts is None else str(row.restarts)
+        table.add_row(row.name, row.state, f"{row.step:,}", f"{row.tokens_per_s:,.0f}", restarts)
     bar = Table.grid()
     if progress.budget or progress.share:
         bar.add_row(ProgressBar(1, progress.share, width=60))

@@ -70,7 +70,9 @@ def of_first_site(
 
 
 def _took(seconds: float, rows: list[LearnerRow]) -> str:
-    return f"took {units.duration(seconds)}, with {counted(sum(row.restarts for row in rows), 'learner restart')}"
+    own = [row.restarts for row in rows if row.restarts is not None]
+    where = " at this site" if len(own) < len(rows) else ""
+    return f"took {units.duration(seconds)}, with {counted(sum(own), 'learner restart')}{where}"
 
 
 def _merged(first: Status, last: Status, logs: list[EventLog] | None) -> tuple[float, int]:

@@ -125,6 +125,8 @@ def test_status_shows_the_unmerged_tokens_of_an_ended_process_as_lost() -> None:
         with diloco.Learner(small_model(), syncer.endpoint, learner_id="a") as learner:
             learner.step(tokens=30)
             shows("tokens: 40 trained; 75.0% not merged yet, 25.0% lost")
+            written_off = syncer.status() | {"run_tokens": 30, "counted_tokens": {"a": 30}}
+            assert "progress: 30 tokens count, because the updates of 10 were lost" in headlines("a:1", written_off)
             first, tokens, *_ = headlines("a:1", syncer.status() | {"epoch": 2})
     assert first.endswith("0 rounds merged since its restart (syncer epoch 2)")
     assert tokens == "tokens: 40 trained; 0 merged since the syncer's restart, 0 discarded"

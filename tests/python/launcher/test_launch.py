@@ -334,6 +334,13 @@ def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
     assert "last steps" not in "".join(attention(last | all_merged))
 
 
+def test_the_first_site_does_not_claim_to_count_the_restarts_of_other_sites():
+    last = {"run_tokens": 3000, "rounds_merged": 7, "settings": {"max_tokens": "0"}}
+    last["ledger"] = {"processed": 8000, "merged": 7999}
+    rows = [LearnerRow("learner-0", "finished", 9, 0, 2), LearnerRow("lyon.learner-0", "finished", 9, 0, None)]
+    assert "with 2 learner restarts at this site." in repr(of_first_site({"run_tokens": 0}, last, rows, 12))
+
+
 def test_the_share_of_merged_tokens_needs_attention_only_if_it_is_low() -> None:
     last = {"run_tokens": 3000, "rounds_merged": 7, "settings": {"max_tokens": "0"}}
     last["ledger"] = {"processed": 8000, "merged": 7999}
