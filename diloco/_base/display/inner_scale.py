@@ -10,8 +10,8 @@ def inner_scale_text(status: Status) -> str:
     scale = status.get("effective", {}).get("inner_scale", {})
     if set(scale.values()) <= {1}:
         return ""
+    times = "" if scale["rate"] == 1 else f"{scale['rate']:.3g} times "
     return (
-        f"{scale['rate']:.3g} times the script's learning rate and its momentum to the power "
-        f"{scale['momentum_power']:.3g}, and raises an Adam beta2 below 0.999 to the power "
-        f"{scale['variance_power']:.3g}"
+        f"{times}the script's learning rate and a shorter momentum (beta1^{scale['momentum_power']:.3g}). "
+        f"An Adam beta2 below 0.999 is raised (beta2^{scale['variance_power']:.3g})"
     )

@@ -10,6 +10,7 @@ from launched import until
 from toys import small_model, train_step
 
 import diloco
+from diloco._base.display.inner_scale import inner_scale_text
 from diloco._base.light import light
 from diloco._launcher.shell.notices import Notices
 from diloco._model.optim.scaling import NEUTRAL
@@ -67,6 +68,22 @@ def test_the_scale_follows_the_learners_and_a_lasting_change_is_said():
     scale = run.scale_at(650.5)  # For ten minutes they may only be restarting.
     assert scale != of_eight and run.cluster.status()["learners"][0]["outliers"] == 0
     assert "2 learners" in run.lines()[-1]
+
+
+def test_the_line_counts_the_learners_that_the_scale_is_for():
+    run = Simulated()
+    run.cluster.run_until(1.5)
+    for at in range(1, 8):
+        run.cluster.kill_learner(at)
+    run.cluster.run_until(60)
+    assert run.lines() and all("for 8 learners" in line for line in run.lines())
+    assert inner_scale_text(run.cluster.status()) in run.lines()[-1]
+
+
+def test_an_unchanged_rate_is_not_called_a_multiple():
+    scale = {"rate": 1, "momentum_power": 2, "variance_power": 0.5}
+    text = inner_scale_text({"effective": {"inner_scale": scale}})
+    assert text.startswith("the script's learning rate and a shorter momentum (beta1^2).")
 
 
 @pytest.mark.parametrize("settings", [{"scale_inner": False}, {"preset": "finetune"}])

@@ -33,6 +33,8 @@ class Fitter : Component {
 
   // The gain of the leading directions in the last round, if the rule has adapted its step.
   std::optional<double> extrapolation() const { return extrapolation_; }
+  // The number of learners that the rule plans for. It includes those that may only be restarting.
+  std::size_t learners() const { return stored_.state.learners; }
   bool has_16_bits() const;
   std::map<std::string, std::string> values() const;
 

@@ -114,10 +114,11 @@ void Status::say_inner_scale() {
   if (std::ranges::none_of(sessions_.live(), [](const Session& session) { return session.account->scalable; })) return;
   said_scale_ = scale;
   if (scale == InnerScale{}) return log(LogLevel::kInfo, "inner-scale", "the inner step has the script's own settings again");
+  const std::string times = scale.rate == 1.0 ? "" : fmt::format("{:.3g} times ", scale.rate);
   log(LogLevel::kInfo, "inner-scale",
-      fmt::format("for {}, the inner step uses {:.3g} times the script's learning rate and its momentum to the power {:.3g}, and raises an "
-                  "Adam beta2 below 0.999 to the power {:.3g}. --setting scale_inner=false turns that off",
-                  count_text(sessions_.live_count(), "learner"), scale.rate, scale.momentum_power, scale.variance_power));
+      fmt::format("for {}, the inner step uses {}the script's learning rate and a shorter momentum (beta1^{:.3g}). An Adam beta2 below "
+                  "0.999 is raised (beta2^{:.3g}). --setting scale_inner=false turns all that off",
+                  count_text(fitter_.learners(), "learner"), times, scale.momentum_power, scale.variance_power));
 }
 
 void Status::say_left_alone() {
