@@ -47,14 +47,18 @@ LearnerRow learner_of(const json& row) {
   return learner;
 }
 
+// The plans of learners that have left may be outdated, so they count only if nobody else is there.
 double planned(const json& status, const std::string& what) {
+  const json rows = status.value("learners", json::array());
+  const auto is_gone = [](const json& row) { return row.at("state") == "gone"; };
+  const bool all_are_gone = std::ranges::all_of(rows, is_gone);
   double most = 0.0;
-  for (const json& row : status.value("learners", json::array())) {
+  for (const json& row : rows) {
     std::string text = row.value("script", json::object()).value("planned " + what, "");
     std::erase(text, ',');
     double amount = 0.0;
     std::from_chars(text.data(), text.data() + text.size(), amount);
-    if (row.at("state") != "gone") most = std::max(most, amount);
+    if (all_are_gone || !is_gone(row)) most = std::max(most, amount);
   }
   return most;
 }

@@ -353,6 +353,13 @@ def test_advice_that_names_an_argument_is_a_field_of_its_message():
     assert in_a_field and in_the_text == []
 
 
+@pytest.mark.parametrize(("states", "share"), [(("gone", "live"), 0.5), (("gone", "gone"), 0.25)])
+def test_the_plan_of_a_learner_that_has_left_counts_only_if_all_have_left(states, share):
+    plans = zip(states, ("2,000", "1,000"), strict=True)
+    learners = [{"state": state, "script": {"planned samples": samples}} for state, samples in plans]
+    assert share_of_plan({"learners": learners, "data": [{"read": [0, 500]}]}) == share
+
+
 def test_a_run_in_epochs_shows_the_time_left(capsys):
     display, learners = Display(), [{"state": "live", "script": {"planned samples": "1,000"}}]
     for second in (0, 20, 30):

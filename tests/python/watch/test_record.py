@@ -1,6 +1,7 @@
 """What a run leaves behind: its history, its report, and event logs in compressed pieces."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -41,6 +42,10 @@ def test_the_history_survives_the_syncer_and_ends_as_a_report(syncer, learner, c
     (tmp_path / "report.png").write_bytes(browser.screenshot())
     grouped = ["first site", *names[:2], "site bonn", names[2], "site lyon", names[3]]
     assert browser.texts("#learners tr > :first-child") == grouped
+    assert browser.texts("thead th") == ["learner", "state", "step", "loss", "timeline"]
+    assert len(browser.texts("#learners td")) == 5 * len(names)
+    assert re.fullmatch(r"[\d,]+ rounds merged in .*s", *browser.texts("#summary"))
+    assert re.fullmatch(r"[\d,]+ tokens", *browser.texts("#tokens"))
     assert browser.texts("#learners rect.training") and browser.texts("b") == browser.complaints() == []
 
 

@@ -29,7 +29,7 @@ def test_an_open_page_follows_a_sharded_run_while_a_learner_is_killed(syncer, le
     address = ",".join(shard.endpoint for shard in shards)
     options = {"run_id": "<b>run</b>", "step_time_s": 0.05}
     learners = {name: learner(address, name, seed=seed, **options) for seed, name in enumerate(ODD_IDS)}
-    shows(lambda: column(2) == ["training"] * 4 and "–" not in "".join(column(5) + column(7)))  # noqa: RUF001
+    shows(lambda: column(2) == ["training"] * 4 and "–" not in "".join(column(4) + column(7)))  # noqa: RUF001
     shows(lambda: all(re.match(r"[\d.,]*[1-9]", value) for value in browser.texts("#charts strong")))
     assert sorted(column(1)) == sorted(ODD_IDS) and browser.texts("img, b") == []
     assert browser.texts("#run") == ["<b>run</b>"]

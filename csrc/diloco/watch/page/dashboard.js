@@ -133,13 +133,15 @@ function plot(view, points, { scale, width = WIDTH, height = 190, dots = false }
     ...(dots ? [svg("path", { class: "dots", d: line(() => false).join("") })] : []));
 }
 
-// The scale leaves out the steep start, which would flatten the rest.
+// The plot leaves out a steep start, which would flatten the rest.
 function lossCurve(view) {
   const points = lossPoints(view.history);
   if (points.length < 2) return [];
-  const scale = points.slice(Math.floor(points.length / 25)).map((point) => point.loss);
-  const title = `Training loss against tokens: from ${precise(points[0].loss)} to ${precise(points.at(-1).loss)}`;
-  return [html("h2", {}, title), plot(view, points.map((point) => [point.tokens, point.loss]), { scale })];
+  const highest = Math.max(...points.slice(Math.floor(points.length / 25)).map((point) => point.loss));
+  const shown = points.slice(points.findLastIndex((point) => point.loss > highest) + 1);
+  const cut = shown.length < points.length ? `. The plot begins at ${precise(shown[0].loss)}.` : "";
+  const title = `Training loss against tokens: from ${precise(points[0].loss)} to ${precise(points.at(-1).loss)}${cut}`;
+  return [html("h2", {}, title), plot(view, shown.map((point) => [point.tokens, point.loss]), { scale: shown.map((point) => point.loss) })];
 }
 
 // ---- reported figures, marks and snapshots (see curves.h) ----
@@ -153,7 +155,7 @@ function figurePlots(view) {
   const names = lossesFirst(Object.keys(figures)).filter((name) => name !== "early_stop");
   const title = (name) => {
     const [tokens, value] = figures[name].at(-1);
-    return html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), ` at ${count(tokens)} tokens`);
+    return html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), " ", html("span", {}, `at ${count(tokens)} tokens`));
   };
   const plots = names.filter((name) => figures[name].length > 1).map((name, index) => {
     const points = figures[name];
@@ -194,11 +196,13 @@ function bar(from, to, now, style, top = 0, height = HEIGHT) {
   return svg("rect", { class: style, x: Math.min(xOf(from, now), WIDTH - width), width, y: top, height });
 }
 
+const columns = () => document.querySelectorAll("thead th").length;
+
 function learnerRow(learner, now) {
   const bars = learner.timeline.map(([at, state], index) => bar(at, learner.timeline[index + 1]?.[0] ?? now.at_s, now, state));
   const loss = learner.loss_finite ? precise(learner.loss) : "not finite";
-  const numbers = [count(learner.step), count(learner.tokens_per_s), loss, percent(learner.in_rounds), percent(learner.link_use)];
-  const cells = [...numbers, drawing(bars)].map((content) => html("td", {}, content));
+  const rates = isRecord() ? [] : [count(learner.tokens_per_s), percent(learner.in_rounds), percent(learner.link_use)];
+  const cells = [count(learner.step), loss, ...rates, drawing(bars)].map((content) => html("td", {}, content));
   return html("tr", {}, html("td", {}, learner.id), html("td", { class: learner.state }, learner.state), ...cells);
 }
 
@@ -207,7 +211,7 @@ function learnerRows(learners, now) {
   const siteOf = (learner) => learner.id.match(/^([^.]+)\.learner-\d+$/)?.[1] ?? "";
   const sites = [...new Set(learners.map(siteOf))].sort();
   return sites.flatMap((site) => {
-    const heading = html("tr", {}, html("th", { colspan: 8 }, site ? `site ${site}` : "first site"));
+    const heading = html("tr", {}, html("th", { colspan: columns() }, site ? `site ${site}` : "first site"));
     const rows = learners.filter((learner) => siteOf(learner) === site).map((learner) => learnerRow(learner, now));
     return sites.at(-1) ? [heading, ...rows] : rows;
   });
@@ -222,16 +226,25 @@ function roundRows(view, now) {
     const from = before.at_s + 0.15 * (point.at_s - before.at_s);
     return [bar(from, point.at_s, now, "late", 0, incomplete), bar(from, point.at_s, now, "training", incomplete, HEIGHT - incomplete)];
   });
-  const row = (text, content) => html("tr", {}, html("td", { colspan: 7 }, text), html("td", {}, content));
+  const row = (text, content) => html("tr", {}, html("td", { colspan: columns() - 1 }, text), html("td", {}, content));
   return [row("rounds", drawing(bars)), row(view.learners_omitted ? `${view.learners_omitted} more learners are not shown.` : "", timeAxis(now))];
 }
 
 // ---- the page ----
 
+function summaryText(view, now) {
+  if (isRecord()) return `${count(now.rounds)} rounds merged in ${duration(now.at_s)}`;
+  return `${view.learners_training} training · ${view.shards_answering} of ${view.shards} syncer shards · ` +
+    `${count(view.rounds_merged)} rounds merged since the syncer started`;
+}
+
+const hasEnd = (view) => Boolean(view.budget || view.share_of_plan);
+const shareDone = (view) => Math.min(1, view.budget ? view.tokens / view.budget : (view.share_of_plan ?? 0));
+
 function progressText(view) {
-  if (!view.budget && !view.share_of_plan) return `${count(view.tokens)} tokens; the run has no budget (max_tokens)`;
-  const share = Math.floor(1000 * Math.min(1, view.budget ? view.tokens / view.budget : view.share_of_plan)) / 10;
-  return `${count(view.tokens)}${view.budget ? ` of ${count(view.budget)}` : ""} tokens (${share}%)${view.left_s === null ? "" : `, ${duration(view.left_s)} left`}`;
+  const share = hasEnd(view) ? ` (${Math.floor(1000 * shareDone(view)) / 10}%)` : "";
+  const left = view.left_s === null || isRecord() ? "" : `, ${duration(view.left_s)} left`;
+  return `${count(view.tokens)}${view.budget ? ` of ${count(view.budget)}` : ""} tokens${share}${left}`;
 }
 
 function show(id, children) {
@@ -243,16 +256,14 @@ function draw(view) {
   const now = view.history.at(-1);
   document.title = `diloco ${view.run_id}`;
   byId("run").textContent = view.run_id;
-  byId("summary").textContent =
-    `${view.learners_training} training · ${view.shards_answering} of ${view.shards} syncer shards · ` +
-    `${count(view.rounds_merged)} rounds merged since the syncer started`;
+  byId("summary").textContent = summaryText(view, now);
   byId("limit").textContent = view.limit.sentence;
   byId("limit").className = view.limit.cause;
   const fitted = Object.entries(view.fitted ?? {}).map(([name, values]) => `${name} = ${fittedText(name, values)}`).join(", ");
   Object.assign(byId("fitted"), { hidden: !fitted, textContent: `The preset has chosen ${fitted}.` });
   for (const id of ["data", "differences"]) show(id, (view[id] ?? []).map((sentence) => html("div", {}, sentence)));
   byId("tokens").textContent = progressText(view);
-  Object.assign(byId("bar"), { hidden: !view.budget, max: view.budget || 1, value: view.tokens });
+  Object.assign(byId("bar"), { hidden: !hasEnd(view), value: shareDone(view) });
   byId("charts").replaceChildren(...charts(view, (isRecord() && view.history.findLast((point) => point.loss !== null)) || now));
   byId("learners").replaceChildren(...learnerRows(view.learners, now));
   show("figures", figurePlots(view));
@@ -275,5 +286,9 @@ async function refresh() {
   setTimeout(refresh, REFRESH_MS);
 }
 
-if (isRecord()) draw(JSON.parse(byId("record").textContent));
-else refresh();
+if (isRecord()) {
+  for (const heading of document.querySelectorAll("th.rate")) heading.remove();
+  draw(JSON.parse(byId("record").textContent));
+} else {
+  refresh();
+}
