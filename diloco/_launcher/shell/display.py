@@ -75,6 +75,7 @@ class Progress(NamedTuple):
     epochs: float = 0.0
     loss: float | None = None  # the mean of the learners that train
     metrics: str = ""
+    at_work: tuple[str, ...] = ()  # the learners of all sites that are connected and have made a step
 
     @property
     def share(self) -> float:
@@ -83,7 +84,8 @@ class Progress(NamedTuple):
 
 
 def progress_of(status: Status) -> Progress:
-    losses = [row["loss"] for row in status["learners"] if row["state"] != "gone" and row["loss"] is not None]
+    connected = [row for row in status["learners"] if row["state"] != "gone"]
+    losses = [row["loss"] for row in connected if row["loss"] is not None]
     sized = [record for record in status.get("data", ()) if record["size"]]
     return Progress(
         status["run_tokens"],
@@ -92,6 +94,7 @@ def progress_of(status: Status) -> Progress:
         (sum(sized[-1]["read"][1::2]) - sum(sized[-1]["read"][::2])) / sized[-1]["size"] if sized else 0.0,
         fmean(losses) if losses else None,
         metrics_text(status.get("figures", {})),
+        tuple(row["id"] for row in connected if row["step"]),
     )
 
 
@@ -141,7 +144,8 @@ class Display:
 
     def show(self, progress: Progress, rows: list[LearnerRow], waiting: str = "") -> None:
         """Redraws the table on a terminal. Elsewhere it prints each change of a learner's state, and a line if due."""
-        headline = self._headline(progress, sum(row.state in _AT_WORK for row in rows))
+        elsewhere = set(progress.at_work) - {row.name for row in rows}  # A joined site has rows only for its own.
+        headline = self._headline(progress, sum(row.state in _AT_WORK for row in rows) + len(elsewhere))
         if not self._screen.is_live:
             for row in rows:
                 if self._states.get(row.name) != row.state:

@@ -22,7 +22,7 @@ from diloco._base.light import light
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
-from diloco._launcher.shell.display import Display, LearnerRow, Progress, progress_of
+from diloco._launcher.shell.display import Display, LearnerRow, Progress, progress_of, rows_of
 from diloco._launcher.shell.summary import Summary, of_first_site
 from diloco._launcher.state import presence
 from diloco.sim import LearnerSpec, VirtualCluster
@@ -365,12 +365,19 @@ def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_
     assert "weights are initialised" in quoted and "received SIGINT" not in quoted
 
 
-def test_a_run_without_a_budget_shows_its_epochs(capsys) -> None:
+def test_a_joined_site_shows_the_epochs_the_loss_and_the_learners_of_the_whole_run(capsys) -> None:
     data = [{"name": "", "kind": "indexed", "size": 600, "read": [0, 900]}]
-    learners = [
-        {"state": state, "loss": loss} for state, loss in [("gone", 9), ("live", 2), ("live", 3), ("live", None)]
-    ]
-    Display().show(
-        progress_of({"data": data, "learners": learners, "run_tokens": 7, "settings": {"max_tokens": 0}}), []
-    )
-    assert "7 tokens (1.50 epochs), loss 2.5," in capsys.readouterr().out
+    known = [("a", "gone", 5, 9), ("b", "live", 5, 2), ("lyon.c", "live", 5, 3), ("d", "live", 0, None)]
+    learners = [dict(zip(("id", "state", "step", "loss"), row, strict=True)) for row in known]
+    status = {"data": data, "learners": learners, "run_tokens": 7, "settings": {"max_tokens": 0}}
+    Display().show(progress_of(status), [LearnerRow("lyon.c", "training", 5, 1, 0)])
+    assert "7 tokens (1.50 epochs), loss 2.5, 2 learners" in capsys.readouterr().out
+
+
+def test_a_site_knows_only_the_restarts_of_its_own_learners() -> None:
+    row = {"state": "live", "step": 5, "tokens_per_s": 1, "incarnation": "i", "finished": False, "suspect": False}
+    status = {"learners": [row | {"id": name} for name in ("learner-0", "lyon.learner-0")]}
+    processes = {"learner-0": SimpleNamespace(running=True, restarts=2)}
+    learners = SimpleNamespace(member=bool, processes=processes, finished=(), drained_at=())
+    rows = rows_of(SimpleNamespace(names=["learner-0"], listen="a:1"), status, learners)
+    assert [(row.name, row.restarts) for row in rows] == [("learner-0", 2), ("lyon.learner-0", None)]
