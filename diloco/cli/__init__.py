@@ -17,7 +17,7 @@ from diloco.cli.doctor import doctor
 from diloco.cli.export import run_export
 from diloco.cli.invite import invite
 from diloco.cli.launch import PANELS, launch
-from diloco.cli.panels import arranged, command_with
+from diloco.cli.panels import arranged, command_with, with_bare_flags
 from diloco.cli.replay import run_replay
 from diloco.cli.snapshot import run_snapshot
 from diloco.cli.status import show_status
@@ -38,7 +38,12 @@ class _AllCommands(CountsGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in self.commands:
             self._add_lab()
-        return super().get_command(ctx, cmd_name)
+        command = super().get_command(ctx, cmd_name)
+        return command and with_bare_flags(command, ctx)
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        with_bare_flags(self, ctx)
+        super().format_help(ctx, formatter)
 
     def list_commands(self, ctx: Any) -> list[str]:
         self._add_lab()

@@ -1,4 +1,4 @@
-"""Groups the commands and the options of a help text by purpose."""
+"""Lays out the help texts, in which commands and options are grouped by purpose."""
 
 from __future__ import annotations
 
@@ -16,6 +16,16 @@ def arranged(entries: Mapping[str, Any], panels: Panels) -> list[str]:
         for name in names:
             entries[name].rich_help_panel = heading
     return list(dict.fromkeys([*(name for names in panels.values() for name in names), *entries]))
+
+
+def with_bare_flags(command: Any, ctx: Any) -> Any:
+    """Keeps typer from showing the type `<bool>` beside a flag, as if the flag took a value."""
+    for option in command.get_params(ctx):
+        if getattr(option, "is_flag", False):
+            option.metavar = ""
+    for subcommand in getattr(command, "commands", {}).values():
+        with_bare_flags(subcommand, ctx)
+    return command
 
 
 def command_with(panels: Panels) -> type[TyperCommand]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Any
 
 import typer
@@ -59,6 +60,9 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
     tables["fragments"] = [fragment_row(fragment, status["settings"]) for fragment in status["fragments"]]
     tables["open rounds"] = [round_row(round_) for round_ in status["rounds"]]
     for title, rows in tables.items():
+        if console.is_terminal and rows and title == "fragments":
+            console.print(f"{title} ({len(rows)}): {_fragments_in_short(status['fragments'])}", soft_wrap=True)
+            continue
         console.print(f"{title} ({len(rows)})")
         if console.is_terminal and rows:
             table = Table(*(Column(name, overflow="fold") for name in rows[0]))
@@ -72,11 +76,12 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
 
 def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     timings, memory, effective = status["timings"], status["memory"], status["effective"]
+    lost = written_off(status)
     restarted = f" since its restart (syncer epoch {status['epoch']})" if status["epoch"] > 1 else ""
     lines = [
         f"syncer {syncer}: {_kind(status['settings'])}, quorum {status['quorum']}, "
         f"up {units.duration(status['uptime_s'])}, {counted(status['rounds_merged'], 'round')} merged{restarted}",
-        f"tokens: {status['run_tokens'] + written_off(status):,} trained{_fate_of_tokens(status)}",
+        f"tokens: {status['run_tokens'] + lost:,} trained{_fate_of_tokens(status)}",
         f"times: step {units.duration(timings['step_s'])}, quorum wait {units.duration(timings['quorum_s'])}, "
         f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "
         f"measured sync_every {effective['sync_every']:.4g}, overlap_steps {effective['overlap_steps']:.3g}",
@@ -84,7 +89,7 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         f"memory: the syncer uses {units.size(memory['rss_bytes'])}; pseudo-gradients that await a merge take "
         f"{units.size(memory['payload_bytes'])} (limit {units.size(memory['payload_limit_bytes'])})",
     ]
-    if lost := written_off(status):
+    if lost:
         lines.append(f"progress: {status['run_tokens']:,} tokens count, because the updates of {lost:,} were lost")
     if status["fitted"]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
@@ -181,6 +186,15 @@ def fragment_row(fragment: dict[str, Any], settings: dict[str, str]) -> dict[str
         "due": "-" if settings["trigger"] == "arrival" else fragment["due"],  # then every learner has its own
         "shard": fragment["shard"],
     }
+
+
+def _fragments_in_short(fragments: list[dict[str, Any]]) -> str:
+    def span(values: list[Any], text: Callable[[Any], str]) -> str:
+        return " to ".join(dict.fromkeys([text(min(values)), text(max(values))]))
+
+    sizes = span([one["numel"] for one in fragments], "{:,}".format)
+    versions = span([one["version"] for one in fragments], "{0[0]}.{0[1]}".format)
+    return f"{sizes} parameters each, at version {versions}"
 
 
 def round_row(round_: dict[str, Any]) -> dict[str, object]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -68,6 +69,11 @@ def test_every_verb_explains_itself(verb: str) -> None:
     assert f"diloco {verb}" in done.stdout
 
 
+@pytest.mark.parametrize("words", ["", "launch", "bench merge"])
+def test_a_flag_shows_no_value_in_the_help(words: str) -> None:
+    assert re.search(r"--help +Show this message", run(*words.split(), "--help").stdout)
+
+
 def test_syncer_help_has_every_setting() -> None:
     text = run("syncer", "--help").stdout
     for info in light.settings_table():
@@ -95,6 +101,13 @@ def test_status_on_a_terminal_is_a_table(running: diloco.Syncer) -> None:
     text = console.export_text()
     assert "learners (1)" in text
     assert "│ learner-a │" in text
+
+
+def test_status_on_a_terminal_has_one_line_for_all_fragments(running: diloco.Syncer) -> None:
+    console, status = Console(force_terminal=True, record=True, file=io.StringIO()), running.status()
+    fragments = [status["fragments"][0] | {"numel": 2000, "version": [1, merges]} for merges in (10, 9)]
+    render("a:1", status | {"fragments": fragments}, console)
+    assert "\nfragments (2): 2,000 parameters each, at version 1.9 to 1.10\nopen rounds" in console.export_text()
 
 
 def test_status_shows_an_open_round(running: diloco.Syncer, capsys) -> None:

@@ -116,6 +116,13 @@ def test_a_stopped_run_of_a_release_is_exported_and_otherwise_not_running(name: 
     assert done.returncode == 1 and "is not running" in done.stderr
 
 
+def test_the_status_of_an_ended_launch_points_to_its_report(tmp_path: Path) -> None:
+    for name in ("result.json", "report.html"):
+        (tmp_path / name).write_text("{}")
+    with pytest.raises(ConnectionError, match=r"because its launch has ended\. .*report\.html shows how it went$"):
+        find(str(tmp_path), None, None)
+
+
 def test_the_address_and_keys_of_a_release_are_found_also_behind_a_router(released, syncer) -> None:
     first, joined = released("7e497f7/a"), released("7e497f7/b")
     running = syncer(options=["--key-file", f"{first}/keys/syncer.secret", "--allow-list", f"{first}/keys/allowed"])
