@@ -23,5 +23,6 @@ def filled(page: str, tables: Mapping[str, Table]) -> str:
         parts = re.split(rf"(?<=<!-- {name} -->\n\n)(?:\|.*\n)*", page)
         if len(parts) != 2:
             raise ValueError(f"expected the comment <!-- {name} --> once in the page, found it {len(parts) - 1} times")
-        page = markdown(table).join(parts)
+        before, after = parts
+        page = before + markdown(table) + ("\n" if after[:1].strip() else "") + after
     return page

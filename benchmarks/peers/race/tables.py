@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from benchmarks.pages import Table
 from benchmarks.peers.race import search, standings
-from benchmarks.peers.race.rules import CONTESTANTS, DECAYS, SCENARIOS, SLOWDOWNS, Record
+from benchmarks.peers.race.rules import CONTESTANTS, DECAYS, ENTRIES, SCENARIOS, SLOWDOWNS, Record
 from benchmarks.peers.race.standings import NAMES, TITLES, spread
 
 
@@ -27,6 +27,12 @@ def times(results: Record) -> Table:
             len(heats),
         ]
         for scenario, name, heats in recorded(results)
+    ]
+    rows += [
+        [TITLES[scenario], NAMES[name], "not run", "", "", "", "", 0]
+        for scenario, names in ENTRIES.items()
+        for name in names
+        if not standings.heats(results, scenario, name)
     ]
     heading = ["Scenario", "Contestant", "Time to the target", "Over diloco's time", "Steps", "Blocked"]
     return [[*heading, "Sent per step", "Seeds"], *rows]

@@ -129,6 +129,7 @@ def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     assert sorted(json.loads(file.read_text())["heats"]["straggler"]) == ["ddp", "torchft"]
     text = file.with_suffix(".md").read_text()
     assert "| One learner killed | diloco | 7.0 s |" in text and "| diloco | 1 | 0.25 s | 6.00 s |" in text
+    assert f"| {standings.TITLES['straggler']} | diloco | not run |" in text
     compute_s["straggler"] = 0.5
     assert command.main() == 0
     assert ran == ["equal", "straggler", "kill", "decay", "eight", "straggler"]
@@ -227,5 +228,6 @@ def test_the_recorded_page_is_that_of_the_recorded_results() -> None:
 def test_a_table_replaces_the_one_below_its_comment():
     page = "<!-- a -->\n\n| old |\n| --- |\n\nProse.\n\n<!-- b -->\n\n| kept |\n"
     assert pages.filled(page, {"a": [["x"], [r"\1"]]}) == page.replace("| old |\n| --- |", "| x |\n| --- |\n| \\1 |")
+    assert pages.filled("<!-- a -->\n\nProse.\n", {"a": [["x"]]}) == "<!-- a -->\n\n| x |\n| --- |\n\nProse.\n"
     with pytest.raises(ValueError, match="0 times"):
         pages.filled(page, {"c": [["x"]]})
