@@ -29,10 +29,10 @@ def measure(millions: int, say: Callable[[str], None]) -> list[Row]:
         folder = Path(scratch)
         say(f"two sites with {millions} million parameters")
         run.launch("first", millions, "--listen", "127.0.0.1:0", "--preset", "auto")
-        run.wait_for("first/address")
+        run.wait_for("first.trains")  # The joining learner then receives all moments from it.
         run.command("invite", "first", "far")
         run.launch("joined", millions, "--join", "far.invite")
-        run.wait_for("first.trains", "joined.trains")
+        run.wait_for("joined.trains")
         say("a snapshot and the joined site's copy")
         (folder / "measure").touch()
         run.command("snapshot", "--learners=learner-*", "first", "snapshot")
@@ -59,12 +59,12 @@ class _Run:
     def command(self, *words: str) -> None:
         _await_success(self._start(*words))
 
-    def wait_for(self, *patterns: str) -> None:
+    def wait_for(self, pattern: str) -> None:
         deadline = time.monotonic() + _PATIENCE_S
-        while not all(any(self._folder.glob(pattern)) for pattern in patterns):
+        while not any(self._folder.glob(pattern)):
             for launcher in self.launchers:
                 if not launcher.running or time.monotonic() > deadline:
-                    raise ProcessError(f"the run has not written {' and '.join(patterns)}\n{launcher.tail()}")
+                    raise ProcessError(f"the run has not written {pattern}\n{launcher.tail()}")
             time.sleep(0.2)
 
     def close(self) -> None:

@@ -30,6 +30,7 @@ from diloco._model.state.state import RESETS, Moments, State
 Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
 
 _BESIDE_BYTES = 64 << 20  # An answer may exceed the announced size of its tensors by this much.
+_FEWEST_ANSWERS = 4  # for the moments of a large learner
 _LOOK_AGAIN_S, _LONGEST_LOOK_S = 0.05, 1.0
 _SIGN_OF_LIFE_S = 1.0
 
@@ -247,6 +248,8 @@ class Donations:
         far = _is_far(self._session, donor)
         quantises = far and _accepts_quantised(self._state)
         budget = chunk_budget(self._session.native.largest_fragment(), far=far)
+        if self._state.economises:  # Both learners hold copies of an answer, which count towards their peak memory.
+            budget = min(budget, sum(size for _, _, size in items) // _FEWEST_ANSWERS)
         quantised = {name: size for index in indices for name, size in index.get("quantised_bytes", {}).items()}
         sizes = [quantised.get(name, 0) for name in left] if quantises else [size for _, _, size in items]
         self._expected = self._received + sum(sizes)
@@ -284,7 +287,9 @@ class Donations:
                 self._received += len(piece.data) if size else 0
                 if len(data) > size + _BESIDE_BYTES:
                     raise ValueError(f"it sends more than the {size} bytes that it announced")
-            part = unpack(bytes(data))
+            packed = bytes(data)
+            data.clear()  # Unpacking makes another copy.
+            part = unpack(packed)
             parts.append(dequantise(part, size) if name.startswith(QUANTISED) else part)
         return parts
 

@@ -30,6 +30,7 @@ from diloco._learner.recovery.plan import (
 from diloco._learner.recovery.roll_call import RollCall
 from diloco._learner.recovery.stored import StateLoader, UnusableError, place_of
 from diloco._learner.recovery.unmerged import restore_unmerged
+from diloco._model.host_memory import trim_heap
 from diloco._model.state.schedules import advance, scheduler_steps
 from diloco._model.state.serialise import pack
 from diloco._model.state.state import Recovery, State
@@ -135,6 +136,7 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
             loader.load_schedule(plan.schedule, schedule)
         elif plan.schedule is Live.DONORS:
             donated = load_from_donors(session, state, patience_s, adopt, need_of(plan, situation))
+            trim_heap()
             adopt()
             if donated.step is None:
                 situation = situation._replace(may_have_donors=False)
