@@ -9,7 +9,7 @@ import pytest
 import torch
 from deepspeed_on_cpu import zero_config
 from launch import SUPPORT, forks, run_diloco
-from launched import events, logs, until
+from launched import events, logs, report_of, until
 from mock_hub import mock_hub
 from peft import AutoPeftModelForCausalLM
 from safetensors.torch import load, load_file
@@ -378,8 +378,8 @@ def run_text(run, text, status, options=""):
 def test_more_epochs_continue_from_a_checkpoint_and_a_finished_run_trains_no_further(run):
     resumes = "from transformers.trainer_utils import get_last_checkpoint as last; t.train(last(t.args.output_dir))"
     for epochs in (1, 2, 2):
-        said = run_text(run, f"t = unchanged_script.make(num_train_epochs={epochs})\n{resumes}", 0)
-        assert f"the run has read {'100.0%' if epochs == 1 else '2.00 epochs'} of the {SAMPLES} samples" in said
+        run_text(run, f"t = unchanged_script.make(num_train_epochs={epochs})\n{resumes}", 0)
+        assert f"has read {'100.0%' if epochs == 1 else '2.00 epochs'} of the {SAMPLES} samples" in report_of(run.out)
         assert run.seen("learner-0") == dict.fromkeys(range(SAMPLES), epochs)
     assert (run.batches()[60]["lr"], run.batches()[60]["adam_step"]) == (0.005, 60)
 

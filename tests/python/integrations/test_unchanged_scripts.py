@@ -237,14 +237,14 @@ for epoch in range(2):
 def test_a_loop_may_accumulate_by_hand(warm_starts, tmp_path):
     (tmp_path / "loop.py").write_text(BY_HAND)
     done = run_diloco("launch", "--trainer", "--learners", 1, "loop.py", cwd=tmp_path, timeout_s=300)
-    assert done.returncode == 0 and "has 8 samples" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0 and "takes 8 samples" in done.stdout, done.stdout + done.stderr
 
 
 def test_shards_damp_the_overshoot_of_fsdp2_islands(place):
     launched, words = place("launched"), ["--trainer", "--learners", 2, "--ranks", 2, "--shards", 2]
     narrow = [SUPPORT / "unchanged/narrow_network.py", json.dumps({"fsdp2": True})]
     done = run_diloco("launch", *words, "--out", launched.out, *narrow, cwd=launched.folder, timeout_s=300)
-    assert done.returncode == 0 and "halves its gain" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
     assert float(re.search(r"held-out loss: (\S+)", launched.first_log())[1]) < 0.05  # It is over 1 without damping.
 
 

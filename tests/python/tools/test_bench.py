@@ -107,7 +107,7 @@ def test_every_row_of_overhead_is_there_with_its_goal(tmp_path: Path, monkeypatc
     def small_learner(*words: object, module: str, name: str, **more) -> LearnerProcess:
         if module == "diloco":
             return LearnerProcess(*words, module=module, name=name, **more)
-        code = f"import {module} as m; m.SHAPE, m.COPY_MEGABYTES = m.Shape(256, 64, 80, 2, 5), 1; m.main()"
+        code = f"import {module} as m; m.SHAPE, m.COPY_MEGABYTES = m.ModelShape(256, 64, 80, 2, 5), 1; m.main()"
         return LearnerProcess(*words, code=code, name=name, forks=forks())
 
     monkeypatch.setattr(overhead, "LearnerProcess", small_learner)
