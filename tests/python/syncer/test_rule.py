@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import time
 from itertools import count
 from pathlib import Path
 from statistics import fmean
@@ -280,9 +281,9 @@ def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
 
 
-@pytest.mark.parametrize(("has_optimizer", "momentum"), [(True, 0), (False, 0.11)])
-def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_path, has_optimizer, momentum):
-    """Only a fixed outer step has a momentum in its first sync."""
+@pytest.mark.parametrize(("has_optimizer", "momentum", "early"), [(True, 0, 0), (False, 0.11, 0), (False, 0.11, 1)])
+def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_path, has_optimizer, momentum, early):
+    """Only a fixed outer step has a momentum in its first sync. A learner may deliver before its pause."""
     log, capture = tmp_path / "events.jsonl", tmp_path / "capture"
     models = [nn.ParameterDict({"up": torch.zeros(16, 16)}) for _ in range(4)]
     optimizers = [torch.optim.Adam(model.parameters(), 0.1) for model in models] if has_optimizer else []
@@ -298,10 +299,15 @@ def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_
             learners[i].step(1)
         for learner in learners:
             learner.close(finish=True)
+            while early and learner is learners[0] and not syncer.status()["ledger"]["in_flight"]:
+                learners[2].step(1)  # It answers the request of the first round.
+                time.sleep(0.2)
     merges = [event for event in map(json.loads, log.read_text().splitlines()) if event["event"] == "merge"]
-    assert [(len(one["members"]), one["share"]) for one in merges] == [(1, 0.25)] * 4
+    members = [len(one["members"]) for one in merges]
+    assert [one["share"] for one in merges] == [count / 4 for count in members]
+    assert sum(members) >= 4 and len(members) > 1 and max(members) > early
     assert [one["retraction"] for one in merges] == pytest.approx(
-        [0.75 * one["outer_lr"] * momentum**2 for one in merges], abs=1e-8
+        [(1 - one["share"]) * one["outer_lr"] * momentum**2 for one in merges], abs=1e-8
     )
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
 

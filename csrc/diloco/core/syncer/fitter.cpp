@@ -265,17 +265,25 @@ bool Fitter::is_alone(const Round& round, std::size_t sharing) const {
 }
 
 // Learners that pause before they finish, as for an evaluation, are merged one after the other. Their updates all began at the same
-// weights, so they share one outer step. Returns how many do, or 0 for any other round.
+// weights, so they share one outer step. A round may include one that still pauses. Returns how many share, or 0 for any other round.
 std::size_t Fitter::learners_of_last_step(const Round& round) {
   const FragmentId p = round.fragment;
   const auto has_finished = [this](const Contribution& member) { return ledger_.account(member.incarnation).finished; };
   std::size_t& sharing = sharing_last_step_[p];
-  if (!pacer_.active() || !std::ranges::all_of(round.members, has_finished)) return sharing = 0;
-  const std::size_t to_come = std::ranges::count_if(sessions_.live(), [p](const Session& one) {
-    return one.has(p) && !one.account->finished && one.account->tokens > one.account->merged_to[p];
-  });
-  if (to_come == 0) return std::exchange(sharing, 0);
-  return sharing = std::max(sharing, round.members.size() + to_come);
+  if (!pacer_.active() || std::ranges::none_of(round.members, has_finished)) return sharing = 0;
+  std::size_t learners = round.members.size();
+  bool more_comes = false;
+  for (const Session& session : sessions_.live()) {
+    const Account& account = *session.account;
+    const auto member = std::ranges::find(round.members, account.incarnation, &Contribution::incarnation);
+    const bool is_member = member != round.members.end();
+    if (is_member && sessions_.makes_steps(session)) return sharing = 0;
+    if (!session.has(p) || account.finished || account.tokens <= (is_member ? member->begin.to : account.merged_to[p])) continue;
+    more_comes = true;
+    if (!is_member) ++learners;
+  }
+  if (!more_comes) return std::exchange(sharing, 0);
+  return sharing = std::max(sharing, learners);
 }
 
 // Whether the fragment may have a sparsity mask. The narrow codec cannot encode an exact zero among other values, so it would move the
