@@ -33,7 +33,7 @@ def watched(self, model, inputs, *more, step=Trainer.training_step):
     if isinstance(inputs, list):
         samples = [int(one["prompt"].split()[0]) for one in inputs]
     else:
-        samples = inputs["input_ids"][:, 0].tolist()
+        samples = inputs.get("input_ids", inputs.get("prompt_input_ids"))[:, 0].tolist()  # as in an older TRL's DPO
     row = {"samples": samples, "lr": self.optimizer.param_groups[0]["lr"], "pid": os.getpid()}
     row |= {"adam_step": min((int(state["step"]) for state in optimizer.state.values()), default=0)}
     with Path(f"batches-{session.learner_id}-{session.ranks.rank}").open("a") as file:
