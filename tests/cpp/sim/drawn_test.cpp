@@ -12,14 +12,15 @@ namespace diloco::sim {
 namespace {
 
 void note_fit(const nlohmann::json& line, std::set<std::string>& missing) {
-  const std::map<std::string, std::string> chosen = line["settings"];
+  const std::map<std::string, std::string> chosen = line.at("settings");
   for (const auto& [name, value] : chosen) missing.erase(std::string(name).append(" = ").append(value));
   if (!chosen.contains("outer_lr")) missing.erase("the user's own rate");
 }
 
 void note_adapted(const nlohmann::json& merge, std::set<std::string>& missing) {
-  if (merge["extrapolation"] > 1.0) missing.erase("a lengthened step");
-  if (merge["members"].size() > 2 && merge.value("iso_gain", 3.0) < 1.01) missing.erase("a damped gain");
+  if (!merge.contains("extrapolation")) return;
+  if (merge.at("extrapolation") > 1.0) missing.erase("a lengthened step");
+  if (merge.at("members").size() > 2 && merge.value("iso_gain", 3.0) < 1.01) missing.erase("a damped gain");
 }
 
 TEST(RandomDraws, MoveEveryChoiceOfThePreset) {
@@ -32,7 +33,7 @@ TEST(RandomDraws, MoveEveryChoiceOfThePreset) {
     for (const std::string& line : run_scenario(scenario, 10'000, true).lines) {
       if (line.find(R"("event":"fit")") != std::string::npos) note_fit(nlohmann::json::parse(line), missing);
       if (line.find(R"("narrow":true)") != std::string::npos) missing.erase("a narrow merge");
-      if (line.find(R"("extrapolation":)") != std::string::npos) note_adapted(nlohmann::json::parse(line), missing);
+      if (line.find(R"("event":"merge")") != std::string::npos) note_adapted(nlohmann::json::parse(line), missing);
     }
   }
   EXPECT_EQ(missing, std::set<std::string>());
