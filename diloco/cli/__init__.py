@@ -38,8 +38,11 @@ class _AllCommands(CountsGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in self.commands:
             self._add_lab()
-        command = super().get_command(ctx, cmd_name)
-        return command and with_bare_flags(command, ctx)
+        return super().get_command(ctx, cmd_name)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        name, command, rest = super().resolve_command(ctx, args)
+        return name, command and with_bare_flags(command, ctx), rest
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         with_bare_flags(self, ctx)
