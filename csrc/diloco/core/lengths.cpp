@@ -11,6 +11,7 @@ namespace {
 constexpr std::size_t kRemembered = 8;  // contributions of a learner to a fragment
 constexpr std::size_t kFresh = 2;       // contributions that are too few to say what is usual
 constexpr double kOutlier = 3.0;        // times the expected norm
+constexpr double kAfterRest = 3.2;      // Adam's (1 - beta1) / sqrt(1 - beta2), times its full speed
 constexpr double kClearlyLonger = 1.3;
 constexpr unsigned kLasting = 3, kSettled = 4;  // rounds
 
@@ -112,12 +113,26 @@ double Lengths::excess(FragmentId p, Incarnation learner) const {
   return beyond_reach(p, learner) > kOutlier * expected ? norm / expected : 0.0;
 }
 
+// A spike's length does not depend on the size of the gradient, nor on how little the tensor usually moves.
+std::optional<std::uint32_t> Lengths::spike_in(FragmentId p, Incarnation learner) const {
+  constexpr double kMomentumSteps = 10.0;  // Adam's 1 / (1 - beta1)
+  const Track& own = fragments_.at(p).by_learner.at(learner);
+  const Length& length = own.latest;
+  if (length.tensors.empty() || length.stride > credible_stride(p, own)) return std::nullopt;
+  const double reach = kAfterRest * length.stride * std::min(length.steps, kMomentumSteps);
+  for (std::size_t i = 0; i < length.tensors.size(); ++i) {
+    if (length.moved(i) > reach) return std::nullopt;
+  }
+  return std::ranges::max(length.tensors, {}, &Length::Tensor::norm).index;
+}
+
 void Lengths::accept(FragmentId p, Incarnation learner, bool burst) {
   Track& own = fragments_.at(p).by_learner.at(learner);
   own.above = stays_above(p, own) ? own.above + 1 : 0;
   own.accepted.push_front(own.latest);
   if (own.accepted.size() > kRemembered) own.accepted.pop_back();
   own.burst = burst;
+  own.spike_in = burst ? spike_in(p, learner) : std::nullopt;
   own.accepted_rate = own.latest.rate;
   if (own.accepted.size() > kFresh) own.rejected_to.reset();
 }
@@ -148,9 +163,10 @@ void Lengths::restart(Incarnation learner) {
 }
 
 bool Lengths::bursts_beside(FragmentId p, Incarnation learner) const {
+  const std::optional<std::uint32_t> spike = spike_in(p, learner);
   return std::ranges::any_of(fragments_, [&](const auto& entry) {
     const auto own = entry.second.by_learner.find(learner);
-    return entry.first != p && own != entry.second.by_learner.end() && own->second.burst;
+    return entry.first != p && own != entry.second.by_learner.end() && own->second.burst && !(spike && spike == own->second.spike_in);
   });
 }
 
@@ -208,11 +224,17 @@ std::vector<double> Lengths::movement(const Tracks& tracks, Incarnation judged, 
   return moved;
 }
 
+// A wrong rate must not excuse itself.
+double Lengths::credible_stride(FragmentId p, const Track& own) const {
+  const auto stride_of = [&](const Track* peer) { return peer->latest.stride * peer->latest.speed_up_to(own.latest); };
+  const double of_others = quantile_of(peers_of(p, own), 0.5, stride_of);
+  return own.latest.stride <= 2.0 * of_others ? own.latest.stride : of_others;
+}
+
 // Only a tensor that has moved steadily can be judged by its past. Any other may have moved as far as the optimizer reaches. This is
 // the norm without those that stayed within that reach.
 double Lengths::beyond_reach(FragmentId p, Incarnation learner) const {
   constexpr double kFullSpeed = 6.0, kResting = 0.3;  // times the movement of the model's busy tensors
-  constexpr double kAfterRest = 3.2;                  // Adam's (1 - beta1) / sqrt(1 - beta2), times its full speed
   constexpr double kTiny = 32.0;                      // the norm of fewer elements is mostly chance
   const Tracks& tracks = fragments_.at(p);
   const Track& own = tracks.by_learner.at(learner);
@@ -223,10 +245,7 @@ double Lengths::beyond_reach(FragmentId p, Incarnation learner) const {
     std::ranges::copy(movement(each, learner, length, 0.5), std::back_inserter(of_all));
   }
   const double busy = quantile_of(of_all, 0.9);
-  // A wrong rate must not excuse itself.
-  const auto stride_of = [&](const Track* peer) { return peer->latest.stride * peer->latest.speed_up_to(length); };
-  const double others_stride = quantile_of(peers_of(p, own), 0.5, stride_of);
-  const double stride = length.stride <= 2.0 * others_stride ? length.stride : others_stride;
+  const double stride = credible_stride(p, own);
 
   const std::vector<double> often = movement(tracks, learner, length, 0.25);
   for (std::size_t i = 0; i < often.size(); ++i) {

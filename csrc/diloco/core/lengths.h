@@ -18,6 +18,7 @@ namespace diloco {
 struct Length {
   struct Tensor {
     double norm = 0.0, numel = 0.0;
+    std::uint32_t index = 0;  // in the layout
   };
   std::vector<Tensor> tensors;  // without buffers
   double steps = 1.0;
@@ -43,6 +44,9 @@ class Lengths {
   void note(FragmentId p, Incarnation learner, Length length);
   // How many times as long as expected it is, if it is an outlier; else 0.
   double excess(FragmentId p, Incarnation learner) const;
+  // A spike is what Adam makes of one gradient that is far larger than all before. If one could have made this contribution, this is
+  // the tensor with the largest norm.
+  std::optional<std::uint32_t> spike_in(FragmentId p, Incarnation learner) const;
   void accept(FragmentId p, Incarnation learner, bool burst = false);
   void reject(FragmentId p, Incarnation learner);
   // Forgets the learners that left some rounds ago, but keeps one to compare a sole survivor with.
@@ -50,7 +54,7 @@ class Lengths {
   // The learner goes on with a fresh optimizer.
   void restart(Incarnation learner);
 
-  // Its last accepted contribution to some other fragment was a burst.
+  // Its last accepted contribution to some other fragment was a burst, and the two are not row ranges of one spike.
   bool bursts_beside(FragmentId p, Incarnation learner) const;
   // The fragment has had enough rounds for the start of a warm-up to be over.
   bool settled(FragmentId p) const;
@@ -67,6 +71,7 @@ class Lengths {
     double lead = 1.0;            // its ratio to the others before those
     unsigned absent = 0;          // rounds since its learner left
 
+    std::optional<std::uint32_t> spike_in;     // of the newest accepted one, if that was a burst
     std::optional<double> accepted_rate;       // of the last accepted one; unlike `accepted`, it outlasts a restart
     std::optional<std::uint64_t> rejected_to;  // where a recent outlier of its learner ended, on any fragment
 
@@ -81,6 +86,7 @@ class Lengths {
   std::vector<const Track*> peers_of(FragmentId p, const Track& own) const;
   bool stays_above(FragmentId p, Track& own) const;
   static std::vector<double> movement(const Tracks& tracks, Incarnation judged, const Length& like, double share);
+  double credible_stride(FragmentId p, const Track& own) const;
   double beyond_reach(FragmentId p, Incarnation learner) const;
 
   std::function<bool(Incarnation)> connected_;

@@ -143,6 +143,62 @@ def test_a_burst_is_merged_unless_it_is_gross_or_in_two_fragments(embed, head, s
     assert ("put_off" in run.fates()) == can_wait and ("refused" in run.fates()) == refused
 
 
+def spike(trainee):
+    """One large gradient, as the rows of rare tokens get it. It is the same for all rows, so no prediction changes."""
+    trainee.optimizer.zero_grad()
+    trainee.model.lm_head.weight.grad = torch.full_like(trainee.model.lm_head.weight, 100)
+    trainee.optimizer.step()
+
+
+def longest_merged(run, after):
+    merges = [event for event in map(json.loads, run.records()) if event["event"] == "merge" and event["t"] > after]
+    return max(member["norm"] for merge in merges for member in merge["members"])
+
+
+@pytest.mark.parametrize("can_wait", [True, False])
+@pytest.mark.parametrize("sync_every", [8, 16])
+def test_a_spike_is_merged_however_far_it_exceeds_the_usual_norm(sync_every, can_wait):
+    run = Run(step_s=(1, 1), schedule=lambda *_: 1, sync_every=sync_every)
+    run.run_until(612)  # Adam's bias correction damps an earlier burst.
+    if not can_wait:
+        run.kill_learner(0)
+    usual = usual_norm(run, "lm_head.weight")
+    spike(run.trainees[1])
+    run.run_until(680)
+    assert not run.named() and run.fates() <= {"put_off"} and run.check() == []
+    assert longest_merged(run, after=612) > 6 * usual
+
+
+def with_a_wide_head():
+    model = Network()
+    model.lm_head = torch.nn.Linear(48, 22_000)
+    return model
+
+
+@pytest.mark.parametrize(("event", "can_wait"), [("spike", True), ("spike", False), ("lr", True), ("reload", True)])
+def test_row_ranges_of_one_tensor_may_share_a_spike_but_no_fault(event, can_wait):
+    options = {"model": with_a_wide_head, "iso_floor": 0, "num_fragments": 4, "sync_every": 16}
+    run = Run(step_s=(1, 1), batches=(16, 16), schedule=lambda *_: 1, **options)
+    run.run_until(300)
+    plan = next(event for event in map(json.loads, run.records()) if event["event"] == "plan")
+    assert all("lm_head.weight" in fragment["tensors"] for fragment in plan["fragments"])
+    if not can_wait:
+        run.kill_learner(0)
+    usual, trainee = longest_merged(run, after=292), run.trainees[1]
+    if event == "spike":
+        spike(trainee)
+    elif event == "lr":
+        trainee.rate *= 5
+    else:
+        trainee.model.load_state_dict(with_a_wide_head().state_dict())
+    run.run_until(360)
+    assert run.check() == []
+    if event == "spike":
+        assert not run.named() and longest_merged(run, after=300) > 3 * usual
+    else:
+        assert run.named() == {"l1"} and "refused" in run.fates()
+
+
 def left_alone(restarted_at=None, **options):
     run = Run(step_s=(1, 1), **options)
     run.run_until(50)

@@ -25,6 +25,7 @@ struct Contribution {
   bool given_up = false;                                 // The learner has overwritten this work, so no newer copy will contain it.
   double norm = 0.0;                                     // without buffers
   double excess = 0.0;                                   // Lengths::excess(), once a round has looked at it
+  std::optional<std::uint32_t> spike_in = std::nullopt;  // Lengths::spike_in(), if it has an excess
   std::uint64_t put_off_in = 0;                          // the round that left it for the next one, if any
   std::uint64_t bytes() const { return payload ? payload->size() : 0; }
 };

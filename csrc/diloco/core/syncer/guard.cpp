@@ -13,15 +13,17 @@ namespace {
 
 constexpr double kGrossOutlier = 6.0;  // times the expected norm
 
+bool is_gross(const Contribution& contribution) { return contribution.excess > kGrossOutlier && !contribution.spike_in; }
+
 const Contribution* gross_outlier_in(const Account& account) {
   for (const auto& held : account.mailbox) {
-    if (held && held->excess > kGrossOutlier) return &*held;
+    if (held && is_gross(*held)) return &*held;
   }
   return nullptr;
 }
 
-std::ptrdiff_t outliers_in(const Account& account) {
-  return std::ranges::count_if(account.mailbox, [](const auto& held) { return held && held->excess > 0.0; });
+bool holds_an_outlier(const Account& account) {
+  return std::ranges::any_of(account.mailbox, [](const auto& held) { return held && held->excess > 0.0; });
 }
 
 }  // namespace
@@ -32,9 +34,12 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
   // The next round shows whether the others have followed, as they do when all raise their learning rate.
   const bool patient = refuses && settings().mode == Mode::kDecoupled && round.only == 0;
   const std::vector<Contribution*> candidates = note_candidates(round);
-  for (Contribution* held : candidates) held->excess = patient || lengths_.settled(p) ? lengths_.excess(p, held->incarnation) : 0.0;
+  for (Contribution* held : candidates) {
+    held->excess = patient || lengths_.settled(p) ? lengths_.excess(p, held->incarnation) : 0.0;
+    held->spike_in = held->excess > 0.0 ? lengths_.spike_in(p, held->incarnation) : std::nullopt;
+  }
   // A fault in one fragment spoils the gradients of all others, even where their norms do not show it.
-  const auto in_doubt = [this](const Contribution* held) { return outliers_in(ledger_.account(held->incarnation)) > 0; };
+  const auto in_doubt = [this](const Contribution* held) { return holds_an_outlier(ledger_.account(held->incarnation)); };
   // What is put off stays in memory. A round that then frees less than a quorum could leave no room for any other to open.
   const std::size_t sound = candidates.size() - static_cast<std::size_t>(std::ranges::count_if(candidates, in_doubt));
   const bool room = !memory_is_scarce || std::max<std::size_t>(sound, 1) >= settings().min_quorum;
@@ -96,7 +101,7 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
     if (!held || (round.only != 0 && incarnation != round.only)) continue;
     Length length;
     for (std::size_t i = 0; i < segments.size(); ++i) {
-      if (!segments[i].buffer) length.tensors.push_back({held->norms[i], static_cast<double>(segments[i].numel)});
+      if (!segments[i].buffer) length.tensors.push_back({held->norms[i], static_cast<double>(segments[i].numel), segments[i].tensor});
     }
     length.steps = static_cast<double>(held->begin.c_steps);
     length.from = held->begin.from;
@@ -110,9 +115,13 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
   return candidates;
 }
 
-// A batch with rare tokens can make Adam move one fragment a few times as far as usual. A wrong rate or other weights show in more.
+// A batch with rare tokens can make Adam move one tensor many times as far as usual. A wrong rate or other weights show in more.
 bool Guard::is_burst(const Contribution& contribution) const {
-  return contribution.excess <= kGrossOutlier && outliers_in(ledger_.account(contribution.incarnation)) == 1 &&
+  const auto is_another_outlier = [&](const auto& held) {
+    const bool same_spike = held && contribution.spike_in && held->spike_in == contribution.spike_in;
+    return held && held->excess > 0.0 && &*held != &contribution && !same_spike;
+  };
+  return !is_gross(contribution) && std::ranges::none_of(ledger_.account(contribution.incarnation).mailbox, is_another_outlier) &&
          !lengths_.bursts_beside(contribution.begin.fragment, contribution.incarnation);
 }
 
