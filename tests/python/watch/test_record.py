@@ -14,6 +14,8 @@ import diloco
 from diloco import audit
 from diloco._launcher.state.event_logs import EventLog
 
+SAMPLE = Path(__file__).parents[2] / "released" / "history" / "history.json"
+
 
 def recording(syncer, directory):
     return syncer(options=["--http", "127.0.0.1:0", "--http-record", str(directory)], **QUICK)
@@ -50,9 +52,28 @@ def test_the_history_survives_the_syncer_and_ends_as_a_report(syncer, learner, c
 
 
 def test_a_stored_history_continues(syncer, tmp_path):
-    sample = Path(shutil.copy(Path(__file__).parents[2] / "released" / "history" / "history.json", tmp_path))
+    sample = Path(shutil.copy(SAMPLE, tmp_path))
     points = json.loads(sample.read_text())["history"]
     assert view_at(url_of(recording(syncer, tmp_path)))["history"][: len(points)] == points
+
+
+@pytest.mark.parametrize("start", [[], [90, 40]], ids=["gentle", "steep"])
+def test_the_loss_curve_leaves_out_a_steep_start_and_says_so(start, syncer, cleanup, tmp_path):
+    stored = json.loads(SAMPLE.read_text())
+    losses = [*start, *(3 - at / 50 for at in range(1, 50)), 3]
+    stored["history"] = [
+        stored["history"][-1] | {"at_s": at, "tokens": 10 * at, "loss_sum": loss, "losses": 1}
+        for at, loss in enumerate(losses)
+    ]
+    (tmp_path / "history.json").write_text(json.dumps(stored))
+    browser = Browser(installed("chromium-headless-shell"), tmp_path / "profile")
+    cleanup.callback(browser.close)
+    browser.open(url_of(recording(syncer, tmp_path)))
+    until(lambda: browser.texts("#curve h2"), lambda: str(browser.complaints()))
+    assert ("The plot begins at 2.98" in browser.texts("#curve h2")[0]) == bool(start)
+    path = browser.evaluate("document.querySelector('#curve svg').lastChild.getAttribute('d')")
+    below_top = [float(y) for y in re.findall(r" (\S+?)h0", path)]
+    assert len(below_top) == 50 and 0 < min(below_top) < 30 and 160 < max(below_top) < 190
 
 
 def test_a_damaged_history_is_kept_and_stops_nothing(syncer, tmp_path):
