@@ -113,7 +113,7 @@ double Lengths::excess(FragmentId p, Incarnation learner) const {
   return beyond_reach(p, learner) > kOutlier * expected ? norm / expected : 0.0;
 }
 
-// A spike's length does not depend on the size of the gradient, nor on how little the tensor usually moves.
+// Adam divides a gradient by its own size, so the stride bounds a spike, however little the tensor usually moves.
 std::optional<std::uint32_t> Lengths::spike_in(FragmentId p, Incarnation learner) const {
   constexpr double kMomentumSteps = 10.0;  // Adam's 1 / (1 - beta1)
   const Track& own = fragments_.at(p).by_learner.at(learner);

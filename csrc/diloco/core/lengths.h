@@ -44,8 +44,8 @@ class Lengths {
   void note(FragmentId p, Incarnation learner, Length length);
   // How many times as long as expected it is, if it is an outlier; else 0.
   double excess(FragmentId p, Incarnation learner) const;
-  // A spike is what Adam makes of one gradient that is far larger than all before. If one could have made this contribution, this is
-  // the tensor with the largest norm.
+  // A spike is the movement that Adam makes after one gradient that is far larger than all before. Returns the tensor with the largest
+  // norm if no tensor has moved further than a spike would move it, and nothing otherwise.
   std::optional<std::uint32_t> spike_in(FragmentId p, Incarnation learner) const;
   void accept(FragmentId p, Incarnation learner, bool burst = false);
   void reject(FragmentId p, Incarnation learner);
