@@ -66,8 +66,11 @@ class Run(VirtualCluster):
     def named(self):
         return {row["id"] for row in self.status()["learners"] if row["outliers"]}
 
+    def logged(self, kind):
+        return [event for event in map(json.loads, self.records()) if event["event"] == kind]
+
     def fates(self):
-        return {event["fate"] for event in map(json.loads, self.records()) if event["event"] == "outlier"}
+        return {event["fate"] for event in self.logged("outlier")}
 
     def said(self, words):
         return [line for line in self.log_lines() if words in line]

@@ -120,10 +120,8 @@ def test_a_suspect_that_is_left_alone_is_not_merged_into_other_fragments():
 
 def usual_norm(run, tensor):
     """The median over the last eight rounds of the tensor's fragment."""
-    events = [json.loads(line) for line in run.records()]
-    plan = next(event for event in events if event["event"] == "plan")
-    fragment = [one["tensors"] for one in plan["fragments"]].index([tensor])
-    merges = [event for event in events if event["event"] == "merge" and event["fragment"] == fragment]
+    fragment = [one["tensors"] for one in run.logged("plan")[0]["fragments"]].index([tensor])
+    merges = [merge for merge in run.logged("merge") if merge["fragment"] == fragment]
     return statistics.median_high(member["norm"] for merge in merges[-8:] for member in merge["members"])
 
 
@@ -151,8 +149,7 @@ def spike(trainee):
 
 
 def longest_merged(run, after):
-    merges = [event for event in map(json.loads, run.records()) if event["event"] == "merge" and event["t"] > after]
-    return max(member["norm"] for merge in merges for member in merge["members"])
+    return max(member["norm"] for merge in run.logged("merge") if merge["t"] > after for member in merge["members"])
 
 
 @pytest.mark.parametrize("can_wait", [True, False])
@@ -180,8 +177,7 @@ def test_row_ranges_of_one_tensor_may_share_a_spike_but_no_fault(event, can_wait
     options = {"model": with_a_wide_head, "iso_floor": 0, "num_fragments": 4, "sync_every": 16}
     run = Run(step_s=(1, 1), batches=(16, 16), schedule=lambda *_: 1, **options)
     run.run_until(300)
-    plan = next(event for event in map(json.loads, run.records()) if event["event"] == "plan")
-    assert all("lm_head.weight" in fragment["tensors"] for fragment in plan["fragments"])
+    assert all("lm_head.weight" in fragment["tensors"] for fragment in run.logged("plan")[0]["fragments"])
     if not can_wait:
         run.kill_learner(0)
     usual, trainee = longest_merged(run, after=292), run.trainees[1]
