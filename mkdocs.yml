@@ -39,32 +39,8 @@ plugins:
             show_root_heading: true
             show_source: false
 
-# All but the first have moved, and stay because messages of earlier releases name them (tests/released/pages.txt).
 not_in_nav: |
   /tests/released/README.md
-  /docs/chaos.md
-  /docs/collective.md
-  /docs/concepts.md
-  /docs/decisions.md
-  /docs/design/decisions.md
-  /docs/design/ledger.md
-  /docs/design/memory.md
-  /docs/evidence.md
-  /docs/guides/collective.md
-  /docs/guides/frameworks.md
-  /docs/guides/gpus.md
-  /docs/guides/model.md
-  /docs/guides/shards.md
-  /docs/guides/troubleshooting.md
-  /docs/integrations.md
-  /docs/islands.md
-  /docs/lab.md
-  /docs/operations.md
-  /docs/protocol.md
-  /docs/quickstart.md
-  /docs/recovery.md
-  /docs/settings.md
-  /docs/simulate.md
 
 nav:
   - Overview: README.md

@@ -1,11 +1,9 @@
 """MkDocs hook that roots the site at the repository, so that pages can link to the README and the examples."""
 
-import re
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
-from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parent.parent
 PUBLISHED = (
@@ -24,11 +22,3 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     paths = sorted(path.relative_to(ROOT) for pattern in PUBLISHED for path in ROOT.glob(pattern))
     ours = [File(str(path), str(ROOT), config.site_dir, config.use_directory_urls) for path in paths]
     return Files([*of_the_theme, *ours])
-
-
-def on_post_page(output: str, page: Page, config: MkDocsConfig) -> str:
-    """A page that has moved stays, because messages of earlier releases name it. The site follows its first link."""
-    if page.title != "Moved":
-        return output
-    target = re.findall(r'href="([^#"][^"]*)"', page.content or "")[0]
-    return output.replace("</head>", f'<meta http-equiv="refresh" content="0; url={target}"></head>', 1)

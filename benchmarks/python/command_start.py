@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 
-from diloco.testing import SyncerProcess
+from diloco._lab.testing import SyncerProcess
 
 GOAL = 0.25
 

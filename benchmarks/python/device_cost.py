@@ -20,7 +20,7 @@ from pathlib import Path
 import torch
 
 import diloco
-from diloco.testing import SyncerProcess
+from diloco._lab.testing import SyncerProcess
 
 FRAGMENTS, TENSORS, GOAL = 2, 8, 0.4
 SETTINGS = {"preset": "pretrain", "merge": "mean", "num_fragments": FRAGMENTS, "sync_every": 6}

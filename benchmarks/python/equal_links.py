@@ -18,9 +18,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from diloco._lab.testing import Host, Process, connect
 from diloco._lab.workload.tail import Tail
 from diloco._launcher.state.moving import marked
-from diloco.testing import Host, Process, connect
 
 MATRICES, SHAPE, STEP_S, LINK_STEPS = 64, (64, 256), 0.1, 8
 INT4_BITS = 4.125

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 
 import diloco
-from diloco.testing import SyncerProcess
+from diloco._lab.testing import SyncerProcess
 
 WIDTH, LAYERS, VOCABULARY = 896, 24, 151936
 ROWS = {"q": 896, "k": 128, "v": 128, "o": 896, "gate": 4864, "up": 4864, "down": 4864}

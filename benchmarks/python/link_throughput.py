@@ -24,13 +24,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import diloco
-from diloco.testing import Host, LearnerProcess, SyncerProcess, connect, missing
+from diloco._lab.testing import Host, LearnerProcess, SyncerProcess, connect, missing
 
 LONGEST_CALL_S = 0.25  # in steps of 0.1 s on a machine that also forwards every packet
 FRAGMENTS = 16  # of 4 MiB
 LEARNER = f"""
 import sys, time, torch, diloco
-from diloco.testing.tiny_learner import say
+from diloco._lab.testing.tiny_learner import say
 torch.set_num_threads(1)
 tensors = {{str(i): torch.zeros(1024, 1024, requires_grad=True) for i in range({FRAGMENTS})}}
 learner = diloco.Learner(tensors, sys.argv[1], learner_id="a", join_timeout_s=120)

@@ -18,7 +18,7 @@ from typing import Any
 import diloco
 from diloco import audit
 from diloco._lab.bench.fleet_cell import fleet_program
-from diloco.testing import Host, Process, SyncerProcess, connect
+from diloco._lab.testing import Host, Process, SyncerProcess, connect
 
 FRAGMENTS, LEARNERS, SHARDS = 24, 2, 4
 SETTINGS = {"num_fragments": FRAGMENTS, "sync_every": FRAGMENTS, "heartbeat_timeout_s": 120}

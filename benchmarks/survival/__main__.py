@@ -17,9 +17,9 @@ from safetensors.torch import load_model
 from benchmarks.quality.subwords import CONTEXT
 from benchmarks.survival.tasks import TASKS
 from benchmarks.survival.train import LEARNING_RATE, adamw, backward
+from diloco._lab.testing import Process
 from diloco._launcher.state.presence import read_record
 from diloco._learner.recovery import quantised
-from diloco.testing import Process
 
 PATIENCE_S = 7200
 LISTEN = ("--listen", "127.0.0.1:0")

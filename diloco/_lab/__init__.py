@@ -1,5 +1,5 @@
 """The laboratory: simulators, benchmarks, chaos, evidence, the demo and the test kit.
 
 It measures and tests the library, and nothing that trains, launches or serves imports it. Users reach it through
-`diloco.sim`, `diloco.testing` and the commands in `diloco.cli.lab`.
+`diloco.sim`, `diloco._lab.testing` and the commands in `diloco.cli.lab`.
 """

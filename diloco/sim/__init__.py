@@ -17,9 +17,6 @@ give the same history. The module's parameters live in the cluster's own arrays,
 and adopts into. Those arrays are float32, so 16-bit parameters are copied to and from them.
 """
 
-from diloco._base.moved_modules import keep_submodule_paths
 from diloco._lab.sim import LearnerSpec, Ledger, Member, Merge, VirtualCluster
 
 __all__ = ["LearnerSpec", "Ledger", "Member", "Merge", "VirtualCluster"]
-
-keep_submodule_paths(__name__, "diloco._lab.sim")

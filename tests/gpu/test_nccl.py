@@ -19,7 +19,7 @@ import torch
 from torch import distributed
 
 import diloco  # noqa: F401  (registers the operators that are asked for below)
-from diloco.testing import LearnerProcess
+from diloco._lab.testing import LearnerProcess
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -36,7 +36,7 @@ from toys import dead_address
 from warm_starts import relayed_to
 
 import diloco
-from diloco.testing import Host, LearnerProcess, Link, Process, SyncerProcess, Tap, TinyLearner, connect, missing
+from diloco._lab.testing import Host, LearnerProcess, Link, Process, SyncerProcess, Tap, TinyLearner, connect, missing
 
 # Started in the background of a shell, pytest inherits an ignored SIGINT, and would hand it on to every child.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
@@ -190,7 +190,7 @@ def syncer(process: Callable[..., Any]) -> Callable[..., SyncerProcess]:
 
 @pytest.fixture
 def learner(process: Callable[..., Any]) -> Callable[..., TinyLearner]:
-    """learner(syncer or endpoint, "a", steps=100, ...): a running diloco.testing.tiny_learner."""
+    """learner(syncer or endpoint, "a", steps=100, ...): a running diloco._lab.testing.tiny_learner."""
 
     def start(at: SyncerProcess | Tap | str, learner_id: str, **options: Any) -> TinyLearner:
         endpoint = at if isinstance(at, str) else at.endpoint

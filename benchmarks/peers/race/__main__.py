@@ -40,8 +40,8 @@ from benchmarks.peers.race.rules import (
     Torchft,
 )
 from benchmarks.peers.race.standings import TARGETS, by_seed, target_of
+from diloco._lab.testing import ProcessError, missing
 from diloco._tools.report import common
-from diloco.testing import ProcessError, missing
 
 RECORDED = pages.RESULTS / "race.json"
 PROBE_STEPS = 16

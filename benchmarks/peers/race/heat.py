@@ -31,7 +31,7 @@ from benchmarks.peers.race.rules import (
     Record,
 )
 from benchmarks.peers.race.star import Star
-from diloco.testing import Process, ProcessError, SyncerProcess
+from diloco._lab.testing import Process, ProcessError, SyncerProcess
 
 PORT = 29400  # Every heat has hosts of its own, so the port is free.
 LONGEST_S = 600.0  # of a wait for many steps

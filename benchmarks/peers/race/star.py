@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import ExitStack
 
-from diloco.testing import Host, connect
+from diloco._lab.testing import Host, connect
 
 QUEUE_MS = 1000.0  # A queue this long drops no packet, so no contestant waits for a retransmission.
 

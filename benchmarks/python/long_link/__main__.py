@@ -19,7 +19,7 @@ import transfers
 from way import Options
 
 from diloco._lab.bench.rows import report, table
-from diloco.testing import missing
+from diloco._lab.testing import missing
 
 PARTS = {
     "download": transfers.download,

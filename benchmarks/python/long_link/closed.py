@@ -9,10 +9,10 @@ from transfers import Run
 from way import Options, Way, row
 
 from diloco._lab.bench.rows import Row
+from diloco._lab.testing import Process
 from diloco._lab.testing.gateways import Squid, Sshd, ssh_command
 from diloco._launcher.sites.proxy import Proxy
 from diloco._launcher.sites.tunnel import Tunnel
-from diloco.testing import Process
 
 
 def proxy(options: Options) -> Iterator[Row]:

@@ -7,9 +7,9 @@ import sys
 import time
 
 import torch
-from diloco.testing.tiny_learner import say
 
 import diloco
+from diloco._lab.testing.tiny_learner import say
 
 TENSORS, WIDTH = 16, 8
 

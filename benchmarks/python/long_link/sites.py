@@ -10,7 +10,7 @@ from typing import NamedTuple
 from way import Options, Way, row, succeed
 
 from diloco._lab.bench.rows import Row
-from diloco.testing import Host, Process
+from diloco._lab.testing import Host, Process
 
 STEPS, SNAPSHOT_EVERY_STEPS = 400, 100  # The first is the budget of both sites together.
 BYTES_PER_STEP = 4.25 / 8 / 16  # for each parameter: int4 with its scales and framing, every 16 steps

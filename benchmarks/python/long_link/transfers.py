@@ -13,7 +13,7 @@ from way import PATIENCE_S, Options, Way, row, succeed
 
 import diloco
 from diloco._lab.bench.rows import Row
-from diloco.testing import Host, Keys, Process, ProcessError, SyncerProcess
+from diloco._lab.testing import Host, Keys, Process, ProcessError, SyncerProcess
 
 
 class Exported(NamedTuple):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from diloco._lab.bench.rows import Op, Row
 from diloco._lab.bench.timing import spread
-from diloco.testing import Host, Process, connect
+from diloco._lab.testing import Host, Process, connect
 
 PATIENCE_S = 900.0
 

@@ -20,7 +20,7 @@ class _Direction:
 
 
 class Relay:
-    """Has the faults of diloco.testing.Link, as the two ends of a TCP connection see them: what is lost comes a
+    """Has the faults of diloco._lab.testing.Link, as the two ends of a TCP connection see them: what is lost comes a
     retransmission later and holds up what is behind it, and nothing passes a pulled cable, not even a close."""
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The test kit, which `diloco.testing` publishes."""
+"""The test kit: real processes, hosts as network namespaces, and links with faults."""
 
 from diloco._lab.testing.child import Process, ProcessError, child_environment, describe_exit
 from diloco._lab.testing.fork_server import ForkServer

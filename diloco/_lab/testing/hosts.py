@@ -1,7 +1,7 @@
 """Hosts as network namespaces, without names: each is an open file descriptor of this process.
 
 Nothing is left behind whatever happens: the kernel removes a namespace, its interfaces and its rules with the last
-descriptor and the last process in it, and every process started through diloco.testing dies with its parent. Needs
+descriptor and the last process in it, and every process started through diloco._lab.testing dies with its parent. Needs
 root on Linux and iproute2, iptables, util-linux; missing() says what is absent. netem is never used.
 """
 

@@ -146,7 +146,7 @@ class LearnerProcess(Process):
 
 
 class TinyLearner(LearnerProcess):
-    """Runs diloco.testing.tiny_learner as a process; see its --help for the options."""
+    """Runs diloco._lab.testing.tiny_learner as a process; see its --help for the options."""
 
     def __init__(
         self,
@@ -162,7 +162,7 @@ class TinyLearner(LearnerProcess):
         for option, value in options.items():
             text = json.dumps(value) if isinstance(value, Mapping) else value
             arguments += ["--" + option.replace("_", "-"), text]
-        module = "diloco.testing.tiny_learner"
+        module = "diloco._lab.testing.tiny_learner"
         super().__init__(*arguments, module=module, name=f"learner {learner_id}", env=env, place=place, forks=forks)
         self.learner_id = learner_id
 

@@ -1,6 +1,6 @@
 """A learner small enough to be killed by the dozen: a tiny regression on CPU that reports every step as a JSON line.
 
-    python -m diloco.testing.tiny_learner --syncer 127.0.0.1:29400 --id a --steps 200
+    python -m diloco._lab.testing.tiny_learner --syncer 127.0.0.1:29400 --id a --steps 200
 
 stdout, one object a line:
   start {pid}; joined {state, epoch, versions, join_s, held_out, fingerprint};

@@ -1,7 +1,7 @@
 """Delay and reordering between two network namespaces, in user space: the kernel need not have netem.
 
 One process holds a TUN device in each namespace and carries IP packets from one to the other through a queue ordered by
-due time. Run by diloco.testing.link as a plain script (no torch, no package import):
+due time. Run by diloco._lab.testing.link as a plain script (no torch, no package import):
 
     tun_forwarder.py NETNS_PATH_A DEVICE_A NETNS_PATH_B DEVICE_B MTU
 

@@ -12,7 +12,7 @@ from diloco import _C, audit
 from diloco._base import config
 from diloco._base.light import light
 from diloco._lab.simulate import config as lab_config
-from diloco.testing import Keys, syncer_program
+from diloco._lab.testing import Keys, syncer_program
 
 MARK = "\ufeff"
 SAVED = {

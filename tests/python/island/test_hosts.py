@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from launch import SUPPORT
 
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 AGAIN = 'until "$@"; do echo "torchrun ended with an error" >&2; sleep 0.1; done'
 TIMEOUT_S = 5.0  # of the island's own collectives

@@ -9,7 +9,7 @@ import pytest
 from island_ranks import Job
 from toys import QUICK, dead_address
 
-from diloco.testing import SyncerProcess
+from diloco._lab.testing import SyncerProcess
 
 Start = Callable[..., Job]
 

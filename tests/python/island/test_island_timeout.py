@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from diloco.testing import LearnerProcess
+from diloco._lab.testing import LearnerProcess
 
 RANK = """
 import datetime, json, sys, torch, torch.distributed as dist, diloco

@@ -16,7 +16,7 @@ import torch
 from launch import SUPPORT, run_diloco
 from launched import events, logs, until
 
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 README = Path(__file__).parents[3] / "README.md"
 TOKENS = 20_000  # Each life of a learner trains on so many. A step of one rank has 128.

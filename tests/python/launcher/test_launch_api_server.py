@@ -17,7 +17,7 @@ from launched import until
 from pods import write_manifests
 from walkthrough import DOCS, blocks
 
-from diloco.testing import Host, Process
+from diloco._lab.testing import Host, Process
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
 INSTALLED = Path(__file__).parents[3] / "build/kubernetes"

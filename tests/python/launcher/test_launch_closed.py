@@ -21,10 +21,10 @@ from watching import installed
 
 import diloco
 from diloco._checkpoint.client import Client, Request
+from diloco._lab.testing import Process
 from diloco._lab.testing.gateways import Squid, Sshd, ssh_command
 from diloco._launcher.node.processes import parents
 from diloco._launcher.sites.proxy import PASSWORD_VARIABLE, Proxy, RefusedError
-from diloco.testing import Process
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 COMMANDS = "".join(blocks(DOCS / "guides/sites.md", "sh")).splitlines()

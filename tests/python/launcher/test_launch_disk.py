@@ -16,8 +16,8 @@ from safetensors.torch import load_file
 
 import diloco
 from diloco._base.light import light
+from diloco._lab.testing import Process
 from diloco._launcher.core.view import lacking
-from diloco.testing import Process
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]  # mount needs root
 

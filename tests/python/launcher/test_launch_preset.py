@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from launched import SCRIPT, assert_delivered, events, logs, saved_model, training
 
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 
 @pytest.mark.timeout(300)

@@ -18,7 +18,7 @@ from slurm_cluster import Cluster
 
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.usefixtures("warm_starts")]
 RECOVERS = SUPPORT / "recovering_script.py"

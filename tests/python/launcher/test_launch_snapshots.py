@@ -21,12 +21,12 @@ from safetensors.torch import load_file
 import diloco
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
+from diloco._lab.testing import Process
 from diloco._launcher.core import retention
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.state.going_back import clear_untrained, go_back, wanted_snapshot
 from diloco._model.state.serialise import unpack
-from diloco.testing import Process
 
 SCRIPT = SUPPORT / "recovering_script.py"
 LAUNCH = ("launch", "--preset", "pretrain", "--out", "run")

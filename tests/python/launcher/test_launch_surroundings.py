@@ -10,7 +10,7 @@ import torch
 from launch import run_diloco, run_program
 
 import diloco
-from diloco.testing import syncer_program
+from diloco._lab.testing import syncer_program
 
 
 @pytest.mark.parametrize("variable", ["DILOCO_PORT", "DILOCO_SYNCER_PORT", "DILOCO_SYNCER_HOST", "DILOCO_PORT_NUMBER"])

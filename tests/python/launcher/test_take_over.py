@@ -25,6 +25,7 @@ from diloco._base.light import light
 from diloco._checkpoint import kept_weights
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
+from diloco._lab.testing import Host, connect
 from diloco._launcher.core.events import (
     LEFT,
     Command,
@@ -46,7 +47,6 @@ from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
 from diloco._launcher.state.roles import check_role, take_over_state, with_run_settings
 from diloco._launcher.state.site_copy import copies_in, record_of
-from diloco.testing import Host, connect
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 LISTEN = ("--listen", "127.0.0.1:0")

@@ -10,8 +10,8 @@ import pytest
 import torch
 from launch import SUPPORT, forks, run_python
 
+from diloco._lab.testing import LearnerProcess, SyncerProcess
 from diloco._learner.device_defaults import device_defaults
-from diloco.testing import LearnerProcess, SyncerProcess
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -13,7 +13,7 @@ import torch
 from toys import QUICK, Pair, train_step
 
 import diloco
-from diloco.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing import SyncerProcess, TinyLearner
 
 HELD_S = 5
 SILENCE = {"heartbeat_interval_s": 0.2, "heartbeat_timeout_s": HELD_S / 2}

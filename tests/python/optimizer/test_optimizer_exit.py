@@ -16,7 +16,7 @@ from launch import SUPPORT, run_python
 from toys import QUICK, dead_address, small_model, train_step
 
 import diloco
-from diloco.testing import SyncerProcess
+from diloco._lab.testing import SyncerProcess
 
 LIMIT_S = 40.0  # DiLoCo's own share is bounded by about 3 s; the machine may be busy
 

@@ -15,7 +15,7 @@ FILES = {
 TREES = {name: ast.parse(file.read_text()) for name, file in FILES.items()}
 # A module imports only from its own layer and later ones. The star stands for the package's other modules.
 LAYERS = {
-    "diloco": "__main__ cli _launcher testing sim _lab _tools * _learner _model _checkpoint ops _base",
+    "diloco": "__main__ cli _launcher sim _lab _tools * _learner _model _checkpoint ops _base",
     "diloco._learner": "* recovery template data parts",
     "diloco._model": "state optim island values dist *",
 }
@@ -65,7 +65,7 @@ def test_imports_run_one_way(package):
 
 
 def test_the_library_does_not_import_the_laboratory():
-    laboratory = ["diloco._lab", "diloco.cli.lab", "diloco.sim", "diloco.testing"]
+    laboratory = ["diloco._lab", "diloco.cli.lab", "diloco.sim"]
     library = [module for module in FILES if not within(module, laboratory)]
     found = [(module, other) for module in library for other in imports(module) if within(other, laboratory)]
     assert found == [("diloco.cli", "diloco.cli.lab")]  # on demand, as test_light_commands.py shows

@@ -13,7 +13,7 @@ from launched import logs
 from safetensors.torch import load_file
 from walkthrough import blocks
 
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 ROOT = Path(__file__).resolve().parents[3]
 README, TUTORIAL = ROOT / "README.md", ROOT / "docs" / "tutorial.md"
@@ -27,10 +27,6 @@ batches = [(torch.arange(16), torch.arange(16).roll(1))] * 60
 """
 
 
-def has_moved(page: Path) -> bool:
-    return page.read_text().startswith("# Moved\n")
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_a_page_has_no_dates_or_case_numbers(page: Path) -> None:
     assert not re.findall(r"\b20\d\d-\d\d-\d\d\b|\b[FW]\d{1,3}\b", page.read_text())
@@ -40,19 +36,7 @@ def test_every_page_that_the_sources_name_exists() -> None:
     patterns = ("diloco/**/*.py", "examples/**/*.py", "tools/*.*", "benchmarks/**/*.py", "csrc/**/*.h", "csrc/**/*.cpp")
     sources = [source for pattern in patterns for source in ROOT.glob(pattern)]
     named = {name for source in sources for name in re.findall(r"\bdocs/[\w/-]+\.md", source.read_text())}
-    assert named and not [name for name in named if not (ROOT / name).exists() or has_moved(ROOT / name)]
-
-
-def test_every_page_that_a_release_names_is_there_or_leads_on() -> None:
-    """`make docs` checks the links of the pages that have moved."""
-    named = {ROOT / name for name in (ROOT / "tests" / "released" / "pages.txt").read_text().split()}
-    assert named and not [page for page in named if not page.exists()]
-    assert {page for page in PAGES if has_moved(page)} <= named
-
-
-def test_no_page_links_to_one_that_has_moved() -> None:
-    links = [page.parent / link for page in PAGES for link in re.findall(r"\]\(([\w./-]+\.md)", page.read_text())]
-    assert links and not [link for link in links if has_moved(link)]
+    assert named and not [name for name in named if not (ROOT / name).exists()]
 
 
 def test_the_install_steps_match_the_set_up() -> None:

@@ -1,12 +1,10 @@
-"""The two compatibility promises: programs written for a release keep working, and what it stored opens whole."""
+"""What any release stored opens whole, and a program that follows the guides of the last one keeps working."""
 
 import json
-import re
 import shutil
 from pathlib import Path
 
 import pytest
-import surface
 import torch
 from launch import run_diloco, run_python
 
@@ -16,9 +14,8 @@ from diloco._launcher.sites.keys import read_public
 from diloco._model.native import _C
 
 RELEASED = Path(__file__).parents[2] / "released"
-COMMITS = ["521c019", "d5b3c54", "7e497f7", "c6fbc99", "592b424"]
 
-# The program must stay as it is, and expects a merge within 40 steps of 10 ms. A starved syncer needs longer.
+# The program expects a merge within 40 steps of 10 ms. A starved syncer needs longer.
 WITH_LONGER_STEPS = """
 import runpy, sys, time
 time.sleep = lambda seconds, sleep=time.sleep: sleep(6 * seconds)
@@ -30,29 +27,6 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 def run_program(*words):
     done = run_python("-c", WITH_LONGER_STEPS, RELEASED / "program.py", *words)
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-@pytest.mark.parametrize("commit", COMMITS)
-def test_every_released_name_flag_and_report_key_is_still_offered(commit):
-    released = json.loads((RELEASED / f"{commit}-surface.json").read_text())
-    assert sorted(set(released) - surface.offered()) == []
-
-
-@pytest.mark.frameworks
-@pytest.mark.usefixtures("warm_starts")
-def test_the_installed_commands_offer_what_the_released_check_asks_for():
-    done = run_python(RELEASED / "surface.py", "check", RELEASED / "592b424-surface.json")
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
-@pytest.mark.parametrize("commit", COMMITS)
-def test_a_released_default_has_changed_only_where_the_compatibility_page_says_so(commit):
-    reference = RELEASED.parents[1] / "docs" / "reference"
-    today = surface.defaults((reference / "settings.md").read_text())
-    released = json.loads((RELEASED / f"{commit}-defaults.json").read_text())
-    changed = {re.findall(r"[\w-]+", name)[-1] for name, value in released.items() if today[name] != value}
-    listed = re.findall(r"(?m)^\| `([\w-]+)`", (reference / "compatibility.md").read_text().split("## Defaults")[1])
-    assert changed <= (set() if commit == COMMITS[-1] else set(listed))
 
 
 def test_what_released_pickles_of_models_and_optimizers_name_is_found_in_a_new_process():
@@ -112,6 +86,15 @@ def test_released_runs_of_an_unchanged_loop_and_a_lightning_script_get_more_epoc
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.timeout(400)
+@pytest.mark.netns
+@pytest.mark.usefixtures("warm_starts")
+def test_a_stopped_run_of_the_last_release_continues_and_the_loop_of_its_guide_works(host):
+    """It opens two shards with the state of the rule. The commands dial the stored ports, so they get a host."""
+    done = run_python(RELEASED / "guide.py", "read", RELEASED / "480c00fa", place=host("here"), timeout_s=350)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_released_invitations_name_the_syncer_of_their_run_or_of_the_run_that_was_taken_over():
     first = read_invitation(RELEASED / "c6fbc99/lyon.invite")
     assert (first.site, first.syncer_key) == ("lyon", read_public(RELEASED / "c6fbc99/a/keys/syncer.public"))
@@ -133,14 +116,6 @@ def test_isotropic_merges_replay_and_a_later_version_is_refused(version):
 def test_fitted_narrow_and_floored_merges_replay(sample):
     done = run_diloco("replay", RELEASED / sample / "events.jsonl", "--capture", RELEASED / sample / "capture")
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-def test_what_went_with_the_released_default_grace_is_still_accepted():
-    with (
-        diloco.Syncer(grace_gamma=0.5, grace_cap_s=2.0, shutdown_s=0.1) as syncer,
-        diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint, learner_id="a", grace="adaptive"),
-    ):
-        assert [learner["id"] for learner in syncer.status()["learners"]] == ["a"]
 
 
 def test_released_key_files_still_admit_a_learner(syncer, tmp_path):

@@ -14,7 +14,7 @@ from slurm_cluster import Cluster
 from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LMHeadModel
 from walkthrough import DOCS, TUTORIAL, Walk, blocks
 
-from diloco.testing import connect
+from diloco._lab.testing import connect
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.frameworks, pytest.mark.usefixtures("warm_starts")]
 BASE, GUIDES = "distilbert/distilgpt2", DOCS / "guides"

@@ -15,9 +15,9 @@ from toys import LOCKSTEP, small_model
 
 import diloco
 from diloco._checkpoint.client import Client
+from diloco._lab.testing import Keys
 from diloco._learner.recovery import donor as serving
 from diloco._learner.recovery import from_donor, quantised
-from diloco.testing import Keys
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 _FLAGS = (
     "--remote-debugging-pipe",

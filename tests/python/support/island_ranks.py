@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from diloco.testing.child import DEADLINE_S, Event
 from launch import forks
 
-from diloco.testing import LearnerProcess, Process
+from diloco._lab.testing import LearnerProcess, Process
+from diloco._lab.testing.child import DEADLINE_S, Event
 
 MAIN = Path(__file__).with_name("island_main.py")
 

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from diloco.testing import ForkServer, Process
+from diloco._lab.testing import ForkServer, Process
 
 SUPPORT = Path(__file__).parent  # It has the scripts that tests start, and the modules that those import.
 FRAMEWORKS = "tests.python.support.preloaded_frameworks"
@@ -20,7 +20,7 @@ def forks(*modules: str) -> ForkServer:
     it is a fork of the server that has all but the last of them."""
     return ForkServer(
         modules or ["tests.python.support.preloaded"],
-        end_quickly=["diloco", "diloco.testing.tiny_learner", "mypy.stubtest"],
+        end_quickly=["diloco", "diloco._lab.testing.tiny_learner", "mypy.stubtest"],
         parent=forks(*modules[:-1]) if modules else None,
     )
 

@@ -8,7 +8,7 @@ from typing import Any
 from zmtp import RawPeer
 
 from diloco._lab.bench.fleet_cell import LEARNERS_PER_PROCESS, fleet_program
-from diloco.testing import Process, SyncerProcess
+from diloco._lab.testing import Process, SyncerProcess
 
 FIRST = "light-000"
 

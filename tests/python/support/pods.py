@@ -11,7 +11,7 @@ from typing import Any
 
 from launch import run_diloco
 
-from diloco.testing import Host, Process
+from diloco._lab.testing import Host, Process
 
 
 def write_manifests(tmp_path: Path, *words: object) -> dict[tuple[str, str], Any]:

@@ -19,7 +19,7 @@ from sites_rules import Evidence
 from sites_world import BrokenOff, Site, World
 
 from diloco import audit
-from diloco.testing import Process, connect
+from diloco._lab.testing import Process, connect
 
 LINK_MBIT, DISK_BYTES_PER_S = 1000, 250e6
 EVALUATION_S_PER_BILLION = 40

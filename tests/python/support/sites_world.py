@@ -21,10 +21,10 @@ from launch import SUPPORT, forks, slow_disk
 from safetensors.torch import load_file
 from sites_rules import FIRST, Ending, Evidence, Steps
 
+from diloco._lab.testing import Host, Link, Process, connect
 from diloco._lab.workload.tail import Tail
 from diloco._model.native import _C
 from diloco._tools.replay.replay import write_safetensors
-from diloco.testing import Host, Link, Process, connect
 
 SETTINGS = 'num_fragments = 4\nweights = "equal"\n'  # Beside the large last steps, others would be rounded away.
 HANG_S, STOP_S, HOSTED_WITHIN_S = 8, 30, 25

@@ -11,7 +11,7 @@ from typing import Any
 from launch import run_program
 from launched import until
 
-from diloco.testing import Host, Process
+from diloco._lab.testing import Host, Process
 
 NODES = ("n1", "n2")
 

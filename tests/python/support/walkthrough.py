@@ -9,7 +9,7 @@ from pathlib import Path
 from launch import forks
 from launched import logs, until
 
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 DOCS = Path(__file__).parents[3] / "docs"
 TUTORIAL = DOCS / "tutorial.md"

@@ -20,8 +20,8 @@ from pathlib import Path
 from scheduling import keep_gloo_from_spinning
 
 from diloco import _launched
+from diloco._lab.testing import Process, child_environment
 from diloco._lab.testing.fork_parent import _renumber, _run, _run_and_end_quickly
-from diloco.testing import Process, child_environment
 
 # They hold no learner, so the interpreter's teardown would test nothing.
 LAUNCHERS = ("diloco", "diloco._launcher.node.island", "torch.distributed.run")

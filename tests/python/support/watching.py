@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from diloco.testing import SyncerProcess
+from diloco._lab.testing import SyncerProcess
 
 ODD_IDS = ("a[/x]", "node[a-c]", "<img src=x>&amp;  :smile:", "q\"u'o\\n\\{0}%s ü")
 QUICK = {"sync_every": 8, "num_fragments": 4, "heartbeat_interval_s": 0.2}

@@ -18,7 +18,7 @@ from toys import small_model
 from zmtp import RawPeer, pack
 
 import diloco
-from diloco.testing import Process, syncer_program
+from diloco._lab.testing import Process, syncer_program
 
 pytestmark = pytest.mark.timeout(120)
 # Four fragments of about a quarter Mi elements. With SGD 0.1 one run in forty diverges.

@@ -11,8 +11,8 @@ from launch import run_program
 from light import FIRST, start_light
 
 import diloco
+from diloco._lab.testing import Keys, SyncerProcess
 from diloco.cli.ctl import give
-from diloco.testing import Keys, SyncerProcess
 
 # The work of a learner that has missed rounds is kept, however many steps it makes meanwhile.
 KEEPS_ALL = {"sync_every": 30, "max_carry_steps": 10**6}
@@ -105,7 +105,7 @@ def test_sigterm_in_mid_window_loses_no_token(run, program):
     syncer = run.syncer(**KEEPS_ALL)
     code = """
 import sys, diloco, torch
-from diloco.testing.tiny_learner import Task, make_model, loss_of, say
+from diloco._lab.testing.tiny_learner import Task, make_model, loss_of, say
 diloco.leave_on_sigterm(10.0)
 model, task = make_model(32, 2, 0), Task(int(sys.argv[3]), 8)
 opt = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.05), model, syncer=sys.argv[1],

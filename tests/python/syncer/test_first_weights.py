@@ -7,7 +7,7 @@ import torch
 from launched import until
 
 import diloco
-from diloco.testing import ProcessError
+from diloco._lab.testing import ProcessError
 
 
 def filled(value: float) -> torch.nn.ParameterDict:

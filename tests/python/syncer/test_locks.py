@@ -4,7 +4,7 @@ import pytest
 from launch import output_of
 from light import FIRST, start_light
 
-from diloco.testing import ProcessError
+from diloco._lab.testing import ProcessError
 
 REFUSING = """
 #include <errno.h>

@@ -15,7 +15,7 @@ from launched import events, has_merged_all, logs, report_of
 from toys import small_model, train_step
 
 import diloco
-from diloco.testing import syncer_program
+from diloco._lab.testing import syncer_program
 
 SETTINGS: dict[str, Any] = {"mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
 

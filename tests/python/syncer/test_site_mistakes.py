@@ -10,8 +10,8 @@ from launched import until
 from readers import let_replies_arrive
 
 import diloco
+from diloco._lab.testing import Keys
 from diloco.data import ShareLoader
-from diloco.testing import Keys
 
 IDS = {"home": "learner-", "oslo": "oslo.learner-"}
 

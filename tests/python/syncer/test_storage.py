@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from diloco.testing.tiny_learner import fingerprint, make_model
 from launch import output_of
 from launched import until
 from light import end_light, events_of, start_light, wait_all_merged
@@ -20,11 +19,12 @@ from safetensors.torch import load_file, load_model
 from toys import QUICK, small_model
 
 import diloco
+from diloco._lab.testing import ProcessError
+from diloco._lab.testing.tiny_learner import fingerprint, make_model
 from diloco._model.native import _C
 from diloco._tools.replay.replay import replay, write_safetensors
 from diloco.audit import read_events
 from diloco.cli.export import run_export
-from diloco.testing import ProcessError
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -11,7 +11,7 @@ import pytest
 from light import FIRST, start_light
 from zmtp import checksum
 
-from diloco.testing import ProcessError
+from diloco._lab.testing import ProcessError
 
 SETTINGS = {"num_fragments": 1, "sync_every": 4, "outer_optimizer": "nesterov", "outer_momentum": 0.5}
 THETA_BYTES, ROW_BYTES = 4096, 16

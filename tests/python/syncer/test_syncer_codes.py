@@ -9,8 +9,8 @@ from raw_learner import ANCHOR, RawLearner, hello_body
 from zmtp import RawPeer, pack
 
 import diloco
+from diloco._lab.testing import Keys
 from diloco.sim import LearnerSpec, VirtualCluster
-from diloco.testing import Keys
 
 LAYOUT = [{"name": "w", "shape": [2], "dtype": 0, "aliases": []}]
 

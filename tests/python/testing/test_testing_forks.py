@@ -9,7 +9,7 @@ import pytest
 from ended import gone
 from launch import forks, run_python
 
-from diloco.testing import ForkServer, LearnerProcess, Process, ProcessError
+from diloco._lab.testing import ForkServer, LearnerProcess, Process, ProcessError
 
 ABOUT_ITSELF = """
 import atexit, json, os, signal, sys, threading

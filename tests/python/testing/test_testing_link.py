@@ -10,7 +10,7 @@ from ended import gone
 from launch import output_of
 from launched import until
 
-from diloco.testing import Host, LearnerProcess, connect
+from diloco._lab.testing import Host, LearnerProcess, connect
 
 pytestmark = pytest.mark.netns
 
@@ -224,7 +224,7 @@ def test_processes_run_in_a_host_with_its_own_names(host, process, tmp_path):
 def test_nothing_is_left_after_a_killed_test_run(program, cleanup):
     run = """
 import json, os, sys
-from diloco.testing import Host, LearnerProcess, connect
+from diloco._lab.testing import Host, LearnerProcess, connect
 a, b = Host("a"), Host("b")
 cable = connect(a, b, delay_ms=1)
 child = LearnerProcess(code="import sys; sys.stdin.read()", place=a)

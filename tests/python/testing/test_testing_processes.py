@@ -7,7 +7,7 @@ import pytest
 from ended import gone
 from launch import forks
 
-from diloco.testing import LearnerProcess, Process, ProcessError, child_environment, describe_exit
+from diloco._lab.testing import LearnerProcess, Process, ProcessError, child_environment, describe_exit
 
 PRINTER = """
 import json, sys, time
@@ -111,7 +111,7 @@ def test_memory_is_read_from_the_kernel(program):
 def test_no_orphan_survives_its_parent(process):
     code = """
 import sys
-from diloco.testing import LearnerProcess
+from diloco._lab.testing import LearnerProcess
 child = LearnerProcess(code="import sys; sys.stdin.read()")
 print('{"event": "up", "pid": %d}' % child.pid, flush=True)
 sys.stdin.read()

@@ -5,10 +5,10 @@ import socket
 import threading
 
 import pytest
-from diloco.testing.tap import MESSAGES
 from launched import until
 
-from diloco.testing import Tap
+from diloco._lab.testing import Tap
+from diloco._lab.testing.tap import MESSAGES
 
 
 def message(name: str, payload: bytes) -> bytes:

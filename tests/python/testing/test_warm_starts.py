@@ -9,7 +9,7 @@ import pytest
 from ended import gone
 from launch import output_of, run_program
 
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 pytestmark = pytest.mark.usefixtures("warm_starts")
 

@@ -17,9 +17,9 @@ from diloco._lab.bench import overhead, picture
 from diloco._lab.bench.overhead_learner import COPY_EVERY
 from diloco._lab.bench.rows import Row, table
 from diloco._lab.bench.timing import in_turn, ratios
+from diloco._lab.testing import LearnerProcess
 from diloco._tools.doctor import machine
 from diloco.cli import app
-from diloco.testing import LearnerProcess
 
 ROWS = [
     "merge_mean_f32",

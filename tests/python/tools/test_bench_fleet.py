@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from diloco.testing.child import Process
-from diloco.testing.processes import SyncerProcess
 from launch import run_program
 from typer.testing import CliRunner
 
@@ -18,6 +16,8 @@ from diloco._lab.bench import fleet
 from diloco._lab.bench.cost import Cost, merge_bytes
 from diloco._lab.bench.fleet_cell import Cell, Stretch, fleet_program, measure
 from diloco._lab.bench.rows import table
+from diloco._lab.testing.child import Process
+from diloco._lab.testing.processes import SyncerProcess
 from diloco._tools.doctor import machine
 from diloco.cli import app
 

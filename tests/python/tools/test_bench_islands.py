@@ -14,8 +14,8 @@ from warm_starts import relayed_to
 from diloco._lab.bench import island_report
 from diloco._lab.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
 from diloco._lab.bench.islands import TURN, IslandOptions, Measured, RankProcesses, measure_all
+from diloco._lab.testing import ProcessError
 from diloco.cli import app
-from diloco.testing import ProcessError
 
 ROOT = Path(__file__).parents[3]
 MIB = 1 << 20

@@ -15,7 +15,7 @@ from diloco._lab.demo import checks, experiment, paired
 from diloco._lab.demo.cluster import DemoCluster
 from diloco._lab.demo.record import DemoRecord, Paired
 from diloco._lab.demo.table import DemoScreen
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 
 @pytest.mark.parametrize(("mode", "holds"), [("decoupled", True), ("lockstep", False)])

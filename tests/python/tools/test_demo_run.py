@@ -16,7 +16,7 @@ from launch import forks, run_diloco
 from launched import until
 
 from diloco._lab.demo.cluster import DemoCluster
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 
 def below(pid: int) -> list[int]:

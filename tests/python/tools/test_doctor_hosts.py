@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 import toys
-from diloco.testing.link import Shape
 
+from diloco._lab.testing import Host
+from diloco._lab.testing.link import Shape
 from diloco._tools.doctor import Check, LearnerSide, Report, SyncerSide, check_learner, check_syncer
-from diloco.testing import Host
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(200)]
 

@@ -20,9 +20,9 @@ from launch import forks, run_program
 from typer.testing import CliRunner
 
 import diloco
+from diloco._lab.testing import SyncerProcess, TinyLearner
 from diloco._tools.replay import rounds
 from diloco.cli import app
-from diloco.testing import SyncerProcess, TinyLearner
 
 ROOT = Path(__file__).resolve().parents[3]
 BUILD = Path(os.environ.get("DILOCO_BUILD_DIR", ROOT / "build" / str(sys.implementation.cache_tag)))

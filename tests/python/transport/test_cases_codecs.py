@@ -12,13 +12,13 @@ from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import pytest
-from diloco.testing.tiny_learner import make_model
 from launch import forks
 from raw_learner import RawLearner, hello_body, layout_of
 from zmtp import Message, RawPeer, checksum, frame, header, pack
 
 import diloco
-from diloco.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing.tiny_learner import make_model
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -14,13 +14,13 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
-from diloco.testing.tiny_learner import make_model
 from launch import forks
 from light import events_of
 from raw_learner import ANCHOR, IMAGE, RawLearner, hello_body, layout_of, step_body
 from zmtp import Message, RawPeer, checksum, frame, header, pack
 
-from diloco.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing.tiny_learner import make_model
 
 pytestmark = pytest.mark.timeout(60)
 

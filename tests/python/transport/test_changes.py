@@ -10,7 +10,7 @@ import pytest
 from toys import LOCKSTEP
 
 import diloco
-from diloco.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing import SyncerProcess, TinyLearner
 
 pytestmark = pytest.mark.timeout(300)
 

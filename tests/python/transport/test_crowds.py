@@ -16,7 +16,7 @@ from light import FIRST, end_light, events_of, layout_at, start_light, wait_all_
 from raw_learner import RawLearner, hello_body
 from zmtp import RawPeer, pack
 
-from diloco.testing import syncer_program
+from diloco._lab.testing import syncer_program
 
 MIB = 1 << 20
 PATIENT = {"heartbeat_interval_s": 1, "heartbeat_timeout_s": 600}

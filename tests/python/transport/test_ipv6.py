@@ -13,10 +13,10 @@ from zmtp import GREETING
 
 import diloco
 from diloco._base.light import light
+from diloco._lab.testing import Keys, Tap
 from diloco._model.native import _C
 from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
 from diloco.cli import app
-from diloco.testing import Keys, Tap
 
 OWN = "fd00:d1::1"
 

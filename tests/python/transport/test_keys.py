@@ -14,8 +14,8 @@ from light import FIRST, start_light
 from toys import small_model
 
 import diloco
+from diloco._lab.testing import Keys, ProcessError, Tap, syncer_program
 from diloco._tools.doctor import SyncerSide, check_syncer
-from diloco.testing import Keys, ProcessError, Tap, syncer_program
 
 
 @pytest.fixture

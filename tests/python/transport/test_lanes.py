@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from diloco.testing import Tap
+from diloco._lab.testing import Tap
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import pytest
 from light import FIRST, end_light, start_light
 
-from diloco.testing import Host, Link, ProcessError, SyncerProcess, TinyLearner
+from diloco._lab.testing import Host, Link, ProcessError, SyncerProcess, TinyLearner
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 

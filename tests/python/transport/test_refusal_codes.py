@@ -6,7 +6,7 @@ from raw_learner import RawLearner, hello_body, layout_of
 from zmtp import RawPeer, pack
 
 import diloco
-from diloco.testing import Keys
+from diloco._lab.testing import Keys
 
 
 @pytest.mark.parametrize(

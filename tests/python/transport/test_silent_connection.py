@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from island_ranks import Job
 
-from diloco.testing import Tap
+from diloco._lab.testing import Tap
 
 SETTINGS = {"preset": "pretrain", "lanes": 2, "chunk_bytes": 512}
 WAYS = pytest.mark.parametrize("ways", [["up"], ["down"], ["up", "down"]], ids="+".join)

@@ -11,7 +11,7 @@ import pytest
 
 import diloco
 from diloco._base.light import light
-from diloco.testing import ProcessError
+from diloco._lab.testing import ProcessError
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "timeouts.md"
 

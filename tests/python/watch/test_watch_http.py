@@ -9,10 +9,11 @@ import socket
 from urllib.parse import urlsplit
 
 import pytest
-from diloco.testing.processes import syncer_program
 from launch import run_program
 from launched import until
 from watching import QUICK, fetch, url_of, view_at
+
+from diloco._lab.testing.processes import syncer_program
 
 HTTP = ["--http", "127.0.0.1:0"]
 

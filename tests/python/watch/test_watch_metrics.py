@@ -14,7 +14,7 @@ from launched import until
 from watching import ODD_IDS, fetch, installed, two_shards, url_of
 
 import diloco
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 RULES = Path(__file__).parents[3] / "examples" / "prometheus" / "alerts.yml"
 

@@ -14,7 +14,7 @@ from launched import until
 from watching import ODD_IDS, two_shards
 
 import diloco
-from diloco.testing import Process
+from diloco._lab.testing import Process
 
 TERMINAL = {"FORCE_COLOR": "1", "TTY_COMPATIBLE": "1", "TERM": "xterm", "COLUMNS": "200", "LINES": "50"}
 
