@@ -1,6 +1,6 @@
 """A learner that fine-tunes a model with LoRA (peft): only the adapters travel, the base model never does.
 
-diloco launch --learners 2 --preset auto --setting sync_every=4 --out run examples/finetune_lora.py
+diloco launch --learners 2 --setting sync_every=4 --out run examples/finetune_lora.py
 
 The base must be the same on all learners; here it is random numbers from one seed, yours comes from_pretrained().
 Needs: pip install transformers peft

@@ -108,7 +108,7 @@ def loss_of(model: GPT2LMHeadModel) -> float:
 
 def main(directory: Path, whole: bool) -> int:
     before = loss_of(GPT2LMHeadModel.from_pretrained(MODEL))
-    with diloco.Syncer(preset="auto", max_tokens=BUDGET, sync_every=4, num_fragments=2) as syncer:
+    with diloco.Syncer(max_tokens=BUDGET, sync_every=4, num_fragments=2) as syncer:
         codes = train(syncer.endpoint, directory, whole)
         status, merged = syncer.status(), syncer.weights()
     if codes != [0, -signal.SIGKILL, 0]:

@@ -1,6 +1,6 @@
 """A small training script with diloco in it: the four marked lines. Without them it is an ordinary one.
 
-diloco launch --learners 2 --preset auto --out run examples/minimal.py
+diloco launch --learners 2 --out run examples/minimal.py
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Pretrains GPT-2 from transformers, with all 124 M parameters, on GPUs if there are any.
 
-diloco launch --learners 2 --ranks 4 --preset auto --max-tokens 2e9 --out run examples/pretrain_gpt2.py --text PATH
+diloco launch --learners 2 --ranks 4 --max-tokens 2e9 --out run examples/pretrain_gpt2.py --text PATH
 
 On a CPU, use --ranks 1 and --max-tokens 3e4, and give the script --batch 1 --length 128. The default text is the source
 of Python's standard library, which is enough for a trial. A killed learner is restarted, takes the optimizer state of

@@ -45,7 +45,7 @@ def learner(name: str, syncer: str, both_ready: Barrier) -> None:
 def main() -> None:
     processes = multiprocessing.get_context("spawn")
     both_ready = processes.Barrier(2)
-    with diloco.Syncer(preset="auto") as syncer:
+    with diloco.Syncer() as syncer:
         learners = [processes.Process(target=learner, args=(name, syncer.endpoint, both_ready)) for name in ("a", "b")]
         for process in learners:
             process.start()

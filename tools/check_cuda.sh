@@ -39,8 +39,7 @@ assert _C.__file__.startswith(diloco.__path__[0]) and "build/cuda" in _C.__file_
 names = sorted(n for n in torch._C._dispatch_get_all_op_names() if n.startswith("diloco::"))
 assert len(names) >= 7, names
 for name in names:
-    key = "CompositeExplicitAutograd" if name == "diloco::isotropic" else "CUDA"  # it is made of operators of torch
-    assert torch._C._dispatch_has_kernel_for_dispatch_key(name, key), name
+    assert torch._C._dispatch_has_kernel_for_dispatch_key(name, "CUDA"), name
 assert torch._C._dispatch_has_kernel_for_dispatch_key("_diloco::backend", "CUDA"), "learners would not find the kernels"
 print(f"cuda: {len(names)} operators have CUDA kernels in {_C.__file__.split('/')[-1]}")
 CHECK

@@ -50,9 +50,9 @@ An empty variable counts as unset. [Files have limits](files.md#limits-on-input)
 PRESETS_INTRO = """\
 ## Presets
 
-Use `auto`, [for fine-tuning and from scratch](../guides/training.md#choose-a-preset).
-`finetune` is a plain average, and the others reproduce papers. A preset supplies
-the values in its column for every setting that you do not set yourself. An empty cell means the default.
+A preset supplies the values in its column for every setting that you do not set yourself, and an empty cell means
+the value of `none`. A new run has `auto`, [for fine-tuning and from scratch](../guides/training.md#the-preset), and a
+stored run keeps its own preset. `finetune` is a plain average, and the others reproduce papers.
 """
 
 CLI_INTRO = """\
@@ -136,8 +136,12 @@ def settings_page() -> str:
         "| Setting | Default | Allowed | Meaning |",
         "|---|---|---|---|",
     ]
+    (of_default,) = (
+        dict(one.values) | {"preset": one.name} for one in light.presets() if one.name == light.DEFAULT_PRESET
+    )
     for info in light.settings_table():
-        default = code(info.default_value) if info.default_value else "none"
+        value = of_default.get(info.name, info.default_value)
+        default = code(value) if value else "none"
         name = f"`{info.name}`" + (" (live)" if info.live else "")
         lines.append(f"| {name} | {default} | {allowed(info)} | {info.help.replace('|', chr(92) + '|')} |")
     return "\n".join([*lines, *presets_section()]) + "\n"
@@ -146,6 +150,8 @@ def settings_page() -> str:
 def presets_section() -> list[str]:
     presets = light.presets()
     columns = {preset.name: dict(preset.values) for preset in presets}
+    named = {name for values in columns.values() for name in values}
+    columns["none"] = {info.name: info.default_value for info in light.settings_table() if info.name in named}
     lines = ["", PRESETS_INTRO, "| Setting | " + " | ".join(f"`{name}`" for name in columns) + " |"]
     lines.append("|---" * (len(columns) + 1) + "|")
     for info in light.settings_table():

@@ -161,7 +161,7 @@ def donor(folder: Path) -> Part:
 
 def chaos(folder: Path) -> Part:
     """`diloco chaos`: fails on a violation, too few kills of a kind, too much time, or too low a loss."""
-    words = ["chaos", "--kills", str(CHAOS_AT_LEAST["kills"]), "--seed", "0", "--preset", "pretrain"]
+    words = ["chaos", "--kills", str(CHAOS_AT_LEAST["kills"]), "--seed", "0", "--preset", "auto"]
     file, kept = folder / "chaos.json", REPORTS / "chaos.json"
     status, row, written = run("diloco", *words, file=file, more=("--picture", kept.with_suffix(".png")))
     if not written:

@@ -37,7 +37,7 @@ def timed(call: Any) -> float:
 
 def measure(settings: dict[str, Any], weight: nn.Parameter) -> tuple[float, ...]:
     learner = diloco.CollectiveLearner(
-        [("weight", weight)], mode="lockstep", sync_every=3, num_fragments=1, overlap_steps=1,
+        [("weight", weight)], preset="none", mode="lockstep", sync_every=3, num_fragments=1, overlap_steps=1,
         outer_optimizer="nesterov", outer_momentum=0.9, adopt="overwrite", **settings,
     )  # fmt: skip
     stage, wait, merge = [], [], []

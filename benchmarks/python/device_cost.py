@@ -1,6 +1,6 @@
 """The host's CPU time for a learner on a GPU, with our kernels and without: python benchmarks/python/device_cost.py
 
-Two learners in one process take turns at whole syncs, each with a syncer of its own. They use `preset = pretrain` with
+Two learners in one process take turns at whole syncs, each with a syncer of its own. They use `preset = auto` with
 few fragments, so that a fragment has the size that it has in a large model. The syncers merge by the mean, which is
 cheaper and makes no difference to a learner. The default device is the mock of `make test`. Its streams stand for the
 GPU, so their threads do not count.
@@ -23,7 +23,7 @@ import diloco
 from diloco._lab.testing import SyncerProcess
 
 FRAGMENTS, TENSORS, GOAL = 2, 8, 0.4
-SETTINGS = {"preset": "pretrain", "merge": "mean", "num_fragments": FRAGMENTS, "sync_every": 6}
+SETTINGS = {"preset": "auto", "merge": "mean", "num_fragments": FRAGMENTS, "sync_every": 6}
 PATIENCE_S = 120
 
 

@@ -41,7 +41,7 @@ class Member:
 
 
 def measure(million: int) -> dict[str, float]:
-    with diloco.Syncer(num_fragments=FRAGMENTS, sync_every=H, heartbeat_timeout_s=60) as syncer:
+    with diloco.Syncer(preset="none", num_fragments=FRAGMENTS, sync_every=H, heartbeat_timeout_s=60) as syncer:
         donor = Member(syncer.endpoint, "donor", million)
         for parameter in donor.inner.param_groups[0]["params"]:
             parameter.grad = torch.ones_like(parameter)

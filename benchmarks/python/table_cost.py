@@ -20,7 +20,7 @@ LAYERS, RANGES, RANGE = 16, 4, (32064, 2048)
 def merge_of(shapes: dict[str, tuple[int, int]], shrink: int, settings: dict[str, str]) -> Callable[[], float]:
     native = _C_lab.BenchWorkloads(1)
     specs = [(name, [side // shrink for side in shape], "float32", []) for name, shape in shapes.items()]
-    native.add_sync(specs, {"preset": "pretrain", "num_fragments": "1"} | settings, MEMBERS, "")
+    native.add_sync(specs, {"preset": "auto", "num_fragments": "1"} | settings, MEMBERS, "")
 
     def seconds() -> float:
         began = time.process_time()

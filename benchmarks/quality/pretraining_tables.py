@@ -98,7 +98,7 @@ def by_setting(results: Results) -> Table:
         "none": SMALL,
         f"β₂ = {SHORT_BETA2}": replace(SMALL, beta2=SHORT_BETA2),
         f"Muon as the inner optimizer, at a rate of {MUON_LR}": replace(SMALL, lr=MUON_LR, muon=True),
-        "no preset": replace(SMALL, method="preset=none"),
+        "preset `none`": replace(SMALL, method="preset=none"),
     }
     outcomes = results.of(*runs.values())
     for name, one in zip(runs, outcomes, strict=True):

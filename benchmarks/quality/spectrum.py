@@ -2,7 +2,7 @@
 
     .venv/bin/python benchmarks/quality/spectrum.py
 
-Two learners make 16 steps of AdamW on Python source. Their differences pass through int4, as under preset = pretrain.
+Two learners make 16 steps of AdamW on Python source. Their differences pass through int4, as under preset = auto.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-import diloco.ops  # noqa: F401
+from diloco._C_lab import isotropic
 
 MODEL, LEARNERS, STEPS, LENGTH, INT4 = "distilbert/distilgpt2", 2, 16, 256, 3
 
@@ -56,7 +56,7 @@ def main() -> None:
     for mean in pseudo_gradients():
         u, values, v = torch.linalg.svd(mean, full_matrices=False)
         exact = values.mean() * u @ v
-        rules = {"mean": mean, "rational": torch.ops.diloco.isotropic(mean)}
+        rules = {"mean": mean, "rational": isotropic(mean)}
         for name, merged in (rules | {"Newton-Schulz": u * newton_schulz(values) @ v}).items():
             cosine = (merged * exact).sum() / merged.norm() / exact.norm()
             found.setdefault(name, []).append((cosine, merged.norm() / exact.norm()))

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from diloco._lab.workload.transformer import Block, ModelShape, Transformer
+from diloco._lab.workload.transformer import ModelShape, Transformer
 
 VOCABULARY, CONTEXT, HEADS = 128, 48, 2
 BATCH = 8  # sequences in one step of one learner
@@ -42,7 +42,6 @@ class Task:
     width: int
     depth: int
     vocabulary: int = VOCABULARY
-    block: Callable[[ModelShape], nn.Module] = Block
 
 
 BYTES = Task(python_sources, width=48, depth=3)
@@ -54,7 +53,7 @@ class Model(Transformer):
     def __init__(self, task: Task, seed: int) -> None:
         torch.manual_seed(seed)
         shape = ModelShape(task.vocabulary, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
-        super().__init__(shape, task.block)
+        super().__init__(shape)
         for table in (self.embed, self.wpe):
             nn.init.normal_(table.weight, std=0.1)
 

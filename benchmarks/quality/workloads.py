@@ -37,16 +37,16 @@ def draw(rows: Tensor, count: int, generator: torch.Generator) -> Tensor:
     return rows[torch.randint(len(rows), (count,), generator=generator)]
 
 
-def windows(tokens: Tensor, context: int = CONTEXT) -> Tensor:
+def _windows(tokens: Tensor, context: int = CONTEXT) -> Tensor:
     return tokens[:-1].unfold(0, context + 1, 1)
 
 
-def of_bytes(one: Task) -> Workload:
-    return Workload(partial(task.Model, one), lambda held_out: windows(task.text(one, held_out)))
+def _language(one: Task) -> Workload:
+    return Workload(partial(task.Model, one), lambda held_out: _windows(task.text(one, held_out)))
 
 
-def subword_rows(files: Files, vocabulary: int, context: int, held_out: bool) -> Tensor:
-    return windows(subwords.tokens(files, vocabulary, held_out), context)
+def _subword_rows(files: Files, vocabulary: int, context: int, held_out: bool) -> Tensor:
+    return _windows(subwords.tokens(files, vocabulary, held_out), context)
 
 
 def from_scratch(
@@ -54,7 +54,7 @@ def from_scratch(
 ) -> Workload:
     return Workload(
         partial(LanguageModel, partial(subwords.new_model, family, vocabulary, width, tied)),
-        partial(subword_rows, files, vocabulary, subwords.CONTEXT),
+        partial(_subword_rows, files, vocabulary, subwords.CONTEXT),
         batch,
         held_out_rows=24 * batch,
         context=subwords.CONTEXT,
@@ -65,12 +65,12 @@ def from_scratch(
 def _small() -> Workload:
     """It is cheap enough for 64 learners and for long runs, and its tables are still most of its weights."""
     shape = replace(BYTES, width=64, depth=2, vocabulary=1024)
-    rows = partial(subword_rows, shape.files, shape.vocabulary, CONTEXT)
+    rows = partial(_subword_rows, shape.files, shape.vocabulary, CONTEXT)
     return Workload(partial(task.Model, shape), rows, batch=4, held_out_rows=384)
 
 
 WORKLOADS = {
-    "gpt": of_bytes(BYTES),
+    "gpt": _language(BYTES),
     "gpt2-2k": from_scratch("gpt2", 2048),
     "llama-4k": from_scratch("llama", 4096, task.python_sources, tied=False),
     "llama-1k": replace(from_scratch("llama", 1024, perl_manual, width=64, tied=False, batch=2), held_out_rows=96),

@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load_model
 
 from benchmarks.quality.subwords import CONTEXT
-from benchmarks.survival.tasks import TASKS
+from benchmarks.quality.workloads import WORKLOADS
 from benchmarks.survival.train import LEARNING_RATE, adamw, backward
 from diloco._lab.testing import Process
 from diloco._launcher.state.presence import read_record
@@ -28,7 +28,7 @@ KEEP_FREED_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**3
 
 def two_sites(task: str, steps: int, seed: int, *, loses_the_first: bool) -> float:
     """Each site has one learner. The one that takes over goes on with two."""
-    workload = TASKS[task]
+    workload = WORKLOADS[task]
     with tempfile.TemporaryDirectory() as scratch, ExitStack() as stack:
         home, budget = Path(scratch), 2 * steps * workload.batch
         torch.save(workload.rows(False)[::CONTEXT], home / "rows")
@@ -41,7 +41,7 @@ def two_sites(task: str, steps: int, seed: int, *, loses_the_first: bool) -> flo
             script = "-m", "benchmarks.survival.train", "rows", task, seed
             return start("launch", "--gpus", 0, "--learners", learners, "--out", out, *words, *script)
 
-        first = launch("paris", 1, *LISTEN, "--preset", "pretrain", "--max-tokens", budget)
+        first = launch("paris", 1, *LISTEN, "--preset", "auto", "--max-tokens", budget)
         first.wait_line("lets another site join", stream="stdout")
         start("invite", "paris", "lyon").wait()
         lyon = launch("lyon", 1, "--join", "lyon.invite")
@@ -69,7 +69,7 @@ def take_over(task: str, steps: int, seed: int) -> dict[str, float]:
 
 def moments(task: str, steps: int, seed: int) -> dict[str, float]:
     """One learner alone gets other moments at half of its run. With torch's beta2, it keeps their errors to the end."""
-    workload, losses = TASKS[task], {}
+    workload, losses = WORKLOADS[task], {}
     draw = workload.batches(seed, workload.batch)
     batches = [draw() for _ in range(steps)]
 
@@ -98,7 +98,7 @@ def main() -> None:
     cases = {"take-over": take_over, "moments": moments}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=cases, nargs="+", default=list(cases))
-    parser.add_argument("--task", choices=TASKS, default="gpt2-50k")
+    parser.add_argument("--task", choices=WORKLOADS, default="gpt2-50k")
     parser.add_argument("--steps", type=int, default=300, help="of each learner")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     given = parser.parse_args()

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 import diloco
-from benchmarks.survival.tasks import TASKS
+from benchmarks.quality.workloads import WORKLOADS
 
 LEARNING_RATE = 1e-3
 
@@ -24,8 +24,8 @@ def backward(model: nn.Module, rows: Tensor) -> None:
 
 
 def main(rows_file: str, task: str, seed: str) -> None:
-    model = TASKS[task].model(int(seed))
-    loader = diloco.data.ShareLoader(torch.load(rows_file), diloco.data.share(), TASKS[task].batch, seed=int(seed))
+    model = WORKLOADS[task].model(int(seed))
+    loader = diloco.data.ShareLoader(torch.load(rows_file), diloco.data.share(), WORKLOADS[task].batch, seed=int(seed))
     optimizer = diloco.DiLoCoOptimizer(adamw(model), model)
     schedule = diloco.ProgressLR(optimizer, warmup=0.1)
     optimizer.recover(data=loader)

@@ -1,5 +1,8 @@
 // The workloads of `diloco bench`, each timed alone by Python, which makes them in turn with its own.
+#include <torch/csrc/utils/pybind.h>
+
 #include "bindings.h"
+#include "diloco/merge/iso.h"
 #include "workloads.h"
 
 namespace diloco::bindings {
@@ -18,9 +21,17 @@ class BenchWorkloads : public Workloads {
   }
 };
 
+// Returns what the syncer's isotropic merge makes of a mean.
+at::Tensor isotropic(const at::Tensor& mean, float gain) {
+  const at::Tensor merged = mean.clone(at::MemoryFormat::Contiguous);
+  Isotropic(serially).apply(merged.data_ptr<float>(), MatrixStack::of(merged.sizes().vec(), IsoVersion::kCurrent), {.gain = gain});
+  return merged;
+}
+
 }  // namespace
 
 void bind_bench(py::module_& m) {
+  m.def("isotropic", &isotropic, py::arg("mean"), py::arg("gain") = 1.0F);
   py::class_<BenchWorkloads, Workloads>(m, "BenchWorkloads")
       .def(py::init<unsigned>(), py::arg("threads"))
       .def("add_memory", &BenchWorkloads::add_memory, py::arg("megabytes"), GilFree())

@@ -9,6 +9,7 @@
 
 #include "bind_leases.h"
 #include "bindings.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/sim/cluster.h"
 #include "named_weights.h"
 
@@ -127,7 +128,7 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
                                         double bytes_per_s, double merge_s, std::uint64_t payload_memory_bytes,
                                         double learning_rate, bool with_training, bool keeps_state, std::uint32_t shards) {
   sim::ClusterOptions options;
-  options.settings = Settings::from_map(settings);
+  options.settings = settings_of_run(Settings::from_map(settings));
   options.settings.validate();
   for (const auto& [name, shape, dtype, aliases] : layout) {
     options.layout.tensors.push_back({name, shape, find_dtype(dtype).value(), aliases});

@@ -61,8 +61,6 @@ void bind_copies(py::module_& m) {
   m.def("kept_digest", &kept_digest, py::arg("outline"), py::arg("fragment"), py::arg("tensor_of"), py::arg("chunk_bytes"));
   m.def("chosen_settings", &chosen_settings, py::arg("settings"), py::arg("fitted"));
   m.def("stored_settings", [](const std::string& directory) { return stored_settings(directory, {}); }, py::arg("directory"));
-  m.def(
-      "validate_settings", [](const std::map<std::string, std::string>& given) { Settings::from_map(given).validate(); }, py::arg("given"));
 }
 
 }  // namespace diloco::bindings

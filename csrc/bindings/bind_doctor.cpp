@@ -2,6 +2,7 @@
 #include <pybind11/stl.h>
 
 #include "bindings.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/syncer/memory_limit.h"
 #include "diloco/rule/rule.h"
@@ -17,7 +18,7 @@ namespace {
 using TextMap = std::map<std::string, std::string>;
 
 Settings settings_of(const TextMap& given) {
-  Settings settings = Settings::from_map(given);
+  Settings settings = settings_of_run(Settings::from_map(given));
   settings.validate();
   return settings;
 }
@@ -85,16 +86,6 @@ std::string layout_difference(const std::vector<PySpec>& learners, const std::ve
   return first_difference(ours, layout_of(runs));
 }
 
-// Settings that a TOML file gives. ConfigError with file and line.
-TextMap settings_from_file(const std::string& path) {
-  Settings settings;
-  apply_toml_file(settings, path);
-  TextMap found;
-  for (const auto& name : settings.given) found[name] = settings.get(name);
-  if (settings.preset != Preset::kNone) found["preset"] = settings.get("preset");  // `given` never has it
-  return found;
-}
-
 }  // namespace
 
 void bind_doctor(py::module_& m) {
@@ -151,7 +142,6 @@ void bind_doctor(py::module_& m) {
   m.def("layout_difference", &layout_difference, py::arg("learners"), py::arg("runs"));
   m.def("complete_settings", &complete_settings, py::arg("given"));
   m.def("fitted_settings", &fitted_settings, py::arg("given"));
-  m.def("settings_from_file", &settings_from_file, py::arg("path"));
 }
 
 }  // namespace diloco::bindings

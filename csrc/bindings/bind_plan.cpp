@@ -3,6 +3,7 @@
 
 #include "bindings.h"
 #include "diloco/base/errors.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/fragment/explain.h"
 
 namespace diloco::bindings {
@@ -11,7 +12,7 @@ namespace {
 // The explanation and its text.
 std::pair<PlanExplained, std::string> explain_plan(const std::vector<PySpec>& tensors,
                                                    const std::map<std::string, std::string>& given) {
-  const Settings settings = Settings::from_map(given);
+  const Settings settings = settings_of_run(Settings::from_map(given));
   const Layout layout = layout_of(tensors);
   PlanExplained plan = explain(layout, settings);
   std::string text = to_text(plan, settings);

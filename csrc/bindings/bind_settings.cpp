@@ -3,6 +3,7 @@
 
 #include "bindings.h"
 #include "diloco/base/presets.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/base/settings.h"
 #include "diloco/base/text_file.h"
 #include "diloco/base/typed_text.h"
@@ -21,17 +22,24 @@ TextMap check_settings(const TextMap& given) {
   return canonical;
 }
 
+TextMap given_in(const Settings& settings) {
+  TextMap found;
+  for (const auto& name : settings.given) found[name] = settings.get(name);
+  return found;
+}
+
 // Settings named by DILOCO_* variables of `environment`, by setting name.
 TextMap settings_from_environment(const TextMap& environment, const std::vector<std::string>& also_allowed) {
   Settings settings;
   apply_environment(settings, environment, also_allowed);
-  TextMap found;
-  for (const auto& info : settings_table()) {
-    std::string variable = "DILOCO_";
-    for (const char c : info.name) variable += static_cast<char>(std::toupper(static_cast<unsigned char>(c)));
-    if (environment.contains(variable) && !trimmed(environment.at(variable)).empty()) found[info.name] = settings.get(info.name);
-  }
-  return found;
+  return given_in(settings);
+}
+
+// Settings that a TOML file gives. ConfigError with file and line.
+TextMap settings_from_file(const std::string& path) {
+  Settings settings;
+  apply_toml_file(settings, path);
+  return given_in(settings);
 }
 
 }  // namespace
@@ -55,6 +63,10 @@ void bind_settings(py::module_& m) {
   m.def("settings_table", [] { return settings_table(); });
   m.def("check_settings", &check_settings, py::arg("given"));
   m.def("settings_from_environment", &settings_from_environment, py::arg("environment"), py::arg("also_allowed"));
+  m.def("settings_from_file", &settings_from_file, py::arg("path"));
+  m.def("renamed_settings", &renamed_settings, py::arg("some"));
+  m.def("migrated_settings", &migrated_settings, py::arg("all"));
+  m.attr("DEFAULT_PRESET") = kDefaultPreset;
   m.def("parse_count", &parse_count, py::arg("text"));
   m.def(
       "read_document",

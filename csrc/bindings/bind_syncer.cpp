@@ -35,7 +35,6 @@ std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& 
   SyncerOptions options;
   options.shard = parse_shard(shard);
   options.settings = Settings::from_map(settings);
-  options.settings.validate();
   options.bind = std::move(bind);
   options.insecure = insecure;
   options.key_file = std::move(key_file);
@@ -47,6 +46,7 @@ std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& 
   options.endpoint_file = std::move(endpoint_file);
   options.capture.folder = std::move(capture);
   options.shutdown_s = shutdown_s;
+  complete_settings(options);
   if (!merge_device.empty()) options.merge_device = open_merge_device(merge_device, options);
   return std::make_unique<PySyncer>(std::move(options));
 }

@@ -60,7 +60,7 @@ def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: t
             near = light.suggest(name, [*setting_names(), *arguments])
             advice = f"did you mean {near}?" if near else "docs/reference/settings.md lists the settings"
             raise TypeError(f"{function} got an unexpected argument '{name}'; {advice}")
-    return light.check_settings({name: _text(value) for name, value in given.items()})
+    return light.check_settings({name: setting_text(value) for name, value in given.items()})
 
 
 def variable(name: str, default: str = "") -> str:
@@ -121,7 +121,7 @@ def key_files(
     )
 
 
-def _text(value: SettingValue) -> str:
+def setting_text(value: SettingValue) -> str:
     numpy = sys.modules.get("numpy")  # the command line does not import it
     if numpy is not None and isinstance(value, numpy.generic):
         value = value.item()

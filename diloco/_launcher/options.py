@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
 import re
-import tomllib
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -114,14 +113,12 @@ class LaunchOptions:
 
     @cached_property
     def given_settings(self) -> dict[str, str]:
-        """The settings of --config, the environment and the command line. The syncer explains faults in them."""
-        given: dict[str, str] = {}
-        with suppress(ValueError):
-            if self.config:
-                given = {name: str(one) for name, one in tomllib.loads(config.document(self.config, "file")).items()}
-        with suppress(ValueError):
-            given |= config.environment_settings()
-        return given | self.settings
+        """The settings of --config, the environment and the command line, read as the syncer reads them."""
+        try:
+            in_file = light.settings_from_file(os.fsencode(self.config)) if self.config else {}
+            return in_file | config.environment_settings() | self.settings
+        except ValueError as error:
+            raise CommandError(str(error)) from None
 
     def log(self, name: str) -> Path:
         return Path(self.out, "logs", f"{name}.log")

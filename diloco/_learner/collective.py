@@ -9,6 +9,7 @@ import torch
 from torch.distributed import ProcessGroup
 
 from diloco._base.errors import log_warning, logger, name_list
+from diloco._base.light import light
 from diloco._learner.options import Selection
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.ranks import Ranks
@@ -109,16 +110,22 @@ class CollectiveRuntime(Runtime):
         for buffer in untrained.buffers if on_device else ():
             buffer.mirror = buffer.mirror.to(parameters[0].real.device)
 
-        def connect(buffers: list[Buffer] = untrained.buffers) -> _C.Learner:
+        def connect(buffers: list[Buffer], preset: str) -> _C.Learner:
             tensors = [p.given() for p in parameters] + [buffer.given() for buffer in buffers]
             native = _C.CollectiveLearner(
-                parameters=tensors, group=group, control=control, settings=settings, on_device=on_device
+                parameters=tensors,
+                group=group,
+                control=control,
+                settings=settings | {"preset": preset},
+                on_device=on_device,
             )
             return cast(_C.Learner, native)  # it has what the context and the runtime call
 
         session = CollectiveSession(group)
         replica = Replica(session, model, parameters, untrained)
-        session.open(connect())
+        self._given_preset = settings.get("preset")
+        self._preset = self._given_preset or light.DEFAULT_PRESET
+        session.open(connect(untrained.buffers, self._preset))
         self._first_buffers = replica.buffers.copies()
         replica.buffers.write()
         self._reconnect, self._control = connect, control
@@ -144,17 +151,21 @@ class CollectiveRuntime(Runtime):
     def _load_native(self, state: dict[str, Any]) -> bool:
         """Loads the native state, and returns whether it continues exactly.
 
-        A run that began without buffers continues without them.
+        A run keeps its preset unless the script names one. One that began without buffers continues without them.
         """
         session, replica = self.session, self.replica
         buffers = replica.untrained.buffers
         saved = {name for names in state["plan"] for name in names}
+        # Of the states that are older than this key, only those of the preset auto have a floor.
+        stored = state.get("preset", "auto" if "iso_floor" in state else "none")
         with all_come("load their state"):
-            without = bool(buffers) and all(gather(self._control, not any(one.name in saved for one in buffers)))
-        if not without:
+            of_ranks = gather(self._control, (stored, not any(one.name in saved for one in buffers)))
+        preset = self._given_preset or light.renamed_settings({"preset": of_ranks[0][0]})["preset"]
+        without = bool(buffers) and all(lacks_buffers for _, lacks_buffers in of_ranks)
+        if not without and preset == self._preset:
             return self._native.load(state)
         kept = [parameter.real.detach().to("cpu", copy=True) for parameter in replica.parameters]
-        native = self._reconnect([])
+        native = self._reconnect([] if without else buffers, preset)
         try:
             exact = cast(_C.CollectiveLearner, native).load(state)
         except ValueError:
@@ -162,6 +173,9 @@ class CollectiveRuntime(Runtime):
                 parameter.real.data.copy_(values)
             raise
         session.native, self._native = native, cast(_C.CollectiveLearner, native)
+        self._preset = preset
+        if not without:
+            return exact
         session.warn(
             "buffers-local",
             f"buffers stay local, because the run began without them: {name_list(b.name for b in buffers)}",
@@ -172,7 +186,7 @@ class CollectiveRuntime(Runtime):
         return exact
 
     def state_dict(self) -> dict[str, Any]:
-        replica, state = self.replica, self._native.save()
+        replica, state = self.replica, self._native.save() | {"preset": self._preset}
         with replica.weights.trained():
             is_trained = replica.weights.may_use(NOT_SAVED)
             weights = trained_weights(replica) if is_trained else replica.anchors.state_dict(aliases=False)

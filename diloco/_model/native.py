@@ -12,8 +12,6 @@ except ImportError as error:
         f"this torch ({torch.__version__}): run `pip install .` in the checkout."
     ) from error
 
-from diloco import ops as ops
-
 
 def _minor(version: str) -> str:
     return ".".join(version.split("+")[0].split(".")[:2])

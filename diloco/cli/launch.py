@@ -67,7 +67,8 @@ def launch(
         str | None, typer.Option(metavar="N", help="The token budget, such as 1e9. Without it the script decides.")
     ] = None,
     preset: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The syncer's preset, usually auto, which --trainer implies.")
+        str | None,
+        typer.Option(metavar="NAME", help="The syncer's preset. A new run has auto, and a stored one its own."),
     ] = None,
     setting: Annotated[
         list[str] | None, typer.Option(metavar="NAME=VALUE", help="Another setting of the syncer; may be repeated.")

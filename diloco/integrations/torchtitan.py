@@ -1,6 +1,6 @@
 """Runs a torchtitan configuration as a learner. It takes the arguments of `torchtitan.train`:
 
-diloco launch --preset auto --max-tokens 1e11 --module diloco.integrations.torchtitan --module llama3 --config ...
+diloco launch --max-tokens 1e11 --module diloco.integrations.torchtitan --module llama3 --config ...
 """
 
 from __future__ import annotations

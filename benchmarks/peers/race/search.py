@@ -36,12 +36,10 @@ def lowest(trials: list[Record]) -> Record:
 
 
 def search_ddp() -> Record:
-    """The target is the lowest loss that a constant rate reaches. `decayed` asks if a decay gets there sooner."""
+    """The target is the lowest loss that a constant rate reaches."""
     constant = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS)} for lr in RATES]
     best = lowest(constant)
-    steps = REFERENCE_STEPS * 5 // 6
-    decayed = [{"lr": lr, "steps": steps, "loss": ddp_loss(lr, steps, decay=True)} for lr in RATES[2:]]
-    return {"target": best["loss"], "lr": best["lr"], "constant": constant, "decayed": decayed}
+    return {"target": best["loss"], "lr": best["lr"], "constant": constant}
 
 
 def cost(trial: Record, scenario: str) -> float:

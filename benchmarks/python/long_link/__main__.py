@@ -1,4 +1,4 @@
-"""What a far site pays for a long link, with keys and the preset `pretrain`.
+"""What a far site pays for a long link, with keys and the preset `auto`.
 
     python benchmarks/python/long_link [download] [restart] [rounds] [proxy] [ssh] [sites] [scale] [--json FILE]
 

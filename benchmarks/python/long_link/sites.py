@@ -43,7 +43,7 @@ def _launch(options: Options, *, usual: bool) -> Launched:
             return way.python(host, "-m", "diloco", *common, *flags, *words)
 
         snapshots = ("--snapshot-every-s", SNAPSHOT_EVERY_STEPS * options.step_s) if usual else ()
-        run = "--listen", f"{way.address}:29400", "--preset", "pretrain", "--max-tokens", STEPS
+        run = "--listen", f"{way.address}:29400", "--preset", "auto", "--max-tokens", STEPS
         first = launch(way.near, *run, *snapshots)
         while first.running and not (way.folder / "near/address").exists():
             time.sleep(0.2)

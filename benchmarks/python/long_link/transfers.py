@@ -28,7 +28,7 @@ class Run:
         self.way, self.keys = way, Keys(way.folder, "near", "far", "@operator")
         options = ["--state-dir", str(way.folder / "state")] if stored else []
         self.syncer = way.enter_context(
-            SyncerProcess(bind=f"{way.address}:0", place=way.near, keys=self.keys, preset="pretrain", options=options)
+            SyncerProcess(bind=f"{way.address}:0", place=way.near, keys=self.keys, preset="auto", options=options)
         )
         self.learners = [self._start(host, route if host is way.far else str) for host in hosts]
         self.await_all(lambda version: version[1] > 0)

@@ -23,7 +23,7 @@ std::span<const CodeInfo> codes_table() {
        "Watch the held-out loss. If it rises, stop the run and continue it with the `--setting` that the message names, from [an earlier "
        "snapshot](../guides/stages.md#go-back-after-a-divergence) if there is one. Repeat that flag in every later launch."},
       {"outer-settings", kQuality, "The settings of the outer optimizer are known to train badly.",
-       "Change the settings that the message names, or begin a new run with `--preset auto`. A stored run cannot change its "
+       "Change the settings that the message names, or begin a new run without them. A stored run cannot change its "
        "`outer_optimizer`."},
       {"unmatched-merge-rule", kQuality, "A rule of `merge_overrides` matches no parameter.",
        "Compare the rule with the names of `model.named_parameters()`, and separate several rules by semicolons."},
@@ -312,8 +312,6 @@ std::span<const CodeInfo> codes_table() {
        "The run has no room for the site's learners, they are training already, or the syncer has lost the trained weights.",
        "Stop this site's earlier launch, or have the first site launched again with a larger `max_learners`. If the weights are lost, "
        "[take the run over](../guides/recovery.md#take-the-run-over)."},
-      {"no-preset", kOther, "The run has no preset, and the default settings train worse.",
-       "Begin a new run with `--preset auto` and another `--out`."},
       {"settings-changed", kOther, "The launch has other settings than the one that it continues.",
        "If you forgot an option, stop the run and launch it again with that option."},
       {"short-job", kOther, "A Slurm job's time limit leaves little or no time for training.",

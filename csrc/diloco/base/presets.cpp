@@ -3,22 +3,19 @@
 namespace diloco {
 
 const std::vector<PresetInfo>& presets() {
-  static const decltype(PresetInfo::values) automatic = {
-      {"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
-      {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
-      {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
-      {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},     {"outliers", "refuse"},
-      {"fit", "true"},             {"iso_floor", "0.35"},          {"trust_radius", "0.2"},
-      {"scale_inner", "true"},
-      {"merge_overrides", R"((^|\.)(classifier|router|gate)\.weight$|^fc\.weight$=mean)"}};
   static const std::vector<PresetInfo> all = {
       {"auto",
        "ours",
        "For fine-tuning and for training from scratch. The isotropic merge with Nesterov momentum on hidden matrices and on the embeddings "
        "and heads of a vocabulary, and a plain average with a lower rate on small tables, classifiers and routers. The syncer fits these "
        "values to the run, and measures how long an outer step can be. docs/results/quality.md has the results.",
-       automatic},
-      {"pretrain", "ours", "Another name for auto.", automatic},
+       {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
+        {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
+        {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
+        {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},     {"outliers", "refuse"},
+        {"fit", "true"},             {"iso_floor", "0.35"},          {"trust_radius", "0.2"},
+        {"scale_inner", "true"},
+        {"merge_overrides", R"((^|\.)(classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",
        "Schedule, quorum, grace, weights, merge, anchor and overwriting are the paper's. It publishes no outer learning "

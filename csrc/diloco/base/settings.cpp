@@ -44,7 +44,7 @@ void Settings::set(const std::string& name, const std::string& value) {
   const std::string allowed = f.set(*this, value);
   if (allowed.empty()) {
     if (name == "preset") detail::apply_preset(*this, f.get(*this));
-    else given.insert(name);
+    given.insert(name);
     return;
   }
   const std::string near = suggest(value, f.info.choices);

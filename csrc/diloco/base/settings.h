@@ -27,13 +27,13 @@ enum class Trigger { kDue, kArrival };
 enum class StepCounts { kFixed, kDylu };
 enum class Durability { kAsync, kMerge };
 enum class Outliers { kWarn, kRefuse };
-enum class Preset { kNone, kDecoupled, kStreaming, kDiloco, kAsync, kFinetune, kPretrain, kAuto };
+enum class Preset { kNone, kDecoupled, kStreaming, kDiloco, kAsync, kFinetune, kAuto };
 enum class Adopt { kRebase, kOverwrite, kBlend };
 enum class Rounding { kNearest, kStochastic };
 enum class WireDtype { kF32, kBf16, kParam, kInt8, kInt4, kInt2, kSign1, kE3m0, kTopK };  // kParam: the parameter's own
 
 struct Settings {
-  Preset preset = Preset::kNone;  // defaults of the settings that set() was not called for; presets.h
+  Preset preset = Preset::kNone;  // defaults of the settings that set() was not called for; presets.h, run_settings.h
   bool fit = false;               // the syncer adapts some of those to the run; rule/rule.h
   double trust_radius = 0.0;      // within which it lengthens the inner and the outer step
   bool scale_inner = false;       // it also chooses a scale for the learners' inner steps; inner_scale.h
@@ -114,7 +114,7 @@ struct Settings {
   bool sends_changes() const {
     return downlink_dtype != WireDtype::kF32 && downlink_dtype != WireDtype::kBf16 && downlink_dtype != WireDtype::kParam;
   }
-  bool has_auto_preset() const { return preset == Preset::kAuto || preset == Preset::kPretrain; }  // It has two names.
+  bool has_auto_preset() const { return preset == Preset::kAuto; }
   bool measures_grace() const { return grace == Grace::kAuto || grace == Grace::kAdaptive; }
   std::uint32_t carry_limit_steps() const { return max_carry_steps ? max_carry_steps : 4 * sync_every; }
   // Versions behind beyond which a contribution is refused; 0 = none is. With anchor = syncer so many are kept.

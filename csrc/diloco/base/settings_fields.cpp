@@ -40,7 +40,7 @@ const Names<Outliers> kOutliers = {{Outliers::kWarn, "warn"}, {Outliers::kRefuse
 const Names<Preset> kPresets = {{Preset::kNone, "none"},           {Preset::kDecoupled, "decoupled"},
                                 {Preset::kStreaming, "streaming"}, {Preset::kDiloco, "diloco"},
                                 {Preset::kAsync, "async"},         {Preset::kFinetune, "finetune"},
-                                {Preset::kPretrain, "pretrain"},   {Preset::kAuto, "auto"}};
+                                {Preset::kAuto, "auto"}};
 const Names<Adopt> kAdopts = {{Adopt::kRebase, "rebase"}, {Adopt::kOverwrite, "overwrite"}, {Adopt::kBlend, "blend"}};
 const Names<Rounding> kRoundings = {{Rounding::kNearest, "nearest"}, {Rounding::kStochastic, "stochastic"}};
 const Names<bool> kSwitch = {{false, "false"}, {true, "true"}};
@@ -128,8 +128,8 @@ std::vector<Field> make_fields() {
   constexpr double kMiB = 1 << 20;
   std::vector<Field> all = {
       choice("preset", &S::preset, kPresets,
-             "Supplies the settings that you do not set: auto for most runs, finetune for a plain average, or those of a paper. "
-             "docs/reference/settings.md has the table."),
+             "Supplies the settings that you do not set, and a stored run keeps its own. finetune is a plain average, none leaves every "
+             "setting at its plain value, and the others reproduce papers. docs/reference/settings.md has the table."),
       choice("fit", &S::fit, kSwitch,
              "With preset = auto, the syncer adapts sync_every, both codecs, outer_lr, outer_momentum and iso_gain to the learners and "
              "their links, unless you set them. It needs mode = decoupled and grace = auto. A stored run keeps its value. See also "

@@ -84,9 +84,9 @@ void check_used(const Settings& s) {
     bool used;
     const char* where;
   } table[] = {
-      {"fit", s.has_auto_preset(), "preset = pretrain or auto"},
-      {"trust_radius", s.has_auto_preset(), "preset = pretrain or auto"},
-      {"scale_inner", s.has_auto_preset(), "preset = pretrain or auto"},
+      {"fit", s.has_auto_preset(), "preset = auto"},
+      {"trust_radius", s.has_auto_preset(), "preset = auto"},
+      {"scale_inner", s.has_auto_preset(), "preset = auto"},
       {"outer_delay", s.outer_optimizer == OuterKind::kDelayedNesterov, "outer_optimizer = delayed_nesterov"},
       {"outer_beta2", s.outer_optimizer == OuterKind::kAdam, "outer_optimizer = adam"},
       {"outer_epsilon", s.outer_optimizer == OuterKind::kAdam, "outer_optimizer = adam"},
@@ -139,7 +139,8 @@ void Settings::validate() const {
     check_wire(*this);
   } catch (const ConfigError& error) {
     if (preset == Preset::kNone) throw;
-    throw ConfigError(fmt::format("{} (preset = {} gives every setting that is not named)", error.what(), get("preset")));
+    throw ConfigError(fmt::format("{} (preset = {} gives every setting that is not named, and preset = none gives none)", error.what(),
+                                  get("preset")));
   }
 }
 

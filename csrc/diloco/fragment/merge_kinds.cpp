@@ -40,14 +40,13 @@ MergeKind without_rule(const TensorSpec& tensor, const Settings& settings, IsoVe
   return isotropic && is_floored_table(tensor, settings) ? MergeKind::kIso : MergeKind::kMean;
 }
 
-// The user's rules come first and those of pretrain stay behind them, or naming one more layer would give the routers iso_gain.
+// The user's rules come first and those of the preset stay behind them, or naming one more layer would give the routers iso_gain.
 std::vector<MergeRule> rules_of(const Settings& settings) {
   std::vector<MergeRule> rules = merge_rules(settings.merge_overrides);
   if (!settings.has_auto_preset()) return rules;
-  Settings pretrain;
-  pretrain.set("preset", "pretrain");
-  if (pretrain.merge_overrides == settings.merge_overrides) return rules;
-  for (MergeRule& rule : merge_rules(pretrain.merge_overrides)) rules.push_back(std::move(rule));
+  const std::string of_preset = Settings::from_map({{"preset", "auto"}}).merge_overrides;
+  if (of_preset == settings.merge_overrides) return rules;
+  for (MergeRule& rule : merge_rules(of_preset)) rules.push_back(std::move(rule));
   return rules;
 }
 

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/codec/codec.h"
 #include "diloco/merge/arrival_screen.h"
 #include "diloco/core/saved_run.h"
@@ -97,8 +98,7 @@ void Replay::begin_life(const Line& line) {
   for (FragmentId p = 0; sharded_ && p < fragments_.size(); ++p) {
     if (fragments_[p].state) of_other_lives_[p] = fragments_[p].state;
   }
-  settings_ = Settings::from_map(line.get<std::map<std::string, std::string>>("settings"));
-  if (!settings_.given.contains("iso_floor")) settings_.iso_floor = 0.0;  // the log is older than this setting
+  settings_ = Settings::from_map(migrated_settings(line.get<SettingTexts>("settings")));
   settings_.given.clear();  // A log lists every setting, also those that the run did not use.
   settings_.validate();
   iso_version_ = line.json.contains("iso_version") ? IsoVersion{line.get<int>("iso_version")} : IsoVersion::kNewtonSchulz;

@@ -183,7 +183,7 @@ void choose_optimizer(Scenario& s) {
 void choose_fit(Scenario& s) {
   Stream random = stream(s.seed, kFit);
   if (!random.chance(0.12)) return;
-  const auto drawn = std::exchange(s.settings, {{"preset", "pretrain"}});
+  const auto drawn = std::exchange(s.settings, {{"preset", "auto"}});
   for (const char* name : {"num_fragments", "fragmenter", "min_quorum", "weights", "chunk_bytes", "credit_window_bytes", "lanes",
                            "max_bad_payloads", "heartbeat_interval_s", "heartbeat_timeout_s"}) {
     if (drawn.contains(name)) s.settings[name] = drawn.at(name);

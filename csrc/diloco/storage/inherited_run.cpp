@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/core/retired_rows.h"
 #include "diloco/outer/outer.h"
 #include "diloco/rule/scope.h"
@@ -56,10 +57,7 @@ void store_inherited(const std::string& directory, const InheritedRun& run, cons
 }
 
 std::map<std::string, std::string> chosen_settings(const std::map<std::string, std::string>& all, const std::set<std::string>& fitted) {
-  Settings run = Settings::from_map(all);
-  // A run that is older than one of these settings keeps its rule.
-  if (!all.contains("trust_radius")) run.trust_radius = 0.0;
-  if (!all.contains("scale_inner")) run.scale_inner = false;
+  Settings run = Settings::from_map(migrated_settings(all));
   run.given.clear();
   std::map<std::string, std::string> chosen = {{"preset", run.get("preset")}};
   const Settings of_preset = Settings::from_map(chosen);

@@ -9,6 +9,7 @@
 
 #include "diloco/base/checksum.h"
 #include "diloco/base/errors.h"
+#include "diloco/base/run_settings.h"
 
 namespace diloco {
 namespace {
@@ -152,8 +153,8 @@ Manifest decode_manifest(const std::string& text) {
     Manifest manifest;
     manifest.number = count_of(from.at("number"));
     manifest.epoch = count_of(from.at("epoch"));
-    manifest.settings = from.at("settings");
-    if (from.contains("ordered")) manifest.ordered = from.at("ordered");
+    manifest.settings = migrated_settings(from.at("settings"));
+    if (from.contains("ordered")) manifest.ordered = renamed_settings(from.at("ordered"));
     manifest.data = from.value("data", "");
     for (const auto& one : from.value("later", json::array())) {
       LaterRecords& records = manifest.later.emplace_back();

@@ -20,6 +20,7 @@
 #include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/log_line.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/base/typed_text.h"
 #include "diloco/base/version.h"
 #include "diloco/client/status_query.h"
@@ -136,10 +137,11 @@ CLI::Validator whole_number(std::optional<std::uint64_t> (*parse)(std::string_vi
 }
 
 void add_setting_options(CLI::App& app, Arguments& arguments) {
+  const auto defaults = settings_of_run({}).to_map();
   for (const SettingInfo& info : settings_table()) {
     std::string kind = info.unit.empty() ? info.type : info.unit;
     if (!info.choices.empty()) kind = fmt::format("{}", fmt::join(info.choices, "|"));
-    const std::string shown = info.default_value.empty() ? "none" : info.default_value;
+    const std::string shown = defaults.at(info.name).empty() ? "none" : defaults.at(info.name);
     app.add_option_function<std::string>(
            option_name(info.name), [&arguments, name = info.name](const std::string& v) { arguments.settings[name] = v; },
            fmt::format("{} [default {}]", info.help, shown))
@@ -250,7 +252,7 @@ void resolve(Arguments& arguments) {
   if (!arguments.config.empty()) apply_toml_file(settings, arguments.config);
   apply_environment(settings, variables, kOtherVariables);
   for (const auto& [name, value] : arguments.settings) settings.set(name, value);
-  settings.validate();
+  complete_settings(arguments.syncer);
   if (variables.contains("DILOCO_TIMELINE")) arguments.syncer.timeline = variables.at("DILOCO_TIMELINE");
   if (variables.contains("DILOCO_SITE")) arguments.syncer.site = variables.at("DILOCO_SITE");
   arguments.syncer.launched = variables.contains("DILOCO_LAUNCHED") && variables.at("DILOCO_LAUNCHED") == "1";

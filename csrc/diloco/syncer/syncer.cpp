@@ -28,6 +28,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/base/log_line.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/outer/outer.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
@@ -78,22 +79,6 @@ CaptureOptions checked_capture(const SyncerOptions& options) {
   throw ConfigError("capture: payloads are of use only with the event log that names them; give --event-log FILE (event_log=) too");
 }
 
-// A stored run keeps its rule where the preset has a newer one, unless the setting is given.
-SyncerOptions with_stored_rule(SyncerOptions options) {
-  Settings& settings = options.settings;
-  if (!settings.has_auto_preset()) return options;
-  std::map<std::string, std::string> stored;
-  if (!options.state_dir.empty()) stored = stored_settings(options.state_dir, options.shard);
-  if (stored.empty() && !options.from_snapshot.empty()) stored = stored_settings(options.from_snapshot, {});
-  if (stored.empty()) return options;
-  if (!settings.given.contains("fit")) settings.fit = settings.fit && stored["fit"] == "true";
-  if (!settings.given.contains("scale_inner")) settings.scale_inner = stored["scale_inner"] == "true";
-  for (const auto& [name, value] : {std::pair{"iso_floor", &Settings::iso_floor}, std::pair{"trust_radius", &Settings::trust_radius}}) {
-    if (!settings.given.contains(name)) settings.*value = stored.contains(name) ? Settings::from_map({{name, stored[name]}}).*value : 0.0;
-  }
-  return options;
-}
-
 // It changes the buffers in place. A trace of the momentum stays, because Fitter::has_mask() finds sparsity masks by its zeros.
 void clear_momentum(const SavedRun& run, OuterOptions outer) {
   outer.momentum = 1e-12F;
@@ -106,9 +91,17 @@ void clear_momentum(const SavedRun& run, OuterOptions outer) {
 
 }  // namespace
 
+void complete_settings(SyncerOptions& options) {
+  SettingTexts stored;
+  if (!options.state_dir.empty()) stored = stored_settings(options.state_dir, options.shard);
+  if (stored.empty() && !options.from_snapshot.empty()) stored = stored_settings(options.from_snapshot, {});
+  options.settings = settings_of_run(std::move(options.settings), stored);
+  options.settings.validate();
+}
+
 struct Syncer::Impl {
   Impl(SyncerOptions given, std::unique_ptr<ServerTransport> given_transport)
-      : options(with_stored_rule(std::move(given))),
+      : options(std::move(given)),
         gate(options.hosting, link_target(options.key_file)),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),

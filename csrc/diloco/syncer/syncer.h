@@ -69,6 +69,9 @@ class Syncer {
   std::unique_ptr<Impl> impl_;
 };
 
+// Adds to the user's settings those of the stored run, or the default preset (base/run_settings.h), and validates them.
+void complete_settings(SyncerOptions& options);
+
 // The whole command-line program, shared by the native binary and `diloco syncer`. Blocks until SIGTERM/SIGINT.
 // Returns the exit status: 0 after SIGTERM, 2 for bad arguments, 1 for trouble at start (port in use) or a lost merge device.
 // Without `open_device`, which needs torch, it refuses --merge-device.

@@ -18,7 +18,6 @@ using nlohmann::json;
 
 constexpr const char* kNoStatus = "an answer is not the status of a diloco syncer";
 
-// Keys that are read with a default are missing in the status of an older syncer.
 LearnerState state_of(const json& row) {
   if (row.at("state") == "gone") return row.value("finished", false) ? LearnerState::kFinished : LearnerState::kGone;
   if (row.at("step") == 0) return LearnerState::kStarting;

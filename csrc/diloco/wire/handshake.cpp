@@ -258,7 +258,6 @@ constexpr auto kHelloFields = [](auto& io, auto& m) {
   io.field_if(m.split_plan.size() > 0, "split_plan", m.split_plan,
               form(plan_json, [&m](const Map& map, const char* key) { return read_split_plan(map, key, m); }));
   io.field_if(m.shards > 1, "shards", m.shards);
-  io.field_if(m.can_finish, "can_finish", m.can_finish);
   io.field_if(m.own_weights != 0, "own_weights", m.own_weights);
   io.field_if(m.gives_state, "gives_state", m.gives_state);
   io.field_if(m.source != Source::kBare, "source", m.source, enum_form(Source::kLaunchedOptimizer));

@@ -61,8 +61,7 @@ struct Hello {
   std::uint64_t downlink_credit = 0;             // bytes the syncer may send before the first CREDIT
   std::string codecs = "f32 bf16";               // names of those it knows, with spaces between; what it is without the key
   std::uint32_t shards = 1;                      // addresses in the learner's list; not on the wire if 1
-  bool can_finish = false;                       // may be sent FINISH; without the key it does not know it
-  bool gives_state = false;                      // may be sent DONOR_REQUEST; the same
+  bool gives_state = false;                      // may be sent DONOR_REQUEST; not on the wire if false
   Digest own_weights = 0;                        // of the weights that this process started with; not on the wire if 0
   // These five are on the wire only where they differ from their defaults.
   Source source = Source::kBare;

@@ -91,7 +91,7 @@ def measure(cell: Cell) -> Stretch:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="diloco-fleet-")))
         log = folder / "events.jsonl"
-        settings = {"sync_every": cell.sync_every, "num_fragments": cell.fragments, **cell.settings}
+        settings = {"preset": "none", "sync_every": cell.sync_every, "num_fragments": cell.fragments, **cell.settings}
         options = {"bind": "127.0.0.1:0", "event_log": log, "log_level": "warning"}
         syncer, endpoint = start_syncer(options | settings, name="syncer")
         stack.enter_context(syncer)

@@ -68,7 +68,7 @@ def measure(options: OverheadOptions, say: Callable[[str], None]) -> list[Row]:
 
 def _launched_row(options: OverheadOptions) -> Row:
     steps = (1 + options.cycles) * SYNC_EVERY
-    settings = f"--setting=num_fragments={FRAGMENTS}", f"--setting=sync_every={SYNC_EVERY}"
+    settings = "--preset=none", f"--setting=num_fragments={FRAGMENTS}", f"--setting=sync_every={SYNC_EVERY}"
     script = "-m", "diloco._lab.bench.overhead_launched", steps, "pairs.json"
     words = "launch", "--gpus=0", "--learners=1", "--out=run", *settings, *script
     with tempfile.TemporaryDirectory(prefix="diloco-bench-") as folder:

@@ -63,7 +63,7 @@ def _eager_merge(shapes: Shapes) -> Callable[[], float]:
 
 def _our_merge(shapes: Shapes, threads: int) -> Callable[[], float]:
     native = _C_lab.BenchWorkloads(threads)
-    settings = {"preset": "pretrain", "num_fragments": "1"}
+    settings = {"preset": "auto", "num_fragments": "1"}
     native.add_sync([(f"w{i}", list(shape), "float32", []) for i, shape in enumerate(shapes)], settings, MEMBERS, "")
     return partial(native.run, "sync")
 
@@ -102,9 +102,9 @@ def sync_rows(embedding: tuple[int, int], hidden: Shapes, step_s: float, syncs: 
     noise = {shape: 1e-3 * torch.randn(shape) for shape in set(shapes.values())}
     marks: list[tuple[int, float]] = []  # the step and the syncer's CPU time after each sync
     product_s = []
-    stacks = _C.iso_stacks([(name, list(one), "float32", []) for name, one in shapes.items()], {"preset": "pretrain"})
+    stacks = _C.iso_stacks([(name, list(one), "float32", []) for name, one in shapes.items()], {"preset": "auto"})
     count = operations([(rows, columns) for _, rows, columns in stacks])
-    with SyncerProcess(preset="pretrain") as syncer, diloco.Learner(tensors, syncer.endpoint) as learner:
+    with SyncerProcess(preset="auto") as syncer, diloco.Learner(tensors, syncer.endpoint) as learner:
         status, step = syncer.status(), 0
         asked, fragments = int(status["settings"]["sync_every"]), len(status["fragments"])
         while len(marks) <= syncs:

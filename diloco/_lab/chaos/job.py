@@ -15,9 +15,10 @@ LEAST_TOKENS = 1000 * len(LEARNERS) * BATCH * CONTEXT
 HEARTBEAT_TIMEOUT_S = 1.5
 SPOILT = 1000.0  # a flipped weight; sound contributions have a norm of about 1
 
-PRESETS = ("auto", "pretrain", "finetune")  # the others make learners wait, or drop their work
+PRESETS = ("auto", "finetune")  # the others make learners wait, or drop their work
 
 _WITHOUT_PRESET = {
+    "preset": "none",
     "sync-every": "24",
     "overlap-steps": "2",
     "merge": "rda",

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 SLOWDOWN = {"learner-0": 1.0, "learner-1": 1.0, "learner-2": 1.5, "learner-3": 3.0}
 REFERENCE = "learner-0"  # full speed, never killed: its steps are the clock of the run
 VICTIM = "learner-1"
-PRESET = "pretrain"  # the syncer's only setting
+PRESET = "auto"  # the syncer's only setting
 
 # AdamW's constant rate in the learners and in both baselines. Of 1.5e-3, 3e-3 and 6e-3 it is the best one for the
 # data-parallel baseline, so the choice does not favour DiLoCo.

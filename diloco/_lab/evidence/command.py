@@ -31,7 +31,7 @@ class EvidenceOptions:
     page: bool = False
     write: bool = False
     json: str | None = None
-    folder: str | None = None
+    folder: str = "docs/results"
     workers: int = 0
 
 
@@ -41,14 +41,6 @@ def chosen_tables(names: tuple[str, ...]) -> tuple[EvidenceTable, ...]:
     if unknown:
         raise CommandError(f"no table {', '.join(unknown)}; expected {', '.join(known)}")
     return tuple(known[name] for name in names) if names else TABLES
-
-
-def default_folder() -> Path:
-    """Returns the folder of the recorded evidence.
-
-    Scripts written for earlier releases expect docs, so docs/results counts only once it holds a report.
-    """
-    return Path("docs/results" if Path("docs/results/evidence.json").is_file() else "docs")
 
 
 def recorded_tables(folder: Path) -> tuple[EvidenceTable, ...]:
@@ -64,7 +56,7 @@ def run_evidence(options: EvidenceOptions) -> int:
     arguments.
     """
     tables = chosen_tables(options.tables)
-    folder = default_folder() if options.folder is None else Path(options.folder)
+    folder = Path(options.folder)
     if options.write and not folder.is_dir():
         raise CommandError(f"--write: {folder} is not a directory")
     needs_recorded = options.check or options.page or (options.write and options.tables)

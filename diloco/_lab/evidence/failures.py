@@ -96,6 +96,7 @@ class FailureConfig:
                 LearnerSpec(f"l{i}", 1.0, 0.0, units * TOKENS, 0.05, pauses=tuple(self.stops(seed, i)))
                 for i in range(self.learners)
             ],
+            preset="none",
             model=lambda _: TinyModel(data.VOCABULARY, seed),
             begin=begin,
             step=step,

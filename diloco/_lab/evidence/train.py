@@ -160,7 +160,7 @@ class Experiment:
             model=self.model,
             begin=self.begin,
             step=self.step,
-            settings=dict(config.settings),
+            settings={"preset": "none"} | dict(config.settings),
             seed=seed + 1,
             delay_s=config.delay_s,
         )

@@ -52,7 +52,8 @@ class SyncerProcess(Process):
     """A real `diloco-syncer`. `events` are the lines of its event log, as they are written.
 
     settings: names of Settings, for example min_quorum=2. `program`: another command line in front of the options.
-    `keys`: connections are encrypted, and only these learners may join.
+    `keys`: connections are encrypted, and only these learners may join. `preset` is none unless it is given, so that a
+    test has only the settings that it names. None leaves the choice to the syncer.
     """
 
     def __init__(
@@ -68,6 +69,7 @@ class SyncerProcess(Process):
         env: Mapping[str, str] | None = None,
         place: CommandPlace | None = None,
         timeout_s: float = DEADLINE_S,
+        preset: str | None = "none",
         **settings: object,
     ) -> None:
         self.place = place
@@ -76,11 +78,11 @@ class SyncerProcess(Process):
         if insecure:
             argv.append("--insecure")
         argv += keys.syncer_options() if keys else []
-        argv += [*_flags(settings), *options]
+        argv += [*_flags(settings | {"preset": preset} if preset else settings), *options]
         super().__init__(argv, name=name, env=env, place=place, event_copy=event_log)
         self._again: dict[str, Any] = {"insecure": insecure, "keys": keys, "event_log": event_log}
         self._again |= {"options": options, "program": program, "name": name, "env": env, "place": place}
-        self._again |= {"timeout_s": timeout_s, **settings}
+        self._again |= {"timeout_s": timeout_s, "preset": preset, **settings}
         self.endpoint = _await_endpoint(self, timeout_s)
 
     @property

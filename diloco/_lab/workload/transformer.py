@@ -41,10 +41,7 @@ class Block(nn.Module):
         self.shape, width, bias = shape, shape.width, shape.bias
         self.norm1, self.norm2 = nn.LayerNorm(width, bias=bias), nn.LayerNorm(width, bias=bias)
         self.qkv, self.out = nn.Linear(width, 3 * width, bias), nn.Linear(width, width, bias)
-        self.add_feed_forward(width)
-
-    def add_feed_forward(self, width: int) -> None:
-        hidden, bias = self.shape.expansion * width, self.shape.bias
+        hidden = shape.expansion * width
         self.up, self.down = nn.Linear(width, hidden, bias), nn.Linear(hidden, width, bias)
 
     def feed_forward(self, x: Tensor) -> Tensor:
@@ -61,11 +58,11 @@ class Block(nn.Module):
 class Transformer(nn.Module):
     """Maps tokens to the logits of the next ones. It draws its weights from torch's global generator."""
 
-    def __init__(self, shape: ModelShape, block: Callable[[ModelShape], nn.Module] = Block) -> None:
+    def __init__(self, shape: ModelShape) -> None:
         super().__init__()
         self.embed = nn.Embedding(shape.vocabulary, shape.width)
         self.add_positions(shape)
-        self.blocks = nn.Sequential(*(block(shape) for _ in range(shape.depth)))
+        self.blocks = nn.Sequential(*(Block(shape) for _ in range(shape.depth)))
         self.norm: nn.Module = nn.LayerNorm(shape.width, bias=shape.bias)
         self.lm_head = nn.Linear(shape.width, shape.vocabulary, bias=False)
 

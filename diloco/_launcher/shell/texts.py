@@ -6,17 +6,12 @@ import shlex
 import socket
 from collections.abc import Iterable, Iterator
 
-from diloco._base.errors import coded, counted
+from diloco._base.errors import counted
 from diloco._base.shard_status import Status
 from diloco._launcher.clusters.cores import Cores
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.shards import ShardProcesses
-
-_NO_PRESET = (
-    "This run has no preset, and the default settings give a worse model (docs/results/quality.md). Begin a run with "
-    "--preset auto and another --out."
-)
 
 
 def opening(
@@ -39,8 +34,6 @@ def opening(
         f"{verb} with {counted(options.learners, 'learner')}{ranks}. The syncer is at {shards.public_address}, and the "
         f"logs are in {options.log('').parent}."
     )
-    if status["settings"]["preset"] == "none":
-        yield coded("no-preset", _NO_PRESET)
     yield from changes
     yield _where_it_merges(options, placement.cores)
     yield _where_to_watch(shards.urls, options.http_public, placement)

@@ -8,8 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diloco._base.errors import coded, counted
+from diloco._base.light import light
 from diloco._base.shard_status import Status
 from diloco._launcher.options import LaunchOptions, learner_name
+
+_CHOSEN = "chosen by the preset"
 
 
 def settings_at_last(event: str, options: LaunchOptions) -> dict[str, str]:
@@ -26,8 +29,8 @@ def _settings_in(path: Path, event: str) -> dict[str, str]:
                 return {}
             log.seek(log.rfind(b"\n", 0, at) + 1)
             start = json.loads(log.readline())
-            return dict(start["settings"]) | dict.fromkeys(start.get("fitted", ()), "chosen by the preset")
-    except (OSError, ValueError, KeyError):
+            return light.migrated_settings(start["settings"]) | dict.fromkeys(start.get("fitted", ()), _CHOSEN)
+    except (OSError, ValueError, KeyError, TypeError):
         return {}
 
 

@@ -1,4 +1,4 @@
-"""The preset of a launch with --trainer whose user names none."""
+"""The preset of a launch whose user names none."""
 
 from __future__ import annotations
 
@@ -11,15 +11,11 @@ from diloco._launcher.state.changes import settings_at_last
 
 
 def with_default_preset(options: LaunchOptions) -> LaunchOptions:
-    """Gives a new run the preset auto, unless the user's settings contradict it. A stored run keeps its own."""
-    if not options.trainer or "preset" in options.given_settings:
+    """Names the preset for every shard, since one without files of its own cannot know that of a stored run."""
+    if "preset" in options.given_settings:
         return options
-    preset = {"preset": _stored_settings(options).get("preset", "auto")}
-    try:
-        light.validate_settings(options.given_settings | preset)
-    except ValueError:  # The launcher then warns that the run has no preset, or the syncer explains the fault.
-        return options
-    return replace(options, settings=options.settings | preset)
+    preset = _stored_settings(options).get("preset", light.DEFAULT_PRESET)
+    return replace(options, settings=options.settings | {"preset": preset})
 
 
 def _stored_settings(options: LaunchOptions) -> dict[str, str]:

@@ -94,7 +94,8 @@ def with_inherited_settings(options: LaunchOptions) -> LaunchOptions:
     if not (file := options.directory.inherited_file).exists():
         return options
     try:
-        inherited = config.setting_texts(json.loads(config.document(file, "file")), str(file), ())
+        stored = {name: config.setting_text(one) for name, one in json.loads(config.document(file, "file")).items()}
+        inherited = config.setting_texts(light.renamed_settings(stored), str(file), ())
     except (ValueError, TypeError, AttributeError) as error:
         raise CommandError(f"expected the run's settings as JSON in {file}; correct that file ({error})") from None
     given = {*options.given_settings, *config.OWN_SETTINGS}  # The latter suited the machines of the other site.

@@ -268,7 +268,7 @@ class _Learner:
             link = _C.probe_link(self.address, self.left_s(), self.asked.keys)
         except ConnectionError as error:
             raise Wrong(
-                f"expected to measure the link, got: {error}. A syncer of an older version cannot be measured",
+                f"expected to measure the link, got: {error}",
                 next=f"diloco doctor --syncer {shlex.quote(self.address)} --timeout-s {2 * self.asked.timeout_s:g}",
             ) from None
         if self.link is None or link.up_bytes_per_s < self.link.up_bytes_per_s:  # the slowest shard's counts

@@ -206,7 +206,7 @@ class _Syncer:
 
     def check_settings(self) -> None:
         try:
-            given = _C.settings_from_file(self.asked.config_file) if self.asked.config_file else {}
+            given = light.settings_from_file(self.asked.config_file) if self.asked.config_file else {}
             given |= config.environment_settings()
             given |= config.setting_texts(self.asked.settings, "--setting", ())
             self.settings, self.fitted = _C.complete_settings(given), _C.fitted_settings(given)

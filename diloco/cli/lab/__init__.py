@@ -76,12 +76,8 @@ def _evidence(
         str | None, typer.Option("--json", metavar="FILE", help="Also write the report as JSON.")
     ] = None,
     folder: Annotated[
-        str | None,
-        typer.Option(
-            metavar="FOLDER",
-            help="The directory of the page and its data; default docs/results if the data is there, else docs.",
-        ),
-    ] = None,
+        str, typer.Option(metavar="FOLDER", help="The directory of the page and its data.")
+    ] = "docs/results",
     workers: Annotated[int, typer.Option(metavar="N", help="Processes; 0 = one per core.")] = 0,
 ) -> int:
     """Test the papers' claims with small learners in simulated time. Making all tables takes hours of CPU time."""

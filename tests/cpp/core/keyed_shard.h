@@ -46,7 +46,6 @@ struct KeyedShard {
     Hello hello;
     hello.learner_id = id;
     hello.timeline = timeline;
-    hello.can_finish = true;
     hello.layout.tensors = {{"w", {4}, Dtype::kF32, {}}};
     return hello;
   }

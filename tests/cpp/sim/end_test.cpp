@@ -42,7 +42,7 @@ void expect_final_model(Cluster& cluster, std::size_t learner) {
 
 TEST(EndOfRun, WorkThatFinishesWhileTheSyncerRecoversIsMerged) {
   for (const bool keeps_state : {false, true}) {
-    ClusterOptions options = with_settings({1.0}, {{"preset", "pretrain"}});
+    ClusterOptions options = with_settings({1.0}, {{"preset", "auto"}});
     options.settings.max_tokens = 6000;
     options.keeps_state = keeps_state;
     Cluster cluster(options);
@@ -58,7 +58,7 @@ TEST(EndOfRun, WorkThatFinishesWhileTheSyncerRecoversIsMerged) {
 
 void expect_work_of_outage(std::uint32_t restarted, std::uint32_t shards, Seconds step_s, Seconds gap_s) {
   SCOPED_TRACE(::testing::Message() << restarted << " of " << shards << " shards, steps of " << step_s << " s, gaps of " << gap_s << " s");
-  ClusterOptions options = with_settings({step_s, step_s, step_s}, {{"preset", "pretrain"}});
+  ClusterOptions options = with_settings({step_s, step_s, step_s}, {{"preset", "auto"}});
   options.shards = shards;
   for (LearnerSpec& learner : options.learners) learner.pauses = {{299.5 * step_s, 1000 * step_s}};
   Cluster cluster(options);
@@ -91,7 +91,7 @@ TEST(EndOfRun, LearnersThatFinishInTurnAfterARestartKeepTheWorkOfTheOutage) {
 TEST(EndOfRun, ALearnerThatDropsItsLastWorkSaysSo) {
   for (const bool drops_at_last_step : {false, true}) {
     SCOPED_TRACE(drops_at_last_step);
-    Cluster cluster(with_settings({1.0, 1.0}, {{"preset", "pretrain"}}));
+    Cluster cluster(with_settings({1.0, 1.0}, {{"preset", "auto"}}));
     const auto stats = [&] { return cluster.learner(1)->stats(); };
     cluster.run_until(100.0);
     cluster.partition_learner(1, true);
@@ -130,7 +130,7 @@ TEST(EndOfRun, AllLearnersHoldTheSyncersWeightsAtTheEndOfTheBudget) {
   const std::vector<std::map<std::string, std::string>> runs = {
       {},
       {{"min_quorum", "3"}},
-      {{"preset", "pretrain"}},
+      {{"preset", "auto"}},
       {{"downlink_dtype", "int4"}},
       {{"mode", "lockstep"}},
       {{"mode", "lockstep"}, {"min_quorum", "3"}},

@@ -1,4 +1,4 @@
-// The preset pretrain with one learner beside the syncer, and one behind 96 Mbit/s with a round trip of 300 ms. Bytes are scaled down.
+// The preset auto with one learner beside the syncer, and one behind 96 Mbit/s with a round trip of 300 ms. Bytes are scaled down.
 #include "sim/clusters.h"
 
 namespace diloco::sim {
@@ -11,7 +11,7 @@ struct FarRun {
 
 ClusterOptions two_sites(double parameters, Seconds step_s) {
   ClusterOptions options = cluster_of({step_s, step_s});
-  options.settings.set("preset", "pretrain");
+  options.settings.set("preset", "auto");
   options.merge_s = 0.01;
   options.layout = {};
   for (int i = 0; i < 16; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {1024, 8}, Dtype::kF32, {}});

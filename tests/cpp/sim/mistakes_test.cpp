@@ -1,4 +1,4 @@
-// The last of three learners makes a mistake under the preset pretrain, and the others must not notice.
+// The last of three learners makes a mistake under the preset auto, and the others must not notice.
 #include "sim/clusters.h"
 
 namespace diloco::sim {
@@ -7,7 +7,7 @@ namespace {
 // `step` gets the learner, the number of its step and its variance, and returns the step's tokens.
 ClusterOptions mistaken_run(std::uint32_t shards, const std::function<std::uint64_t(std::size_t, std::uint64_t, float&)>& step) {
   ClusterOptions options = cluster_of({1.0, 1.0, 1.0});
-  options.settings = Settings::from_map({{"preset", "pretrain"}, {"sync_every", "4"}, {"num_fragments", "2"}, {"max_tokens", "1000000"}});
+  options.settings = Settings::from_map({{"preset", "auto"}, {"sync_every", "4"}, {"num_fragments", "2"}, {"max_tokens", "1000000"}});
   options.shards = shards;
   options.layout.tensors.push_back({"norm.running_var", {4}, Dtype::kF32, {}, true, "float32"});
   options.training.begin = [](std::size_t, Tensors& local) {

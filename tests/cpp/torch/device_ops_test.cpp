@@ -249,8 +249,10 @@ TEST(Isotropic, TheBodyForDevicesAgreesWithTheCpus) {
   experts[1].zero_();
   for (const at::Tensor& matrices : {experts, experts.mT(), at::randn({8, 3, 3, 3}), at::randn({9}), at::randn({6, 5}) * 1e30,
                                      at::randn({6, 5}) * 1e-30, at::zeros({0, 4})}) {
-    const at::Tensor found = ops::isotropic_by_torch(matrices, 2.0), wanted = matrices.clone(at::MemoryFormat::Contiguous);
-    newton_schulz(wanted.data_ptr<float>(), MatrixStack::of(wanted.sizes().vec(), IsoVersion::kNewtonSchulz), 2.0f, serially);
+    const MatrixStack stack = MatrixStack::of(matrices.sizes().vec(), IsoVersion::kNewtonSchulz);
+    const at::Tensor found = ops::iterated(matrices, stack, {.gain = 2.0F}, at::kFloat);
+    const at::Tensor wanted = matrices.clone(at::MemoryFormat::Contiguous);
+    newton_schulz(wanted.data_ptr<float>(), stack, 2.0f, serially);
     ASSERT_EQ(found.sizes(), matrices.sizes());
     EXPECT_TRUE(found.is_contiguous());
     EXPECT_LE((found - wanted).to(at::kDouble).norm().item<double>(), 1e-4 * wanted.to(at::kDouble).norm().item<double>());

@@ -9,12 +9,12 @@
 namespace diloco {
 namespace {
 
-// A round under preset = pretrain, but for the codec, of one process and of an island whose tensors are cut in three ways.
+// A round under preset = auto, but for the codec, of one process and of an island whose tensors are cut in three ways.
 class TensorMergerWith : public ::testing::TestWithParam<const char*> {
  protected:
   MergeJob round_of(const char* rule, bool with_island = true) const {
     const Settings settings =
-        Settings::from_map({{"preset", "pretrain"}, {"merge", rule}, {"wire_dtype", GetParam()}, {"downlink_dtype", GetParam()}});
+        Settings::from_map({{"preset", "auto"}, {"merge", rule}, {"wire_dtype", GetParam()}, {"downlink_dtype", GetParam()}});
     const FragmentFormat format = fragment_format(layout_, make_plan(layout_, Fragmenter::kBalanced, 1), 0, settings);
     const auto state = test::state_of(test::random_floats(layout_.numel(), 1), test::random_floats(layout_.numel(), 2));
     MergeJob job = merge_job(settings, format, state, noise(format.image_layout, 3));

@@ -105,8 +105,7 @@ inline Hello any_hello(Random& random) {
   m.steps = any_uint(random);
   m.clock = any_uint(random);
   m.downlink_credit = any_uint(random);
-  m.can_finish = below(random, 2) == 1;
-  m.gives_state = m.can_finish;
+  m.gives_state = below(random, 2) == 1;
   m.source = static_cast<Source>(m.pid % 5);
   m.timeline = m.run_id;
   m.rule_state = m.host;

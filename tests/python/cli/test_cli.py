@@ -40,7 +40,7 @@ def running() -> Iterator[diloco.Syncer]:
 def test_version_names_everything() -> None:
     done = run("--version", cold=True)
     assert done.returncode == 0
-    assert f"diloco {diloco.__version__} (protocol 11, torch {torch.__version__}, libzmq 4." in done.stdout
+    assert f"diloco {diloco.__version__} (protocol 12, torch {torch.__version__}, libzmq 4." in done.stdout
     assert "pybind11 internals" in done.stdout
     kernels = torch._C._dispatch_has_kernel_for_dispatch_key("diloco::rda_merge", "CUDA")
     assert done.stdout.endswith(f"), {'with' if kernels else 'without'} CUDA kernels\n")
@@ -126,7 +126,7 @@ def test_status_names_preset_and_trigger() -> None:
 
 
 def test_status_shows_the_unmerged_tokens_of_an_ended_process_as_lost() -> None:
-    with diloco.Syncer(sync_every=1000, num_fragments=2, shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="none", sync_every=1000, num_fragments=2, shutdown_s=0.1) as syncer:
 
         def shows(line: str) -> None:
             until(lambda: line in headlines("a:1", syncer.status()), lambda: str(headlines("a:1", syncer.status())))

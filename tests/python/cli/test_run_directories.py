@@ -74,7 +74,7 @@ def test_two_sites_are_operated_by_their_directories_and_audited_after_going_bac
 
         until(lambda: merged_since() == names)
 
-    listen = ["--listen", "127.0.0.1:0", "--shards", 2, "--preset", "pretrain", "--out", run]
+    listen = ["--listen", "127.0.0.1:0", "--shards", 2, "--preset", "auto", "--out", run]
     first = launch(*listen)
     until((run / "address").exists, first.tail)
     succeeds("invite", run, "lyon", cwd=tmp_path)

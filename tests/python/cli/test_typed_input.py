@@ -8,7 +8,7 @@ from launch import run_diloco, run_program
 from toys import QUICK, small_model
 
 import diloco
-from diloco import _C, audit
+from diloco import audit
 from diloco._base import config
 from diloco._base.light import light
 from diloco._lab.simulate import config as lab_config
@@ -37,14 +37,14 @@ def save(request):
 
 def from_file(tmp_path, text):
     (tmp_path / "run.toml").write_text(text)
-    return _C.settings_from_file(str(tmp_path / "run.toml"))
+    return light.settings_from_file(str(tmp_path / "run.toml"))
 
 
 def test_a_settings_file_is_read_however_it_was_saved(tmp_path, save):
     text = (
         "credit_window_bytes = 2 MiB\npreset = 'Finetune'\nmax_tokens = 1e6\nrun_id = '1.10'\nerror_feedback = False\n"
     )
-    read = _C.settings_from_file(str(save(tmp_path / "run.toml", text)))
+    read = light.settings_from_file(str(save(tmp_path / "run.toml", text)))
     wanted = {"credit_window_bytes": "2097152", "preset": "finetune", "max_tokens": "1000000", "run_id": "1.10"}
     assert wanted.items() <= read.items()
 
@@ -132,7 +132,9 @@ def test_spaces_around_merge_rules_are_no_part_of_them():
     from diloco.sim import LearnerSpec, VirtualCluster
 
     layout = dict.fromkeys("abc", (16, 16))
-    cluster = VirtualCluster([LearnerSpec("l")], layout=layout, merge_overrides=" ^a = MEAN; ^b=mean; ^z=mean; ")
+    cluster = VirtualCluster(
+        [LearnerSpec("l")], preset="none", layout=layout, merge_overrides=" ^a = MEAN; ^b=mean; ^z=mean; "
+    )
     cluster.run_until(5)
     (unmatched,) = [line for line in cluster.log_lines() if "merge_overrides" in line and "^z" in line]
     assert "^a" not in unmatched and "^b" not in unmatched

@@ -19,7 +19,7 @@ from diloco._model.dist.groups import merges_on_device
 
 pytestmark = pytest.mark.timeout(60)
 
-QUICK: dict[str, Any] = {"mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
+QUICK: dict[str, Any] = {"preset": "none", "mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
 
 
 @pytest.fixture
@@ -120,7 +120,7 @@ def test_what_is_not_trained_takes_no_part(job: None) -> None:
     with diloco.CollectiveLearner(mixed, **QUICK) as learner:
         assert list(learner.anchor_state_dict()) == ["a"]
     with pytest.raises(ValueError, match="no parameter requires grad"):
-        diloco.CollectiveLearner([mixed[1]])
+        diloco.CollectiveLearner([mixed[1]], preset="none")
 
 
 # ---- ranks that do not agree ----

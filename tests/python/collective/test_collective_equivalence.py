@@ -21,8 +21,9 @@ RUNS: dict[str, dict[str, Any]] = {
     "streaming": {"preset": "streaming", "sync_every": 6, "num_fragments": 3, "wire_dtype": "f32"},
     "streaming_bf16_wire": {"preset": "streaming", "sync_every": 6, "num_fragments": 2, "overlap_steps": 2},
     "streaming_int4_wire": {"preset": "streaming", "sync_every": 6, "num_fragments": 2, "wire_dtype": "int4"},
-    "rda": {"mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1},
+    "rda": {"preset": "none", "mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1},
     "rda_nesterov": {
+        "preset": "none",
         "mode": "lockstep",
         "sync_every": 6,
         "num_fragments": 2,
@@ -34,8 +35,8 @@ RUNS: dict[str, dict[str, Any]] = {
         "outer_momentum": 0.9,
         "wire_dtype": "f32",
     },
-    "pretrain": {
-        "preset": "pretrain",
+    "auto": {
+        "preset": "auto",
         "downlink_dtype": "bf16",
         "mode": "lockstep",
         "sync_every": 4,
@@ -43,6 +44,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "overlap_steps": 1,
     },
     "adam_blend": {
+        "preset": "none",
         "mode": "lockstep",
         "sync_every": 4,
         "num_fragments": 2,
@@ -55,7 +57,14 @@ RUNS: dict[str, dict[str, Any]] = {
 }
 # Weights come down as bf16 then, and theta is more than what the learners hold.
 BF16 = {
-    "bf16_parameters": {"mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1, "outer_lr": 0.7}
+    "bf16_parameters": {
+        "preset": "none",
+        "mode": "lockstep",
+        "sync_every": 4,
+        "num_fragments": 2,
+        "overlap_steps": 1,
+        "outer_lr": 0.7,
+    }
 }
 TOKENS = (16, 40)  # learners of unequal weight
 
@@ -140,7 +149,7 @@ def test_the_comparison_would_notice_another_merge() -> None:
 
 
 def test_the_compressed_downlink_of_pretrain_gives_way_without_a_syncer() -> None:
-    settings = {"preset": "pretrain", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
+    settings = {"preset": "auto", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
     _, _, weights = without_syncer(settings)
     _, _, wanted = without_syncer(settings | {"downlink_dtype": "param"})
     torch.testing.assert_close(weights, wanted, rtol=0, atol=0)

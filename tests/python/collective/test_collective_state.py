@@ -16,6 +16,7 @@ pytestmark = pytest.mark.timeout(60)
 
 # A step is between the staging and the adoption of a fragment more often than not.
 SETTINGS: dict[str, Any] = {
+    "preset": "none",
     "mode": "lockstep",
     "sync_every": 6,
     "num_fragments": 3,

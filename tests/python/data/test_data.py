@@ -134,7 +134,10 @@ def test_a_learner_without_a_checkpoint_continues_where_the_syncer_saw_it_last(
         return ShareLoader(kind(37), (1, 2), 4, drop_last=drop_last)
 
     seen: list[list[int]] = []
-    with diloco.Syncer(num_fragments=3, shutdown_s=0.1) as syncer, caplog.at_level(logging.WARNING, "diloco"):
+    with (
+        diloco.Syncer(preset="none", num_fragments=3, shutdown_s=0.1) as syncer,
+        caplog.at_level(logging.WARNING, "diloco"),
+    ):
         with diloco.Learner(small_model(), syncer.endpoint, learner_id="other") as other:
             other.step(1000)
         for steps in (3, 4, 2):
@@ -154,7 +157,7 @@ def test_resume_warns_when_it_estimates_or_cannot_ask(nobody: str, caplog: pytes
     with diloco.Learner(small_model(), nobody) as learner:
         assert loader.resume(learner) == 0
     assert "cannot ask the syncer how much this learner has trained" in caplog.text
-    with diloco.Syncer(shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="none", shutdown_s=0.1) as syncer:
         with diloco.Learner(small_model(), syncer.endpoint, learner_id="a") as learner:
             learner.step(14)
             learner.close(finish=True)

@@ -82,7 +82,7 @@ def test_an_epoch_is_covered_with_three_speeds_a_joiner_a_kill_and_a_syncer_rest
         loader = ShareLoader(range(samples), "lease", 4)
         return Life(cleanup, at, name, loader, lambda learner, _: loader.resume(learner), tally)
 
-    samples, seen, first, tally = 20_000, [], syncer(preset="pretrain"), Tally()
+    samples, seen, first, tally = 20_000, [], syncer(preset="auto"), Tally()
     cable = tap(first)
     speeds = {reader(at, f"speed-{n}"): n for at, n in [(first, 1), (first, 3), (cable, 2)]}
     *_, killed = speeds
@@ -102,7 +102,7 @@ def test_an_epoch_is_covered_with_three_speeds_a_joiner_a_kill_and_a_syncer_rest
     lost = written_off(first)
     first.kill()
     train_up_to(0.6, "away")
-    second = syncer(bind=first.endpoint, preset="pretrain")
+    second = syncer(bind=first.endpoint, preset="auto")
     train_up_to(1.02)
     lost += written_off(second)
     train_up_to(1.02 + lost / samples)
@@ -311,7 +311,7 @@ def test_two_launched_sites_with_an_island_shards_and_a_proxy_read_different_sam
         return [int(word) for file in tmp_path.glob(f"seen/{rank}") for word in file.read_text().split()]
 
     proxy = program("127.0.0.1", "127.0.0.1", script=SUPPORT / "socks_proxy.py").wait_line(":", stream="stdout")
-    first = launch("--listen", "127.0.0.1:0", "--preset", "pretrain", "--shards", 2, "--out", "run")
+    first = launch("--listen", "127.0.0.1:0", "--preset", "auto", "--shards", 2, "--out", "run")
     first.wait_line("lets another site join", stream="stdout", timeout_s=100)
     assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
     lyon = launch("--join", "lyon.invite", "--ranks", 2, "--proxy", proxy, "--out", "lyon")

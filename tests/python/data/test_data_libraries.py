@@ -146,7 +146,7 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
                 seen.extend(own := one.train(speed))
                 trained[speed] += len(own)
 
-    run = syncer(options=["--state-dir", str(tmp_path)], preset="pretrain")
+    run = syncer(options=["--state-dir", str(tmp_path)], preset="auto")
     start(1, 3)
     train_up_to(0.15)
     start(2)
@@ -158,7 +158,7 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
     for one in lives.values():
         one.stop()
     run.stop()
-    run = syncer(options=["--state-dir", str(tmp_path)], preset="pretrain")
+    run = syncer(options=["--state-dir", str(tmp_path)], preset="auto")
     start(2, 3, 1)
     train_up_to(1.02 + written_off(run) / len(ALL))
     record_property("covered", covered := tally.covered(lives.values(), len(ALL)))
@@ -247,7 +247,7 @@ def test_a_launched_island_with_workers_reads_an_epoch_over_two_launches(folder,
     (tmp_path / "train.py").write_text(SCRIPT)
     out = tmp_path / "run"
     for steps in (100, 9999):
-        words = ["--learners", 1, "--ranks", 2, "--preset", "pretrain", "--out", out, tmp_path / "train.py"]
+        words = ["--learners", 1, "--ranks", 2, "--preset", "auto", "--out", out, tmp_path / "train.py"]
         done = run_diloco("launch", *sites, *words, folder, "{learner_dir}", steps)
         assert done.returncode == 0 and "read again" not in done.stdout, done.stdout + done.stderr + logs(out)
     lines = [line for file in out.glob("learners/learner-0/seen-*") for line in file.read_text().splitlines()]

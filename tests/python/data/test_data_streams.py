@@ -155,7 +155,10 @@ def test_workers_that_would_repeat_each_other_are_not_used(caplog):
 
 def test_several_strands_continue_from_the_token_count(caplog):
     first, second = (ShareLoader(Files(UNEVEN), (0, 1), 4, num_workers=2) for _ in range(2))
-    with diloco.Syncer(shutdown_s=0.1) as syncer, diloco.Learner(small_model(), syncer.endpoint) as learner:
+    with (
+        diloco.Syncer(preset="none", shutdown_s=0.1) as syncer,
+        diloco.Learner(small_model(), syncer.endpoint) as learner,
+    ):
         learner.step(len(samples([first], 40)))
         second.resume(learner, len)
     assert batches(second) == batches(first) and second.epoch == 2 and "is read again" in caplog.text

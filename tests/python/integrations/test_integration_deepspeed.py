@@ -88,7 +88,7 @@ def test_zero_is_scaled_as_a_plain_process_is(start, stage, nobody):
 
 
 def test_moments_pass_between_stages_snapshots_and_plain_processes(start, tmp_path):
-    settings = {"sync_every": 4, "num_fragments": 2, "wire_dtype": "f32", "shutdown_s": 0.1}
+    settings = {"preset": "none", "sync_every": 4, "num_fragments": 2, "wire_dtype": "f32", "shutdown_s": 0.1}
     chain, seen, donor = [("bfloat16", 1), ({"stage": 2}, 2), ({"stage": 3}, 2), ("bfloat16", 1)], [], None
     with diloco.Syncer(**settings) as syncer:
         for at, (how, ranks) in enumerate(chain):
@@ -136,7 +136,7 @@ def test_other_uses_are_refused_by_name(start, nobody, uses):
 @pytest.mark.timeout(300)
 def test_a_launch_under_pretrain_survives_a_kill(program, warm_starts, tmp_path):
     out, script = tmp_path / "run", SUPPORT / "deepspeed_ranks.py"
-    options = ["--ranks", 2, "--preset", "pretrain", *SMALL, "--max-tokens", "1e6", "--out", out]
+    options = ["--ranks", 2, "--preset", "auto", *SMALL, "--max-tokens", "1e6", "--out", out]
     launcher = program("launch", *options, script, tmp_path, module="diloco")
     for name in ("learner-0", "learner-1"):
         training(out, name)

@@ -215,7 +215,9 @@ def test_samples_count_where_the_trainer_finds_no_tokens(
 
 def halving(**settings: Any) -> diloco.Syncer:
     """Its global weights are never a learner's own."""
-    return diloco.Syncer(mode="lockstep", sync_every=4, num_fragments=2, outer_lr=0.5, shutdown_s=0.1, **settings)
+    return diloco.Syncer(
+        preset="none", mode="lockstep", sync_every=4, num_fragments=2, outer_lr=0.5, shutdown_s=0.1, **settings
+    )
 
 
 def test_training_ends_with_all_work_merged_and_in_the_last_checkpoint(train: Train, tmp_path: Path) -> None:
@@ -238,7 +240,14 @@ def test_training_follows_the_budget_and_stops_when_it_is_spent(train: Train) ->
         optimizer.register_step_pre_hook(lambda *_: rates.append((optimizer.param_groups[0]["lr"], optimizer.progress)))
         return diloco.ProgressLR(optimizer, warmup=0, decay="linear", final=0)
 
-    settings = {"mode": "lockstep", "sync_every": 2, "num_fragments": 1, "overlap_steps": 0, "outer_lr": 0.5}
+    settings = {
+        "preset": "none",
+        "mode": "lockstep",
+        "sync_every": 2,
+        "num_fragments": 1,
+        "overlap_steps": 0,
+        "outer_lr": 0.5,
+    }
     with diloco.Syncer(max_tokens=6 * BATCH * LENGTH, shutdown_s=0.1, **settings) as syncer:
         learner = train(model, syncer.endpoint, 100, schedule=schedule)
         assert_equal(model.state_dict(), syncer.weights())

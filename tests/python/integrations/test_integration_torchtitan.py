@@ -22,7 +22,7 @@ from diloco.integrations._frameworks.library import release_of
 from diloco.integrations._titan.data import data_ranks
 
 MODULE, ON_CPU, LENGTH = "diloco.integrations.torchtitan", "torchtitan_on_cpu", 16
-PRETRAIN = ("--preset", "pretrain", "--setting", "sync_every=4", "--setting", "num_fragments=2")
+PRETRAIN = ("--preset", "auto", "--setting", "sync_every=4", "--setting", "num_fragments=2")
 pytestmark = pytest.mark.timeout(600)
 
 

@@ -302,7 +302,7 @@ trainer.train()
 @pytest.mark.parametrize("how", ["lora", "zero", "fsdp2"])
 def test_a_stopped_island_leaves_its_model_with_frozen_weights_and_tokenizer(run, how):
     (run.folder / "train.py").write_text(STOPPED)
-    run.launch("--learners 1 --ranks 2" + " --preset pretrain --shards 2" * (how == "fsdp2"), "train.py", how)
+    run.launch("--learners 1 --ranks 2" + " --preset auto --shards 2" * (how == "fsdp2"), "train.py", how)
     run.until(lambda: len(run.batches()) > SAMPLES // 8)  # beyond the end of an epoch
     run.launcher.send_signal(signal.SIGINT)
     assert 'from_pretrained("run/model")' in run.end(130)

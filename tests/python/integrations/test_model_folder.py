@@ -286,7 +286,7 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
         return weights
 
     (base := language_model(vocab_size=50257, tie_word_embeddings=True)).save_pretrained("base")
-    run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
+    run = ["--preset", "auto", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
     for life, rotary_base in enumerate((1e4, 5e5), 1):
         first = launch(*run, "--ranks", 2, "--out", "run", "train.py", rotary_base)
         first.wait_line("lets another site join", stream="stdout")
@@ -332,7 +332,7 @@ def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path)
         assert load_file(f"{folder}/model.safetensors")["angles"].equal(rotary_base ** -torch.linspace(0, 1, 16))
         return {file.name: file.read_bytes() for file in Path(folder).iterdir()}
 
-    run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
+    run = ["--preset", "auto", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
     run += ["--learners", 0, "--out", "run"]
     for stage, rotary_base in enumerate((1e4, 5e5), 1):  # noqa: B007
         language_model(vocab_size=50257, intermediate_size=20000, max_position_embeddings=8 * stage).save_pretrained(
@@ -367,7 +367,7 @@ def test_a_first_site_whose_learner_never_steps_gets_the_form_of_the_new_stage(p
 
     Path("loads_for_ever.py").write_text("import signal; signal.pause()")
     language_model(vocab_size=50257).save_pretrained("base")
-    run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--listen", "127.0.0.1:0", "--out", "run"]
+    run = ["--preset", "auto", "--setting", "num_fragments=4", "--listen", "127.0.0.1:0", "--out", "run"]
     first = launch(*run, "--max-tokens", 100, "train.py", 1e4, "first stage")
     assert first.wait(200) == 0 and "another learner's" not in "".join(first.stdout_lines), first.tail()
 

@@ -113,7 +113,7 @@ def test_a_syncer_without_state_takes_the_weights_from_the_parts(ranks: Start, h
 
 @pytest.mark.parametrize("how", ["fsdp", "ddp"])
 def test_an_island_downloads_nothing_whole_from_a_restarted_syncer(ranks: Start, how: str, tmp_path: Path) -> None:
-    settings = {**QUICK, "preset": "pretrain", "state_dir": tmp_path, "shutdown_s": 0.5}
+    settings = {**QUICK, "preset": "auto", "state_dir": tmp_path, "shutdown_s": 0.5}
 
     def holds_all(syncer: diloco.Syncer) -> bool:
         status = syncer.status()
@@ -142,7 +142,7 @@ def test_all_ranks_give_up_together(ranks: Start, nobody: str) -> None:
 
 
 def test_all_ranks_are_refused_together(ranks: Start) -> None:
-    with diloco.Syncer(run_id="one", shutdown_s=0.5) as syncer:
+    with diloco.Syncer(preset="none", run_id="one", shutdown_s=0.5) as syncer:
         job = ranks("train", 2, how="fsdp", syncer=syncer.endpoint, run_id="another", learner_id="island")
         errors = job.every("error")
     assert {error["type"] for error in errors} == {"ValueError"}

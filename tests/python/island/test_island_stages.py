@@ -110,7 +110,7 @@ UNFIT = {
 
 
 def test_colliding_names_and_fsdp1_are_refused_on_all_ranks_before_anything_changes(ranks):
-    with diloco.Syncer() as syncer:
+    with diloco.Syncer(preset="none") as syncer:
         job = ranks("unfit_models", 2, cases=list(UNFIT), syncer=syncer.endpoint)
         job.finish()
         assert syncer.status()["learners"] == []

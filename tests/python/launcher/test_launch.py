@@ -210,7 +210,7 @@ def test_the_time_after_sigterm_follows_the_time_that_a_stop_may_take(tmp_path, 
         (["--max-tokens", "nan", SCRIPT], "expected a whole number of tokens"),
         (["--setting", "sync_evry=3", SCRIPT], "did you mean sync_every?"),
         (["--setting", "sync_every", SCRIPT], "expected NAME=VALUE"),
-        (["--preset", "pretrain", "--setting", "preset=finetune", SCRIPT], "preset is given twice"),
+        (["--preset", "auto", "--setting", "preset=finetune", SCRIPT], "preset is given twice"),
         (["--setting", "sync_every=2", SCRIPT], "the syncer did not start: overlap_steps"),
         (["--setting", "min_quorum=3", SCRIPT], "expected from min_quorum = 3"),
         (["--gpus", "1", "--ranks", "2", SCRIPT], "at least one for each of 2 ranks"),
@@ -308,7 +308,7 @@ def attention(status):
 
 def test_the_summary_names_all_learners_whose_last_steps_are_not_merged():
     learners = [LearnerSpec("gone"), LearnerSpec("live"), LearnerSpec("stalled", pauses=((50, 999),))]
-    cluster = VirtualCluster(learners, layout={"w": (4, 4)})
+    cluster = VirtualCluster(learners, preset="none", layout={"w": (4, 4)})
     cluster.run_until(50.5)
     cluster.kill_learner(0)
     cluster.run_until(200)
@@ -356,7 +356,7 @@ def test_the_share_of_merged_tokens_needs_attention_only_if_it_is_low() -> None:
 
 
 def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_path) -> None:
-    words = ["--learners", 1, "--max-restarts", 0, "--preset", "pretrain", *SMALL, "--out", "run", SCRIPT]
+    words = ["--learners", 1, "--max-restarts", 0, "--preset", "auto", *SMALL, "--out", "run", SCRIPT]
     launcher = program("launch", *words, nobody, tmp_path, module="diloco", cwd=tmp_path)
     training(tmp_path / "run", "learner-0")
     os.kill(*syncer_pids(tmp_path / "run"), signal.SIGKILL)

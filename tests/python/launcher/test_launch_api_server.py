@@ -98,7 +98,7 @@ def test_a_restricted_namespace_admits_all_pods_and_keeps_the_volume(sized, host
     with pytest.raises(AssertionError, match="violates PodSecurity"):
         cluster.apply(written("as root").with_name("reader.json"))
 
-    plain = written("plain", "--run-as", 1000, "--preset", "pretrain", "--learners", 2, "--ranks", 8)
+    plain = written("plain", "--run-as", 1000, "--preset", "auto", "--learners", 2, "--ranks", 8)
     cluster.apply(plain)
     volumes = [one for pod in cluster.pods(4) for one in pod["spec"]["volumes"] if "persistentVolumeClaim" in one]
     ((name, claim),) = cluster.get("pvc").items()

@@ -105,7 +105,7 @@ def test_a_forgotten_setting_is_named_even_if_it_had_the_presets_value(tmp_path)
     options = LaunchOptions([], str(tmp_path), 1, 1, 1, None, 0, 1.0)
     for given in ({"sync_every": 16}, {}):
         before = settings_at_last("start", options)
-        with diloco.Syncer(preset="pretrain", event_log=tmp_path / "events.jsonl", **given) as syncer:
+        with diloco.Syncer(preset="auto", event_log=tmp_path / "events.jsonl", **given) as syncer:
             syncer.status()
     (said,) = changes(options, before, {"trained": {}})
     assert ": sync_every from '16' to 'chosen by the preset'. " in said

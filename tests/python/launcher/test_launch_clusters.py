@@ -76,7 +76,7 @@ def test_a_preempted_job_is_saved_and_continues_with_its_optimizer_state(host, p
     home = tmp_path_factory.mktemp("slurm")
     cluster, out = Cluster(home, host("cluster"), process), home / "run"
     cleanup.callback(cluster.close)
-    words = ["launch", "--slurm", "--learners", 1, "--preset", "pretrain", "--max-restarts", 0, "--out", out, RECOVERS]
+    words = ["launch", "--slurm", "--learners", 1, "--preset", "auto", "--max-restarts", 0, "--out", out, RECOVERS]
     assert run_diloco(*words, env=cluster.env, place=cluster.host, cwd=home).returncode == 0
     training(out, "learner-0")
     cluster.ask("sbatch", "--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=true")
@@ -154,7 +154,7 @@ def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path)
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("warm_starts")
 def test_pods_go_back_to_a_snapshot_although_an_earlier_one_still_trains(host, process, tmp_path: Path) -> None:
-    words = ["--learners", 1, "--preset", "pretrain", "--claim", "shared", "--run-as", 1000, "--shards", 2]
+    words = ["--learners", 1, "--preset", "auto", "--claim", "shared", "--run-as", 1000, "--shards", 2]
     words += ["--http", "0.0.0.0:9400", "--http-public"]
     manifests = write_manifests(tmp_path, *words, "--snapshot-every-s", 0.2, RECOVERS)
     node, run = node_of(manifests, "::1", host, tmp_path), RunDirectory(tmp_path / "volume")
@@ -239,7 +239,7 @@ def test_the_manifests_of_a_release_still_train(host, process, tmp_path: Path) -
 @pytest.mark.usefixtures("warm_starts")
 def test_stop_completes_all_pods_and_a_later_error_does_not_count_against_a_job(host, process, tmp_path: Path) -> None:
     script, out = Path(shutil.copy(SCRIPT, tmp_path)), tmp_path / "volume"
-    manifests = write_manifests(tmp_path, "--learners", 1, "--preset", "pretrain", script, "a:9", tmp_path)
+    manifests = write_manifests(tmp_path, "--learners", 1, "--preset", "auto", script, "a:9", tmp_path)
     start = partial(start_pod, process, node_of(manifests, "127.0.0.1", host, tmp_path), tmp_path, manifests)
     syncer, learner = start("-syncer"), start("-learners")
     life = training(out, "learner-0")

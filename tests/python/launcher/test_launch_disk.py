@@ -43,7 +43,7 @@ class Run:
 
     def launch(self, *words: object, flush_s: float = 60, spare: Path | None = None) -> Process:
         """`spare` stands for all other directories that the launcher may write to."""
-        command = ["launch", "--learners", 1, "--preset", "pretrain", "--setting", "downlink_dtype=f32", *words]
+        command = ["launch", "--learners", 1, "--preset", "auto", "--setting", "downlink_dtype=f32", *words]
         command += ["--max-tokens", "1e6", "--out", self.out, self.home / "train.py", self.home, flush_s]
         env = dict.fromkeys(("HOME", "TMPDIR"), str(spare or self.home))
         return self._program(*command, module="diloco", cwd=spare or self.home, env=env)

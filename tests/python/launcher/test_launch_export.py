@@ -39,7 +39,7 @@ def test_a_launch_succeeds_only_with_a_current_folder(tmp_path, harm):
     elif harm == "unfinished upload":
         form.with_name("received").mkdir()
         (form.with_name("received") / "part-form.zip.1.2").touch()
-    words = ["--preset", "pretrain", "--setting", "num_fragments=2", "--max-tokens", 1, "--out", out]
+    words = ["--preset", "auto", "--setting", "num_fragments=2", "--max-tokens", 1, "--out", out]
     done = run_diloco("launch", *words, SUPPORT / "recovering_script.py")
     result, fails = json.loads((out / "result.json").read_text()), harm not in ("none", "edit")
     assert (done.returncode, result["status"], result["codes"]) == (fails, fails, ["no-model-folder"] * fails)

@@ -84,7 +84,7 @@ def test_every_changed_or_lost_letter_is_noticed(tmp_path: Path) -> None:
         ("launch --learners 0 -m x", "or --listen"),
         ("launch --nodes 2 -m x", "add --slurm or --kubernetes"),
         ("launch --proxy 127.0.0.1:9 -m x", "without --join"),
-        ("launch --join lyon.invite --preset pretrain -m x", "the first site has the syncer"),
+        ("launch --join lyon.invite --preset auto -m x", "the first site has the syncer"),
         ("launch --join lyon.invite --out run -m x", "belongs to another run or site"),
         ("launch --join lyon.invite --key-file run/keys/learner.secret -m x", "the invitation is for the key"),
         ("launch --join run/keys/allowed -m x", "expected one invitation"),

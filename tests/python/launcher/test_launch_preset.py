@@ -1,4 +1,4 @@
-"""The command of the README, with new interpreters and no setting beside the preset."""
+"""The command of the README, with new interpreters and no setting."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from diloco._lab.testing import Process
 
 
 @pytest.mark.timeout(300)
-def test_two_learners_train_under_pretrain(program: Callable[..., Process], nobody: str, tmp_path: Path) -> None:
+def test_two_learners_train_under_auto(program: Callable[..., Process], nobody: str, tmp_path: Path) -> None:
     out = tmp_path / "run"
-    command = ["launch", "--learners", 2, "--preset", "pretrain", "--max-tokens", "2e7", "--out", out]
+    command = ["launch", "--learners", 2, "--max-tokens", "2e7", "--out", out]
     launcher = program(*command, SCRIPT, nobody, tmp_path, module="diloco", forks=None)
     learners = [training(out, f"learner-{number}") for number in range(2)]
     (tmp_path / "hurry").touch()

@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from launch import run_diloco
 from launched import SMALL, logs, training, until
 
 import diloco
@@ -48,7 +47,7 @@ for step in itertools.count(first):
 def test_same_batches_and_a_start_from_step_0_are_in_the_display_and_the_summary(mended, program, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     out = tmp_path / "run"
-    words = ["--preset", "pretrain", *SMALL, "--out", "run", "train.py", "--out={learner_dir}", mended]
+    words = ["--preset", "auto", *SMALL, "--out", "run", "train.py", "--out={learner_dir}", mended]
     launcher = program("launch", *words, module="diloco", cwd=tmp_path)
     training(out, "learner-0")
     (tmp_path / "go").touch()
@@ -82,7 +81,7 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
     monkeypatch.setenv("DILOCO_LAUNCHED", "1")
     model = torch.nn.Linear(4, 4)
     first, second = (torch.optim.AdamW(model.parameters()) for _ in range(2))
-    with diloco.Syncer(max_tokens=1000, shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="none", max_tokens=1000, shutdown_s=0.1) as syncer:
         optimizer = diloco.DiLoCoOptimizer(first, model, syncer.endpoint, learner_id="a")
         step(optimizer)
         saved = optimizer.state_dict()
@@ -107,9 +106,3 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
                 diloco.ProgressLR(optimizer)
             step(optimizer)
     assert ("[schedule-restarts]" in caplog.text) == (knows in STARTS_OVER)
-
-
-def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):
-    (tmp_path / "train.py").touch()
-    done = run_diloco("launch", "--learners", 1, "train.py", cwd=tmp_path)
-    assert "[no-preset]" in done.stdout.splitlines()[1]

@@ -23,7 +23,7 @@ from diloco._lab.testing import Process
 pytestmark = [pytest.mark.timeout(400), pytest.mark.usefixtures("warm_starts")]
 RECOVERS = SUPPORT / "recovering_script.py"
 PROXY = SUPPORT / "socks_proxy.py"
-PRETRAIN = ("--preset", "pretrain")
+PRETRAIN = ("--preset", "auto")
 
 
 def says(launcher: Process, text: str, start: int = 0) -> str:

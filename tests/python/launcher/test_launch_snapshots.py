@@ -29,7 +29,7 @@ from diloco._launcher.state.going_back import clear_untrained, go_back, wanted_s
 from diloco._model.state.serialise import unpack
 
 SCRIPT = SUPPORT / "recovering_script.py"
-LAUNCH = ("launch", "--preset", "pretrain", "--out", "run")
+LAUNCH = ("launch", "--preset", "auto", "--out", "run")
 RELEASED = Path(__file__).parents[2] / "released"
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]
 
@@ -127,7 +127,7 @@ while True:
 
 def test_the_old_rate_moves_the_weights_no_further_after_going_back_but_a_new_out_keeps_the_momentum(program, tmp_path):
     (tmp_path / "train.py").write_text(STEADY)
-    launch = ["launch", "--preset", "pretrain", "--learners", 1, "--setting", "keep_versions=1000"]
+    launch = ["launch", "--preset", "auto", "--learners", 1, "--setting", "keep_versions=1000"]
     launcher = program(*launch, "--out", "run", "train.py", 0.1, module="diloco", cwd=tmp_path)
     training(tmp_path / "run", "learner-0")
     assert run_diloco("snapshot", "run", "kept", cwd=tmp_path).returncode == 0

@@ -29,7 +29,7 @@ def test_the_file_behind_a_link_is_checked_like_any_key_file(nobody, tmp_path) -
         with pytest.raises(ValueError, match=said):
             diloco.status(nobody, key_file=tmp_path / name, syncer_key_file=tmp_path / "a.public")
         with pytest.raises(ValueError, match=said):
-            diloco.Syncer(key_file=tmp_path / name, allow_list=tmp_path / "a.public")
+            diloco.Syncer(preset="none", key_file=tmp_path / name, allow_list=tmp_path / "a.public")
 
 
 @pytest.mark.parametrize("given", ["2/2", "1", "-1/2", "a/b"])

@@ -48,7 +48,7 @@ def test_a_run_that_has_trained_retries_slowly_until_it_has_stood_still_for_six_
 @pytest.mark.usefixtures("warm_starts")
 def test_a_learner_that_has_trained_has_its_restarts_again(program, nobody, tmp_path: Path) -> None:
     code = "from diloco._launcher.core import process; from diloco.cli import app; process.HEALTHY_S = 0; app()"
-    launcher = program("launch", "--learners", 1, "--preset", "pretrain", SCRIPT, nobody, ".", code=code, cwd=tmp_path)
+    launcher = program("launch", "--learners", 1, "--preset", "auto", SCRIPT, nobody, ".", code=code, cwd=tmp_path)
 
     def said(text: str) -> int:
         return sum(text in line for line in launcher.stdout_lines)
@@ -65,7 +65,7 @@ def test_a_learner_that_has_trained_has_its_restarts_again(program, nobody, tmp_
 def test_a_signal_after_the_end_leaves_the_status(program, nobody, tmp_path: Path) -> None:
     late = "[signal.raise_signal(one) for one in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]"
     code = f"import signal\nfrom diloco.cli import main\ntry: main()\nfinally: {late}"
-    words = ["launch", "--learners", 1, "--preset", "pretrain", "--max-tokens", 50, SCRIPT, nobody, "."]
+    words = ["launch", "--learners", 1, "--preset", "auto", "--max-tokens", 50, SCRIPT, nobody, "."]
     assert program(*words, code=code, cwd=tmp_path).wait(100) == 0
 
 
@@ -115,7 +115,7 @@ wait_for_data()
 @pytest.mark.timeout(300)
 def test_a_hung_learner_shows_its_stacks_is_restarted_and_does_not_keep_the_run_from_ending(program, tmp_path) -> None:
     (tmp_path / "train.py").write_text(HANGS)
-    words = ["--learners", 1, "--preset", "pretrain", "--max-tokens", "1e6", "--hang-s", 3, "--out", "run"]
+    words = ["--learners", 1, "--preset", "auto", "--max-tokens", "1e6", "--hang-s", 3, "--out", "run"]
     launcher = program("launch", *words, "train.py", module="diloco", cwd=tmp_path)
     assert launcher.wait(250) == 0, launcher.tail() + logs(tmp_path / "run")
     said = "\n".join(launcher.stdout_lines)

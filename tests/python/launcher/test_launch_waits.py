@@ -120,7 +120,7 @@ def test_a_site_continues_from_its_own_copy_and_downloads_nothing_when_it_stops_
         return program("launch", "--out", site, *words, "train.py", dtype, module="diloco", cwd=tmp_path)
 
     def train():
-        first = launch("paris", "--learners=0", "--listen=127.0.0.1:0", "--preset=pretrain")
+        first = launch("paris", "--learners=0", "--listen=127.0.0.1:0", "--preset=auto")
         first.wait_line("lets another site join", stream="stdout")
         if not (tmp_path / "lyon.invite").exists():
             run_diloco("invite", "paris", "lyon", cwd=tmp_path)

@@ -56,7 +56,7 @@ def test_shards_warn_once_for_each_name_and_only_quality_is_summed_up(syncer, pr
 
 
 def test_of_all_information_only_the_presets_choices_are_passed_on(syncer, process):
-    running = syncer(preset="pretrain")
+    running = syncer(preset="auto")
     start_light(process, running.endpoint, 9)
     running.wait_line("[preset-choice]")
     passed = [

@@ -15,7 +15,7 @@ from diloco.cli.status import headlines
 @pytest.mark.timeout(300)
 def test_it_is_named_everywhere_and_the_model_stays_whole(program, tmp_path):
     out, script = tmp_path / "run", SUPPORT / "flipping_script.py"
-    command = ["launch", "--shards", 2, "--preset", "pretrain", "--max-tokens", "2e7", "--out", out]
+    command = ["launch", "--shards", 2, "--preset", "auto", "--max-tokens", "2e7", "--out", out]
     launcher = program(*command, script, tmp_path, module="diloco")
     url = re.search(r"http://[\d.:]+", launcher.wait_line("http://", stream="stdout"))[0]
 

@@ -50,7 +50,7 @@ from diloco._launcher.state.site_copy import copies_in, record_of
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 LISTEN = ("--listen", "127.0.0.1:0")
-RUN = ("--preset", "pretrain", "--max-tokens", "2e7")
+RUN = ("--preset", "auto", "--max-tokens", "2e7")
 RELEASED = Path(__file__).parents[2] / "released"
 TRAINED = math.log(50257) / 2  # a loss
 
@@ -197,7 +197,7 @@ def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_l
     edges = status["data"][0]["read"]
     assert abs(sum(edges[1::2]) - sum(edges[::2]) - status["run_tokens"]) <= 2 * 16 * 4
     assert says(paris, f"has trained on {status['run_tokens']:,} tokens")
-    assert (status["settings"]["preset"], status["settings"]["max_tokens"]) == ("pretrain", "30000000")
+    assert (status["settings"]["preset"], status["settings"]["max_tokens"]) == ("auto", "30000000")
     moved.send_signal(signal.SIGTERM)
     moved.wait()
     sites.first("lyon", "--take-over", *LISTEN)
@@ -395,7 +395,7 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
                 patch.setattr(os, name, crashing(getattr(os, name)))
             take_over()
         options = take_over()
-        kept = {"preset": "pretrain", "max_tokens": "200", "trust_radius": "0", "scale_inner": "false"}  # its own rule
+        kept = {"preset": "auto", "max_tokens": "200", "trust_radius": "0", "scale_inner": "false"}  # its own rule
         assert (options.site, options.settings) == ("lyon", kept)
         assert light.stored_state(options.state)[:2] == ({0: 8, 1: 7, 2: 7, 3: 7}, 202)
         assert (out / "state/learners/lyon.learner-0").is_dir() and (out / "keys/syncer.secret").exists()

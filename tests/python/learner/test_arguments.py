@@ -26,7 +26,7 @@ def calls(address, folder):
         return call
 
     def stop(**options):
-        with diloco.Syncer(shutdown_s=0) as live:
+        with diloco.Syncer(preset="none", shutdown_s=0) as live:
             live.stop(**options)
 
     return {
@@ -78,7 +78,9 @@ def test_wrong_arguments_are_refused_by_name(nobody, tmp_path, function):
 
 
 def test_numpy_numbers_and_infinite_timeouts_are_accepted():
-    with diloco.Syncer(outer_lr=np.float64(0.25), merge_threads=np.int64(1), shutdown_s=float("inf")) as live:
+    with diloco.Syncer(
+        preset="none", outer_lr=np.float64(0.25), merge_threads=np.int64(1), shutdown_s=float("inf")
+    ) as live:
         diloco.Learner(small_model(), live.endpoint, join_timeout_s=float("inf")).close(float("inf"))
         assert diloco.status(live.endpoint, float("inf"))["settings"]["outer_lr"] == "0.25"
 

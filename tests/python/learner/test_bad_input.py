@@ -36,7 +36,7 @@ def join(address: str, model: torch.nn.Module | None = None, **options: Any) -> 
     return diloco.Learner(model or small_model(), address, **options)
 
 
-MAKERS: list[Callable[[str], Any]] = [join, diloco.status, lambda address: diloco.Syncer(address)]
+MAKERS: list[Callable[[str], Any]] = [join, diloco.status, lambda address: diloco.Syncer(address, preset="none")]
 
 
 # ---- addresses ----
@@ -76,13 +76,13 @@ def test_port_in_use(running: Callable[..., diloco.Syncer]) -> None:
     taken = running().endpoint
     words = f"port {taken.split(':')[1]} is already in use.*choose another port"
     with pytest.raises(ConnectionError, match=words + r".*\[port-in-use\]"):
-        diloco.Syncer(bind=taken)
+        diloco.Syncer(preset="none", bind=taken)
 
 
 def test_bind_off_loopback_has_to_be_asked_for() -> None:
     with pytest.raises(ValueError, match=r"bind '0\.0\.0\.0:0' can be reached from other machines.*insecure=True"):
-        diloco.Syncer(bind="0.0.0.0:0")
-    with diloco.Syncer(bind="0.0.0.0:0", insecure=True) as syncer:
+        diloco.Syncer(preset="none", bind="0.0.0.0:0")
+    with diloco.Syncer(preset="none", bind="0.0.0.0:0", insecure=True) as syncer:
         assert syncer.endpoint.startswith("0.0.0.0:")
 
 
@@ -110,7 +110,7 @@ def test_misspelt_argument() -> None:
         ({"sync_every": "often"}, 'sync_every must be a whole number .*, got "often"'),
         ({"sync_every": 0}, "sync_every must be at least 1, got 0"),
         ({"mode": "lockstpe"}, r"mode .*lockstep.*lockstpe"),
-        ({"overlap_steps": 24}, "overlap_steps must be below sync_every, got overlap_steps 24 with sync_every 24"),
+        ({"overlap_steps": 24}, "overlap_steps must be below sync_every, got overlap_steps 24 with sync_every 16"),
         ({"grace_gamma": 1.5}, "grace_gamma"),
     ],
 )
@@ -131,7 +131,7 @@ def test_unknown_variable(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_wrong_value_of_a_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DILOCO_SYNC_EVERY", "often")
     with pytest.raises(ValueError, match=r"environment variable DILOCO_SYNC_EVERY: .*often"):
-        diloco.Syncer()
+        diloco.Syncer(preset="none")
 
 
 def test_settings_of_the_learner_must_be_the_runs(running: Callable[..., diloco.Syncer]) -> None:
@@ -214,6 +214,6 @@ def test_quorum_above_the_learners_there_are_waits_and_says_so(running: Callable
 def test_unwritable_files(tmp_path: Path) -> None:
     missing = tmp_path / "missing"
     with pytest.raises(ValueError, match=r"event log: cannot open '.*missing/log'.*name a file in a directory"):
-        diloco.Syncer(event_log=missing / "log")
+        diloco.Syncer(preset="none", event_log=missing / "log")
     with pytest.raises(ValueError, match=r"ledger_dir: cannot create '.*missing/.*'.*name a directory"):
         join("127.0.0.1:1", ledger_dir=missing)

@@ -83,7 +83,7 @@ def test_complex_weights_are_given_and_saved_in_their_own_dtype(nobody: str, cap
             opt.load_state_dict(saved)
         model.load_state_dict(anchors)
     assert caplog.text.count("is complex128; it is synchronised with complex64 precision") == 2
-    assert diloco.explain(Spectral(True)).numel == 2 * 25
+    assert diloco.explain(Spectral(True), preset="none").numel == 2 * 25
 
 
 def test_nan_in_one_part_of_a_complex_weight_is_refused() -> None:
@@ -138,7 +138,7 @@ def test_every_form_of_a_dtype_arrives_to_the_bit(dtype: torch.dtype) -> None:
     first, second = strided_forms(dtype, 1), strided_forms(dtype, 2)
     layout = {name: (id(p), p.stride(), p.data_ptr()) for name, p in second.items()}
     with (
-        diloco.Syncer(shutdown_s=0.5) as syncer,
+        diloco.Syncer(preset="none", shutdown_s=0.5) as syncer,
         diloco.Learner(first, syncer.endpoint, learner_id="first"),
         diloco.Learner(second, syncer.endpoint, learner_id="second") as learner,
     ):
@@ -329,7 +329,7 @@ def test_moments_and_rates_survive_adoptions() -> None:
 
 
 def test_a_dead_syncer_ends_training_only_if_asked_to() -> None:
-    syncer = diloco.Syncer(shutdown_s=0.0, heartbeat_interval_s=0.1, heartbeat_timeout_s=0.5)
+    syncer = diloco.Syncer(preset="none", shutdown_s=0.0, heartbeat_interval_s=0.1, heartbeat_timeout_s=0.5)
     patient, other = small_model(), small_model()
     with (
         wrap(patient, syncer.endpoint, learner_id="patient") as opt,

@@ -74,7 +74,7 @@ def test_a_learner_is_exact_never_waits_and_takes_only_the_ring(device, job):
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
 @pytest.mark.parametrize("kind", RANKS)
 def test_under_pretrain_the_kernels_stage_and_adopt_and_only_encoded_bytes_come_back(kind, device, job):
-    reports = job("pretrain", device, RANKS[kind], {"preset": "pretrain"}, steps=FIRST_STEPS + 49, kind=kind)
+    reports = job("pretrain", device, RANKS[kind], {"preset": "auto"}, steps=FIRST_STEPS + 49, kind=kind)
     assert kind == "fsdp2" or reports[0]["values"] == reports[-1]["values"]
     for report in reports:
         first, last = report["counts"][FIRST_STEPS], report["counts"][-1]
@@ -91,7 +91,7 @@ def test_under_pretrain_the_kernels_stage_and_adopt_and_only_encoded_bytes_come_
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
 @pytest.mark.parametrize("kind", RANKS)
 def test_in_lockstep_the_kernels_give_the_bits_of_a_learner_on_the_cpu(kind, device, job):
-    order = {"run_settings": {"preset": "pretrain", "mode": "lockstep"}, "steps": 36, "kind": kind}
+    order = {"run_settings": {"preset": "auto", "mode": "lockstep"}, "steps": 36, "kind": kind}
     on_cpu = job("noisy", "cpu", RANKS[kind], **order)
     for report, expected in zip(job("noisy", device, RANKS[kind], **order), on_cpu, strict=True):
         assert report["digests"] == expected["digests"]
@@ -169,7 +169,7 @@ def test_the_threads_of_the_host_follow_the_cores_of_the_rank(cores, ranks, thre
 
 
 def test_the_default_ring_holds_the_fragments_of_eight_billion_parameters(job):
-    settings = {"preset": "pretrain", "sync_every": 48}
+    settings = {"preset": "auto", "sync_every": 48}
     (report,) = job("stall", run_settings=settings, steps=40, scale=8 * SCALE, parameters=8 * 10**9)
     assert report["adoptions"] >= 8 and not any(report["waits"][FIRST_STEPS:])
     assert "Raise device_buffer_bytes" not in report["log"]
@@ -290,7 +290,7 @@ def test_a_step_inside_a_graph_capture_is_refused(job):
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
 @pytest.mark.parametrize("kind", RANKS)
 def test_the_buffers_of_rank_0_reach_the_run_without_a_wait(device, kind, job):
-    settings = {"preset": "pretrain"} | SCHEDULE
+    settings = {"preset": "auto"} | SCHEDULE
     for report in job("with_buffers", device, RANKS[kind], settings, steps=40, kind=kind, run_has_them=True):
         assert report["own"] == report["read"] == [40, 10]
         assert report["adoptions"] >= 9 and not any(report["waits"][FIRST_STEPS:])
@@ -298,7 +298,7 @@ def test_the_buffers_of_rank_0_reach_the_run_without_a_wait(device, kind, job):
 
 
 def test_a_sharded_island_continues_a_run_without_buffers(job):
-    reports = job("with_buffers", "mock", 2, {"preset": "pretrain"}, steps=20, kind="fsdp2", run_has_them=False)
+    reports = job("with_buffers", "mock", 2, {"preset": "auto"}, steps=20, kind="fsdp2", run_has_them=False)
     assert [report["own"] for report in reports] == [[20, 5], [40, 25]] and reports[0]["adoptions"] >= 6
     assert "buffers stay local, because the run began without them: 'count', 'level'" in reports[0]["log"]
 

@@ -41,7 +41,7 @@ def exported(source, folder):
 
 @pytest.mark.parametrize("quorum", [1, 2])
 def test_after_finishing_the_model_and_the_syncer_have_every_step(quorum, caplog):
-    with diloco.Syncer(min_quorum=quorum, wire_dtype="f32", sync_every=1000, num_fragments=1) as syncer:
+    with diloco.Syncer(preset="none", min_quorum=quorum, wire_dtype="f32", sync_every=1000, num_fragments=1) as syncer:
         (first, a), (last, b) = counter(syncer.endpoint, "a"), counter(syncer.endpoint, "b")
         for _ in range(50):
             a.step()
@@ -66,7 +66,7 @@ def test_after_finishing_the_model_and_the_syncer_have_every_step(quorum, caplog
 
 
 def test_work_that_cannot_be_merged_is_named_and_stays_in_the_model(caplog):
-    with diloco.Syncer(min_quorum=2) as syncer:
+    with diloco.Syncer(preset="none", min_quorum=2) as syncer:
         model, opt = counter(syncer.endpoint, "a")
         for _ in range(30):
             opt.step()
@@ -78,7 +78,7 @@ def test_work_that_cannot_be_merged_is_named_and_stays_in_the_model(caplog):
 
 
 @pytest.mark.parametrize(
-    "settings", [{}, {"preset": "pretrain"}, {"wire_dtype": "int4", "downlink_dtype": "int4"}], ids=str
+    "settings", [{}, {"preset": "auto"}, {"wire_dtype": "int4", "downlink_dtype": "int4"}], ids=str
 )
 def test_at_the_end_of_the_budget_islands_and_single_processes_hold_the_exported_model(ranks, tmp_path, settings):
     budget, log, capture = 150 * BATCH, tmp_path / "events.jsonl", tmp_path / "capture"
@@ -113,7 +113,7 @@ def test_at_the_end_of_the_budget_islands_and_single_processes_hold_the_exported
 
 
 def test_a_run_that_is_started_again_goes_on_where_its_budget_was(tmp_path):
-    settings = {"max_tokens": 100, "state_dir": tmp_path, "wire_dtype": "f32"}
+    settings = {"preset": "none", "max_tokens": 100, "state_dir": tmp_path, "wire_dtype": "f32"}
     with diloco.Syncer(**settings) as syncer:
         _, opt = counter(syncer.endpoint, "a")
         for _ in range(60):
@@ -136,7 +136,7 @@ def test_a_run_that_is_started_again_goes_on_where_its_budget_was(tmp_path):
 
 
 def test_the_schedule_follows_the_budget_and_a_late_learner_joins_it():
-    with diloco.Syncer(max_tokens=100) as syncer:
+    with diloco.Syncer(preset="none", max_tokens=100) as syncer:
         _, opt = counter(syncer.endpoint, "a")
         scheduler = diloco.ProgressLR(opt, warmup=0.1, decay="linear", final=0.2, decay_from=0.6)
         rates = []
@@ -172,7 +172,7 @@ class Container(torch.optim.Optimizer):
 def test_the_schedule_reaches_the_optimizers_in_a_container():
     model = torch.nn.Linear(2, 2)
     with (
-        diloco.Syncer(max_tokens=100) as syncer,
+        diloco.Syncer(preset="none", max_tokens=100) as syncer,
         diloco.DiLoCoOptimizer(Container(model, [1.0, 2.0]), model, syncer.endpoint, tokens=lambda: 25) as opt,
     ):
         scheduler = diloco.ProgressLR(opt, warmup=0, decay="linear", final=0)
@@ -184,7 +184,7 @@ def test_the_schedule_reaches_the_optimizers_in_a_container():
 
 
 def test_the_schedule_is_refused_without_a_budget_and_waits_for_a_syncer(nobody, caplog):
-    with diloco.Syncer() as syncer, counter(syncer.endpoint, "a")[1] as opt:
+    with diloco.Syncer(preset="none") as syncer, counter(syncer.endpoint, "a")[1] as opt:
         assert (opt.progress, opt.finished) == (0.0, False)
         with pytest.raises(ValueError, match="this run has none; start the syncer with --max-tokens"):
             diloco.ProgressLR(opt)

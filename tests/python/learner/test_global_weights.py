@@ -15,7 +15,14 @@ from toys import small_model
 import diloco
 
 # Nothing is merged before the learner finishes, and then the global weights are the ones that it delivers.
-AT_THE_END = {"sync_every": 1000, "num_fragments": 1, "wire_dtype": "f32", "outer_optimizer": "sgd", "outer_lr": 1}
+AT_THE_END = {
+    "preset": "none",
+    "sync_every": 1000,
+    "num_fragments": 1,
+    "wire_dtype": "f32",
+    "outer_optimizer": "sgd",
+    "outer_lr": 1,
+}
 # After an even number of steps all work is merged, and the local weights differ by what the wire has rounded away.
 ROUNDING = HALVING | {"wire_dtype": "bf16"}
 

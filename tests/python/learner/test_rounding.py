@@ -21,7 +21,13 @@ from diloco.sim import LearnerSpec, VirtualCluster
 OPS = torch.ops.diloco
 CODECS = ["f32", "bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"]  # in the order of their numbers
 SHORT = [torch.bfloat16, torch.float16]
-PLAIN: dict[str, Any] = {"merge": "mean", "outer_optimizer": "sgd", "num_fragments": 1, "sync_every": 2}
+PLAIN: dict[str, Any] = {
+    "preset": "none",
+    "merge": "mean",
+    "outer_optimizer": "sgd",
+    "num_fragments": 1,
+    "sync_every": 2,
+}
 
 
 def noise(size: int, seed: int) -> Tensor:
@@ -100,7 +106,7 @@ def push(model: Any, seed: int) -> None:
 AT_REST: dict[str, dict[str, Any]] = {
     **{codec: PLAIN | {"wire_dtype": codec, "outer_lr": 3.7} for codec in CODECS},
     **{f"{codec} down": PLAIN | {"downlink_dtype": codec, "outer_lr": 3.7} for codec in ("param", "bf16", "int4")},
-    "pretrain": {"preset": "pretrain", "sync_every": 4, "downlink_dtype": "int4"},
+    "auto": {"preset": "auto", "sync_every": 4, "downlink_dtype": "int4"},
     "overwrite": PLAIN | {"adopt": "overwrite", "outer_lr": 3.7},
     "feedback": PLAIN | {"adopt": "overwrite", "outer_lr": 3.7, "wire_dtype": "int4", "error_feedback": True},
     "blend": PLAIN | {"adopt": "blend", "blend_alpha": 0.75, "outer_lr": 0.7},

@@ -21,7 +21,14 @@ from diloco.cli.replay import run_replay as replay
 from diloco.sim import LearnerSpec, VirtualCluster
 
 # With these a lone learner's work arrives unchanged in the global weights.
-PLAIN = {"sync_every": 4, "num_fragments": 3, "outer_optimizer": "sgd", "outer_lr": 1, "wire_dtype": "f32"}
+PLAIN = {
+    "preset": "none",
+    "sync_every": 4,
+    "num_fragments": 3,
+    "outer_optimizer": "sgd",
+    "outer_lr": 1,
+    "wire_dtype": "f32",
+}
 PLAIN |= {"max_carry_steps": 10**6}
 # Under RDA a matrix of 2^20 elements stays whole, as every tensor did in 521c019.
 KEEPS_WHOLE = {"merge_overrides": "embed=rda"}
@@ -62,7 +69,7 @@ def peak_over_mean(sizes):
     return max(sizes) * len(sizes) / sum(sizes)
 
 
-@pytest.mark.parametrize("settings", [{}, {"preset": "pretrain"}, {"num_fragments": 32}], ids=str)
+@pytest.mark.parametrize("settings", [{}, {"preset": "auto"}, {"num_fragments": 32}], ids=str)
 @pytest.mark.parametrize("name", MODELS)
 def test_known_models_get_even_fragments_and_keep_their_hidden_matrices_whole(name, settings, record_property):
     model = MODELS[name]()
@@ -77,15 +84,15 @@ def test_known_models_get_even_fragments_and_keep_their_hidden_matrices_whole(na
 
 def test_the_table_of_llama_adds_at_most_three_tenths_to_the_operations_of_a_sync():
     specs = [(name, list(tensor.shape), "float32", []) for name, tensor in MODELS["llama-3.2-1b"]().items()]
-    work, averaged = (sum(_C.merge_work(specs, {"preset": "pretrain"} | more)) for more in ({}, {"iso_floor": "0"}))
+    work, averaged = (sum(_C.merge_work(specs, {"preset": "auto"} | more)) for more in ({}, {"iso_floor": "0"}))
     assert averaged < work <= 1.3 * averaged
 
 
 def test_explain_says_what_is_split_and_where_the_merge_changes():
-    assert "embed_tokens.weight[0:" in (text := str(diloco.explain(MODELS["gpt2"]())))
+    assert "embed_tokens.weight[0:" in (text := str(diloco.explain(MODELS["gpt2"](), preset="none")))
     assert "split into row ranges: embed_tokens.weight" in text and "range by range" not in text
     with torch.device("meta"):
-        text = str(diloco.explain(nn.Linear(2048, 2048)))
+        text = str(diloco.explain(nn.Linear(2048, 2048), preset="none"))
     assert "which is not the merge of the whole tensor: weight" in text
 
 
@@ -95,7 +102,7 @@ def test_a_sparse_embedding_is_spread_over_the_period_and_unused_rows_keep_their
         layers = nn.ModuleList(nn.Linear(32, 128, bias=False) for _ in range(24))
         return nn.ModuleDict({"embed": nn.Embedding(32768, 32, sparse=True), "layers": layers})
 
-    live = cleanup.enter_context(diloco.Syncer(shutdown_s=0.1))
+    live = cleanup.enter_context(diloco.Syncer(preset="none", shutdown_s=0.1))
     words = {"a": torch.arange(100), "b": torch.arange(20000, 20100)}
     models, optimizers = {name: make() for name in words}, {}
     for name, model in models.items():
@@ -322,7 +329,7 @@ def test_without_a_syncer_ranges_are_merged_and_a_checkpoint_keeps_its_plan(spli
 def test_the_invariants_of_the_virtual_cluster_hold_with_row_ranges():
     layout = {"embed.weight": (1024, 1024), "h.0.weight": (8, 8), "h.1.weight": (8, 8)}
     learners = [LearnerSpec("a", step_s=1.0), LearnerSpec("b", step_s=1.3)]
-    cluster = VirtualCluster(learners, layout=layout, sync_every=4, num_fragments=3)
+    cluster = VirtualCluster(learners, preset="none", layout=layout, sync_every=4, num_fragments=3)
     cluster.run_until(12)
     assert peak_over_mean([numel for _, numel in cluster.fragments()]) < 1.01
     assert len(cluster.merges()) >= 6 and cluster.check() == []

@@ -229,7 +229,7 @@ def test_a_delivery_without_a_time_limit_ends_when_it_gets_no_further(syncer, ta
 
 def test_a_learner_that_evaluates_is_not_called_late():
     cluster = VirtualCluster(
-        [LearnerSpec("a"), LearnerSpec("b", pauses=((100, 400),))], layout={"w": (8, 8), "v": (8, 8)}
+        [LearnerSpec("a"), LearnerSpec("b", pauses=((100, 400),))], preset="none", layout={"w": (8, 8), "v": (8, 8)}
     )
     cluster.run_until(600)
     assert cluster.merged_fraction("b") > 0.8 and "[learner-late]" not in "".join(cluster.log_lines())

@@ -45,7 +45,7 @@ def exported(source, folder):
 
 @pytest.mark.usefixtures("warm_starts")
 def test_a_launch_under_pretrain_leaves_a_file_that_loads_strictly_and_equals_the_learners(tmp_path):
-    options = ["--learners", 2, "--gpus", 0, "--preset", "pretrain", "--max-tokens", 300, "--out", tmp_path / "run"]
+    options = ["--learners", 2, "--gpus", 0, "--preset", "auto", "--max-tokens", 300, "--out", tmp_path / "run"]
     done = run_diloco("launch", *options, whole_model.__file__, tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     state, fresh = loaded(tmp_path / "run/model.safetensors"), Whole().state_dict()
@@ -154,9 +154,9 @@ def test_an_adoption_keeps_the_later_change_of_a_buffer_but_never_overshoots():
 @pytest.mark.parametrize(
     "settings",
     [
-        {"preset": "pretrain"},
-        {"preset": "pretrain", "max_tokens": 10**6, "downlink_dtype": "sign1"},
-        {"preset": "pretrain", "max_tokens": 40},
+        {"preset": "auto"},
+        {"preset": "auto", "max_tokens": 10**6, "downlink_dtype": "sign1"},
+        {"preset": "auto", "max_tokens": 40},
         {"preset": "async", "downlink_dtype": "bf16"},
         LOCKSTEP | {"min_quorum": 1, "downlink_dtype": "int4"},  # nothing is left to merge at the end
     ],
@@ -173,7 +173,7 @@ def test_the_last_learner_ends_with_the_export(settings, tmp_path):
 
 
 def test_a_snapshot_has_the_buffers_also_of_a_model_that_has_grown(tmp_path):
-    with diloco.Syncer(preset="pretrain") as syncer, wrap(model := Whole(), syncer) as optimizer:
+    with diloco.Syncer(preset="auto") as syncer, wrap(model := Whole(), syncer) as optimizer:
         optimizer.recover()
         model.added = nn.Parameter(torch.full((7,), 3.0))
         optimizer.add_param_group({"params": [model.added]})
@@ -191,7 +191,7 @@ def test_a_snapshot_has_the_buffers_also_of_a_model_that_has_grown(tmp_path):
         assert ended[0].returncode == 0, ended[0].stderr
     model = Whole()
     model.added = nn.Parameter(torch.zeros(7))
-    with diloco.Syncer(preset="pretrain", from_snapshot=tmp_path / "snapshot") as syncer, wrap(model, syncer) as again:
+    with diloco.Syncer(preset="auto", from_snapshot=tmp_path / "snapshot") as syncer, wrap(model, syncer) as again:
         assert again.recover(snapshot=tmp_path / "snapshot").source == "snapshot"
         assert model.count > FIRST_COUNT and model.added.tolist() == [3] * 7
 
@@ -257,7 +257,7 @@ def test_buffers_that_cannot_be_followed_are_named(caplog):
 
 @pytest.mark.parametrize("size", [1, 2])
 def test_a_learner_that_got_only_the_parameters_joins_and_leaves_the_buffers_as_they_are(ranks, size, tmp_path, capfd):
-    with diloco.Syncer(preset="pretrain", sync_every=4, num_fragments=2) as syncer:
+    with diloco.Syncer(preset="auto", sync_every=4, num_fragments=2) as syncer:
         first = wrap(model := Whole(), syncer)
         train(model, first, torch.randn(8, 32))
         first.close(finish=True)
@@ -298,9 +298,16 @@ def with_frozen(value):
 
 
 def test_frozen_tensors_that_differ_are_named_also_after_a_restart_of_the_syncer(tmp_path, caplog):
-    with diloco.Syncer(state_dir=tmp_path) as syncer, wrap(with_frozen(1), syncer), wrap(with_frozen(1), syncer, "b"):
+    with (
+        diloco.Syncer(preset="none", state_dir=tmp_path) as syncer,
+        wrap(with_frozen(1), syncer),
+        wrap(with_frozen(1), syncer, "b"),
+    ):
         assert "frozen" not in caplog.text
-    with diloco.Syncer(state_dir=tmp_path) as syncer, wrap(with_frozen(2), syncer, "c", join_timeout_s=0) as late:
+    with (
+        diloco.Syncer(preset="none", state_dir=tmp_path) as syncer,
+        wrap(with_frozen(2), syncer, "c", join_timeout_s=0) as late,
+    ):
         until(lambda: late.stats() and "differ from those that the run began with: '0.weight'." in caplog.text)
     wrap_all([with_frozen(1), with_frozen(2)])
     assert "[rank-1] frozen tensors differ from those of rank 0: '0.weight'," in caplog.text

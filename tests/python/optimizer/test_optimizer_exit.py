@@ -242,7 +242,9 @@ try:
 except KeyboardInterrupt:
     sys.exit(11)
 """
-    with diloco.Syncer(mode="lockstep", overlap_steps=0, sync_every=4, num_fragments=1, min_quorum=2) as syncer:
+    with diloco.Syncer(
+        preset="none", mode="lockstep", overlap_steps=0, sync_every=4, num_fragments=1, min_quorum=2
+    ) as syncer:
         assert_clean(run(program, syncer.endpoint), 11)
 
 

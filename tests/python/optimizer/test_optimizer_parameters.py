@@ -243,7 +243,10 @@ def test_notices(nobody: str, caplog: pytest.LogCaptureFixture) -> None:
 
 def test_changed_parameter_is_refused_by_name() -> None:
     model = small_model()
-    with diloco.Syncer(shutdown_s=0.5, sync_every=1, overlap_steps=0) as syncer, wrap(model, syncer.endpoint) as opt:
+    with (
+        diloco.Syncer(preset="none", shutdown_s=0.5, sync_every=1, overlap_steps=0) as syncer,
+        wrap(model, syncer.endpoint) as opt,
+    ):
         model.to(torch.bfloat16)
         with pytest.raises(ValueError, match=r"parameter '0.*' was float32 .* and is bfloat16 .* now"):
             deadline = time.monotonic() + 20  # it is noticed when the syncer asks for the parameter

@@ -108,7 +108,7 @@ def test_copy_is_disconnected_and_complete(how: str, scheduled: bool) -> None:
 def test_learner_and_syncer_refuse_to_be_copied(nobody: str) -> None:
     with diloco.Learner(small_model(), nobody) as learner, pytest.raises(TypeError, match="live connection"):
         pickle.dumps(learner)
-    with diloco.Syncer() as syncer, pytest.raises(TypeError, match="running server"):
+    with diloco.Syncer(preset="none") as syncer, pytest.raises(TypeError, match="running server"):
         copy.deepcopy(syncer)
 
 

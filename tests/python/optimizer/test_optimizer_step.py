@@ -295,7 +295,7 @@ def test_a_skipped_step_delays_the_round(nobody: str) -> None:
     """H = 4, infinity at the second of 5 iterations: 4 steps, the first round at iteration 5, with the weight of 4."""
     settings = {"mode": "lockstep", "sync_every": 4, "num_fragments": 1, "overlap_steps": 0, "wire_dtype": "f32"}
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0)
-    with diloco.Syncer(**settings, shutdown_s=0.5) as syncer:
+    with diloco.Syncer(preset="none", **settings, shutdown_s=0.5) as syncer:
         pair = Pair(syncer.endpoint, sgd)
         with pair.opt:
             for iteration in range(1, 6):
@@ -348,7 +348,7 @@ def test_micro_batches_are_not_steps(set_to_none: bool) -> None:
     settings = {"mode": "lockstep", "sync_every": 10, "num_fragments": 1, "overlap_steps": 0, "wire_dtype": "f32"}
     model = small_model()
     with (
-        diloco.Syncer(**settings, shutdown_s=0.5) as syncer,
+        diloco.Syncer(preset="none", **settings, shutdown_s=0.5) as syncer,
         diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, syncer.endpoint) as opt,
     ):
         for number in range(1, 81):
@@ -376,7 +376,7 @@ def test_a_step_of_no_tokens_is_a_step_without_weight() -> None:
     """It counts and moves the clock; what it changed is merged with the tokens of later steps."""
     settings = {"mode": "lockstep", "sync_every": 4, "num_fragments": 1, "overlap_steps": 0, "wire_dtype": "f32"}
     tokens = iter([16, 0, 0, 16])
-    with diloco.Syncer(**settings, shutdown_s=0.5) as syncer:
+    with diloco.Syncer(preset="none", **settings, shutdown_s=0.5) as syncer:
         pair = Pair(syncer.endpoint, sgd)
         pair.opt._tokens = lambda: next(tokens)
         with pair.opt:
@@ -410,7 +410,7 @@ def test_a_step_of_the_inner_optimizer_alone_is_noticed(nobody: str, caplog: pyt
 
 
 def test_stats_have_the_same_keys_whatever_happens(nobody: str) -> None:
-    with diloco.Syncer(mode="lockstep", overlap_steps=0, shutdown_s=0.5) as syncer:
+    with diloco.Syncer(preset="none", mode="lockstep", overlap_steps=0, shutdown_s=0.5) as syncer:
         alone, here = Pair(nobody, sgd), Pair(syncer.endpoint, sgd)
         keys = set(here.opt.stats())
         assert keys == set(alone.opt.stats()) == set(copy.deepcopy(here.opt).stats())

@@ -15,7 +15,7 @@ FILES = {
 TREES = {name: ast.parse(file.read_text()) for name, file in FILES.items()}
 # A module imports only from its own layer and later ones. The star stands for the package's other modules.
 LAYERS = {
-    "diloco": "__main__ cli _launcher sim _lab _tools * _learner _model _checkpoint ops _base",
+    "diloco": "__main__ cli _launcher sim _lab _tools * _learner _model _checkpoint _base",
     "diloco._learner": "* recovery template data parts",
     "diloco._model": "state optim island values dist *",
 }

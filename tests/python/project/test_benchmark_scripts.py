@@ -18,7 +18,7 @@ def output(script: str, *words: object, cold: bool = False) -> str:
 
 
 def test_the_first_join_uploads_the_model() -> None:
-    report = json.loads(output("first_join.py", "--scale", 0.01, "--preset", "pretrain"))
+    report = json.loads(output("first_join.py", "--scale", 0.01, "--preset", "auto"))
     assert report["bytes_up_and_down"][0] > report["parameters"] > 0
 
 
@@ -36,7 +36,7 @@ def test_a_generated_log_passes_the_audit() -> None:
 
 
 def test_the_costs_of_shards_are_measured() -> None:
-    (report,) = json.loads(output("shard_scale.py", "size", "--parameters", 5e6, "--preset", "pretrain")).values()
+    (report,) = json.loads(output("shard_scale.py", "size", "--parameters", 5e6, "--preset", "auto")).values()
     assert report["memory_ratio"] > 0
 
 

@@ -27,7 +27,7 @@ def test_gpt2_lowers_its_held_out_loss_through_a_kill(program, tmp_path):
     (folder / "inner").mkdir(parents=True)
     shutil.copy(argparse.__file__, folder / "inner")
     (folder / ".index").write_bytes(b"\xff")
-    words = ["launch", "--learners", 2, "--preset", "pretrain", "--max-tokens", 8000, "--setting", "num_fragments=4"]
+    words = ["launch", "--learners", 2, "--preset", "auto", "--max-tokens", 8000, "--setting", "num_fragments=4"]
     # In lockstep no learner can spend this small budget while the other one starts.
     words += ["--setting", "min_quorum=2", "--setting", "mode=lockstep", "--out", out, SCRIPT, "--save", saved]
     words += ["--layers", 2, "--width", 32, "--batch", 1, "--length", 32, "--lr", 1e-2, "--text", folder]
@@ -55,7 +55,7 @@ def test_gpt2_lowers_its_held_out_loss_through_a_kill(program, tmp_path):
 def test_gpt2_trains_at_two_sites_through_a_kill_a_stop_and_a_continuation(program, tmp_path):
     out, here = tmp_path / "run", tmp_path / "here"
     script = [SCRIPT, "--layers", 2, "--width", 32, "--batch", 1, "--length", 32, "--lr", 1e-2]
-    listen = ["--listen", "127.0.0.1:0", "--preset", "pretrain", "--max-tokens", 16000, "--out", out]
+    listen = ["--listen", "127.0.0.1:0", "--preset", "auto", "--max-tokens", 16000, "--out", out]
     # In lockstep no learner can spend this small budget while the other one starts.
     listen += ["--setting", "num_fragments=4", "--setting", "min_quorum=2", "--setting", "mode=lockstep"]
     join = ["--join", "lyon.invite", "--out", here]

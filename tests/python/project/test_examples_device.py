@@ -21,7 +21,7 @@ def launch(tmp_path):
     """On every rank the kernels must run, and no steady step may wait. It returns the learner's log."""
 
     def run(*script, ranks=1, options=()):
-        words = ["--learners", 1, "--ranks", ranks, "--gpus", 0, "--preset", "pretrain", "--out", "run", *options]
+        words = ["--learners", 1, "--ranks", ranks, "--gpus", 0, "--preset", "auto", "--out", "run", *options]
         done = run_diloco("launch", *words, SUPPORT / "on_mock_device.py", *script, cwd=tmp_path, timeout_s=500)
         assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "run")
         assert "with 0 learner restarts" in done.stdout

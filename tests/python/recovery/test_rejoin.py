@@ -29,7 +29,7 @@ def slow_cluster(model_steps=48, **settings):
         step=step,
         delay_s=0.1,
         bytes_per_s=2 * FRAGMENTS * 32 * 256 / model_steps,
-        preset="pretrain",
+        preset="auto",
         **settings,
     )
     cluster.run_until(FAULT)
@@ -94,7 +94,7 @@ def test_a_learner_gets_the_rest_in_f32_when_the_others_leave():
 @pytest.mark.parametrize("dimensions", [(0, 1), (1, None), (None, 0)], ids=str)
 def test_islands_end_with_the_same_bits_after_half_versions(ranks, tmp_path, dimensions):
     log, capture, hurry = tmp_path / "log", tmp_path / "capture", tmp_path / "hurry"
-    settings = {"preset": "pretrain", "sync_every": 4, "num_fragments": 4, "max_tokens": 10**6}
+    settings = {"preset": "auto", "sync_every": 4, "num_fragments": 4, "max_tokens": 10**6}
     settings["max_tokens_per_step"] = 2 * 10**6  # In a hurry, one step spends the budget.
     with (
         diloco.Syncer(event_log=log, capture=capture, **settings) as syncer,
@@ -117,7 +117,7 @@ def test_islands_end_with_the_same_bits_after_half_versions(ranks, tmp_path, dim
 @pytest.mark.parametrize(
     ("settings", "dtype", "spared"),
     [
-        ({"preset": "pretrain"}, torch.float32, True),
+        ({"preset": "auto"}, torch.float32, True),
         ({"preset": "finetune"}, torch.bfloat16, True),
         ({"downlink_dtype": "bf16"}, torch.float32, False),
     ],

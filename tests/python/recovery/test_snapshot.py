@@ -25,7 +25,14 @@ from diloco.cli.export import run_export
 from diloco.cli.replay import run_replay as replay
 from diloco.cli.snapshot import run_snapshot
 
-SETTINGS = {"sync_every": 4, "num_fragments": 2, "outer_optimizer": "nesterov", "outer_lr": 0.5, "outer_momentum": 0.3}
+SETTINGS = {
+    "preset": "none",
+    "sync_every": 4,
+    "num_fragments": 2,
+    "outer_optimizer": "nesterov",
+    "outer_lr": 0.5,
+    "outer_momentum": 0.3,
+}
 
 
 def take(live, folder, *steps, **options):
@@ -275,7 +282,7 @@ def test_sigterm_leaves_no_folder(syncer, trainer, program, tmp_path):
 
 def test_a_syncer_refuses_what_is_no_snapshot_of_its_run(of_four, tmp_path):
     with pytest.raises(OSError, match="is no snapshot"):
-        diloco.Syncer(from_snapshot=tmp_path)
+        diloco.Syncer(preset="none", from_snapshot=tmp_path)
     with pytest.raises(ValueError, match="num_fragments = 2, this syncer has 3"):
         diloco.Syncer(from_snapshot=of_four[0], **SETTINGS | {"num_fragments": 3})
     with pytest.raises(ValueError, match="is a snapshot, which a run would overwrite"):

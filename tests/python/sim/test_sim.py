@@ -137,7 +137,7 @@ def test_merges_tell_who_took_part() -> None:
 
 
 def test_without_a_model_the_parameters_walk() -> None:
-    cluster = VirtualCluster([LearnerSpec("a"), LearnerSpec("b")], layout=LAYOUT, num_fragments=2)
+    cluster = VirtualCluster([LearnerSpec("a"), LearnerSpec("b")], preset="none", layout=LAYOUT, num_fragments=2)
     assert cluster.global_parameters() == {}
     cluster.run_until(300.0)
     assert abs(flat(cluster.global_parameters()).mean().item() - 1.0) < 0.1
@@ -174,27 +174,27 @@ def test_frozen_partitioned_and_poisoned() -> None:
 def test_wrong_arguments() -> None:
     one = [LearnerSpec("a")]
     with pytest.raises(TypeError, match="did you mean sync_every"):
-        VirtualCluster(one, layout=LAYOUT, sync_evry=3)
+        VirtualCluster(one, preset="none", layout=LAYOUT, sync_evry=3)
     with pytest.raises(ValueError, match="outer_lr"):
-        VirtualCluster(one, layout=LAYOUT, outer_lr=-1)
+        VirtualCluster(one, preset="none", layout=LAYOUT, outer_lr=-1)
     with pytest.raises(TypeError, match="either model or layout"):
-        VirtualCluster(one)
+        VirtualCluster(one, preset="none")
     with pytest.raises(TypeError, match="step"):
-        VirtualCluster(one, model=lambda learner: small_model())
+        VirtualCluster(one, preset="none", model=lambda learner: small_model())
     with pytest.raises(ValueError, match="ids of their own"):
-        VirtualCluster([*one, *one], layout=LAYOUT)
+        VirtualCluster([*one, *one], preset="none", layout=LAYOUT)
     with pytest.raises(ValueError, match="float32"):
-        VirtualCluster(one, model=lambda learner: small_model().double(), step=lambda learner, module: 1)
+        VirtualCluster(one, preset="none", model=lambda learner: small_model().double(), step=lambda learner, module: 1)
     with pytest.raises(IndexError, match="learner 4 of 1"):
-        VirtualCluster(one, layout=LAYOUT).kill_learner(4)
+        VirtualCluster(one, preset="none", layout=LAYOUT).kill_learner(4)
     for wrong in ({"step_s": 0.0}, {"step_s": float("nan")}, {"start_s": -1.0}, {"jitter": 1.0}):
         with pytest.raises(ValueError, match=f"learner 'a': {next(iter(wrong))} must be"):
-            VirtualCluster([LearnerSpec("a", **wrong)], layout=LAYOUT)
+            VirtualCluster([LearnerSpec("a", **wrong)], preset="none", layout=LAYOUT)
     with pytest.raises(ValueError, match="delay_s, bytes_per_s and merge_s must be at least 0"):
-        VirtualCluster(one, layout=LAYOUT, delay_s=-1.0)
+        VirtualCluster(one, preset="none", layout=LAYOUT, delay_s=-1.0)
     for time in (float("inf"), float("nan")):
         with pytest.raises(ValueError, match="a finite time"):
-            VirtualCluster(one, layout=LAYOUT).run_until(time)
+            VirtualCluster(one, preset="none", layout=LAYOUT).run_until(time)
 
 
 def test_callbacks_may_look_and_not_touch() -> None:
@@ -204,7 +204,7 @@ def test_callbacks_may_look_and_not_touch() -> None:
         return 1
 
     seen: list[float] = []
-    cluster = VirtualCluster([LearnerSpec("a")], layout=LAYOUT, step=step)
+    cluster = VirtualCluster([LearnerSpec("a")], preset="none", layout=LAYOUT, step=step)
     with pytest.raises(RuntimeError, match="may read the cluster, but not run or change it"):
         cluster.run_until(5.0)
     assert len(seen) == 1
@@ -222,7 +222,9 @@ def test_nothing_is_left_of_a_cluster() -> None:
 
 
 def test_long_training_before_joining_stays_out_of_a_run_under_way() -> None:
-    cluster = VirtualCluster([LearnerSpec("old"), LearnerSpec("new", start_s=60.0)], layout=LAYOUT, sync_every=8)
+    cluster = VirtualCluster(
+        [LearnerSpec("old"), LearnerSpec("new", start_s=60.0)], preset="none", layout=LAYOUT, sync_every=8
+    )
     cluster.run_until(50.0)
     cluster.kill_syncer()
     cluster.run_until(100.0)

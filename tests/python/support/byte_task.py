@@ -52,7 +52,7 @@ class Run(VirtualCluster):
             model=lambda _: model(),
             begin=lambda i, module: self.trainees.update({i: Trainee(module, batches[i], optimizer)}),
             step=lambda i, _: self.trainees[i].step(schedule(self.now, self.trainees[i].steps + 1)),
-            **{"preset": "pretrain"} | settings,
+            **{"preset": "auto"} | settings,
         )
         self.run_until(0.5)
 

@@ -58,6 +58,7 @@ def main(store: str, rank: int, what: str) -> None:
         torch.optim.SGD(model.parameters(), lr=0.1),
         model,
         group,
+        preset="none",
         mode="lockstep",
         sync_every=4,
         num_fragments=2,

@@ -83,6 +83,7 @@ class CountedRun:
             model=lambda _: CountingModel(samples),
             begin=lambda index, _: self._lives.update({index: _Incarnation(self, index)}),
             step=self._step,
+            preset=options.pop("preset", "none"),
             **{"sync_every": SYNC, "num_fragments": 4, "merge": "mean", "wire_dtype": "f32"} | options,
         )
 

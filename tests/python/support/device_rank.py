@@ -251,7 +251,7 @@ def moved(device, syncer, steps, kind, **options):
 
 def moved_collective(device):
     model = counter_of("single", "cpu")
-    with diloco.CollectiveLearner(model, group=distributed.new_group(backend="gloo")) as learner:
+    with diloco.CollectiveLearner(model, preset="none", group=distributed.new_group(backend="gloo")) as learner:
         model.to(device)
         for _ in range(3):
             learner.step()

@@ -144,7 +144,7 @@ def unfit_models(cases, syncer=None):
         before = [p.detach().clone() for p in module.parameters()]
         with_error = {}
         try:
-            (diloco.Learner(module, syncer) if syncer else diloco.CollectiveLearner(module)).close()
+            (diloco.Learner(module, syncer) if syncer else diloco.CollectiveLearner(module, preset="none")).close()
         except ValueError as error:
             with_error = {"text": str(error)}
         say("tried", case=case, kept=all(map(torch.equal, before, module.parameters())), **with_error)

@@ -64,5 +64,5 @@ def same(left: dict[str, torch.Tensor], right: dict[str, torch.Tensor], atol: fl
 
 @contextmanager
 def syncer(**settings: Any) -> Iterator[diloco.Syncer]:
-    with diloco.Syncer(**settings, shutdown_s=0.5) as running:
+    with diloco.Syncer(**{"preset": "none"} | settings, shutdown_s=0.5) as running:
         yield running

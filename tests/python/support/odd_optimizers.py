@@ -15,6 +15,7 @@ import diloco
 
 # A round every two steps whose result is known: the global weights move by half of the learner's change.
 HALVING: dict[str, Any] = {
+    "preset": "none",
     "mode": "lockstep",
     "sync_every": 2,
     "num_fragments": 1,

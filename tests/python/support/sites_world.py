@@ -126,7 +126,7 @@ class World:
         self.first, *self.joined = self.sites
         self._connect()
         (folder / "settings.toml").write_text(SETTINGS)
-        self.first.options |= {"preset": "pretrain", "shards": self.shards, "max-tokens": 10**8}
+        self.first.options |= {"preset": "auto", "shards": self.shards, "max-tokens": 10**8}
         self.first.options["config"] = "settings.toml"
         self.follow_new_logs()
 

@@ -17,6 +17,7 @@ import diloco
 
 # A round every few steps and f32 on the wire, so that a test needs few steps and can compare numbers.
 QUICK: dict[str, Any] = {
+    "preset": "none",
     "sync_every": 4,
     "num_fragments": 2,
     "wire_dtype": "f32",
@@ -86,6 +87,7 @@ class Pair:
 
 # Two learners that meet every 4 steps: plain synchronous DiLoCo.
 LOCKSTEP: dict[str, Any] = {
+    "preset": "none",
     "mode": "lockstep",
     "sync_every": 4,
     "num_fragments": 1,

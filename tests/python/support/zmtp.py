@@ -28,7 +28,7 @@ _FIELDS = (
 )  # fmt: skip
 _DEFAULTS: dict[str, Any] = dict.fromkeys(_FIELDS, 0) | {
     "magic": b"DLCo",
-    "protocol": 11,
+    "protocol": 12,
     "parts": 1,
     "reserved3": bytes(8),
 }

@@ -127,16 +127,6 @@ for step in range(1, 10**9):
     assert ledger["merged"] == ledger["processed"], ledger
 
 
-def test_who_does_not_know_how_to_finish_is_not_asked(run, capsys):
-    from raw_learner import RawLearner, layout_of
-    from toys import small_model
-
-    syncer = run.syncer()
-    with RawLearner(syncer.endpoint, layout_of(small_model()), "old"):
-        assert command(syncer, "drain", "old") == 2
-        assert "of an older version; end it with SIGTERM" in capsys.readouterr().err
-
-
 @pytest.mark.netns
 def test_orders_are_taken_from_loopback_only(run, host, link):
     here, there = host("syncer"), host("other")

@@ -138,7 +138,7 @@ def test_a_forged_head_of_the_reused_file_gives_whole_pieces_or_none(tmp_path):
 @pytest.mark.parametrize("finish", [True, False])
 def test_the_final_weights_of_pretrain_are_the_anchors_however_the_learners_leave(finish, tmp_path, capsys):
     model, file = nn.Sequential(nn.Linear(33, 31), nn.Linear(31, 35)), tmp_path / "model"
-    with diloco.Syncer(preset="pretrain", sync_every=4, num_fragments=2, state_dir=tmp_path / "state") as syncer:
+    with diloco.Syncer(preset="auto", sync_every=4, num_fragments=2, state_dir=tmp_path / "state") as syncer:
         learner = diloco.Learner(model, syncer.endpoint)
 
         def step():

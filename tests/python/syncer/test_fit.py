@@ -1,4 +1,4 @@
-"""preset = pretrain fits itself to the learners, their links and their optimizer, in simulated time."""
+"""preset = auto fits itself to the learners, their links and their optimizer, in simulated time."""
 
 import json
 
@@ -28,7 +28,7 @@ def run(until, model_steps=(0, 0), mask=1.0, **settings):
         [LearnerSpec(f"l{i}", bytes_per_s=steps and model_bytes / steps) for i, steps in enumerate(model_steps)],
         layout={f"layers.{i}.weight": SHAPE for i in range(FRAGMENTS)},
         step=step,
-        preset="pretrain",
+        preset="auto",
         chunk_bytes=1024,
         **settings,
     )
@@ -156,7 +156,7 @@ def test_only_learners_with_the_same_first_weights_share_their_upload(killed):
         begin=lambda learner, tensors: [tensor.fill_(learner % 2 + 1) for tensor in tensors.values()],
         step=lambda *_: None,
         bytes_per_s=4000,
-        preset="pretrain",
+        preset="auto",
     )
     cluster.run_until(15)
     if killed:
@@ -190,7 +190,7 @@ def test_muon_gets_its_settings_unasked(settings):
         model=lambda _: nn.Linear(16, 16, bias=False),
         begin=lambda learner, model: optimizers.update({learner: torch.optim.Muon(model.parameters(), lr=0.1)}),
         step=step,
-        preset="pretrain",
+        preset="auto",
         trust_radius=0,
         **settings,
     )
@@ -216,8 +216,8 @@ def test_relatives_are_known_by_their_names_or_groups(name, group, expected):
 
 
 def test_fit_is_refused_without_the_preset():
-    with pytest.raises(ValueError, match="fit is used only with preset = pretrain"):
-        VirtualCluster([LearnerSpec("a")], layout={"w": [2]}, fit=True)
+    with pytest.raises(ValueError, match="fit is used only with preset = auto"):
+        VirtualCluster([LearnerSpec("a")], preset="none", layout={"w": [2]}, fit=True)
 
 
 @pytest.mark.parametrize(("model_steps", "codec"), [([1, 96], "int4"), ([1, 300], "int2"), ([1, 1, 200, 300], "int2")])

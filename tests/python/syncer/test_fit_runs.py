@@ -37,7 +37,7 @@ def assert_replays(log, capture):
 @pytest.mark.parametrize("dimensions", [(0, 1), (None, 0)], ids=str)
 def test_islands_change_to_int2_and_end_with_the_same_bits(ranks, tmp_path, dimensions):
     log, capture, hurry = tmp_path / "log", tmp_path / "capture", tmp_path / "hurry"
-    settings = {"preset": "pretrain", "sync_every": 3, "num_fragments": 4, "max_tokens": 10**6, "min_quorum": 2}
+    settings = {"preset": "auto", "sync_every": 3, "num_fragments": 4, "max_tokens": 10**6, "min_quorum": 2}
     settings["max_tokens_per_step"] = 2 * 10**6  # In a hurry, one step spends the budget.
     with (
         diloco.Syncer(event_log=log, capture=capture, chunk_bytes=16384, **settings) as syncer,
@@ -54,7 +54,7 @@ def test_islands_change_to_int2_and_end_with_the_same_bits(ranks, tmp_path, dime
 
 def test_a_learner_alone_loses_nothing_to_int2_also_through_a_snapshot(tmp_path):
     """With a plain mean its weights stay those of training alone."""
-    plain = {"preset": "pretrain", "merge": "mean", "outer_optimizer": "sgd", "outer_lr": 1, "outer_momentum": 0}
+    plain = {"preset": "auto", "merge": "mean", "outer_optimizer": "sgd", "outer_lr": 1, "outer_momentum": 0}
     plain |= {"downlink_dtype": "f32", "sync_every": 3, "max_carry_steps": 10**6, "chunk_bytes": 1024}
     log, model, gradient = tmp_path / "log", torch.nn.Linear(128, 256, bias=False), torch.randn(256, 128)
     alone = model.weight.detach().clone()
@@ -93,7 +93,7 @@ def test_a_learner_alone_loses_nothing_to_int2_also_through_a_snapshot(tmp_path)
 def test_muon_beside_adamw_is_found_and_its_merges_replay(tmp_path, wrapped):
     log, capture, model = tmp_path / "log", tmp_path / "capture", torch.nn.Linear(16, 16)
     inner = [torch.optim.AdamW([model.bias]), torch.optim.Muon([model.weight])]
-    with diloco.Syncer(preset="pretrain", trust_radius=0, event_log=log, capture=capture, shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="auto", trust_radius=0, event_log=log, capture=capture, shutdown_s=0.1) as syncer:
         ours = (
             diloco.DiLoCoOptimizer(inner, model, syncer.endpoint) if wrapped else diloco.Learner(model, syncer.endpoint)
         )
@@ -111,12 +111,12 @@ def test_muon_beside_adamw_is_found_and_its_merges_replay(tmp_path, wrapped):
 
 
 def test_an_order_fixes_a_value_beyond_a_restart_and_so_does_a_learner(tmp_path):
-    with diloco.Syncer(preset="pretrain", state_dir=tmp_path, shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="auto", state_dir=tmp_path, shutdown_s=0.1) as syncer:
         before = syncer.status()["fitted"]
         with diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint, wire_dtype="int4"):
             assert diloco.ctl(syncer.endpoint, outer_lr=0.7) == "outer_lr = 0.7 (was the preset's choice until now)"
         assert before.keys() - syncer.status()["fitted"] == {"outer_lr", "wire_dtype"}
-    with diloco.Syncer(preset="pretrain", state_dir=tmp_path, shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="auto", state_dir=tmp_path, shutdown_s=0.1) as syncer:
         assert before.keys() - syncer.status()["fitted"] == {"outer_lr"}
 
 
@@ -125,7 +125,7 @@ def test_a_released_run_keeps_its_settings_until_fit_is_given(tmp_path, shard):
     state = shutil.copytree(RELEASED / "d5b3c54" / "run" / "state", tmp_path / "state")
 
     def fits(**given):
-        with diloco.Syncer(preset="pretrain", num_fragments=2, state_dir=state, shard=shard, **given) as syncer:
+        with diloco.Syncer(preset="auto", num_fragments=2, state_dir=state, shard=shard, **given) as syncer:
             return bool(syncer.status()["fitted"])
 
     assert [fits(), fits(), fits(fit=True)] == [False, False, True]

@@ -117,7 +117,7 @@ def test_a_joined_site_states_the_scale_once_when_its_learners_train():
 
 
 def test_other_presets_refuse_the_setting():
-    with pytest.raises(ValueError, match="scale_inner is used only with preset = pretrain or auto"):
+    with pytest.raises(ValueError, match="scale_inner is used only with preset = auto"):
         diloco.Syncer(preset="finetune", scale_inner=True)
 
 
@@ -170,4 +170,4 @@ def test_a_run_from_a_released_snapshot_is_not_scaled():
     with diloco.Syncer(
         preset=stored["preset"], num_fragments=stored["num_fragments"], from_snapshot=snapshot
     ) as syncer:
-        assert (stored["preset"], syncer.status()["settings"]["scale_inner"]) == ("pretrain", "false")
+        assert (stored["preset"], syncer.status()["settings"]["scale_inner"]) == ("auto", "false")

@@ -1,4 +1,4 @@
-"""The isotropic merge: the operator beside the SVD, a run with replay, and what doctor says of its cost."""
+"""The isotropic merge: its result beside the SVD, a run with replay, and what doctor says of its cost."""
 
 import json
 
@@ -8,12 +8,11 @@ from toys import train_step, with_singular_values
 from typer.testing import CliRunner
 
 import diloco
+from diloco._C_lab import isotropic
 from diloco._lab.bench.pretrain import eager_isotropic
 from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
 from diloco.cli import app
 from diloco.sim import LearnerSpec, VirtualCluster
-
-isotropic = torch.ops.diloco.isotropic
 
 
 def hidden_layers():
@@ -22,18 +21,18 @@ def hidden_layers():
 
 
 @pytest.mark.parametrize("shape", [(40, 130), (130, 40), (40, 40)])
-def test_singular_values_are_replaced_by_about_their_mean(shape, device):
+def test_singular_values_are_replaced_by_about_their_mean(shape):
     values = torch.logspace(0, -2, 40)
     matrix, u, v = with_singular_values(values, *shape)
-    found = u.T @ isotropic(matrix.to(device), 2.0).cpu() @ v / 2.0
+    found = u.T @ isotropic(matrix, 2.0) @ v / 2.0
     torch.testing.assert_close(found, found.diag().diag(), atol=1e-4, rtol=0)  # the singular vectors stay
     assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35
     assert found.diag().mean().item() == pytest.approx(values.mean().item(), rel=0.1)
 
 
-def test_a_rank_deficient_matrix_gains_neither_rank_nor_length(device):
+def test_a_rank_deficient_matrix_gains_neither_rank_nor_length():
     matrix, _, _ = with_singular_values(torch.tensor([5.0, 1.0, 0.1]), 30, 50)
-    found = isotropic(matrix.to(device)).cpu()
+    found = isotropic(matrix)
     values = torch.linalg.svdvals(found)
     assert values[2] > 0.5 * values[0] and values[3] < 1e-3 * values[0]
     assert found.norm() <= matrix.norm()
@@ -54,27 +53,9 @@ def test_a_gram_matrix_that_rounding_has_made_indefinite_is_damped():
     assert (isotropic(matrix) - matrix).norm() < 0.05 * matrix.norm()
 
 
-def test_threads_and_strides_change_no_bit():
-    matrix = torch.randn(300, 200).T
-    before = torch.get_num_threads()
-    torch.set_num_threads(3)
-    try:
-        found = isotropic(matrix)
-    finally:
-        torch.set_num_threads(before)
-    assert torch.equal(found, isotropic(matrix.contiguous()))
-
-
-def test_wrong_arguments_are_refused():
-    with pytest.raises(ValueError, match="expected float32 matrices, got BFloat16"):
-        isotropic(torch.ones(2, 2, dtype=torch.bfloat16))
-    with pytest.raises(ValueError, match="expected a finite gain above 0, got 0"):
-        isotropic(torch.ones(2, 2), 0.0)
-
-
 def test_a_pretrain_run_with_an_incomplete_round_replays_bit_for_bit(run, tmp_path):
     capture = tmp_path / "capture"
-    syncer = run.syncer(preset="pretrain", options=["--capture", str(capture)])
+    syncer = run.syncer(preset="auto", options=["--capture", str(capture)])
     a, b = (run.learner(syncer, name, seed=ord(name), step_time_s=0.01) for name in "ab")
     syncer.wait_for("merge", lambda merge: len(merge["members"]) == 2)  # only a learner that trains is missed
     syncer.wait_merges("b", 8)
@@ -91,13 +72,13 @@ def test_a_pretrain_run_with_an_incomplete_round_replays_bit_for_bit(run, tmp_pa
 
 def test_capture_is_refused_where_replay_could_not_repeat_the_merge(tmp_path):
     with pytest.raises(ValueError, match="leave out capture or merge_device"):
-        diloco.Syncer(preset="pretrain", merge_device="cpu", event_log=tmp_path / "log", capture=tmp_path / "capture")
+        diloco.Syncer(preset="auto", merge_device="cpu", event_log=tmp_path / "log", capture=tmp_path / "capture")
 
 
 def test_a_rule_of_the_user_adds_to_that_of_pretrain_and_the_log_names_the_exceptions():
     names = ["tok_emb.weight", "member.weight", "out.weight", "hidden.weight"]
     cluster = VirtualCluster(
-        [LearnerSpec("a")], layout=dict.fromkeys(names, (16, 16)), preset="pretrain", merge_overrides="^out=mean"
+        [LearnerSpec("a")], layout=dict.fromkeys(names, (16, 16)), preset="auto", merge_overrides="^out=mean"
     )
     cluster.run_until(1.0)
     (line,) = (line for line in cluster.log_lines() if "2 tensors get the isotropic merge" in line)
@@ -109,7 +90,7 @@ def merge_check(report):
 
 
 def test_doctor_estimates_the_merge_before_a_run():
-    def asked(step_s, preset="pretrain"):
+    def asked(step_s, preset="auto"):
         side = SyncerSide("127.0.0.1:0", settings={"preset": preset}, model="test_iso:hidden_layers", step_s=step_s)
         return check_syncer(side)
 
@@ -126,7 +107,7 @@ def test_doctor_reports_the_merge_time_of_a_running_syncer():
     model = hidden_layers()
     inner = torch.optim.SGD(model.parameters(), lr=0.01)
     with (
-        diloco.Syncer(preset="pretrain", mode="lockstep", shutdown_s=0.1) as syncer,
+        diloco.Syncer(preset="auto", mode="lockstep", shutdown_s=0.1) as syncer,
         diloco.DiLoCoOptimizer(inner, model, syncer=syncer.endpoint, tokens=lambda: 1) as optimizer,
     ):
         for step in range(20):

@@ -1,4 +1,4 @@
-"""The floor of the isotropic merge, the tables that it lets `pretrain` merge so, and runs that began without it."""
+"""The floor of the isotropic merge, the tables that it lets `auto` merge so, and runs that began without it."""
 
 import json
 import runpy
@@ -38,7 +38,7 @@ FLOOR, FIRST_STEP = 0.35, 0.7 * 1.6
     ids=str,
 )
 def test_only_the_tables_of_a_vocabulary_get_the_isotropic_merge(name, rows, settings, isotropic):
-    assert bool(_C.iso_stacks([(name, [rows, 64], "float32", [])], {"preset": "pretrain"} | settings)) == isotropic
+    assert bool(_C.iso_stacks([(name, [rows, 64], "float32", [])], {"preset": "auto"} | settings)) == isotropic
 
 
 def drift_by_range(**settings):
@@ -47,7 +47,7 @@ def drift_by_range(**settings):
     model = {"wte": torch.zeros(16384, 256, requires_grad=True)}
     model |= {name: torch.zeros(1, requires_grad=True) for name in "abc"}
     drift, own = torch.randn(256).sign(), torch.logspace(-0.5, -2, 16384)[:, None] * torch.randn(16384, 256)
-    settings |= {"preset": "pretrain", "num_fragments": 4, "downlink_dtype": "f32"}
+    settings |= {"preset": "auto", "num_fragments": 4, "downlink_dtype": "f32"}
     with diloco.Syncer(shutdown_s=0.1, **settings) as syncer, diloco.Learner(model, syncer.endpoint) as learner:
         model["wte"].data += drift + own
         learner.step(1)
@@ -81,7 +81,7 @@ def test_a_table_with_few_used_rows_makes_no_spike_without_a_warm_up():
         optimizers.append(torch.optim.AdamW(model.parameters(), lr=0.02, fused=True))
 
     optimizers, losses, tokens = [], [], 6000 * torch.arange(8)
-    VirtualCluster([LearnerSpec("a")], model=make, begin=begin, step=step, preset="pretrain").run_until(64)
+    VirtualCluster([LearnerSpec("a")], model=make, begin=begin, step=step, preset="auto").run_until(64)
     assert max(losses) == losses[0] and losses[-1] < 0.1
 
 
@@ -122,13 +122,13 @@ if __name__ == "__main__":
 def test_an_fsdp2_island_and_two_shards_move_split_tables_as_one_process_does(tmp_path):
     script, out = tmp_path / "train.py", tmp_path / "run"
     script.write_text(ONE_STEP)
-    words = ["--learners", 1, "--ranks", 2, "--gpus", 0, "--shards", 2, "--preset", "pretrain", "--out", out]
+    words = ["--learners", 1, "--ranks", 2, "--gpus", 0, "--shards", 2, "--preset", "auto", "--out", out]
     done = run_diloco("launch", *words, script)
     assert done.returncode == 0 and "(1.5 times that for embeddings and heads)" in logs(out), done.stderr + logs(out)
-    with diloco.Syncer(preset="pretrain", shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="auto", shutdown_s=0.1) as syncer:
         first, model = runpy.run_path(str(script))["train"](sharded=False, syncer=syncer.endpoint)
     for name in ("embed.weight", "lm_head.weight"):
-        assert sum(name in fragment.rows for fragment in diloco.explain(model, preset="pretrain").fragments) > 1
+        assert sum(name in fragment.rows for fragment in diloco.explain(model, preset="auto").fragments) > 1
         alone = model.state_dict()[name]
         assert (load_file(out / "model.safetensors")[name] - alone).norm() < 0.01 * (alone - first[name]).norm()
 
@@ -149,7 +149,7 @@ def test_the_lower_gain_for_muon_leaves_the_tables_alone():
         def begin(learner, own):
             optimizers[learner] = torch.optim.Muon([own.hidden])
 
-        cluster = VirtualCluster([LearnerSpec("a")], model=model, begin=begin, step=step, preset="pretrain", **settings)
+        cluster = VirtualCluster([LearnerSpec("a")], model=model, begin=begin, step=step, preset="auto", **settings)
         cluster.run_until(50)
         return cluster.global_parameters()
 
@@ -158,7 +158,7 @@ def test_the_lower_gain_for_muon_leaves_the_tables_alone():
 
 
 def floor_of(**options):
-    with diloco.Syncer(preset="pretrain", shutdown_s=0.1, **options) as syncer:
+    with diloco.Syncer(preset="auto", shutdown_s=0.1, **options) as syncer:
         return float(syncer.status()["settings"]["iso_floor"])
 
 
@@ -177,7 +177,7 @@ def test_without_a_syncer_a_checkpoint_keeps_its_floor(on_device):
         torch.manual_seed(0)
         model = {"wte": nn.Parameter(torch.zeros(1024, 16))}
         (groups,) = recording_groups(1) if on_device else gloo_groups(1)
-        settings |= {"preset": "pretrain", "sync_every": 4, "wire_dtype": "f32", "on_device": on_device}
+        settings |= {"preset": "auto", "sync_every": 4, "wire_dtype": "f32", "on_device": on_device}
         optimizer = RankOptimizer(torch.optim.SGD(model.values(), lr=1), model, groups, **settings)
         if state:
             optimizer.load_state_dict(state)
@@ -197,7 +197,7 @@ def test_without_a_syncer_a_checkpoint_keeps_its_floor(on_device):
 
 
 def test_the_log_of_a_pretrain_run_with_another_merge_is_accepted_by_replay():
-    cluster = VirtualCluster([LearnerSpec("a")], layout={"w": (16, 16)}, preset="pretrain", merge="mean")
+    cluster = VirtualCluster([LearnerSpec("a")], layout={"w": (16, 16)}, preset="auto", merge="mean")
     cluster.run_until(1)
     start = cluster.records()[0]
     assert json.loads(start)["settings"]["iso_gain"] == "3"
@@ -207,4 +207,4 @@ def test_the_log_of_a_pretrain_run_with_another_merge_is_accepted_by_replay():
 @pytest.mark.parametrize("unused", [{"iso_gain": 3}, {"iso_floor": FLOOR}], ids=str)
 def test_a_given_setting_that_nothing_reads_is_refused_also_at_the_presets_value(unused):
     with pytest.raises(ValueError, match="is used only with merge = iso"):
-        diloco.Syncer(preset="pretrain", merge="mean", **unused)
+        diloco.Syncer(preset="auto", merge="mean", **unused)

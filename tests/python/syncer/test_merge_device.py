@@ -42,9 +42,9 @@ def test_a_device_merges_to_the_same_weights(device: str, wire_dtype: str) -> No
 
 def test_a_device_that_is_not_there_is_refused_in_one_sentence() -> None:
     with pytest.raises(ValueError, match="expected a device of torch, like cuda or cuda:1, got 'graphics card'"):
-        diloco.Syncer(merge_device="graphics card")
+        diloco.Syncer(preset="none", merge_device="graphics card")
     with pytest.raises(ValueError, match=r"no such device that this torch can use|only \d+ that this torch can use"):
-        diloco.Syncer(merge_device="cuda:99")
+        diloco.Syncer(preset="none", merge_device="cuda:99")
 
 
 def test_the_native_program_names_the_command_that_has_torch():
@@ -65,7 +65,7 @@ change, u, v = with_singular_values(values, 40, 130)
 
 def merged(codec, **more):
     weight = torch.zeros(40, 130, requires_grad=True)
-    settings = dict(preset="pretrain", num_fragments=1, wire_dtype=codec, downlink_dtype="f32", shutdown_s=0.1)
+    settings = dict(preset="auto", num_fragments=1, wire_dtype=codec, downlink_dtype="f32", shutdown_s=0.1)
     with diloco.Syncer(merge_device=sys.argv[1], **settings, **more) as syncer:
         with diloco.Learner({"w": weight}, syncer.endpoint) as learner:
             weight.data += change
@@ -87,7 +87,7 @@ def row_factors(name, device):
     torch.manual_seed(0)
     table, change = torch.zeros(4096, 24, requires_grad=True), torch.ones(4096, 24)
     change[:8] = torch.randn(8, 24)  # Only these rows are used, and the others drift.
-    settings = dict(preset="pretrain", wire_dtype="f32", downlink_dtype="f32", merge_device=device, shutdown_s=0.1)
+    settings = dict(preset="auto", wire_dtype="f32", downlink_dtype="f32", merge_device=device, shutdown_s=0.1)
     with diloco.Syncer(**settings) as syncer, diloco.Learner({name: table}, syncer.endpoint) as learner:
         table.data += change
         learner.step(1)
@@ -127,7 +127,7 @@ def test_the_shards_of_a_launch_merge_an_fsdp2_island_on_their_device_or_say_why
     (tmp_path / "backend-1.dist-info").mkdir()
     (tmp_path / "backend-1.dist-info/entry_points.txt").write_text("[torch.backends]\nmock = backend:load\n")
     out, path = tmp_path / "run", f"{os.environ['PYTHONPATH']}:{tmp_path}:{SUPPORT}"
-    words = ["--learners", 1, "--ranks", 2, "--gpus", 0, "--shards", 2, "--preset", "pretrain", "--out", out]
+    words = ["--learners", 1, "--ranks", 2, "--gpus", 0, "--shards", 2, "--preset", "auto", "--out", out]
     words += ["--merge-device", "mock", Path(__file__).parents[3] / "examples/fsdp2_island.py", "--steps", 40]
     done = run_diloco("launch", *words, env={"PYTHONPATH": path}, timeout_s=280)
     assert done.returncode == 0 and has_merged_all(out), done.stderr + logs(out)

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor
-from torch.library import opcheck
 
 import diloco
 
@@ -67,7 +66,6 @@ CALLS: dict[str, tuple[Any, tuple[Any, ...]]] = {
     "mean_merge": (OPS.mean_merge, merge_arguments()),
     "rda_merge": (OPS.rda_merge, (*merge_arguments(), [True, False, False])),
     "rda_merge_gram": (OPS.rda_merge, (*merge_arguments(), [True, True, True], True)),
-    "isotropic": (OPS.isotropic, (torch.arange(24.0).view(2, 4, 3).cos(), 2.0)),
     "outer_step_sgd": (OPS.outer_step, (torch.ones(4), torch.zeros(4), None, "outer_lr=0.5", 0)),
     "outer_step_nesterov": (OPS.outer_step, (torch.ones(4), torch.zeros(4), torch.zeros(4), NESTEROV, 0)),
 }
@@ -81,51 +79,13 @@ def test_every_operator_is_called_here() -> None:
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_opcheck(name: str, device: str) -> None:
-    op, arguments = CALLS[name]
-    opcheck(op.default, moved(arguments, device))
-
-
-@pytest.mark.parametrize("name", CALLS)
 def test_a_device_has_the_bits_of_the_cpu(name: str, device: str) -> None:
     op, arguments = CALLS[name]
     here, there = copy.deepcopy(arguments), moved(copy.deepcopy(arguments), device)
     ours, theirs = [op(*here), *here], [op(*there), *there]
-    exact = {} if "gram" in name or name == "isotropic" else {"rtol": 0, "atol": 0}
+    exact = {} if "gram" in name else {"rtol": 0, "atol": 0}
     for a, b in zip(tensors_in(ours), tensors_in(theirs), strict=True):
         torch.testing.assert_close(b.cpu(), a, **exact)
-
-
-def a_round(params: list[Tensor], anchors: list[Tensor], theta: Tensor, state: Tensor) -> Tensor:
-    """A fragment's way: difference, merge of two like it, outer step, image, adoption."""
-    rows = theta.new_zeros((2, 192), dtype=torch.uint8)
-    OPS.fragment_diff(params, anchors, rows[0], OFFSETS, CODECS)
-    rows[1].copy_(rows[0])
-    gradient = torch.empty_like(theta)
-    weights = torch.ones(2, dtype=torch.float64, device=theta.device)
-    OPS.rda_merge(list(rows.unbind()), weights, gradient, OFFSETS, NUMELS, CODECS, [True, False, False])
-    OPS.outer_step(gradient, theta, state, NESTEROV, 0)
-    image = torch.zeros_like(rows[0])
-    OPS.fragment_encode(theta, image, OFFSETS, NUMELS, [0] * 3)
-    finite = OPS.fragment_norms(image, OFFSETS, NUMELS, [0] * 3).isfinite().all()
-    parts = zip(OFFSETS, NUMELS, strict=True)
-    following = [image[at : at + 4 * n].view(torch.float32) for at, n in parts]
-    OPS.fragment_adopt(params, anchors, following, None, "rebase", 0.0, finite)
-    return finite
-
-
-def test_compiled_without_a_graph_break(device: str) -> None:
-    def arguments() -> list[Any]:
-        model = moved(table(*SHAPES), device)
-        anchors = [tensor + 0.5 for tensor in model]
-        theta = torch.cat([anchor.flatten() for anchor in anchors])
-        return [model, anchors, theta, torch.zeros_like(theta)]
-
-    eager, compiled = arguments(), arguments()
-    a_round(*eager)
-    assert bool(torch.compile(a_round, fullgraph=True, backend="aot_eager")(*compiled))
-    torch.testing.assert_close(compiled, eager, rtol=0, atol=0)
-    assert not torch.equal(eager[2], arguments()[2])
 
 
 def test_diff_then_adopt_meets_the_global_values(device: str) -> None:

@@ -295,7 +295,10 @@ def test_healthy_runs_lose_nothing(case):
 
 
 def test_a_learner_whose_reported_loss_is_far_from_the_others_is_named():
-    with diloco.Syncer(sync_every=4, heartbeat_interval_s=0.05, shutdown_s=0.5) as syncer, ExitStack() as stack:
+    with (
+        diloco.Syncer(preset="none", sync_every=4, heartbeat_interval_s=0.05, shutdown_s=0.5) as syncer,
+        ExitStack() as stack,
+    ):
         optimizers, models = {}, {name: torch.nn.Linear(4, 4) for name in ("a", "b", "wrong")}
         for name, model in models.items():
             inner = torch.optim.SGD(model.parameters(), lr=0.01)

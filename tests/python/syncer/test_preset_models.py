@@ -1,4 +1,4 @@
-"""`pretrain` on models that are no plain transformers, and outer steps that diverge."""
+"""`auto` on models that are no plain transformers, and outer steps that diverge."""
 
 import json
 from collections import OrderedDict
@@ -62,7 +62,7 @@ def test_its_remedies_work(remedy):
 
 @pytest.mark.parametrize(("rate", "diverges"), [(2.5, True), (1.9, False), (1.25, False)])
 def test_an_outer_rate_that_is_too_high_is_named(rate, diverges):
-    cluster = VirtualCluster([LearnerSpec("a")], layout={"w": (8, 8)}, learning_rate=0.5, outer_lr=rate)
+    cluster = VirtualCluster([LearnerSpec("a")], preset="none", layout={"w": (8, 8)}, learning_rate=0.5, outer_lr=rate)
     cluster.run_until(400)
     assert any("diverges on 'w'" in line and "outer_lr to 1.25" in line for line in cluster.log_lines()) == diverges
     assert any("[outer-step-diverges]" in line for line in cluster.log_lines()) == diverges
@@ -264,7 +264,7 @@ def test_a_conv1d_weight_is_merged_like_that_of_a_conv2d():
         def step(_, tensors):
             tensors["w"] += torch.randn(shape, generator=dice)
 
-        cluster = VirtualCluster([LearnerSpec("a")], layout={"w": shape}, step=step, preset="pretrain")
+        cluster = VirtualCluster([LearnerSpec("a")], layout={"w": shape}, step=step, preset="auto")
         cluster.run_until(40)
         return cluster.global_parameters()["w"].flatten()
 

@@ -66,7 +66,7 @@ def test_gains_are_said_at_start_and_warned_of(capfd: pytest.CaptureFixture[str]
 
 def test_a_merge_rule_that_matches_nothing_is_said(capfd: pytest.CaptureFixture[str]) -> None:
     # A comma does not separate rules: this is one, with a comma in it.
-    with diloco.Syncer(merge_overrides="0.weight=mean,2.weight=rda;bias=mean", shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="none", merge_overrides="0.weight=mean,2.weight=rda;bias=mean", shutdown_s=0.1) as syncer:
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with diloco.DiLoCoOptimizer(optimizer, model, syncer.endpoint, tokens=lambda: 1):

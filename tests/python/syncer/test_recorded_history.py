@@ -12,6 +12,7 @@ import torch
 import diloco
 
 SETTINGS: dict[str, Any] = {
+    "preset": "none",
     "mode": "lockstep",
     "offsets": "staggered",
     "sync_every": 6,

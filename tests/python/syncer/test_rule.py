@@ -15,8 +15,6 @@ from torch import nn
 
 import diloco
 from diloco._base.light import light
-from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state.default_preset import with_default_preset
 from diloco._model.optim.traits import Traits
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -231,11 +229,6 @@ def test_an_interval_that_the_user_sets_stays_fixed():
     assert cluster.status()["effective"]["sync_every"] == 8 and total_gain(cluster) == pytest.approx(4)
 
 
-def test_pretrain_is_another_name():
-    ours, other = (run(20, preset=name).global_parameters() for name in ("auto", "pretrain"))
-    torch.testing.assert_close(ours, other, rtol=0, atol=0)
-
-
 @pytest.mark.parametrize(
     ("inner", "options", "momentum"),
     [(torch.optim.AdamW, {}, 0.9), (torch.optim.SGD, {"momentum": 0.8}, 0.8), (torch.optim.Adafactor, {}, 0.0)],
@@ -261,10 +254,8 @@ def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):
     settings = {"preset": "auto", "num_fragments": 1, "merge_overrides": "embed=iso", "shutdown_s": 0.1}
     with diloco.Syncer(event_log=log, capture=capture, **settings) as syncer:
         optimizers = [
-            diloco.DiLoCoOptimizer(
-                torch.optim.Adam(model.parameters(), RATE), model, syncer.endpoint, learner_id=name, preset=name
-            )
-            for name, model in zip(("auto", "pretrain"), models, strict=True)
+            diloco.DiLoCoOptimizer(torch.optim.Adam(model.parameters(), RATE), model, syncer.endpoint, learner_id=name)
+            for name, model in zip("ab", models, strict=True)
         ]
 
         def step():
@@ -348,24 +339,3 @@ def test_a_released_run_keeps_its_rule_until_the_radius_is_given(tmp_path):
 
     assert [radius(), radius(), radius(trust_radius=0.2), radius()] == ["0", "0", "0.2", "0.2"]
     assert light.chosen_settings(stored, set())["trust_radius"] == "0"  # as a take-over has them
-
-
-def preset_of(out, trainer=True, **options):
-    options = LaunchOptions(["train.py"], str(out), 2, 1, 1, 0, 0, 60, trainer=trainer, **options)
-    return with_default_preset(options).settings.get("preset")
-
-
-def test_auto_is_the_default_of_a_new_run_under_trainer(tmp_path):
-    assert preset_of(tmp_path) == preset_of(tmp_path, settings={"sync_every": "4"}) == "auto"
-    assert preset_of(tmp_path, settings={"preset": "none"}) == "none"
-    assert preset_of(tmp_path, trainer=False) is None
-    assert preset_of(tmp_path, settings={"trigger": "arrival"}) is None  # The preset's codecs would be refused.
-
-
-def test_a_stored_run_under_trainer_keeps_its_preset(tmp_path):
-    out = shutil.copytree(RELEASED / "c6fbc99" / "t", tmp_path / "run")
-    assert preset_of(out) == preset_of(tmp_path / "new", from_snapshot=str(out / "state")) == "pretrain"
-    shutil.rmtree(out / "state")
-    assert preset_of(out) == "pretrain"
-    shutil.copytree(RELEASED / "521c019" / "state", out / "state")
-    assert preset_of(out) == "none"

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 import diloco
 from diloco.cli import app
 
-RUN = {"sync_every": 4, "num_fragments": 4, "overlap_steps": 1, "heartbeat_interval_s": 0.05}
+RUN = {"preset": "none", "sync_every": 4, "num_fragments": 4, "overlap_steps": 1, "heartbeat_interval_s": 0.05}
 
 
 class Shards(ExitStack):
@@ -87,7 +87,7 @@ def finished_run(count, folder, **settings):
 
 
 def test_the_commands_show_one_run(tmp_path):
-    with Shards(3, tmp_path, logs=True, preset="pretrain", max_tokens=1000) as shards:
+    with Shards(3, tmp_path, logs=True, preset="auto", max_tokens=1000) as shards:
         trainer = Trainer(shards.endpoint, "a", ledger_dir=tmp_path)
         assert "outer_lr = 0.5" in diloco.ctl(shards.endpoint, outer_lr=0.5)
         assert [syncer.status()["settings"]["outer_lr"] for syncer in shards.syncers] == ["0.5"] * 3
@@ -212,7 +212,7 @@ def test_a_wrong_list_is_refused_by_name():
 @pytest.mark.parametrize("shard", ["2/2", "1", "-1/2", "0/0", "0/2x", "a/b", "0/2000"])
 def test_a_malformed_shard_is_refused(shard):
     with pytest.raises(ValueError, match="expected I/N"):
-        diloco.Syncer(shard=shard)
+        diloco.Syncer(preset="none", shard=shard)
 
 
 def test_what_needs_one_shard_is_refused():

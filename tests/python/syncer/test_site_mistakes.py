@@ -21,7 +21,7 @@ def server(syncer, tmp_path):
     keys = Keys(tmp_path, *IDS)
     for site, ids in IDS.items():
         keys.allow_list.write_text(keys.allow_list.read_text().replace(f" {site}", f" {ids}*"))
-    return syncer(keys=keys, env={"DILOCO_TIMELINE": "now"}, preset="pretrain", max_tokens=10**8)
+    return syncer(keys=keys, env={"DILOCO_TIMELINE": "now"}, preset="auto", max_tokens=10**8)
 
 
 @pytest.fixture

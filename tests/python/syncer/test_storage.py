@@ -154,7 +154,7 @@ def test_a_second_syncer_on_the_same_directory_is_refused(syncer, tmp_path):
     with pytest.raises(ProcessError, match=f"in use by process {first.pid} on host"):
         syncer(options=["--state-dir", str(tmp_path)])
     with pytest.raises(OSError, match="in use by"):
-        diloco.Syncer(state_dir=tmp_path)
+        diloco.Syncer(preset="none", state_dir=tmp_path)
 
 
 def test_another_run_is_refused(syncer, tmp_path):
@@ -166,7 +166,7 @@ def test_another_run_is_refused(syncer, tmp_path):
     with pytest.raises(ProcessError, match="holds a run with run_id = one, this syncer has two"):
         syncer(options=["--state-dir", str(tmp_path)], run_id="two")
     with pytest.raises(ValueError, match="holds a run with num_fragments"):
-        diloco.Syncer(state_dir=tmp_path, run_id="one", num_fragments=17)
+        diloco.Syncer(preset="none", state_dir=tmp_path, run_id="one", num_fragments=17)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import diloco
 
 def test_lives_as_long_as_its_context(tmp_path: Path) -> None:
     file = tmp_path / "endpoint"
-    with diloco.Syncer(endpoint_file=file) as syncer:
+    with diloco.Syncer(preset="none", endpoint_file=file) as syncer:
         host, port = syncer.endpoint.split(":")
         assert host == "127.0.0.1"
         assert int(port) > 0
@@ -40,7 +40,7 @@ def test_status_from_inside_and_outside() -> None:
 def test_a_syncer_that_stops_merges_the_work_of_a_learner_that_has_left(tmp_path: Path) -> None:
     log = tmp_path / "events.jsonl"
     with (
-        diloco.Syncer(sync_every=4000, num_fragments=2, event_log=log) as syncer,
+        diloco.Syncer(preset="none", sync_every=4000, num_fragments=2, event_log=log) as syncer,
         diloco.Learner(small_model(), syncer.endpoint, learner_id="goes on") as other,
         diloco.Learner(small_model(), syncer.endpoint, learner_id="leaves") as leaver,
     ):
@@ -89,7 +89,7 @@ def test_event_log(tmp_path: Path) -> None:
 def test_settings_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DILOCO_MIN_QUORUM", "3")
     monkeypatch.setenv("DILOCO_MODE", "lockstep")
-    with diloco.Syncer(mode="decoupled") as syncer:
+    with diloco.Syncer(preset="none", mode="decoupled") as syncer:
         status = syncer.status()
     assert (status["quorum"], status["mode"]) == (3, "decoupled")
 

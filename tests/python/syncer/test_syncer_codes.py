@@ -22,7 +22,7 @@ def test_an_allow_list_that_is_a_link(syncer, tmp_path):
 
 
 def test_an_event_log_without_room(capfd):
-    with diloco.Syncer(event_log="/dev/full") as running:
+    with diloco.Syncer(preset="none", event_log="/dev/full") as running:
         diloco.Learner(torch.nn.Linear(2, 2), running.endpoint).close()
     assert "[event-log-failed]" in capfd.readouterr().err
 
@@ -106,7 +106,7 @@ def test_a_rank_that_has_lost_its_part_of_an_upload(island):
 
 
 def cluster_of(*learners, **options):
-    return VirtualCluster(learners, layout={"w": (32, 32), "v": (32, 32)}, sync_every=4, **options)
+    return VirtualCluster(learners, preset="none", layout={"w": (32, 32), "v": (32, 32)}, sync_every=4, **options)
 
 
 def log_until(seconds, cluster):

@@ -59,7 +59,7 @@ def test_the_papers_parameters_set_the_times():
     ("arguments", "words"),
     [
         (["--chips", "0"], "--chips must be a finite number above 0, got 0"),
-        (["--preset", "diloco"], "--preset must be auto or pretrain or finetune, got 'diloco'"),
+        (["--preset", "diloco"], "--preset must be auto or finetune, got 'diloco'"),
         (["--repair-s", "nan"], "--repair-s must be a finite number above 0, got nan"),
         (["--speed-variance", "1"], "--speed-variance must be at least 0 and below 1"),
         (["--shards", "5"], "--shards must be from 1 to 4"),

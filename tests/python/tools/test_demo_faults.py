@@ -24,7 +24,7 @@ def test_a_learner_that_waits_for_its_syncer_is_blocked(
 ) -> None:
     if not holds:
         monkeypatch.setattr(paired, "PATIENCE_S", 2.0)
-    server = syncer(preset="pretrain", mode=mode, heartbeat_timeout_s=3600)
+    server = syncer(preset="auto", mode=mode, heartbeat_timeout_s=3600)
     model = torch.nn.Linear(4, 4)
     model(torch.ones(4)).sum().backward()
     optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, syncer=server.endpoint)

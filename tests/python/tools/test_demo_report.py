@@ -43,12 +43,12 @@ def test_the_report_has_the_common_and_the_promised_keys() -> None:
 
 def test_the_report_and_the_screen_compare_with_data_parallel() -> None:
     values = built(good_record())
-    assert values["preset"] == "pretrain"
+    assert values["preset"] == "auto"
     assert values["loss"]["data_parallel"] == 2.2 and len(values["loss"]["data_parallel_curve"]) == 16
     assert values["data_parallel"]["tokens"] == values["tokens"] == sum(one["tokens"] for one in values["learners"])
     assert values["data_parallel"]["relative_gap"] == pytest.approx(0.02 / 2.2)
     rows = [line.split() for line in report.screen(values).splitlines()]
-    assert ["DiLoCo,", "preset", "pretrain", "172032", "2.220"] in rows
+    assert ["DiLoCo,", "preset", "auto", "172032", "2.220"] in rows
     assert ["data-parallel", "172032", "2.200"] in rows
     assert ["one", "learner", "alone", "61440", "2.310"] in rows
 

@@ -180,7 +180,7 @@ def test_a_syncer_of_another_protocol(impostor: Any) -> None:
 
     report = learner(impostor(answer))
     said = wrong(report, "syncer")
-    assert said.startswith("expected a syncer of protocol 11, got one of protocol 1: ")
+    assert said.startswith("expected a syncer of protocol 12, got one of protocol 1: ")
     assert text in said
     assert report.next.startswith("diloco --version")
     with pytest.raises(ConnectionError, match="got one of protocol 1") as caught:
@@ -207,7 +207,7 @@ def test_an_invitation_to_a_syncer_of_another_protocol(impostor, tmp_path, monke
 
 
 def test_a_full_run() -> None:
-    with diloco.Syncer(max_learners=1) as syncer, diloco.Learner(small_model(), syncer.endpoint):
+    with diloco.Syncer(preset="none", max_learners=1) as syncer, diloco.Learner(small_model(), syncer.endpoint):
         assert "1 of at most 1 learners are here: expected room for one more" in wrong(learner(syncer), "syncer")
 
 
@@ -259,7 +259,7 @@ def test_settings_of_the_environment(
 
 
 def test_the_run_has_a_name() -> None:
-    with diloco.Syncer(run_id="ours") as syncer:
+    with diloco.Syncer(preset="none", run_id="ours") as syncer:
         report = learner(syncer)
     assert "run_id: expected what the run has, 'ours', got ''" in wrong(report, "settings")
     assert report.next == "export DILOCO_RUN_ID=ours"
@@ -318,7 +318,7 @@ def test_a_syncer_that_is_ready() -> None:
     assert found(report, "reach").values["loopback"] is True
     assert "only processes of this machine get there" in found(report, "reach").text
     budget = found(report, "memory")
-    plan = diloco.explain(small_model(), min_quorum=2)
+    plan = diloco.explain(small_model(), preset="none", min_quorum=2)
     largest = max(f.up_bytes for f in plan.fragments)
     assert budget.values["least_bytes"] == 2 * largest
     assert budget.values["comfortable_bytes"] == 6 * sum(f.up_bytes for f in plan.fragments) + 2 * largest
@@ -356,7 +356,7 @@ def test_an_address_of_somebody_else() -> None:
 
 
 def test_a_port_that_is_taken() -> None:
-    with diloco.Syncer() as syncer:
+    with diloco.Syncer(preset="none") as syncer:
         report = check_syncer(SyncerSide(bind=syncer.endpoint))
     assert "a diloco syncer with 0 learners already listens there" in wrong(report, "port")
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -383,7 +383,7 @@ def test_every_lane_takes_a_descriptor() -> None:
 def test_a_shell_reads_the_next_command_as_it_is_meant() -> None:
     report = check_syncer(SyncerSide(bind="127.0.0.1:0", settings={"run_id": "my run"}))
     assert shlex.split(report.next)[-2:] == ["--run-id", "my run"]
-    with diloco.Syncer(run_id="my run") as syncer:
+    with diloco.Syncer(preset="none", run_id="my run") as syncer:
         assert shlex.split(learner(syncer).next) == ["export", "DILOCO_RUN_ID=my run"]
 
 

@@ -310,10 +310,9 @@ def test_check_passes_on_what_was_recorded_and_catches_changes(tmp_path: Path, m
     assert "no row `gone` is recorded" in check((renamed,), folder, 1)[-1]
 
 
-@pytest.mark.parametrize("place", ["docs", "docs/results"])
-def test_a_report_is_found_without_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
+def test_a_report_is_found_without_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "docs" / "results").mkdir(parents=True)
-    written(tmp_path / place, monkeypatch)
+    written(tmp_path / "docs/results", monkeypatch)
     monkeypatch.chdir(tmp_path)
     assert run_evidence(EvidenceOptions(check=True, workers=1)) == 0
 

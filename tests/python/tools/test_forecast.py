@@ -14,7 +14,7 @@ from diloco._model.native import _C
 from diloco._tools.doctor.interval import bytes_per_s
 from diloco.sim import LearnerSpec, VirtualCluster
 
-PRETRAIN = _C.complete_settings({"preset": "pretrain"})
+PRETRAIN = _C.complete_settings({"preset": "auto"})
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def simulated(link_steps, **settings):
     layout = {f"w{i}": (32, 512) for i in range(16)}
     rate = 16 * 128 * 66 / link_steps
     learners = [LearnerSpec(name, 1.0) for name in "ab"]
-    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=rate, preset="pretrain", **settings)
+    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=rate, preset="auto", **settings)
     while (forecast := forecast_of(cluster.status())) is None:
         assert len(cluster.merges()) < 16
         cluster.run_until(cluster.now + 1)
@@ -87,7 +87,7 @@ def test_a_young_run_states_the_interval_that_it_has(steps, begins):
 @pytest.mark.parametrize(("given", "group_bytes"), [([], 34), (["--setting", "wire_dtype=int4"], 66)], ids=str)
 def test_doctor_states_the_interval_for_a_model_a_step_and_a_link(tmp_path, given, group_bytes):
     torch.save({f"w{i}": torch.zeros(128, 128) for i in range(16)}, tmp_path / "model.pt")
-    words = ["--bind", "127.0.0.1:0", "--preset", "pretrain", "--model", tmp_path / "model.pt", "--step-s", 10]
+    words = ["--bind", "127.0.0.1:0", "--preset", "auto", "--model", tmp_path / "model.pt", "--step-s", 10]
     done = run_diloco("doctor", *words, *given, "--link", "1kbit", "--merge-threads", 1, "--json", "-")
     (check,) = (check for check in json.loads(done.stdout)["checks"] if check["name"] == "interval")
     assert (check["bound"], check["steps"]) == ("link", pytest.approx(16 * 128 * group_bytes / 125 / 10))
@@ -123,7 +123,7 @@ def test_the_uplink_of_16_bit_parameters_stays_in_int4():
 def test_the_first_forecast_of_a_joining_site_has_its_own_link(link_s):
     size, layout = 16 * 128 * 66, {f"w{i}": (32, 512) for i in range(16)}
     learners = [LearnerSpec("a"), LearnerSpec("b"), LearnerSpec("lyon.a", start_s=50, bytes_per_s=size / link_s)]
-    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=size / 0.855, preset="pretrain", fit=False)
+    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=size / 0.855, preset="auto", fit=False)
     while not (lines := list(Notices().interval(cluster.status(), 0, ["lyon.a"]))):
         assert cluster.now < 2000
         cluster.run_until(cluster.now + 2)
@@ -136,7 +136,7 @@ def test_the_first_forecast_of_a_joining_site_has_its_own_link(link_s):
 def test_slow_sync_advises_a_smaller_codec_only_if_there_is_one(settings, advises):
     layout, rate = {f"w{i}": (32, 512) for i in range(4)}, 4 * 128 * 66 / 100
     cluster = VirtualCluster(
-        [LearnerSpec("a")], layout=layout, bytes_per_s=rate, preset="pretrain", num_fragments=4, **settings
+        [LearnerSpec("a")], layout=layout, bytes_per_s=rate, preset="auto", num_fragments=4, **settings
     )
     while not (lines := [line for line in cluster.log_lines() if "[slow-sync]" in line]):
         assert cluster.now < 4000

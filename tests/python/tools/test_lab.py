@@ -344,6 +344,7 @@ def test_the_models_refuse_what_they_do_not_know(function: Any, spec: Any, words
 def event_log(tmp_path_factory: pytest.TempPathFactory) -> Path:
     cluster = VirtualCluster(
         [LearnerSpec("a"), LearnerSpec("b", step_s=1.3, jitter=0.1), LearnerSpec("c", step_s=1.1)],
+        preset="none",
         layout={f"w{i}": (4, 4) for i in range(6)},
         sync_every=12,
         num_fragments=6,

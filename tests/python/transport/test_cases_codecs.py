@@ -118,7 +118,7 @@ def test_an_island_with_parts_of_the_model_is_refused_error_feedback(process) ->
 @pytest.mark.parametrize("name", ["int3", "fp4", "int 8", ""])
 def test_an_unknown_codec_is_answered_with_the_list(name: str) -> None:
     with pytest.raises(ValueError, match=re.escape(f"one of {ALL.replace(' ', ', ')}")):
-        diloco.Syncer("127.0.0.1:0", wire_dtype=name)
+        diloco.Syncer("127.0.0.1:0", preset="none", wire_dtype=name)
 
 
 # ---- F141: lengths that differ from the header's ----

@@ -118,7 +118,7 @@ def test_islands_of_every_kind_follow_changes(ranks):
 )
 def test_what_makes_no_sense_is_refused(settings, text):
     with pytest.raises(ValueError, match=text):
-        diloco.Syncer(**settings)
+        diloco.Syncer(preset="none", **settings)
 
 
 @pytest.mark.parametrize("kinds", [(("fsdp", 3), ("ddp", 2), ("alone", 1)), (("hsdp", 4),)], ids=["mixed", "hsdp"])
@@ -133,7 +133,7 @@ def test_with_int4_both_ways_a_sharded_island_moves_little_and_trains_with_the_o
         "num_fragments": 2,
         "chunk_bytes": 1 << 16,
     }
-    with diloco.Syncer(min_quorum=len(kinds), shutdown_s=0.5, **settings) as syncer:
+    with diloco.Syncer(preset="none", min_quorum=len(kinds), shutdown_s=0.5, **settings) as syncer:
         jobs = [
             ranks("count_up", size, how=how, syncer=syncer.endpoint, learner_id=how, steps=steps) for how, size in kinds
         ]

@@ -84,7 +84,7 @@ def test_a_wrong_address_is_refused_with_the_reason(text, why):
 @pytest.mark.parametrize("address", ["::", OWN, "::ffff:0.0.0.0"])
 def test_off_loopback_keys_are_needed(address):
     with pytest.raises(ValueError, match="can be reached from other machines"):
-        diloco.Syncer(f"[{address}]:0")
+        diloco.Syncer(f"[{address}]:0", preset="none")
 
 
 @pytest.mark.usefixtures("loopback")

@@ -60,7 +60,7 @@ def test_bad_key_files_are_value_errors(keys: Keys) -> None:
         ):
             ask()
     with pytest.raises(ValueError, match="can be used by others"):
-        diloco.Syncer(key_file=files["key_file"], allow_list=keys.allow_list)
+        diloco.Syncer(preset="none", key_file=files["key_file"], allow_list=keys.allow_list)
 
 
 def test_a_syncer_with_half_the_options_does_not_start(syncer: Any, keys: Keys) -> None:

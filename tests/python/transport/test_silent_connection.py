@@ -11,7 +11,7 @@ from island_ranks import Job
 
 from diloco._lab.testing import Tap
 
-SETTINGS = {"preset": "pretrain", "lanes": 2, "chunk_bytes": 512}
+SETTINGS = {"preset": "auto", "lanes": 2, "chunk_bytes": 512}
 WAYS = pytest.mark.parametrize("ways", [["up"], ["down"], ["up", "down"]], ids="+".join)
 
 
@@ -59,7 +59,7 @@ def test_an_island_replaces_a_silent_lane_of_any_rank(
 
 
 def test_a_rank_comes_again_if_the_syncer_never_heard_of_it(run: Any, tap: Any, ranks: Callable[..., Job]) -> None:
-    syncer = run.syncer(preset="pretrain")
+    syncer = run.syncer(preset="auto")
     relay = tap(syncer)
     hold = relay.hold("up", message="lane")
     job = island(run, ranks, syncer.endpoint, relay.endpoint)
@@ -75,7 +75,7 @@ def test_a_frame_that_trickles_in_for_many_timeouts_cuts_nothing(
     run: Any, tap: Any, ranks: Callable[..., Job], who: str, way: str
 ) -> None:
     """The link carries five bytes a second, for three timeouts."""
-    syncer = run.syncer(preset="pretrain", heartbeat_interval_s=0.2, heartbeat_timeout_s=3)
+    syncer = run.syncer(preset="auto", heartbeat_interval_s=0.2, heartbeat_timeout_s=3)
     relay = tap(syncer)
     job = island(run, ranks, *[relay.endpoint, syncer.endpoint][:: 1 if who == "learner" else -1])
     syncer.wait_merges("island", 4, start=0)

@@ -44,4 +44,4 @@ def test_an_order_that_cannot_work_is_refused_with_the_rule(syncer: Any, interva
     assert "exited with status 2" in str(failure.value)
     assert rule in str(failure.value)
     with pytest.raises(ValueError, match=re.escape(rule)):
-        diloco.Syncer(heartbeat_interval_s=interval, heartbeat_timeout_s=timeout)
+        diloco.Syncer(preset="none", heartbeat_interval_s=interval, heartbeat_timeout_s=timeout)

@@ -86,7 +86,7 @@ def test_a_damaged_history_is_kept_and_stops_nothing(syncer, tmp_path):
 def test_a_log_that_is_split_while_it_is_written_is_audited_whole(learner, tmp_path):
     path = tmp_path / "events.jsonl"
     log = EventLog(path, piece_bytes=5000)
-    with diloco.Syncer(event_log=path, preset="pretrain", run_id="one") as running:
+    with diloco.Syncer(event_log=path, preset="auto", run_id="one") as running:
         one = learner(running.endpoint, "a", dir=tmp_path, run_id="one")
         until(lambda: log.maintain() or (tmp_path / "events.jsonl.part3.gz").exists())
         one.kill()
@@ -95,7 +95,7 @@ def test_a_log_that_is_split_while_it_is_written_is_audited_whole(learner, tmp_p
     report = audit.audit(events, audit.read_ledgers(tmp_path), notes)
     assert report["errors"] == [] and report["ledger"]["merged"] == log.merged_tokens > 0
     with pytest.raises(ValueError, match="is of run 'one'"):
-        diloco.Syncer(event_log=path, run_id="another")
+        diloco.Syncer(preset="none", event_log=path, run_id="another")
 
     (tmp_path / "events.jsonl.part2.gz").write_bytes(b"junk")
     with pytest.raises(audit.AuditError, match=r"part2\.gz is damaged"):

@@ -15,7 +15,7 @@ import diloco
 def test_an_open_page_follows_a_sharded_run_while_a_learner_is_killed(syncer, learner, cleanup, tmp_path) -> None:
     browser = Browser(installed("chromium-headless-shell"), tmp_path / "profile")
     cleanup.callback(browser.close)
-    shards = two_shards(syncer, preset="pretrain", max_tokens=10**8, run_id="<b>run</b>")
+    shards = two_shards(syncer, preset="auto", max_tokens=10**8, run_id="<b>run</b>")
     url = url_of(shards[0])
     browser.open(url)
 

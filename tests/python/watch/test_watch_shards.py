@@ -101,7 +101,10 @@ def filled(base: Status, table: dict[str, tuple[Any, Any, Any]], column: int) ->
 
 @pytest.fixture(scope="module")
 def real() -> Status:
-    with diloco.Syncer(sync_every=20, shutdown_s=0.1) as syncer, diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint):
+    with (
+        diloco.Syncer(preset="none", sync_every=20, shutdown_s=0.1) as syncer,
+        diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint),
+    ):
         return syncer.status()
 
 

@@ -18,7 +18,10 @@ from diloco.cli.watch import picture
 @pytest.fixture(scope="module")
 def status():
     """status(a={...}, b={...}): a healthy shard with these learners. `changes` has paths such as "timings.step_s"."""
-    with diloco.Syncer(sync_every=20, shutdown_s=0.1) as syncer, diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint):
+    with (
+        diloco.Syncer(preset="none", sync_every=20, shutdown_s=0.1) as syncer,
+        diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint),
+    ):
         real = syncer.status()
     healthy = {"state": "live", "step": 100, "step_s": 0.5, "upload_s_per_sync": 2.0, "download_s_per_sync": 1.0}
     usual = {"waiting": "", "timings.step_s": 0.5, "timings.round_s": 0.8, "bytes.in": 0, "bytes.out": 0}

@@ -238,7 +238,6 @@ void Connections::say_hello(ShardLink& link) {
   hello.clock = clock();
   hello.downlink_credit = settings().transfer_window_bytes();
   hello.shards = options().shards;
-  hello.can_finish = true;
   hello.own_weights = options().own_weights;
   hello.gives_state = options().gives_state;
   hello.source = options().source;

@@ -276,7 +276,6 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
   session.source = hello.source;
   session.contributors = hello.contributors;
   fitter_.recall(hello.rule_state);
-  session.can_finish = hello.can_finish;
   session.gives_state = hello.gives_state;
   session.lanes.resize(hello.parts);
   if (hello.parts > 1) session.tensors = indices_in(*fragments_.layout(), hello.layout);

@@ -68,9 +68,6 @@ std::string Orders::settings_difference(const std::map<std::string, std::string>
     try {
       Settings copy = settings();
       copy.set(name, value);
-      // auto extends adaptive, and a learner may name adaptive as the default that it once was.
-      if (name == "grace" && copy.grace == Grace::kAdaptive && settings().grace == Grace::kAuto) continue;
-      if (name == "preset" && copy.has_auto_preset() && settings().has_auto_preset()) continue;
       const auto began = began_with_.find(name);  // an order since then is nothing a learner could know of
       if (copy.get(name) != settings().get(name) && (began == began_with_.end() || copy.get(name) != began->second)) {
         return fmt::format(
@@ -217,12 +214,6 @@ std::string Orders::drain(const std::string& learner, Seconds within_s) {
   constexpr Seconds kWhileProgressingS = 999'999;  // as in diloco/_base/patience.py
   for (Session& session : sessions_.live()) {
     if (session.account->learner != learner) continue;
-    if (!session.can_finish) {
-      throw ConfigError(
-          fmt::format("learner '{}' cannot be asked to leave: it is of an older version; end it with SIGTERM "
-                      "(host {}, pid {})",
-                      learner, session.account->host, session.account->pid));
-    }
     send(session.control, MessageType::kFinish, &session, {}, 0, static_cast<std::uint64_t>(1000.0 * within_s));
     drained_[learner] = session.id;
     return fmt::format("learner '{}' leaves {}; it may take {} to upload its remaining updates", learner,

@@ -58,7 +58,7 @@ struct Session {
   Account* account = nullptr;
   std::uint64_t lane_token = 0;
   std::uint32_t ranks = 1;                       // processes of the learner
-  bool can_finish = false, gives_state = false;  // as in HELLO
+  bool gives_state = false;  // as in HELLO
   Source source = Source::kBare;                 // likewise
   std::vector<Incarnation> contributors;         // likewise
   bool whole = false;                            // every lane is there: the learner can contribute and be sent to

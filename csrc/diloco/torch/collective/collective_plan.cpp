@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/merge/merge.h"
 
 namespace diloco {
@@ -52,7 +53,7 @@ Plan plan_named(const std::vector<std::vector<std::string>>& names, const Layout
 }  // namespace
 
 Settings collective_settings(const std::map<std::string, std::string>& given) {
-  Settings settings = Settings::from_map(given);
+  Settings settings = settings_of_run(Settings::from_map(given));
   for (const SettingInfo& setting : settings_table()) {
     const std::string& name = setting.name;
     if (setting.needs_syncer.empty() || !given.contains(name)) continue;
@@ -66,7 +67,7 @@ Settings collective_settings(const std::map<std::string, std::string>& given) {
   if (settings.mode != Mode::kLockstep) {
     const std::string from = given.contains("mode") ? "mode = decoupled" : "preset = " + settings.get("preset");
     throw ConfigError("without a syncer all ranks meet at fixed steps, got " + from +
-                      ", where no learner waits; use preset = diloco or streaming or pretrain, mode = lockstep, or a syncer");
+                      ", where no learner waits; use preset = auto, diloco or streaming, mode = lockstep, or a syncer");
   }
   settings.fit = settings.scale_inner = false;
   if (settings.sends_changes() && !given.contains("downlink_dtype")) settings.set("downlink_dtype", "param");  // a preset's

@@ -48,7 +48,7 @@ CollectivePlan make_collective_plan(Layout layout, Plan plan, Settings settings,
 // How a saved state describes its plan.
 std::vector<std::vector<std::string>> names_by_fragment(const Plan& plan, const Layout& layout);
 // The plan for a state that describes its own so: it keeps its row ranges, or its whole tensors, whatever `current` has.
-// Under pretrain it keeps its iso_floor too, unless that setting is given.
+// Under auto it keeps its iso_floor too, unless that setting is given.
 CollectivePlan plan_for_state(const CollectivePlan& current, const std::vector<std::vector<std::string>>& names, double iso_floor);
 
 // "" if both are of one run: same settings, same layout. Else the first difference in one clause that names both ranks:

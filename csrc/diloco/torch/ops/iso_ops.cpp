@@ -8,7 +8,6 @@
 #include <ATen/ops/linalg_vector_norm.h>
 #include <c10/core/impl/LocalDispatchKeySet.h>
 
-#include <cmath>
 #include <limits>
 
 #include "diloco/merge/iso.h"
@@ -16,16 +15,6 @@
 
 namespace diloco::ops {
 namespace {
-
-// The operators are the matrix function alone: they know nothing of masks or of convolutions with one dimension.
-constexpr IsoVersion kOfOperators = IsoVersion::kRational;
-
-MatrixStack checked_stack(const at::Tensor& matrices, double gain) {
-  TORCH_CHECK_VALUE(matrices.scalar_type() == at::kFloat, "isotropic: expected float32 matrices, got ", matrices.scalar_type(),
-                    "; convert them with .float()");
-  TORCH_CHECK_VALUE(std::isfinite(gain) && gain > 0.0, "isotropic: expected a finite gain above 0, got ", gain);
-  return MatrixStack::of({matrices.sizes().data(), matrices.sizes().size()}, kOfOperators);
-}
 
 // at::parallel_for is inline, and serial in code that is compiled without OpenMP. An iterator's loop is libtorch's own.
 void on_torch_threads(std::size_t count, const std::function<void(std::size_t)>& body) {
@@ -41,8 +30,9 @@ at::Tensor frobenius(const at::Tensor& stack) {
   return at::linalg_vector_norm(stack, 2, at::IntArrayRef{1, 2}, true, at::kDouble).clamp_min(std::numeric_limits<float>::min());
 }
 
-at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, IsoFactors factors, at::ScalarType of_products,
-                    IsoVersion version) {
+}  // namespace
+
+at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, IsoFactors factors, at::ScalarType of_products) {
   const c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
   const bool tall = stack.rows > stack.columns;
   const auto size = [](std::size_t n) { return static_cast<std::int64_t>(n); };
@@ -57,7 +47,7 @@ at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, IsoFac
     flat = at::baddbmm(flat, at::baddbmm(gram, gram, gram, kIsoB, kIsoC), flat, kIsoA);
   }
   flat = flat.to(at::kFloat);
-  if (version >= IsoVersion::kMasked) flat.masked_fill_(wide == 0, 0);
+  flat.masked_fill_(wide == 0, 0);
   const at::Tensor mean_singular_value = (wide * flat).sum({1, 2}, true, at::kDouble) / frobenius(flat).square();
   if (factors.floor > 0.0F) {
     const at::Tensor least = mean_singular_value / largest;
@@ -77,27 +67,9 @@ at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, IsoFac
 }
 
 // f16 has three more bits than bf16 at the same speed, and its range suffices, since no singular value of an iterate exceeds 1.21.
-void even_out(const at::Tensor& values, const MatrixStack& stack, IsoFactors factors, IsoVersion version) {
-  if (values.is_cpu()) return Isotropic(on_torch_threads, version).apply(values.data_ptr<float>(), stack, factors);
-  values.copy_(iterated(values, stack, factors, at::kHalf, version));
-}
-
-}  // namespace
-
-at::Tensor isotropic(const at::Tensor& matrices, double gain) {
-  const MatrixStack stack = checked_stack(matrices, gain);
-  at::Tensor out = matrices.clone(at::MemoryFormat::Contiguous);
-  even_out(out, stack, {.gain = static_cast<float>(gain)}, kOfOperators);
-  return out;
-}
-
-at::Tensor isotropic_by_torch(const at::Tensor& matrices, double gain) {
-  const MatrixStack stack = checked_stack(matrices, gain);
-  return iterated(matrices, stack, {.gain = static_cast<float>(gain)}, at::kFloat, kOfOperators);
-}
-
 void merge_isotropically(const at::Tensor& mean, const MatrixStack& stack, IsoFactors factors) {
-  even_out(mean, stack, factors, IsoVersion::kCurrent);
+  if (mean.is_cpu()) return Isotropic(on_torch_threads).apply(mean.data_ptr<float>(), stack, factors);
+  mean.copy_(iterated(mean, stack, factors, at::kHalf));
 }
 
 }  // namespace diloco::ops

@@ -2,8 +2,6 @@
 
 #include <torch/library.h>
 
-#include "diloco/torch/ops/iso_ops.h"
-
 TORCH_LIBRARY(_diloco, m) { m.def("backend(Tensor on) -> int"); }  // device_backend.h
 
 TORCH_LIBRARY(diloco, m) {
@@ -16,7 +14,6 @@ TORCH_LIBRARY(diloco, m) {
   m.def("mean_merge(Tensor[] payloads, Tensor weights, Tensor(a!) out, int[] byte_offsets, int[] numels, int[] codecs) -> ()");
   m.def("rda_merge(Tensor[] payloads, Tensor weights, Tensor(a!) out, int[] byte_offsets, int[] numels, int[] codecs, "
         "bool[] rda, bool gram=False) -> ()");
-  m.def("isotropic(Tensor matrices, float gain=1.0) -> Tensor");
   m.def("outer_step(Tensor gradient, Tensor(a!) theta, Tensor(b!)? state, str settings, int step) -> ()");
 }
 
@@ -28,8 +25,5 @@ TORCH_LIBRARY_IMPL(diloco, CPU, m) {
   m.impl("fragment_norms", TORCH_FN(diloco::ops::fragment_norms));
   m.impl("mean_merge", TORCH_FN(diloco::ops::mean_merge));
   m.impl("rda_merge", TORCH_FN(diloco::ops::rda_merge));
-  m.impl("isotropic", TORCH_FN(diloco::ops::isotropic));
   m.impl("outer_step", TORCH_FN(diloco::ops::outer_step));
 }
-
-TORCH_LIBRARY_IMPL(diloco, CompositeExplicitAutograd, m) { m.impl("isotropic", TORCH_FN(diloco::ops::isotropic_by_torch)); }

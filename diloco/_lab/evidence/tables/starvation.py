@@ -34,6 +34,7 @@ class Starvation:
             layout=LAYOUT,
             seed=seed + 1,
             delay_s=self.transfer_steps * STEP_S,
+            preset="none",
             settings={"sync_every": EVERY, "num_fragments": FRAGMENTS, "min_quorum": self.quorum},
         )
         away = self.learners - 1
