@@ -86,6 +86,23 @@ def resumed(
     return models, optimizers
 
 
+@pytest.mark.parametrize("names_it", [True, False], ids=["today's state", "an earlier release's"])
+@pytest.mark.parametrize("preset", ["none", "auto"])
+def test_a_loaded_state_brings_its_preset(tmp_path: Path, preset: str, names_it: bool) -> None:
+    settings = {"sync_every": 4, "num_fragments": 2}
+    files, wanted, _ = saved_run(tmp_path, settings | ({"preset": preset} if preset == "none" else {}), 7)
+    for file in files:
+        saved = torch.load(file)
+        assert saved["optimizer"]["diloco"]["collective"].pop("preset") == preset
+        if not names_it:
+            torch.save(saved, file)
+    models, optimizers = resumed(files, settings)
+    train(models, optimizers, 8, 13)
+    torch.testing.assert_close(models[0].state_dict(), wanted[0].state_dict(), rtol=0, atol=0)
+    for optimizer in optimizers:
+        optimizer.close()
+
+
 @pytest.mark.parametrize("on_device", [False, True], ids=["host", "device"])
 @pytest.mark.parametrize("adopt", ADOPTS)
 @pytest.mark.parametrize("steps", [7, 8])

@@ -26,12 +26,12 @@ def test_options_are_compared_with_the_last_launch_that_trained(tmp_path):
         "launch", "--learners", 1, "--preset", "finetune", "--setting", "outer_lr=0.5", "train.py", cwd=tmp_path
     )
     assert first.returncode == 0 and "changes" not in first.stdout, first.stderr
-    without_preset = run_diloco("launch", "train.py", cwd=tmp_path)
-    assert without_preset.returncode == 2 and "started with preset = finetune" in without_preset.stderr
+    other = run_diloco("launch", "--preset", "none", "train.py", cwd=tmp_path)
+    assert other.returncode == 2 and "started with preset = finetune" in other.stderr
     refused = run_diloco("launch", "--preset", "finetune", "--setting", "min_quorum=3", "train.py", cwd=tmp_path)
     assert refused.returncode == 2 and "min_quorum" in refused.stderr
 
-    second = run_diloco("launch", "--preset", "finetune", "train.py", cwd=tmp_path)
+    second = run_diloco("launch", "train.py", cwd=tmp_path)
     assert second.returncode == 0, second.stderr
     assert re.findall(r"(\w+) from '(.*?)' to", second.stdout) == [("outer_lr", "0.5")]
     assert "1 learner trained in this run so far, and --learners is 2" in second.stdout

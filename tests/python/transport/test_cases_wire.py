@@ -150,7 +150,7 @@ DAMAGED: dict[str, tuple[Callable[[dict[str, int]], bytes], str]] = {
     ),
     "other_protocol_after_hello": (
         lambda s: frame(header("step", STEP, protocol=1, **s), True) + frame(STEP),
-        "protocol version 1, expected 11",
+        "protocol version 1, expected 12",
     ),
 }
 
@@ -307,7 +307,7 @@ def test_hello_that_cannot_be_read(cluster: Cluster, body: bytes, words: str) ->
     assert cluster.syncer.memory_bytes() < before + 16 * MIB
 
 
-@pytest.mark.parametrize("protocol", [10, 12, 65535], ids=["older", "newer", "newest"])
+@pytest.mark.parametrize("protocol", [11, 13, 65535], ids=["older", "newer", "newest"])
 def test_another_protocol_is_refused_naming_both(cluster: Cluster, protocol: int) -> None:
     with cluster.peer() as peer:
         peer.send("hello", b"whatever that version says", incarnation=5, protocol=protocol)
