@@ -19,7 +19,7 @@ namespace diloco::bindings {
 namespace py = pybind11;
 // What Python sees of a learner core's statistics.
 py::dict to_dict(const LearnerStats& stats);
-std::tuple<double, double, double> to_tuple(const InnerScale& scale);
+std::tuple<double, double, double, double> to_tuple(const InnerScale& scale);
 // A tensor as Python names it: name, shape, dtype, aliases.
 using PySpec = std::tuple<std::string, std::vector<std::int64_t>, std::string, std::vector<std::string>>;
 // A .secret file and the syncer's .public file, both "" without keys.

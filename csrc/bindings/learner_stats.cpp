@@ -3,7 +3,9 @@
 
 namespace diloco::bindings {
 
-std::tuple<double, double, double> to_tuple(const InnerScale& scale) { return {scale.rate, scale.momentum_power, scale.variance_power}; }
+std::tuple<double, double, double, double> to_tuple(const InnerScale& scale) {
+  return {scale.rate, scale.momentum_power, scale.variance_power, scale.room};
+}
 
 py::dict to_dict(const LearnerStats& stats) {
   py::list versions;

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._model.optim.scaling import NEUTRAL, Scale, Scaler, scalable
+from diloco._model.optim.scaling import NEUTRAL, Scale, Scaler, Update, scalable
 from diloco._model.optim.traits import Traits
 
 _IDLE_STEPS = 32  # A GradScaler skips fewer updates in a row.
@@ -25,11 +25,12 @@ class InnerStep:
         applied: The scale of the last update.
     """
 
-    def __init__(self, hear: Callable[[], tuple[float, float, float]], tell: Callable[..., None]) -> None:
+    def __init__(self, hear: Callable[[], tuple[float, float, float, float]], tell: Callable[..., None]) -> None:
         self._hear, self._tell = hear, tell
         self.applied, self._told_rate = NEUTRAL, 1.0
         self._traits: Traits | None = None
         self._scalable: list[weakref.ref[Optimizer]] = []
+        self._excess: dict[int, float] = {}
         self._is_hooked = False
         self._steps = self._idle_steps = 0
 
@@ -48,7 +49,7 @@ class InnerStep:
             return
         if recount:
             self._traits.count_weights()
-        self._told_rate = self.applied.rate
+        self._told_rate, self._excess = self.applied.rate, self._traits.excess()
         self._tell(*self._traits.report(), bool(self._scalable) and self._idle_steps < _IDLE_STEPS, self._told_rate)
 
     def prepare(self) -> None:
@@ -57,7 +58,7 @@ class InnerStep:
             self._is_hooked = True
             for reference in self._scalable:
                 if (optimizer := reference()) is not None:
-                    Scaler.of(optimizer).source = weakref.WeakMethod(self._next_scale)
+                    Scaler.of(optimizer).source = weakref.WeakMethod(self._next_update)
 
     def count(self) -> bool:
         """Counts a step, and returns whether the syncer must be told of it at once."""
@@ -68,6 +69,6 @@ class InnerStep:
             return True
         return self.applied.rate != self._told_rate
 
-    def _next_scale(self) -> tuple[Scale, int]:
+    def _next_update(self) -> Update:
         self.applied, self._idle_steps = Scale(*self._hear()), 0
-        return self.applied, self._steps
+        return Update(self.applied, self._steps, self._excess)

@@ -10,7 +10,7 @@ namespace {
 
 constexpr std::int64_t kNothing = std::numeric_limits<std::int64_t>::max();  // leaves the minimum to the others
 constexpr unsigned kStepBits = 42;
-constexpr std::size_t kHead = 16, kEachShard = 4, kEach = 11 + kCopiesKept;
+constexpr std::size_t kHead = 17, kEachShard = 4, kEach = 11 + kCopiesKept;
 
 std::int64_t number(const Version& version) {
   return static_cast<std::int64_t>(version.epoch << kStepBits | version.n);
@@ -71,7 +71,7 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
   put_wide(&out, mine ? orders->progress.clock : 0, mine);
   put_wide(&out, mine ? orders->max_tokens : 0, mine);
   const InnerScale scale = mine ? orders->inner_scale : InnerScale{};
-  for (const double value : {scale.rate, scale.momentum_power, scale.variance_power}) {
+  for (const double value : {scale.rate, scale.momentum_power, scale.variance_power, scale.room}) {
     out.push_back(mine ? std::bit_cast<std::int64_t>(value) : kNothing);
   }
   for (std::size_t shard = 0; shard < shards; ++shard) {
@@ -109,7 +109,8 @@ IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64
   plan.finishing = at[6] != 0;
   plan.orders.progress = {wide(at + 7), wide(at + 9)};
   plan.orders.max_tokens = wide(at + 11);
-  plan.orders.inner_scale = {std::bit_cast<double>(at[13]), std::bit_cast<double>(at[14]), std::bit_cast<double>(at[15])};
+  plan.orders.inner_scale = {std::bit_cast<double>(at[13]), std::bit_cast<double>(at[14]), std::bit_cast<double>(at[15]),
+                             std::bit_cast<double>(at[16])};
   at += kHead;
   plan.orders.sessions.resize(shards);
   for (IslandOrders::Session& session : plan.orders.sessions) {

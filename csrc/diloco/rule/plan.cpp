@@ -56,9 +56,12 @@ std::uint32_t choose_interval(const Settings& settings, const RunFacts& run, Rul
 // One step of M learners stands for M steps of the script. Each new value may recompile an optimizer, so the values are coarse.
 InnerScale scale_inner(const Settings& settings, const RunFacts& run, const RuleState& state) {
   const double learners = std::clamp(static_cast<double>(state.learners), 1.0, kMostLearners), root = std::sqrt(learners);
-  return {.rate = std::floor(10.0 * std::clamp(room(settings, run, state), 1.0, root)) / 10.0,
+  const double fits = std::clamp(room(settings, run, state), 1.0, InnerScale::kMost);
+  const double rate = std::floor(10.0 * std::min(fits, root)) / 10.0;
+  return {.rate = rate,
           .momentum_power = std::clamp(std::floor(kMomentumPowerSteps / state.round_steps), root, learners),
-          .variance_power = 1.0 / learners};
+          .variance_power = 1.0 / learners,
+          .room = rate > 1.0 ? std::exp2(std::floor(2.0 * std::log2(fits)) / 2.0) : 1.0};
 }
 
 }  // namespace

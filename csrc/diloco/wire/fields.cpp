@@ -54,7 +54,7 @@ std::vector<std::uint64_t> read_uints(const Map& map, const char* key) {
 
 InnerScale read_inner_scale(const Map& map, const char* key) {
   const Map fields(map.at(key), map.name(key));
-  const InnerScale scale{fields.number("rate"), fields.number("momentum_power"), fields.number("variance_power")};
+  const InnerScale scale{fields.number("rate"), fields.number("momentum_power"), fields.number("variance_power"), fields.number("room")};
   if (!scale.is_valid()) throw Refused(map.name(key) + " must have numbers above 0 and up to 1000, and a variance_power of at most 1");
   return scale;
 }
@@ -66,7 +66,7 @@ double read_signed_number(const Map& map, const char* key) {
 }
 
 json inner_scale_json(const InnerScale& scale) {
-  return {{"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}};
+  return {{"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}, {"room", scale.room}};
 }
 
 json version_json(const Version& v) { return json::array({v.epoch, v.n}); }

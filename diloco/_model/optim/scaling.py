@@ -7,6 +7,7 @@ exception, and no closure, signal handler or thread can see a scaled value.
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
@@ -20,11 +21,22 @@ from diloco._model.nested_optimizers import all_optimizers, groups_with_modes, t
 
 
 class Scale(NamedTuple):
-    """The factor on the learning rate, and the powers to which the momentum and Adam's beta2 are raised."""
+    """The factor on the learning rate, and the powers to which the momentum and Adam's beta2 are raised.
+
+    Attributes:
+        room: How many times the median weight's step fits into the trust region.
+    """
 
     rate: float = 1.0
     momentum_power: float = 1.0
     variance_power: float = 1.0
+    room: float = 1.0
+
+    def rate_of(self, excess: float) -> float:
+        """Returns the factor for a group whose step is `excess` times as long as that of the median weight."""
+        if excess <= 1:
+            return self.rate
+        return min(self.rate, max(1.0, math.floor(10 * max(self.room, self.rate) / excess) / 10))
 
 
 NEUTRAL = Scale()
@@ -36,18 +48,19 @@ class OptimizerKind(NamedTuple):
     """What an optimizer's settings mean.
 
     Attributes:
-        has_betas: Whether the momentum is the first of `betas`. Otherwise it is `momentum`.
+        momentum: The setting that decides how long the momentum remembers: "momentum", "beta1" or "beta2".
         corrects: The moments that it divides by `1 - beta ** step`, where 0 is the mean and 1 the variance. A variance
             without that correction is not lengthened, because the first steps would grow with its length.
         sums: Whether the momentum is a sum, so that the speed is the rate over `1 - momentum`.
     """
 
-    has_betas: bool = True
+    momentum: str = "beta1"
     corrects: tuple[int, ...] = ()
     sums: bool = False
 
 
-ADAM, LION, _SGD = OptimizerKind(corrects=(0, 1)), OptimizerKind(), OptimizerKind(has_betas=False, sums=True)
+ADAM, _SGD = OptimizerKind(corrects=(0, 1)), OptimizerKind("momentum", sums=True)
+LION = OptimizerKind("beta2")  # Its beta1 only mixes in the newest gradient, whose noise would then decide the sign.
 # The key is the package and the class that define step(), so a subclass counts only if it inherits that method.
 KINDS = {
     "torch.Adam": ADAM,
@@ -57,7 +70,7 @@ KINDS = {
     "torch.Adamax": OptimizerKind(corrects=(0,)),
     "torch.SGD": _SGD,
     "torch.RMSprop": _SGD,
-    "torch.Muon": OptimizerKind(has_betas=False),
+    "torch.Muon": OptimizerKind("momentum"),
     "apex.FusedAdam": ADAM,
     "lion_pytorch.Lion": LION,
 }
@@ -99,11 +112,29 @@ def _scaled_beta2(beta: Any, power: float) -> Any:
     return max(beta, min(beta**power, LONGEST_BETA2))
 
 
+def _shortening(momentum: Any, power: float) -> Any:
+    """Returns how many times smaller a momentum's sum of gradients becomes with that power."""
+    return (1 - momentum**power) / (1 - momentum) if isinstance(momentum, Tensor) or momentum < 1 else 1.0
+
+
 def _correction(beta: Any, moment: int, power: float, steps: Tensor) -> Tensor:
     """Returns Adam's `1 - beta ** step` for a moment whose beta is scaled with that power."""
     beta = torch.as_tensor(beta, dtype=torch.float64).reshape(())
     scaled = _scaled_beta2(beta, power) if moment == 1 else beta**power
     return -torch.expm1(steps.clamp_min(1) * scaled.log().to(steps))
+
+
+class Update(NamedTuple):
+    """What a scaler must know of the next update.
+
+    Attributes:
+        steps: The steps that its learner has made.
+        excess: By the id of a parameter group, how many times as long its step is as that of the median weight.
+    """
+
+    scale: Scale = NEUTRAL
+    steps: int = 0
+    excess: Mapping[int, float] = {}
 
 
 class StandIn:
@@ -122,11 +153,11 @@ class Scaler:
     """The step hooks of one optimizer that `scalable()` has returned. They stay as long as it lives.
 
     Attributes:
-        source: Refers to a method that returns the scale of the next update, and the steps that its learner has made.
-            Once that method's object is gone, the scale is neutral.
+        source: Refers to a method that describes the next update. Once that method's object is gone, the scale is
+            neutral.
     """
 
-    source: weakref.WeakMethod[Callable[[], tuple[Scale, int]]]
+    source: weakref.WeakMethod[Callable[[], Update]]
 
     def __init__(self, optimizer: Optimizer) -> None:
         kind = _kind_of(optimizer)
@@ -154,10 +185,10 @@ class Scaler:
         self._lent = []
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
             return None  # The graph would keep this scale for ever.
-        scale = self._next_scale(optimizer)
-        if scale == NEUTRAL:
+        update = self._next_update(optimizer)
+        if update.scale == NEUTRAL:
             return None
-        self._lend(optimizer, scale)
+        self._lend(optimizer, update)
         _, *rest = args
         if rest and rest[0] is not None:
             rest[0] = partial(self._run_closure, optimizer, rest[0])
@@ -174,7 +205,7 @@ class Scaler:
     def _after_closure(self, optimizer: Optimizer) -> None:
         """A closure may have changed the groups, as Lightning's hooks can."""
         self._after_step(optimizer)
-        self._lend(optimizer, self._next_scale(optimizer))
+        self._lend(optimizer, self._next_update(optimizer))
 
     @_uncompiled
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
@@ -184,24 +215,25 @@ class Scaler:
         self._lent = []
         self._stand_in.__dict__ = vars(optimizer)  # Later hooks find it among their arguments.
 
-    def _lend(self, optimizer: Optimizer, scale: Scale) -> None:
-        groups = [group | self._scaled(group, scale) for group in optimizer.param_groups]
+    def _lend(self, optimizer: Optimizer, update: Update) -> None:
+        groups = [group | self._scaled(group, update) for group in optimizer.param_groups]
         self._stand_in.__dict__ = attributes = vars(optimizer) | {"param_groups": groups}
         pairs = zip([vars(optimizer), *optimizer.param_groups], [attributes, *groups], strict=True)
         self._lent = [(original, copy, dict(copy)) for original, copy in pairs]
 
-    def _scaled(self, group: Mapping[str, Any], scale: Scale) -> dict[str, Any]:
+    def _scaled(self, group: Mapping[str, Any], update: Update) -> dict[str, Any]:
         """Returns new values. Those that are tensors stay on their device."""
-        rate = group["lr"] * scale.rate
-        if self._kind.has_betas:
+        scale = update.scale
+        rate = group["lr"] * scale.rate_of(update.excess.get(id(group), 1.0))
+        if self._kind.momentum == "beta2":
+            return {"lr": rate, "betas": (group["betas"][0], group["betas"][1] ** scale.momentum_power)}
+        if self._kind.momentum == "beta1":
             first, second, *rest = group["betas"]
             second = _scaled_beta2(second, scale.variance_power) if self._follows(group, 1) else second
             return {"lr": rate, "betas": (first**scale.momentum_power, second, *rest)}
-        own = group["momentum"]
-        momentum = own**scale.momentum_power
-        if self._kind.sums and (isinstance(own, Tensor) or own < 1):
-            rate = rate * ((1 - momentum) / (1 - own))
-        return {"lr": rate, "momentum": momentum}
+        if self._kind.sums:
+            rate = rate * _shortening(group["momentum"], scale.momentum_power)
+        return {"lr": rate, "momentum": group["momentum"] ** scale.momentum_power}
 
     def _follows(self, group: Mapping[str, Any], moment: int) -> bool:
         """Returns whether that moment is bias-corrected, and has a scaled beta.
@@ -213,14 +245,30 @@ class Scaler:
             return False
         return moment in self._kind.corrects and bool(group.get("bias_correction", True))
 
-    def _next_scale(self, optimizer: Optimizer) -> Scale:
-        """Returns the scale of this update, and makes the state fit it."""
+    def _next_update(self, optimizer: Optimizer) -> Update:
+        """Describes this update, and makes the state fit its scale."""
         source = self.source()
-        scale, steps = source() if source else (NEUTRAL, 0)
-        for moment, power in enumerate(scale[1:]):
-            if power != self._powers[moment]:
-                self._convert(optimizer, moment, power, steps)
-        return scale
+        update = source() if source else Update()
+        for moment, power in enumerate((update.scale.momentum_power, update.scale.variance_power)):
+            if power == self._powers[moment]:
+                continue
+            if self._kind.sums and moment == 0:
+                self._convert_sums(optimizer, power)
+            self._convert(optimizer, moment, power, update.steps)
+        return update
+
+    @torch.no_grad()
+    def _convert_sums(self, optimizer: Optimizer, power: float) -> None:
+        """Rescales the sums of gradients by the inverse of the rate's correction, so that the speed stays the same.
+
+        A sum that was loaded counts as made with the last power. If it was made with a higher one, the next few steps
+        are too short, which does no harm.
+        """
+        for group in optimizer.param_groups:
+            factor = _shortening(group["momentum"], self._powers[0]) / _shortening(group["momentum"], power)
+            for parameter in group["params"]:
+                if (values := optimizer.state.get(parameter, {}).get("momentum_buffer")) is not None:
+                    values.mul_(factor)
 
     @torch.no_grad()
     def _convert(self, optimizer: Optimizer, moment: int, power: float, own_steps: int) -> None:

@@ -61,11 +61,28 @@ class Traits:
         """The stride at the top of the schedule. It is 0 without one of torch's schedulers, which note that rate."""
         return self._median_stride(lambda group: group.get("max_lr", group.get("initial_lr")))
 
+    def excess(self) -> dict[int, float]:
+        """By the id of each parameter group, how many times as long its step is as that of the median weight.
+
+        Rates stand in for strides that are unknown.
+        """
+        groups = self._groups()
+        if len(groups) < 2:
+            return {}
+        rates = [group.get("max_lr", group.get("initial_lr", group.get("lr"))) for _, group in groups]
+        strides = [_stride_of(one, group, rate) for (one, group), rate in zip(groups, rates, strict=True)]
+        if not self._median(strides):
+            strides = list(map(_number, rates))
+        median = self._median(strides) or math.inf
+        return {id(group): stride / median for (_, group), stride in zip(groups, strides, strict=True)}
+
     def _groups(self) -> list[tuple[Optimizer, dict[str, Any]]]:
         return [(one, group) for one in self.optimizers() for group in one.param_groups]
 
     def _median_stride(self, rate_of: Callable[[Mapping[str, Any]], object]) -> float:
-        strides = [_stride_of(one, group, rate_of(group)) for one, group in self._groups()]
+        return self._median([_stride_of(one, group, rate_of(group)) for one, group in self._groups()])
+
+    def _median(self, strides: list[float]) -> float:
         if len(strides) != self._group_count:
             self.count_weights()
         sizes = sorted((max(strides[at] for at in among), size) for among, size in self._weights.items())
@@ -106,10 +123,14 @@ def _momentum_of(group: Mapping[str, Any]) -> float:
     return momentum if isinstance(momentum, float) and 0 < momentum < 1 and "train_mode" not in group else 0.0
 
 
-def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], rate: object) -> float:
-    if isinstance(rate, Tensor) and rate.is_cpu:  # to read one on a device would wait for it
-        rate = float(rate)
-    if not isinstance(rate, float) or not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor
+def _number(rate: object) -> float:
+    """Returns 0 for a rate on a device, because reading that would wait for it."""
+    return float(rate) if isinstance(rate, float) or (isinstance(rate, Tensor) and rate.is_cpu) else 0.0
+
+
+def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], of_group: object) -> float:
+    rate = _number(of_group)
+    if not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor
         return 0.0
     if group.get("adjust_lr_fn") == "match_rms_adamw" or (
         _is_named(type(optimizer).__mro__, _NORMALISED) and not group.get("use_muon")

@@ -106,6 +106,39 @@ def test_sgd_keeps_its_speed_under_a_shorter_momentum(options):
     assert speed(SCALE) == pytest.approx(SCALE.rate * speed(NEUTRAL), rel=1e-4)
 
 
+@pytest.mark.parametrize("kind", [optim.SGD, optim.RMSprop])
+@pytest.mark.parametrize("momentum", [0.9, 0.99])
+def test_a_momentum_that_is_a_sum_keeps_its_speed_at_the_step_at_which_it_changes(kind, momentum):
+    scales = [NEUTRAL] * 1500 + [Scale(2.0, 8.0)] * 5 + [Scale(1.5, 2.0)] * 5 + [NEUTRAL] * 5
+    found = moves(Scaled(partial(kind, lr=RATE, momentum=momentum)), scales)
+    assert found[-16:] == pytest.approx([1 / (1 - momentum)] * 16, rel=0.01)
+
+
+def test_the_momentum_of_lion_is_its_second_beta(monkeypatch):
+    class Lion(optim.Optimizer):
+        def step(self):
+            seen.append({key: self.param_groups[0][key] for key in ("lr", "betas")})
+
+    seen = []
+    monkeypatch.setitem(scaling.KINDS, f"{__name__}.{Lion.__qualname__}", scaling.KINDS["lion_pytorch.Lion"])
+    Scaled(partial(Lion, defaults={"lr": RATE, "betas": (0.9, 0.99)})).train(1)
+    assert seen == [{"lr": FAST, "betas": (0.9, 0.99**SCALE.momentum_power)}]
+
+
+@pytest.mark.parametrize("kind", [optim.AdamW, optim.SGD])
+@pytest.mark.parametrize(("excess", "room", "factor"), [(100, 26, 1), (100, 150, 1.5), (100, 500, 2), (0.1, 2, 2)])
+def test_a_group_is_raised_only_as_far_as_its_own_step_has_room(kind, excess, room, factor):
+    def with_rates(of_body, of_head, **options):
+        def make(parameters):
+            *body, head = parameters
+            return kind([{"params": body, "lr": of_body}, {"params": [head], "lr": of_head}], **options)
+
+        return make
+
+    scaled = Scaled(with_rates(1e-3, 1e-3 * excess), Scale(rate=2.0, room=room))
+    assert_same(scaled.train(3), trained(with_rates(2e-3, 1e-3 * excess * factor), 3), atol=1e-7)
+
+
 @pytest.mark.parametrize("fused", [False, True])
 def test_tensor_settings_are_scaled_and_stay_as_they_are(fused):
     rate, betas = torch.tensor(RATE), (torch.tensor(0.9), torch.tensor(0.999))

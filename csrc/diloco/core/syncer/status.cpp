@@ -80,7 +80,7 @@ std::string Status::json_text() const {
   out["effective"]["extrapolation"] = fitter_.extrapolation().value_or(0.0);
   const InnerScale& scale = context().inner_scale();
   out["effective"]["inner_scale"] = {
-      {"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}};
+      {"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}, {"room", scale.room}};
   out["has_16_bits"] = fitter_.has_16_bits();
   out["fitted"] = fitter_.values();
   out["rule"] = context().rule_state().empty() ? json::object() : json::parse(context().rule_state());
