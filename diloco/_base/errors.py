@@ -54,6 +54,11 @@ def with_code(code: str, error: Exception) -> Exception:
     return error
 
 
+def refused(code: str, text: str) -> Exception:
+    """Returns the ValueError with which a learner refuses to go on."""
+    return with_code(code, ValueError(coded(code, text)))
+
+
 def counted(count: int, one: str, several: str = "") -> str:
     """Formats a count, as in "1 round" and "2 rounds".
 

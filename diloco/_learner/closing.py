@@ -165,7 +165,6 @@ class Closing:
         context.timing.closed(start, self._waited_s)
         session.write_log()
         if os.getpid() == session.pid:
-            self._replica.weights.close()
             context.telemetry.first_inputs.close()
             self._loads.close()
             self._replica.untrained.look(session.warn, at_values=finish)

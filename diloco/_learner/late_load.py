@@ -7,6 +7,7 @@ the learner's own state next.
 
 from __future__ import annotations
 
+import math
 import weakref
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch import nn
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._model.values.jumps import JumpWatch
+from diloco._model.values.swapped import EDITS_SHOW_WITHIN
 
 _ORDER = "Load the model first, then wrap the optimizer"
 # An optimizer's modes or a constraint may change this share of a parameter's norm before the first step.
@@ -27,6 +29,7 @@ class LateLoads:
     def __init__(self, session: Session, replica: Replica) -> None:
         self._session, self._replica = session, replica
         self._jumps = JumpWatch()
+        self._jumped_at = math.inf  # the step at which a jump was found that has not been judged yet
         self._unjoined = False  # Weights were loaded before the global ones arrived.
         self._warned_of_jump = self._merged_before = self.loaded = False
         self._expected = replica.weights.sample()  # what the next step should begin with
@@ -91,6 +94,8 @@ class LateLoads:
         """Warns if the weights have jumped back. Call it when Weights has seen the step, before the adoptions."""
         weights = self._replica.weights
         if self._jumps.stepped(self._expected, weights.newest(), now=weights.has_read):
+            self._jumped_at = min(self._jumped_at, self._session.progress.steps)
+        if self._session.progress.steps > self._jumped_at + EDITS_SHOW_WITHIN:
             self._warn_of_jump()
 
     def after_boundary(self, *, adopted: bool) -> None:
@@ -100,12 +105,12 @@ class LateLoads:
 
     def put_back(self) -> None:
         """Forgets the last steps, which the syncer has refused. A jump among them then needs no warning."""
-        self._jumps = JumpWatch()
+        self._jumps, self._jumped_at = JumpWatch(), math.inf
 
     def close(self) -> None:
         for handle in self._handles:
             handle.remove()
-        if self._jumps.evaluate():
+        if self._jumps.evaluate() or self._jumped_at < math.inf:
             self._warn_of_jump()
 
     def _undo(self) -> None:
@@ -139,7 +144,9 @@ class LateLoads:
         )
 
     def _warn_of_jump(self) -> None:
-        if not self._warned_of_jump:
+        """Warns once. A loop that edits weights after its steps also takes back what an adoption has changed."""
+        self._jumped_at = math.inf
+        if not (self._warned_of_jump or self._replica.weights.are_edited()):
             self._warned_of_jump = True
             self._session.warn(
                 "weights-loaded-late",

@@ -38,7 +38,7 @@ class JumpWatch:
         lengths = [self._length, *(ends - starts).norm(dim=1).tolist(), 0.0]
         earlier = [values for values in self._earlier if values.shape == starts[0].shape]
         back = any(
-            _is_nearer(ends[at], [*earlier, *starts[:at]], lengths[at + 1])
+            _is_nearer(ends[at], [*earlier, *starts[:at]], lengths[at + 1] / 2)  # A mask or a clamp leads elsewhere.
             for at in range(count)
             if 0 < _JUMP * max(lengths[at], lengths[at + 2]) < lengths[at + 1]
         )

@@ -51,6 +51,10 @@ class UndoWatch:
         """Forgets the last adoption, because the weights have been replaced since."""
         self._adoption = None
 
+    def hurry(self) -> None:
+        """Has the next adoptions evaluated at once."""
+        self._wait = self._left = 1
+
     def stepped(self, now: Sample) -> list[int]:
         """Notes a step, and returns the indices of the parameters whose adoptions are known to be undone."""
         self.evaluated = False

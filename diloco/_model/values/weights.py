@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from diloco._base.errors import Advised, Warn, counted, name_list
+from diloco._base.errors import Advised, Warn, counted, name_list, refused
 from diloco._model.dtensor import is_sharded, local, reshard
 from diloco._model.host_memory import copy_to_host, room_for
 from diloco._model.nested_optimizers import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
@@ -26,6 +26,7 @@ from diloco._model.values.undone import UndoWatch, join_undone
 Anchors = Callable[[Iterator[Tensor]], Iterator[tuple[Parameter, Tensor]]]  # It reads one parameter at a time.
 BufferAnchors = Callable[[], Iterator[tuple[Buffer, Tensor]]]
 
+_MOST_UNDONE, _UNDONE_WITHIN = 4, 4096  # So many findings within so many steps are no coincidence.
 _PASS_MASTERS = (
     ". If the optimizer or the training loop writes its own copy of the weights into the model, pass that copy as "
     "masters= (docs/reference/optimizers.md)"
@@ -55,7 +56,8 @@ class Weights:
         self.copies = MasterCopies(parameters)
         self._sampler = Sampler(parameters)
         self._guard = SwapGuard(parameters, self._sampler)
-        self._undo: UndoWatch | None = UndoWatch()  # None once it has warned
+        self._undo = UndoWatch()
+        self._undone_at: list[int] = []  # the steps of the recent findings
         self._initial = self._earlier = self._latest = self._sampler.take()
         self._joined: Sample | None = None  # the values that the next step must start from
         self._refusal = ""
@@ -90,8 +92,7 @@ class Weights:
         self._joined = self._latest = self._sampler.take()
         self._steps, self._guard.trained = 0, None
         self.wants_before_step = True
-        if self._undo is not None:
-            self._undo.forget()
+        self._undo.forget()
 
     @contextmanager
     def replaying(self) -> Iterator[None]:
@@ -121,7 +122,7 @@ class Weights:
     @property
     def has_read(self) -> bool:
         """Whether the last boundary was one of the few at which samples are read on the host."""
-        return self._undo is not None and self._undo.evaluated
+        return self._undo.evaluated
 
     @property
     def devices(self) -> list[torch.device]:
@@ -162,9 +163,9 @@ class Weights:
             self.copies.follow(self._parameters)
             if self._mastered and self.copies.optimizer is not None:
                 _masters.check_gradients(self._mastered, self.copies.optimizer)
-        elif self._guard.gaps_left:
+        else:
             self._guard.observe_gap()
-        self.wants_before_step = self._steps == 0 or self._guard.gaps_left > 0
+        self.wants_before_step = self._steps == 0
 
     def trust(self) -> None:
         """Counts whatever the parameters hold until the next boundary as trained."""
@@ -185,8 +186,9 @@ class Weights:
             self._buffers.read()
         if self.copies.due(self._steps) and not self.replays:
             self._look_at_masters(now)
-        if self._undo is not None and (undone := self._undo.stepped(now)):
-            self._report_undone(undone)
+        if undone := self._undo.stepped(now):
+            self._note_undone(undone)
+        self.wants_before_step = self._guard.wants_gap(self._steps)
         if self.copies.places:
             self._versions = [parameter.real._version for parameter in self._parameters]
 
@@ -196,8 +198,7 @@ class Weights:
             self._buffers.write()
             self.propagate(self._adopted_parameters() if self.copies.places else None)
             now = self._sampler.take()
-            if self._undo is not None:
-                self._undo.adopted(self._earlier, self._latest, now)
+            self._undo.adopted(self._earlier, self._latest, now)
         self._guard.trained = now
 
     def _adopted_parameters(self) -> list[Parameter]:
@@ -235,23 +236,21 @@ class Weights:
                 _PASS_MASTERS,
             )
 
-    def _report_undone(self, undone: list[int]) -> None:
-        self._undo = None
-        self._warn(
-            "adoption-undone",
-            Advised(
-                f"the step after an adoption has put the earlier values back ({self._names(undone)}), so this learner "
-                "does not train on the global weights and pulls them towards its own",
-                _PASS_MASTERS,
-            ),
-        )
+    def _note_undone(self, found: list[int]) -> None:
+        """Refuses an optimizer that keeps undoing adoptions. A loop may hold some weights at fixed values."""
+        if not (undone := sorted(set(found) - self._guard.pinned())):
+            return
+        self._undone_at = [at for at in self._undone_at if 0 <= self._steps - at < _UNDONE_WITHIN] + [self._steps]
+        self._undo.hurry()
+        self._guard.hurry()  # The loop may just have begun to mask or clamp them.
+        if len(self._undone_at) >= _MOST_UNDONE:
+            text = f"the steps after adoptions keep putting the earlier values back ({self._names(undone)})"
+            advised = Advised(f"{text}, so this learner does not train on the global weights", _PASS_MASTERS)
+            self._refusal = advised
+            raise refused("refused-parameters", advised)
 
     def _names(self, indices: list[int]) -> str:
         return name_list(self._parameters[index].name for index in indices)
-
-    def close(self) -> None:
-        if self._undo is not None and (undone := self._undo.evaluate()):
-            self._report_undone(undone)
 
     # ---- trained values and others ----
 
@@ -262,6 +261,10 @@ class Weights:
         if self._aside is not None or in_eval_mode(self.copies.optimizer):
             return []
         return self._guard.swapped(lossy=bool(groups_with_modes(self.copies.optimizer)))
+
+    def are_edited(self) -> bool:
+        """Returns whether the loop keeps changing weights between its steps."""
+        return bool(self._guard.edits())
 
     def may_use(self, consequence: str) -> bool:
         """Returns whether the parameters have their trained values, and otherwise warns of the `consequence`."""

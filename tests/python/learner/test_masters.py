@@ -193,14 +193,10 @@ def test_a_first_step_that_undoes_the_join_is_refused_and_nothing_is_sent(halvin
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_later_adoptions_that_are_undone_are_reported_once(halving, caplog, dtype):
-    model = small_model().to(dtype)
-    with wrap(Hidden(model.parameters()), model, halving.endpoint) as opt:
+def test_an_optimizer_that_keeps_undoing_adoptions_is_refused(halving, dtype):
+    model, words = small_model().to(dtype), r"keep putting the earlier values back.*masters=.*\[refused-parameters\]"
+    with wrap(Hidden(model.parameters()), model, halving.endpoint) as opt, pytest.raises(ValueError, match=words):
         train(model, opt, 60)
-    (line,) = [line for line in caplog.messages if "put the earlier values back" in line]
-    assert "[adoption-undone]" in line
-    assert "'0.weight'" in line
-    assert "masters=" in line
 
 
 def test_a_step_that_repeats_what_an_adoption_took_back_is_training(halving, caplog):
