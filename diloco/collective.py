@@ -35,8 +35,8 @@ class CollectiveLearner(Learner):
         masters: As for `Learner`.
         local_buffers: As for `Learner`.
         **settings: Settings, which must be equal on all ranks. The defaults come from `DILOCO_*` variables and the
-            preset, which is auto or that of a loaded state.
-            `mode` is lockstep, and settings that only a syncer reads are refused.
+            preset, which is auto or that of a loaded state. `mode` is lockstep, and settings that only a syncer reads
+            are refused.
 
     Raises:
         ValueError: The ranks disagree. All of them raise it.

@@ -53,9 +53,9 @@ class Learner:
         key_file: This learner's `.secret` file from `diloco keygen`. The default is `DILOCO_KEY_FILE`.
         syncer_key_file: The syncer's `.public` file. The default is `DILOCO_SYNCER_KEY_FILE`.
         give_up_after_s: Raises ConnectionError after this long without a syncer. The default, 0, never gives up.
-        join_timeout_s: How long the constructor waits for the global weights, by default 10 s. It does not wait for an
-            unreachable syncer. Unless you set it, a launched learner waits until it has them, and one that brings the
-            first weights waits while it uploads them.
+        join_timeout_s: How long the constructor waits for the global weights. It does not wait for an unreachable
+            syncer. With None, a launched learner waits until it has them, one that brings the first weights waits while
+            it uploads them, and any other waits for 10 s.
         island: The process group, or one dimension of a device mesh, whose ranks form this learner. They create, step
             and close it together. The default is the default process group. False makes this process a learner by
             itself.
@@ -66,11 +66,12 @@ class Learner:
         masters: The optimizer's master weights (docs/reference/optimizers.md). A mapping from parameters or names to
             masters synchronises the masters in their own precision. A function from a parameter to its master or None
             suits masters that are created later or exist on some ranks only.
-        local_buffers: Names or patterns, such as `["*.running_*"]`, of buffers that each learner keeps to itself, or
-            True for all. The export lacks them. Give every learner the same. Other floating-point buffers become the
-            weighted mean of the learners' values, and integer and boolean ones those of the heaviest contribution that
-            changed them. Attention masks are recognised by their pattern and stored once. Buffers of a module that only
-            another optimizer trains stay local, and those of a quantised layer count as frozen.
+        local_buffers: Names or patterns, such as `["*.running_*"]`, of buffers and untrained parameters that each
+            learner keeps to itself, or True for all buffers. The export lacks them. Give every learner the same. Other
+            floating-point buffers become the weighted mean of the learners' values, and integer and boolean ones those
+            of the heaviest contribution that changed them. Attention masks are recognised by their pattern and stored
+            once. Buffers of a module that only another optimizer trains stay local, and those of a quantised layer
+            count as frozen.
 
     Raises:
         ValueError: An option is invalid, or the syncer refuses the learner.

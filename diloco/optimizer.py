@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from diloco._base.arguments import token_count
 from diloco._base.config import launched
-from diloco._base.errors import counted, log_warning, name_list
+from diloco._base.errors import counted, log_warning, name_list, refused
 from diloco._base.patience import RECOVERY_S
 from diloco._learner.eager import eager
 from diloco._learner.options import Selection, takes_options
@@ -39,6 +39,7 @@ from diloco._model.state.state import Recovery, Stateful
 from diloco._model.values.masters import Masters, paired
 from diloco.learner import Learner, StepResult, disconnected_stats, runtime_of
 
+_MOST_BYPASSED = 32  # A script may warm its kernels up with fewer steps of the inner optimizer.
 # Optimizers that are wrapped right now.
 _wrapped: weakref.WeakKeyDictionary[Optimizer, weakref.ref[DiLoCoOptimizer]] = weakref.WeakKeyDictionary()
 
@@ -125,10 +126,10 @@ class DiLoCoOptimizer(Optimizer):
         self._pending_tokens = 0
         self._counts_tokens = False
         self._warned_of_tokens = False
-        self._unsynchronised: set[int] = set()  # the ids of parameters that are trained but not synchronised
         self._handles: list[Any] = []  # of the hooks on the inner optimizers
         self._stepping = False
         self._stepped_directly = 0  # the steps of an inner optimizer that have bypassed this wrapper
+        self._bypassed_in_a_row = 0
         self._lacks_outer_state = False  # A state dict without the key "diloco" was loaded.
         self._earlier = {"steps": 0, "tokens": 0}  # In a copy, these counters come from the original.
         Optimizer.__setstate__(self, {})
@@ -183,8 +184,8 @@ class DiLoCoOptimizer(Optimizer):
             self._synchronise_new(self._inner.param_groups[-1]["params"])
 
     def _synchronise_new(self, tensors: list[torch.Tensor]) -> None:
-        """Synchronises the tensors that are newly trained. A warning tells, once, how many cannot be synchronised."""
-        new = [p for p in tensors if p.requires_grad and id(p) not in self._names and id(p) not in self._unsynchronised]
+        """Synchronises the tensors that are newly trained. Raises ValueError if any of them cannot be."""
+        new = [p for p in tensors if p.requires_grad and id(p) not in self._names]
         if not new:
             return
         groups = self._inner.param_groups
@@ -193,21 +194,15 @@ class DiLoCoOptimizer(Optimizer):
             for group in groups
             for p, name in zip(group["params"], group.get("param_names", ()), strict=False)
         }
-        why = self._runtime.session.cannot_grow()
-        found = [] if why else added(self._model, new, given, self._runtime.replica.parameters)
+        found = added(self._model, new, given, self._runtime.replica.parameters)
+        if found and (why := self._runtime.session.cannot_grow()):
+            raise refused(
+                "refused-parameters",
+                f"the script has added or unfrozen {name_list(one.name for one in found)}, and {why}. Let all "
+                "parameters be trainable and in the optimizer when training begins, and freeze some of them after that",
+            )
         self._runtime.add(found)
         self._names |= {id(parameter.tensor): parameter.name for parameter in found}
-        alone = [p for p in new if id(p) not in self._names]
-        self._unsynchronised |= {id(p) for p in alone}
-        if alone:
-            log_warning(
-                "parameters-local",
-                "[%s] this process alone trains %s (%s); to synchronise the whole model, close this optimizer and "
-                "wrap the inner one again, everywhere",
-                self._runtime.session.learner_id,
-                counted(len(alone), "added or unfrozen parameter"),
-                why or "a parameter must have a name in the model before it is added, and must be able to travel",
-            )
 
     # ---- stepping ----
 
@@ -279,7 +274,7 @@ class DiLoCoOptimizer(Optimizer):
 
     def _boundary(self) -> StepResult:
         """Reports the step to the learner, which may stage and adopt, and resets the state of refused parameters."""
-        self._runtime.is_mid_step, self._stepping = True, False
+        self._runtime.is_mid_step, self._stepping, self._bypassed_in_a_row = True, False, 0
         try:
             if self._lacks_outer_state:
                 self._warn_of_dropped_work()
@@ -529,18 +524,18 @@ class DiLoCoOptimizer(Optimizer):
 
 
 def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
-    """Counts a step of an inner optimizer that has bypassed its wrapper, and warns of the first."""
+    """Counts a step of an inner optimizer that has bypassed its wrapper. A few are sent with the wrapper's next one."""
     opt = wrapper()
     if opt is None or opt._stepping or opt._learner is None or opt._learner.closed:
         return
     opt._runtime.replica.weights.trust()
     opt._stepped_directly += 1
-    if opt._stepped_directly == 1:
-        log_warning(
-            "inner-step",
-            "[%s] the inner optimizer was stepped directly, not through its DiLoCoOptimizer: such steps are not "
-            "counted, and nothing is sent or adopted at them. Give the DiLoCoOptimizer to whatever calls step()",
-            opt._learner.learner_id,
+    opt._bypassed_in_a_row += 1
+    if opt._bypassed_in_a_row >= _MOST_BYPASSED:
+        raise refused(
+            "refused-parameters",
+            f"the inner optimizer was stepped {_MOST_BYPASSED} times in a row without its DiLoCoOptimizer, so "
+            "nothing is sent or adopted. Give the DiLoCoOptimizer to whatever calls step()",
         )
 
 

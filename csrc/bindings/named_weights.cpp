@@ -20,7 +20,8 @@ NamedWeights named_weights(const Layout& layout, const std::vector<std::vector<f
   }
   for (const auto& [name, text] : layout.fixed) {
     const std::size_t space = text.find(' ');
-    if (!values.empty() && space != std::string::npos) out.emplace_back(name, copy_of({}, {0}), std::vector<std::string>{}, "mask" + text.substr(space));
+    const bool was_unfrozen = std::ranges::find(layout.tensors, name, &TensorSpec::name) != layout.tensors.end();
+    if (!values.empty() && space != std::string::npos && !was_unfrozen) out.emplace_back(name, copy_of({}, {0}), std::vector<std::string>{}, "mask" + text.substr(space));
   }
   return out;
 }

@@ -23,7 +23,6 @@ from diloco._model.dtensor import is_sharded
 from diloco._model.island import all_come
 from diloco._model.native import _C
 from diloco._model.values.buffers import Buffer
-from diloco._model.values.digests import digests
 from diloco._model.values.untrained import LocalBuffers, Untrained
 
 
@@ -137,16 +136,13 @@ class CollectiveRuntime(Runtime):
         logger.info("[%s] %s", session.learner_id, self._native.describe())
 
     def _compare_frozen(self) -> None:
-        untrained = self.replica.untrained
-        own = digests([*untrained.frozen, *untrained.masks], [])
+        """Gives all ranks the small frozen tensors of rank 0. All raise ValueError if any other differs."""
+        frozen = self.replica.untrained.frozen
         with all_come("make their learner"):
-            first = gather(self._control, own)[0]
-        if names := [name for name, digest in own.items() if first.get(name, digest) != digest]:
-            self.session.warn(
-                "frozen-tensors-differ",
-                f"frozen tensors differ from those of rank 0: {name_list(names)}, so the "
-                "ranks train different models. Load the same values everywhere, or build the model with the same seed",
-            )
+            of_ranks = gather(self._control, frozen.describe())
+        for theirs in of_ranks:
+            frozen.refuse_other(theirs)
+        frozen.meet_run(of_ranks[0])
 
     def _load_native(self, state: dict[str, Any]) -> bool:
         """Loads the native state, and returns whether it continues exactly.

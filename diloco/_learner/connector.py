@@ -97,7 +97,6 @@ class Connector:
             timeline=self._timeline,
             launched=self._launched,
             has_optimizer=self._has_optimizer,
-            may_seed=self._options.join_timeout_s == LearnerOptions.join_timeout_s,
             kept=list(kept),
             **own,
         )

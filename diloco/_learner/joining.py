@@ -7,8 +7,8 @@ from functools import partial
 
 from diloco._base import config
 from diloco._base.arguments import seconds
-from diloco._base.errors import Advised, code_of, logger
-from diloco._base.patience import RECOVERY_S, Default
+from diloco._base.errors import Advised, code_of, logger, name_list
+from diloco._base.patience import RECOVERY_S
 from diloco._learner.connector import Connector
 from diloco._learner.constants import Constants
 from diloco._learner.options import LearnerOptions, Selection
@@ -30,6 +30,7 @@ from diloco._learner.starting_over import tokens_before_restart
 from diloco._model.values.digests import digests
 from diloco._model.values.untrained import Untrained
 
+_JOIN_S = 10.0
 _AT_ONCE_S = 1.0  # A longer wait is shown, and leaves the cores to others.
 
 
@@ -46,7 +47,7 @@ def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) 
 def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool, refusal: ValueError | None) -> Runtime:
     """Makes one attempt to join. After a `refusal` of its model, it uses stand-ins for the run's buffers."""
     timing = Timing()
-    join_timeout_s = seconds("join_timeout_s", options.join_timeout_s)
+    limit_s = None if options.join_timeout_s is None else seconds("join_timeout_s", options.join_timeout_s)
     connector = Connector(selection, options, has_optimizer=has_optimizer)
     model, parameters = selection
     syncer, keys = connector.syncer, connector.keys
@@ -57,10 +58,11 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         untrained.buffers = island.buffers
     constants = Constants(untrained, reshaped)
     session = Session(Ranks(island), syncer, keys)
-    fixed = digests(untrained.frozen + constants.computed(), untrained.masks, session.ranks.gather)
+    gather = session.ranks.gather
+    fixed = untrained.frozen.describe(gather) | digests(constants.computed(), untrained.masks, gather)
     replica = Replica(session, model, parameters, untrained)
     replica.state.economises = should_economise(session.ranks, parameters)
-    waits_for_all = config.launched() and isinstance(join_timeout_s, Default)
+    waits_for_all = config.launched() and limit_s is None
     names = [one.name for one in parameters] + [one.name for one in untrained.buffers]
     copy = OwnCopy(session, names) if waits_for_all else None
     session.open(connector.native(island, untrained.buffers, fixed, copy.digests if copy else ()))
@@ -71,9 +73,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         if copy and copy.digests:
             copy.write_anchors()
         with context.adopting():
-            has_weights = _wait_for_weights(
-                context, join_timeout_s, may_evaluate=not has_optimizer and not config.launched()
-            )
+            has_weights = _wait_for_weights(context, limit_s, may_evaluate=not has_optimizer and not config.launched())
         if copy and copy.digests:
             replica.weights.take_global()
         if island:
@@ -82,6 +82,8 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         session.progress.trained_before = tokens_before_restart(session)
         runtime.starting_over.suspect(session.progress.trained_before)
         constants.joined(session, replica.buffers, context.uploader, fixed, has_weights=has_weights)
+        if (of_run := session.ranks.of_leader(session.fixed_of_run)) is not None:
+            fixed |= _take_frozen(session, untrained, of_run)
         runtime.loads.accept()
         warn_of_other_names(session, replica, fixed)
     except BaseException:
@@ -92,11 +94,20 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     return runtime
 
 
-def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate: bool) -> bool:
+def _take_frozen(session: Session, untrained: Untrained, of_run: dict[str, str]) -> dict[str, str]:
+    """Returns the entries of the frozen tensors whose values this learner has taken from the run."""
+    if names := untrained.frozen.meet_run(of_run):
+        logger.info(
+            "[%s] the run's values replace those of the frozen tensors %s", session.learner_id, name_list(names)
+        )
+    return {name: of_run[name] for name in names}
+
+
+def _wait_for_weights(context: LearnerContext, limit_s: float | None, *, may_evaluate: bool) -> bool:
     session, replica = context.session, context.replica
-    start = time.perf_counter()
+    start, timeout_s = time.perf_counter(), _JOIN_S if limit_s is None else limit_s
     try:
-        joined = _join_in_time(context, timeout_s, may_seed=may_evaluate)
+        joined = _join_in_time(context, timeout_s, is_default=limit_s is None, may_seed=may_evaluate)
     finally:
         context.timing.joined(start)
         session.write_log()
@@ -128,10 +139,10 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate
     return joined
 
 
-def _join_in_time(context: LearnerContext, timeout_s: float, *, may_seed: bool) -> bool:
+def _join_in_time(context: LearnerContext, timeout_s: float, *, is_default: bool, may_seed: bool) -> bool:
     """Returns whether the learner has the global weights. Only a limit that the user has set always holds."""
     session = context.session
-    is_default, uploads = isinstance(timeout_s, Default), Traffic(session, "bytes_out")
+    uploads = Traffic(session, "bytes_out")
     must_wait = is_default and config.launched()
     joined = session.native.join(_AT_ONCE_S if must_wait else timeout_s, session.write_log)
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, TypeVar
 
 from diloco._base import config
-from diloco._base.patience import Default
 from diloco._model.claimed import refuse_claimed
 from diloco._model.island import Ranks
 from diloco._model.parameters import Named, Parameter, collect, named_tensors, repeatable
@@ -17,7 +16,6 @@ from diloco._model.values.masters import Masters, paired
 from diloco._model.values.untrained import LocalBuffers
 
 _Init = TypeVar("_Init", bound=Callable[..., None])
-_JOIN_S = Default(10.0)
 
 
 @dataclass(frozen=True)
@@ -29,7 +27,7 @@ class LearnerOptions:
     key_file: str | os.PathLike[str] | None = None
     syncer_key_file: str | os.PathLike[str] | None = None
     give_up_after_s: float = 0.0
-    join_timeout_s: float = _JOIN_S
+    join_timeout_s: float | None = None
     island: Ranks = None
     split_replicas: bool | None = False
     device_kernels: bool = True

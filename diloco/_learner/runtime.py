@@ -317,9 +317,16 @@ class Runtime:
         if adopted and self._constants is not None and self._constants.is_open:
             self._constants.after_adoption()
         if self.completed_sync:
+            self._meet_run_late()
             self._adopted_in_sync, self._fragments = 0, len(self.session.native.stats()["versions"])
             self.replica.watch.look_at_all()
             self.replica.untrained.after_sync(self.session.warn)
+
+    def _meet_run_late(self) -> None:
+        """Compares the frozen tensors of a learner that began before its syncer answered. Only rank 0 has the run's."""
+        session, frozen = self.session, self.replica.untrained.frozen
+        if not frozen.has_met_run and session.ranks.rank == 0 and (of_run := session.fixed_of_run()) is not None:
+            frozen.meet_run(of_run, may_write=session.ranks.size == 1)
 
     def _leave_on_request(self, within_s: float) -> NoReturn:
         if not self.closing.budget_is_spent():

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor, nn
 
-from diloco._base.errors import Advised, counted, log_warning, name_list
+from diloco._base.errors import Advised, counted, log_warning, name_list, refused
 from diloco._model.dtensor import is_sharded, like, local
 from diloco._model.overlap import refuse_overlap
 
@@ -200,10 +200,9 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mappin
 
 
 def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], known: list[Parameter]) -> list[Parameter]:
-    """Returns those of the trainable `tensors` that can be synchronised from now on.
+    """Returns those of the trainable `tensors` that are not tied to a known one.
 
-    They must not be tied to a known one, and need a name in the model or, by their id, in `given`. A warning says which
-    of them cannot travel.
+    They need a name in the model or, by their id, in `given`. Raises ValueError for one that has none or cannot travel.
     """
     names: dict[object, list[str]] = {}
     for name, tensor in cleanly_named(named_tensors(model)):
@@ -213,15 +212,14 @@ def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], kno
     for tensor in tensors:
         key = storage_key(tensor)
         own = names.get(key) or clean_names([given[id(tensor)]] if id(tensor) in given else [])
-        if not own or key in taken:
+        if key in taken:
             continue
-        try:
-            _check_tensor(own[0], tensor)
-            new = Parameter(own[0], tensor, own[1:])
-            refuse_overlap([(parameter.name, parameter.real) for parameter in (*known, *found, new)])
-        except ValueError as error:
-            log_warning("parameters-local", "%s", error)
-            continue
+        if not own:
+            text = f"the optimizer has a new parameter ({describe_tensor(tensor)}) that the model lacks"
+            raise refused("refused-parameters", f"{text}. Make it a part of the model before you add it")
+        _check_tensor(own[0], tensor)
+        new = Parameter(own[0], tensor, own[1:])
+        refuse_overlap([(parameter.name, parameter.real) for parameter in (*known, *found, new)])
         taken.add(key)
         found.append(new)
     return found

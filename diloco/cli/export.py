@@ -61,8 +61,8 @@ def run_export(
 ) -> int:
     """Write the global weights as a safetensors file, or as the folder that their framework loads.
 
-    A file has your model's names and dtypes, without the prefixes of DDP or torch.compile. It lacks frozen tensors and
-    local buffers. A folder is the same as the model/ that a launch writes at its end.
+    A file has your model's names and dtypes, without the prefixes of DDP or torch.compile. It lacks large frozen
+    tensors and local buffers. A folder is the same as the model/ that a launch writes at its end.
     """
     if not Path(source).is_dir() and ("/" in source.removeprefix("tcp://") or ":" not in source):
         raise CommandError(f"'{source}' is neither a directory nor the HOST:PORT of a syncer")

@@ -80,8 +80,6 @@ std::span<const CodeInfo> codes_table() {
       {"weights-swapped", kQuality, "Parameters were changed between two steps.",
        "Put the trained weights back before the next step. To change weights as part of training, do so in a step post hook of the inner "
        "optimizer."},
-      {"adoption-undone", kQuality, "The inner optimizer writes its own copy of the weights over the global ones.",
-       "Pass that copy as [`masters=`](optimizers.md)."},
       {"optimizer-copies", kQuality, "The inner optimizer has copies of the initial weights that receive no adoptions.",
        "If the copies must keep the initial values, set them again after wrapping the optimizer and making one step."},
       {"replicas-differ", kQuality, "The ranks of an island start with different copies of the weights.",
@@ -89,9 +87,6 @@ std::span<const CodeInfo> codes_table() {
        "`island=False`, and [pipeline stages](../guides/islands.md#tensor-parallelism-and-pipelines) must keep the names of the whole "
        "model."},
       // The model and the script
-      {"frozen-tensors-differ", kQuality, "Learners have different values in tensors that are not synchronised.",
-       "Give all learners the same script and base model, or build the model with the same seed. No action is needed if a new stage "
-       "changes these tensors at every site."},
       {"parameters-local", kQuality, "Some parameters are trained by one learner alone.",
        "Give the optimizer all trainable parameters, and add or unfreeze the same ones on every learner. If the run began without them, "
        "add them with `add_param_group()` after you wrap the optimizer."},
@@ -117,8 +112,6 @@ std::span<const CodeInfo> codes_table() {
        "Call `optimizer.add_tokens()` for every batch. In a Trainer, set the model's `main_input_name`."},
       {"tokens-rising", kQuality, "A learner counts more tokens at every step, as a running total does, or far more than any step before.",
        "Unless the batches really grow, pass only the tokens of the present batch to `add_tokens()`."},
-      {"inner-step", kQuality, "The inner optimizer was stepped directly, so nothing was synchronised.",
-       "Give the `DiLoCoOptimizer` to whatever calls `step()`."},
       {"no-budget", kQuality, "The run has no token budget, or a learner does not know it yet.",
        "Launch the first site with `--max-tokens`. A learner that may start before its syncer also needs `DILOCO_MAX_TOKENS`."},
       {"argument-replaced", kRoutine, "The launcher has replaced an argument of the script.", "No action is needed."},
@@ -164,7 +157,7 @@ std::span<const CodeInfo> codes_table() {
        "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
        "[`recover(shared=...).step`](../guides/training.md#count-steps-instead-of-tokens). A Trainer needs `recover=True`. Add the first "
        "step to the seed of random batches, or they repeat."},
-      {"script-changed", kOther, "The script has other settings, constants or data than before, and they take effect.",
+      {"script-changed", kOther, "The script has other settings, constants, frozen weights or data than before, and they take effect.",
        "No action is needed if you meant to begin [another stage](../guides/stages.md)."},
       {"no-donor", kQuality, "No other learner gave its optimizer state, so this one's is older or fresh.",
        "Training goes on, and the loss may rise briefly. Without the launcher, pass the newest snapshot to `recover()` as `snapshot=`."},
@@ -273,6 +266,14 @@ std::span<const CodeInfo> codes_table() {
        "Give all sites the same model with the same frozen parameters. To train another model, choose another `--out`."},
       {"refused-buffers", kOther, "The learner has the run's model, but lacks some of its buffers.",
        "Pass the whole module to the optimizer on every learner, with the same `local_buffers`."},
+      {"refused-frozen", kOther, "The learner's frozen tensors or constant buffers have other values than those of the run.",
+       "Give every site the same script and base model, and set a seed before you build a model whose frozen tensors are random."},
+      {"refused-parameters", kOther, "The script trains tensors that the run cannot synchronise, so its model would lack their training.",
+       "Change what the message names. [Added parameters](learners.md#added-parameters) and [frozen "
+       "tensors](learners.md#frozen-tensors) have the rules."},
+      {"refused-loss", kQuality, "The learner's loss has stayed several times that of most others, so it has been taken out of the run.",
+       "Check its tokenizer and files. If its data or the scale of its loss differ by design, give `diloco ctl run1 set outliers=warn`. "
+       "Then give `diloco ctl run1 readmit ID`, and start it again."},
       {"refused-parts", kOther, "The ranks of the island do not hold the whole model between them.",
        "Pass a process group that has all ranks of the [island](../guides/islands.md)."},
       {"refused-memory", kOther, "The syncer has too little memory for the contributions of a round.",

@@ -296,7 +296,8 @@ std::vector<Field> make_fields() {
           .live().needs_syncer(kEverybody),
       choice("outliers", &S::outliers, kOutliers,
              "What happens to a contribution whose norm is several times that of the other learners'. warn: it is merged. "
-             "refuse: it is left out, and its learner is put back on the global weights. Either way, a warning names the learner.")
+             "refuse: it is left out, and its learner is put back on the global weights. A learner whose loss stays several times that "
+             "of most others is then ejected. Either way, a warning names the learner.")
           .live().needs_syncer(kEverybody),
       number("max_tokens_per_step", &S::max_tokens_per_step, "tokens", at_least(1),
              "A step with more tokens is refused, since tokens spend the budget and set the learner's weight in a merge. With the "

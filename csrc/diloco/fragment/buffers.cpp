@@ -1,7 +1,5 @@
 #include "diloco/fragment/buffers.h"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <string_view>
 #include <unordered_set>
@@ -45,19 +43,18 @@ Plan plan_with_buffers(const Layout& layout, const std::function<Plan(const Layo
   return plan;
 }
 
-std::string fixed_difference(const Layout& of_learner, const Layout& of_run) {
-  const auto is_mask = [](std::string_view text) { return text.find(' ') != std::string_view::npos; };
+std::vector<std::string> other_frozen_tensors(const Layout& of_learner, const Layout& of_run) {
+  const auto digest_in = [](std::string_view text) { return text.substr(0, text.find(' ')); };
   std::vector<std::string> names;
-  for (const auto& [name, text] : of_learner.fixed) {
-    const auto theirs = of_run.fixed.find(name);
-    if (theirs == of_run.fixed.end() || theirs->second == text || is_mask(text) || is_mask(theirs->second)) continue;
+  for (const auto& [name, own] : of_learner.fixed) {
+    const auto found = of_run.fixed.find(name);
+    if (found == of_run.fixed.end()) continue;
+    const std::string& theirs = found->second;
+    const bool can_take = own != digest_in(own) && theirs != digest_in(theirs);
+    if (can_take || digest_in(own) == digest_in(theirs) || own == "copy" || theirs == "copy") continue;
     if (std::ranges::find(of_run.tensors, name, &TensorSpec::name) == of_run.tensors.end()) names.push_back(name);
   }
-  if (names.empty()) return {};
-  return fmt::format(
-      "frozen tensors differ from those that the run began with: {}. They are not synchronised, so the learners train "
-      "different models unless you have changed them for all",
-      name_list(names));
+  return names;
 }
 
 }  // namespace diloco

@@ -23,7 +23,7 @@ Layout without_other_buffers(Layout own, const Layout& run);
 // The plan of the parameters alone, with the buffers of each module added to the lightest fragment. So a mean and its variance are
 // always of one round.
 Plan plan_with_buffers(const Layout& layout, const std::function<Plan(const Layout&)>& plan_parameters);
-// "", or a warning that names the frozen tensors which both have, with different values. A script may change its masks and buffers.
-std::string fixed_difference(const Layout& of_learner, const Layout& of_run);
+// Returns the frozen tensors that both have with different values, apart from those whose values the run holds and the learner can take.
+std::vector<std::string> other_frozen_tensors(const Layout& of_learner, const Layout& of_run);
 
 }  // namespace diloco

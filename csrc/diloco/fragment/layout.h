@@ -25,7 +25,8 @@ struct TensorSpec {
   bool operator==(const TensorSpec&) const = default;
 };
 
-// Tensors that training leaves alone, by name: a digest, and for a constant mask a space and its packed values. Only Python reads those.
+// Tensors that training leaves alone, by name: a digest, or "copy" for one that need not agree. A constant mask or a small frozen tensor
+// also has a space and its packed values, which only Python reads.
 using FixedTensors = std::map<std::string, std::string>;
 
 // Trainable tensors and buffers in the order of registration. That order is not significant: plans sort by name.

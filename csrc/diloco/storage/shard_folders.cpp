@@ -72,7 +72,11 @@ RunModel common_model(const std::vector<Folder>& folders, const SavedRun* own, c
     }
     if (other.plan.size() > model->plan.size()) model = &other;
   }
-  return *model;
+  RunModel common = *model;
+  // The shards may have begun with different learners, and the fixed tensors of shard 0 count.
+  const auto first = std::ranges::find_if(folders, [](const Folder& one) { return one.shard.index == 0 && one.manifest.model; });
+  if (!own && first != folders.end()) common.layout.fixed = first->manifest.model->layout.fixed;
+  return common;
 }
 
 // The first shard keeps the records of the data. `folders` has the newest first.

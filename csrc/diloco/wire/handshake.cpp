@@ -72,10 +72,11 @@ json fixed_json(const FixedTensors& fixed) {
 }
 
 FixedTensors read_fixed(const Map& map, const char* key) {
+  constexpr std::size_t kMaxPacked = 1 << 20;
   FixedTensors fixed;
   map.each(key, [&](const Value& value, const std::string& what) {
     const auto pair = as_tuple(value, what, 2, "[name, digest]");
-    fixed[as_text(pair[0], what, kMaxName)] = as_text(pair[1], what, kMaxLong);
+    fixed[as_text(pair[0], what, kMaxName)] = as_text(pair[1], what, kMaxPacked);
   });
   return fixed;
 }

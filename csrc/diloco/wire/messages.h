@@ -35,8 +35,8 @@ constexpr std::uint32_t kMaxParts = 1 << 12;  // of one island
 using Digest = std::uint64_t;  // of a version's image (core/digest.h); 0: not known
 
 // How surely a learner's own weights are those that a new run should begin with, in rising order. An evaluation process is a bare
-// Learner that no launcher has started. A seed is such a learner that has not asked to wait for the run's weights.
-enum class Source : std::uint8_t { kBare = 0, kSeed, kOptimizer, kLaunchedBare, kLaunchedOptimizer };
+// Learner that no launcher has started.
+enum class Source : std::uint8_t { kBare = 0, kOptimizer, kLaunchedBare, kLaunchedOptimizer };
 
 struct Hello {
   std::string learner_id;  // 1..64 bytes of text

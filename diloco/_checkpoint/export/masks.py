@@ -1,4 +1,4 @@
-"""Constant masks as the short texts that a handshake carries. Reading them needs no torch."""
+"""Constant masks and small frozen tensors as the short texts that a handshake carries. Reading them needs no torch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from diloco._base.safetensors import DTYPES
 
 LARGEST_MASK_BYTES = 1 << 30
-LONGEST_MASK_TEXT = 16000  # the handshake's limit
+LONGEST_MASK_TEXT = 16000  # Every layer may have one.
 
 
 class Mask(NamedTuple):
@@ -27,7 +27,7 @@ class Mask(NamedTuple):
 def pack(mask: Mask) -> str:
     """Stores how each element differs from the one before it on its diagonal. One pass of zlib shrinks that at most a
     thousandfold, and leaves a pattern for the second."""
-    period = (mask.shape[-1] + 1) * DTYPES[mask.dtype].itemsize
+    period = ([1, *mask.shape][-1] + 1) * DTYPES[mask.dtype].itemsize
     rows = np.pad(mask.data, (0, -len(mask.data) % period)).reshape(-1, period)
     rows[1:] = rows[1:] ^ rows[:-1]
     packed = base64.b64encode(zlib.compress(zlib.compress(rows.data))).decode()
@@ -41,7 +41,7 @@ def unpack(text: str) -> Mask:
         data, itemsize = base64.b64decode(packed), DTYPES[dtype].itemsize
         for _ in range(2):
             data = zlib.decompressobj().decompress(data, 2 * LARGEST_MASK_BYTES)
-        rows = np.frombuffer(data, np.uint8).reshape(-1, (shape[-1] + 1) * itemsize)
+        rows = np.frombuffer(data, np.uint8).reshape(-1, ([1, *shape][-1] + 1) * itemsize)
         values = np.bitwise_xor.accumulate(rows).ravel()[: math.prod(shape) * itemsize].reshape(*shape, itemsize)
         return Mask(dtype, list(values.shape[:-1]), [str(alias) for alias in aliases], values.ravel())
     except (LookupError, TypeError, zlib.error) as error:

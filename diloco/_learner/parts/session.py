@@ -8,6 +8,7 @@ from typing import Any
 
 from diloco._base import shard_status
 from diloco._base.errors import log_warning, logger
+from diloco._base.light import light
 from diloco._learner.parts.progress import Progress
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.readers import Readers
@@ -58,6 +59,14 @@ class Session:
         if self.ranks.rank > 0:  # Only rank 0 knows the versions.
             return bool(stats["adoptions"])
         return bool(stats["versions"]) and all(epoch > 0 for epoch, _ in stats["versions"])
+
+    def fixed_of_run(self) -> dict[str, str] | None:
+        """Returns the run's fixed tensors, or None if shard 0 has not sent them yet. Call it on rank 0."""
+        versions = self.native.stats()["versions"]
+        if not versions or ("," in self.syncer and not self.ever_adopted()):
+            return None
+        tensors, fixed, _ = light.model_in(self.native.outline())
+        return {name: fixed[name] for name in fixed.keys() - {tensor[0] for tensor in tensors}}
 
     def local_tensors(self) -> set[int]:
         """Returns the native indices of the tensors that this learner has and the run lacks."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -22,10 +22,14 @@ _CHUNK = 1 << 22  # elements, which are widened to 64 bits at once
 
 
 def digests(
-    frozen: list[Parameter], masks: list[Parameter], gather: Callable[[Any], list[Any]] = lambda own: [own]
+    frozen: list[Parameter],
+    masks: list[Parameter],
+    gather: Callable[[Any], list[Any]] = lambda own: [own],
+    held: Sequence[Parameter] = (),
 ) -> dict[str, str]:
     """Returns the digests by name, as FixedTensors of csrc/diloco/fragment/layout.h has them.
 
+    Masks, and those of the frozen tensors that are `held`, also get their packed values.
     With an island's `gather`, all its ranks call this together.
     """
     own = {one.name: (describe_tensor(one.tensor), str(real_box_of(one)), _sum_of(one)) for one in (*frozen, *masks)}
@@ -34,6 +38,8 @@ def digests(
     for mask in masks:
         key = (own[mask.name], *mask.aliases)
         texts[mask.name] = packed[key] = packed.get(key) or pack_mask(local(mask.tensor).detach(), mask.aliases)
+    texts = {name: text for name, text in texts.items() if len(text) <= LONGEST_MASK_TEXT}
+    texts |= {one.name: pack_mask(one.tensor.detach(), one.aliases) for one in held}
     kinds: dict[str, str] = {}
     sums: dict[str, dict[str, int]] = {}
     for theirs, their_texts in reversed(gather((own, texts))):  # the first replica counts
@@ -43,7 +49,7 @@ def digests(
     found = {}
     for name, kind in kinds.items():
         digest = hashlib.blake2b(f"{kind} {sum(sums[name].values()) % 2**64}".encode(), digest_size=8).hexdigest()
-        found[name] = f"{digest} {texts[name]}" if 0 < len(texts.get(name, "")) <= LONGEST_MASK_TEXT else digest
+        found[name] = f"{digest} {texts[name]}" if name in texts else digest
     return found
 
 

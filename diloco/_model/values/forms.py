@@ -51,7 +51,7 @@ def pack_mask(mask: Tensor, aliases: list[str]) -> str:
     return masks.pack(masks.Mask(dtype_name(mask.dtype), list(mask.shape), aliases, data))
 
 
-def _unpack_mask(text: str) -> tuple[Tensor, list[str]]:
+def unpack_mask(text: str) -> tuple[Tensor, list[str]]:
     mask = masks.unpack(text)
     return torch.from_numpy(mask.data).view(DTYPES[mask.dtype]).view(mask.shape), mask.aliases
 
@@ -64,7 +64,7 @@ def restored(weights: Iterable[Stored]) -> Iterator[Stored]:
             yield name, values, aliases, form
             continue
         try:
-            own, names = _unpack_mask(rest) if kind == "mask" else (from_numbers(values, DTYPES[rest]), aliases)
+            own, names = unpack_mask(rest) if kind == "mask" else (from_numbers(values, DTYPES[rest]), aliases)
         except (LookupError, TypeError, ValueError, RuntimeError) as error:
             raise ValueError(
                 f"buffer '{name}' is not stored in a form that this version knows ({error!r}); use the version of "

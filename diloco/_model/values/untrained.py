@@ -14,10 +14,19 @@ from torch import Tensor, nn
 from diloco._base.errors import Advised, Warn, log_warning, name_list
 from diloco._checkpoint.export.masks import LARGEST_MASK_BYTES, LONGEST_MASK_TEXT
 from diloco._model.dtensor import is_sharded, local
-from diloco._model.parameters import Named, Parameter, clean_names, cleanly_named, has_plain_storage, named_tensors
+from diloco._model.parameters import (
+    Named,
+    Parameter,
+    clean_names,
+    cleanly_named,
+    has_plain_storage,
+    named_tensors,
+    storage_key,
+)
 from diloco._model.values.buffers import Buffer, Place
 from diloco._model.values.digests import digests
 from diloco._model.values.forms import DTYPES, INTEGERS, pack_mask
+from diloco._model.values.frozen import Frozen
 
 LocalBuffers: TypeAlias = bool | str | Iterable[str]
 
@@ -36,16 +45,23 @@ class _Found(NamedTuple):
 class Untrained:
     def __init__(self, model: Named, parameters: list[Parameter], local_buffers: LocalBuffers = False) -> None:
         self._model = model
-        self._patterns = _patterns(local_buffers, [name for name, *_ in _registered(model)])
+        ours, pairs = {storage_key(one.in_model) for one in parameters}, cleanly_named(named_tensors(model))
+        others = [(name, one) for name, one in pairs if is_readable(one) and storage_key(one) not in ours]
+        self._patterns = _patterns(local_buffers, [one[0] for one in (*_registered(model), *others)])
         self.buffers: list[Buffer] = []
         self.masks: list[Parameter] = []
-        pairs = cleanly_named(named_tensors(model))
-        self.frozen = [Parameter(name, one) for name, one in pairs if not one.requires_grad and is_readable(one)]
+        names: dict[Tensor, list[str]] = {}
+        for name, one in others:
+            if local_buffers is True or not any(_matches(name, pattern) for pattern in self._patterns):
+                names.setdefault(one, []).append(name)
+        unsent = [Parameter(each[0], one, each[1:]) for one, each in names.items()]
+        self._frozen = [one for one in unsent if not one.tensor.requires_grad]
         tied: dict[int, list[_Found]] = {}
         for found in self._persistent():
             tied.setdefault(id(found.tensor), []).append(found)
         self._known = {found.name for each in tied.values() for found in each}
         self._sort(tied.values(), parameters)
+        self.frozen = Frozen(self._frozen, [one for one in unsent if one.tensor.requires_grad], parameters)
         self._mask_digests = digests(self.masks, [])
         self._rounds = 0
         _warn_of_cost(self.buffers, parameters)
@@ -73,7 +89,7 @@ class Untrained:
             if not is_readable(tensor) or local(tensor).untyped_storage().data_ptr() in memory:
                 unfit.append(name)
             elif not trained and _is_quantised(module):
-                self.frozen.append(Parameter(name, tensor))
+                self._frozen.append(Parameter(name, tensor))
             elif tensor.dtype not in DTYPES.values():
                 unfit.append(name)
             elif _is_mask(tensor):
@@ -93,10 +109,11 @@ class Untrained:
             )
 
     def after_sync(self, warn: Warn) -> None:
-        """Looks for changed buffers ever more rarely, and without waiting for a device."""
+        """Looks for changed buffers and frozen tensors, ever more rarely."""
         self._rounds += 1
         if self._rounds.bit_count() == 1:
             self.look(warn, at_values=False)
+            self.frozen.look()
 
     def look(self, warn: Warn, *, at_values: bool) -> None:
         """Warns once of each buffer that is new, and of each mask that is not constant after all."""

@@ -204,7 +204,7 @@ def test_frozen_layers_stay_and_the_others_are_paired_by_name() -> None:
         for number in range(4):
             same = torch.equal(model.layers[number].weight, start.layers[number].weight)
             assert same == (number in Frozen.frozen)
-    assert set(weights) == {f"layers.{number}.{kind}" for number in (1, 3) for kind in ("weight", "bias")}
+    assert torch.equal(weights["layers.0.weight"], start.layers[0].weight) and set(weights) == set(start.state_dict())
 
 
 def test_another_frozen_set_is_refused_with_the_names() -> None:

@@ -244,7 +244,7 @@ def test_four_replicas_that_split_the_work_take_the_host_memory_of_one_process(j
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
 def test_collective_mode_runs_the_kernels_and_gives_the_bits_of_the_host(device, job):
-    settings = {"sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
+    settings = {"preset": "none", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
     for report in job("collective", device, ranks=2, settings=settings):
         assert report["equal"] and report["merges"] >= 5
         assert "merging on the device" in report["log"] and report["launches"] != 0

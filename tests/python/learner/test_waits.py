@@ -106,10 +106,9 @@ def test_a_seed_stays_although_its_upload_outlasts_the_default_wait(syncer, tap,
     run, wait_for_weights = syncer(heartbeat_timeout_s=100), joining.wait_for_weights
     monkeypatch.setattr(joining, "wait_for_weights", wait_longer)
     held = (cable := tap(run)).hold("up", "begin")
-    with (
-        diloco.Learner(filled(3.0), cable.endpoint),
-        diloco.DiLoCoOptimizer(torch.optim.SGD(model := filled(0.0)), model, run.endpoint, join_timeout_s=100),
-    ):
+    diloco.Learner(filled(3.0), cable.endpoint).close()
+    run.wait_for("leave")
+    with diloco.DiLoCoOptimizer(torch.optim.SGD(model := filled(0.0)), model, run.endpoint, join_timeout_s=100):
         assert_equal(model.state_dict(), filled(3.0).state_dict())
 
 

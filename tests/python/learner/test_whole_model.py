@@ -278,7 +278,7 @@ def test_only_attention_masks_and_quantised_weights_count_as_constant():
     model.covariance, model.codebook = nn.Buffer(torch.eye(64)), nn.Buffer(torch.zeros(64, 64))
     model.pruned, model.causal = nn.Buffer(torch.rand(64, 64) < 0.5), nn.Buffer(torch.ones(64, 64).tril())
     found = Untrained(model, collect(model))
-    names = [[one.name for one in kind] for kind in (found.buffers, found.masks, found.frozen)]
+    names = [[one.name for one in kind] for kind in (found.buffers, found.masks)] + [list(found.frozen.describe())]
     assert names == [["covariance", "codebook", "pruned"], ["causal"], ["packed.qweight"]]
 
 
@@ -297,21 +297,9 @@ def with_frozen(value):
     return model
 
 
-def test_frozen_tensors_that_differ_are_named_also_after_a_restart_of_the_syncer(tmp_path, caplog):
-    with (
-        diloco.Syncer(preset="none", state_dir=tmp_path) as syncer,
-        wrap(with_frozen(1), syncer),
-        wrap(with_frozen(1), syncer, "b"),
-    ):
-        assert "frozen" not in caplog.text
-    with (
-        diloco.Syncer(preset="none", state_dir=tmp_path) as syncer,
-        wrap(with_frozen(2), syncer, "c", join_timeout_s=0) as late,
-    ):
-        until(lambda: late.stats() and "differ from those that the run began with: '0.weight'." in caplog.text)
-    wrap_all([with_frozen(1), with_frozen(2)])
-    assert "[rank-1] frozen tensors differ from those of rank 0: '0.weight'," in caplog.text
-    assert "[frozen-tensors-differ]" in caplog.text
+def test_the_ranks_of_a_collective_run_take_the_frozen_tensors_of_rank_0():
+    wrap_all(models := [with_frozen(1), with_frozen(2)])
+    assert [model[0].weight[3, 4] for model in models] == [1, 1]
 
 
 def test_a_digest_depends_on_the_places_of_the_values_and_not_on_their_memory():

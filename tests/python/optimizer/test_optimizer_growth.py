@@ -144,6 +144,31 @@ def test_the_only_learner_names_them_with_the_group() -> None:
             assert not torch.equal(extra, torch.ones(3))
 
 
+def test_a_checkpoint_with_an_added_group_resumes_in_a_model_that_has_it_from_the_start() -> None:
+    def start(*, with_head: bool) -> tuple[nn.Sequential, diloco.DiLoCoOptimizer]:
+        model, head = small_model(), nn.Linear(2, 2)
+        inner = torch.optim.AdamW(model.parameters(), lr=0.02)
+        if with_head:
+            inner.add_param_group({"params": model.append(head)[-1].parameters()})
+        opt = diloco.DiLoCoOptimizer(inner, model, syncer.endpoint, learner_id="a", tokens=lambda: 16)
+        if not with_head:
+            opt.add_param_group({"params": model.append(head)[-1].parameters(), "lr": 0.05})
+        return model, opt
+
+    with diloco.Syncer(**LOCKSTEP | {"min_quorum": 1}, shutdown_s=0.5) as syncer:
+        model, opt = start(with_head=False)
+        for step in range(18):
+            train_step(model, opt, step)
+        saved = copy.deepcopy(opt.state_dict())
+        opt.close()
+        resumed, opt = start(with_head=True)
+        with opt:
+            opt.load_state_dict(saved)
+            torch.testing.assert_close(resumed.state_dict(), model.state_dict())
+            torch.testing.assert_close(opt.state_dict()["state"], saved["state"])
+            assert (opt.param_groups[1]["lr"], opt.stats()["total_steps"]) == (0.05, 18)
+
+
 def test_a_group_of_an_inner_optimizer_is_noticed_within_a_round() -> None:
     model = Body()
     inner = [torch.optim.SGD(part.parameters(), lr=0.1) for part in (model.body[0], model.body[2])]

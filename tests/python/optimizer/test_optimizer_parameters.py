@@ -98,7 +98,7 @@ def test_mixed_model_equals_plain_averaging() -> None:
     assert models[0].temperature.item() != 0.5
     # One entry for the tied pair, none for the frozen tensor.
     assert sum(fragment["numel"] for fragment in status["fragments"]) == 30 + 20 + 20 + 1 + 1 + 0 + 20 + 20
-    assert set(weights) == {name for name, p in models[0].named_parameters(remove_duplicate=False) if p.requires_grad}
+    assert set(weights) == {name for name, _ in models[0].named_parameters(remove_duplicate=False)}
     assert weights["head"] is weights["embed"]
 
 

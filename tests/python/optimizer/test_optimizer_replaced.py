@@ -207,55 +207,16 @@ def test_unfrozen_after_wrapping_is_taken_into_the_run() -> None:
     with diloco.Syncer(**LOCKSTEP | {"min_quorum": 1}, shutdown_s=0.5) as syncer, wrap(model, syncer.endpoint) as opt:
         for step in range(8):
             train_step(model, opt, step)
-        assert set(syncer.weights()) == set(opt.learner.anchor_state_dict()) == {"2.weight", "2.bias"}
+        assert set(opt.learner.anchor_state_dict()) == {"2.weight", "2.bias"}
         model[0].requires_grad_(True)
         for step in range(8, 20):
             train_step(model, opt, step)
         assert set(syncer.weights()) == set(opt.learner.anchor_state_dict()) == set(model.state_dict())
+        assert torch.equal(syncer.weights()["0.weight"], opt.learner.anchor_state_dict()["0.weight"])
         assert opt.stats()["versions"][-1][1] >= 1
 
 
 # ---- added groups ----
-
-
-def test_saved_and_resumed_after_a_group_was_added() -> None:
-    """A group without names is trained by this learner alone; saving and resuming keep it, and the others' window."""
-    settings = LOCKSTEP | {"min_quorum": 1}
-
-    def start(address: str) -> tuple[nn.Module, nn.Linear, diloco.DiLoCoOptimizer]:
-        model = small_model()
-        torch.manual_seed(3)
-        head = nn.Linear(2, 2)
-        inner = torch.optim.AdamW(model.parameters(), lr=0.02)
-        opt = diloco.DiLoCoOptimizer(inner, model, address, learner_id="a", tokens=lambda: 16)
-        opt.add_param_group({"params": list(head.parameters()), "lr": 0.05})
-        return model, head, opt
-
-    def train(model: nn.Module, head: nn.Module, opt: torch.optim.Optimizer, first: int, last: int) -> None:
-        for step in range(first, last + 1):
-            opt.zero_grad()
-            loss_of(nn.Sequential(model, head), step).backward()
-            opt.step()
-
-    def run(cut: int | None) -> list[torch.Tensor]:
-        with diloco.Syncer(**settings, shutdown_s=0.5) as syncer:
-            model, head, opt = start(syncer.endpoint)
-            train(model, head, opt, 1, cut or 10)
-            if cut:
-                saved = copy.deepcopy((opt.state_dict(), head.state_dict()))
-                opt.close()
-                model, head, opt = start(syncer.endpoint)
-                head.load_state_dict(saved[1])
-                opt.load_state_dict(saved[0])
-                train(model, head, opt, cut + 1, 10)
-            assert opt.stats()["total_steps"] == 10
-            assert len(opt.param_groups) == 2
-            opt.close()
-            return [p.detach() for p in (*model.parameters(), *head.parameters())] + list(syncer.weights().values())
-
-    wanted = run(None)
-    for cut in (4, 6):
-        assert all(torch.equal(a, b) for a, b in zip(run(cut), wanted, strict=True))
 
 
 # ---- meta and lazy ----

@@ -192,19 +192,21 @@ def test_momentum_cycles_in_the_inner_groups(make: Callable[[Any], Optimizer]) -
         assert len(seen) > 5
 
 
-def test_added_group_takes_the_inner_defaults(caplog: pytest.LogCaptureFixture) -> None:
+def test_added_group_takes_the_inner_defaults() -> None:
     model, head = small_model(), torch.nn.Linear(2, 2)
     inner = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     with dead_address() as nobody, diloco.DiLoCoOptimizer(inner, model, syncer=nobody, tokens=lambda: 1) as opt:
+        model.append(head)
         opt.add_param_group({"params": head.parameters()})
         assert inner.param_groups[1]["lr"] == 0.05
         assert inner.param_groups[1]["momentum"] == 0.9
-        assert "this process alone trains 2 added or unfrozen parameters" in caplog.text
         before = head.weight.detach().clone()
         opt.zero_grad()
-        head(model(torch.randn(4, 6))).sum().backward()
+        model(torch.randn(4, 6)).sum().backward()
         opt.step()
         assert not torch.equal(before, head.weight)
+        with pytest.raises(ValueError, match=r"that the model lacks.*\[refused-parameters\]"):
+            opt.add_param_group({"params": torch.nn.Linear(2, 2).parameters()})
 
 
 def test_a_schedule_for_another_optimizer_is_warned_of_by_torch() -> None:

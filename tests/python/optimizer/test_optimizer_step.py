@@ -392,20 +392,16 @@ def test_a_step_of_no_tokens_is_a_step_without_weight() -> None:
 # ---- who steps what (F021) ----
 
 
-def test_a_step_of_the_inner_optimizer_alone_is_noticed(nobody: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_loop_that_only_steps_the_inner_optimizer_is_refused(nobody: str) -> None:
     pair = Pair(nobody, sgd)
     with pair.opt:
-        train_step(pair.model, pair.opt, 0)
-        assert "stepped directly" not in caplog.text
-        for step in range(1, 4):
-            train_step(pair.model, pair.inner, step)
-        assert caplog.text.count("the inner optimizer was stepped directly") == 1
-        assert "[inner-step]" in caplog.text
+        for step in range(63):
+            train_step(pair.model, pair.opt if step == 31 else pair.inner, step)
+        with pytest.raises(ValueError, match=r"stepped 32 times in a row.*\[refused-parameters\]"):
+            train_step(pair.model, pair.inner, 63)
         stats = pair.opt.stats()
-        assert (stats["steps"], stats["stepped_directly"]) == (1, 3)
-    caplog.clear()
+        assert (stats["steps"], stats["stepped_directly"]) == (1, 63)
     train_step(pair.model, pair.inner, 4)  # after close() that is how to go on
-    assert not caplog.records
     assert not pair.inner._optimizer_step_post_hooks
 
 

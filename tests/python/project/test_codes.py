@@ -84,7 +84,7 @@ def test_the_table_has_exactly_the_codes_of_the_sources():
     used |= {"refused-" + code.replace("_", "-") for code in re.findall(REFUSAL, native)}
     given = {ast.unparse(call.args[0]) for _, call in python_calls(r"log_warning|(.*\.)?_?warn")}
     used |= {code.strip("'") for code in given - {"code"}}
-    for pattern, at in ((r"coded|Silence|.*context\.fail", 0), ("Say", 1), (r".*\.say_once", 2)):
+    for pattern, at in ((r"coded|refused|Silence|.*context\.fail", 0), ("Say", 1), (r".*\.say_once", 2)):
         calls = python_calls(pattern)
         used |= {code.value for _, call in calls for code in call.args[at : at + 1] if isinstance(code, ast.Constant)}
     assert used == set(CODES)

@@ -165,13 +165,13 @@ def test_a_new_learner_keeps_its_constants_when_the_weights_come_late(syncer, ta
         assert model.angles.equal(model_of(1e6).angles)
 
 
-def test_a_learner_that_still_has_the_old_constants_is_named(syncer, cleanup):
+def test_a_learner_with_other_constants_than_a_running_one_is_refused(syncer, cleanup):
     run = syncer()
-    for name, length in (("old", 64), ("new", 128)):
-        learner = cleanup.enter_context(diloco.Learner(long_model(length, 1e4, ""), run.endpoint, learner_id=name))
-        for _ in range(4):
-            learner.step()
-    assert "'old'" in run.wait_line("have different masks or constant buffers")
+    old = cleanup.enter_context(diloco.Learner(long_model(64, 1e4, ""), run.endpoint, learner_id="old"))
+    until(lambda: old.step() and run.status()["learners"][0].get("script"))
+    new = cleanup.enter_context(diloco.Learner(long_model(128, 1e4, ""), run.endpoint, learner_id="new"))
+    with pytest.raises(ValueError, match=r"'old' and 'new' have different masks.*\[refused-frozen\]"):
+        until(lambda: not new.step(), timeout_s=30)
 
 
 def test_random_buffers_never_count_as_computed():

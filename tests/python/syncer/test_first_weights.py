@@ -43,15 +43,14 @@ def test_a_bare_learner_that_closes_before_the_others_come_seeds_the_run(syncer,
         assert values(fresh) == {1000}
 
 
-@pytest.mark.parametrize(("steps", "stays"), [(0, 7), (1, 1000)], ids=["seeds", "evaluates"])
-def test_a_bare_learner_that_stays_connected_seeds_the_run_unless_it_has_stepped(syncer, steps, stays):
+@pytest.mark.parametrize("options", [{}, {"join_timeout_s": 10}], ids=str)
+def test_a_bare_learner_that_stays_connected_does_not_seed_the_run(syncer, options):
     server, own = syncer(), filled(1000.0)
-    with diloco.Learner(filled(7.0), server.endpoint) as bare:
-        for _ in range(steps):
-            bare.step(0)
-        until(lambda: server.status()["learners"][0]["step"] == steps)
-        with diloco.DiLoCoOptimizer(torch.optim.SGD(own.parameters()), own, server.endpoint, join_timeout_s=100):
-            assert values(own) == {stays}
+    with (
+        diloco.Learner(filled(7.0), server.endpoint, **options),
+        diloco.DiLoCoOptimizer(torch.optim.SGD(own.parameters()), own, server.endpoint, join_timeout_s=100),
+    ):
+        assert values(own) == {1000}
 
 
 def test_a_launched_syncer_takes_no_weights_from_an_evaluator(syncer, monkeypatch, caplog):

@@ -294,24 +294,57 @@ def test_healthy_runs_lose_nothing(case):
     assert run.fates() <= {"put_off"} and not run.said("is an outlier") and not run.said("diverges")
 
 
-def test_a_learner_whose_reported_loss_is_far_from_the_others_is_named():
-    with (
-        diloco.Syncer(preset="none", sync_every=4, heartbeat_interval_s=0.05, shutdown_s=0.5) as syncer,
-        ExitStack() as stack,
-    ):
-        optimizers, models = {}, {name: torch.nn.Linear(4, 4) for name in ("a", "b", "wrong")}
-        for name, model in models.items():
-            inner = torch.optim.SGD(model.parameters(), lr=0.01)
-            optimizers[name] = diloco.DiLoCoOptimizer(inner, model, syncer.endpoint, learner_id=name)
-            stack.callback(optimizers[name].close)
+def learners_that_report(stack, address, name_of_data=None):
+    """Returns a function that lets three learners step. The third reports a loss of 7.4, and the others one of 2.2."""
+    learners = {}
+    for name in ("a", "b", "wrong"):
+        model = torch.nn.Linear(4, 4)
+        optimizer = diloco.DiLoCoOptimizer(
+            torch.optim.SGD(model.parameters(), lr=0.01), model, address, learner_id=name
+        )
+        stack.callback(optimizer.close)
+        batches = itertools.repeat(None)
+        if name_of_data:
+            loader = diloco.data.ShareLoader(range(10**6), "lease", 1, name=name_of_data(name))
+            optimizer.recover(data=loader)
+            batches = iter(loader)
+        learners[name] = model, optimizer, batches
 
-        def named_after_a_step():
-            for name, optimizer in optimizers.items():
-                for parameter in models[name].parameters():
-                    parameter.grad = torch.randn_like(parameter)
-                optimizer.report_loss((7.4 if name == "wrong" else 2.2) + 0.01 * random.random())
-                optimizer.step()
-            return [row["id"] for row in syncer.status()["learners"] if row["outliers"]]
+    def step():
+        for name, (model, optimizer, batches) in learners.items():
+            next(batches)
+            for parameter in model.parameters():
+                parameter.grad = torch.randn_like(parameter)
+            optimizer.report_loss((7.4 if name == "wrong" else 2.2) + random.random() / 99)
+            optimizer.step()
+        return learners["wrong"][1].stats()["steps"]
 
-        until(named_after_a_step, syncer.status, 60)
-        assert named_after_a_step() == ["wrong"] and not any(syncer.status()["refused"].values())
+    return step
+
+
+QUICK = {"preset": "finetune", "sync_every": 4, "heartbeat_interval_s": 0.02, "shutdown_s": 0.5}
+
+
+@pytest.mark.parametrize("name_of_data", [None, lambda _: "same"], ids=["own loaders", "one dataset"])
+def test_a_learner_whose_loss_stays_several_times_the_others_is_barred_until_it_is_readmitted(name_of_data):
+    with diloco.Syncer(**QUICK) as syncer, ExitStack() as stack:
+        step = learners_that_report(stack, syncer.endpoint, name_of_data)
+        with pytest.raises(ValueError, match=r"'wrong' is no longer merged.*7\.4.*2\.2.*\[refused-loss\]"):
+            until(lambda: not step(), syncer.status, 60)
+        with pytest.raises(ValueError, match=r"\[refused-loss\]"):
+            diloco.Learner(torch.nn.Linear(4, 4), syncer.endpoint, learner_id="wrong")
+        diloco.ctl(syncer.endpoint, "readmit", learner="wrong")
+        diloco.Learner(torch.nn.Linear(4, 4), syncer.endpoint, learner_id="wrong").close()
+
+
+@pytest.mark.parametrize(
+    ("settings", "name_of_data"),
+    [({"outliers": "warn"}, None), ({}, lambda name: "code" if name == "wrong" else "prose")],
+    ids=["by the setting", "by its dataset's name"],
+)
+def test_a_learner_whose_data_are_declared_to_differ_is_only_named(settings, name_of_data):
+    with diloco.Syncer(**QUICK | settings) as syncer, ExitStack() as stack:
+        step = learners_that_report(stack, syncer.endpoint, name_of_data)
+        reports = set()  # A broken learner is found within eight reports and 64 steps.
+        until(lambda: reports.add(syncer.status()["learners"][2]["loss"]) or (step() > 200 and len(reports) > 12))
+        assert [row["id"] for row in syncer.status()["learners"] if row["outliers"]] == ["wrong"]

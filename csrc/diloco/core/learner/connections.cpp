@@ -100,7 +100,9 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   context().hear_inner_scale(link.shard, welcome->inner_scale);
   context().set_settings(from_syncer);
   fragments_.take_plan(*welcome);
-  welcome_body_.assign(reinterpret_cast<const char*>(payload.data()), payload.size());
+  // The shards may have begun with different learners, and the fixed tensors of shard 0 count.
+  if (link.shard == 0 || !fixed_of_run_) welcome_body_.assign(reinterpret_cast<const char*>(payload.data()), payload.size());
+  if (link.shard == 0) fixed_of_run_ = welcome->layout.fixed;
   say_versions(link, *welcome);
   link.lanes = static_cast<std::uint16_t>(settings().lanes);
   link.lanes_up = 0;
@@ -231,6 +233,7 @@ void Connections::say_hello(ShardLink& link) {
   hello.software = options().software;
   hello.highest_epoch = link.epoch;
   model_.say_layout(hello);
+  hello.layout.fixed = fixed_of_run_.value_or(options().layout.fixed);  // A syncer without state gets back what the run held.
   model_.say_split_plan(hello);
   hello.settings = options().insisted_settings;
   hello.tokens = tokens();

@@ -34,6 +34,7 @@ class Connections : LearnerComponent {
   void leave();
 
   std::string welcome_body_;  // of the last one
+  std::optional<FixedTensors> fixed_of_run_;
   bool said_untrained_ = false;
 };
 

@@ -50,7 +50,6 @@ void ModelPlan::say_layout(Hello& hello) const {
     hello.layout = in_parts ? options().layout : without_other_buffers(options().layout, layout_);
     return;
   }
-  hello.layout.fixed = options().layout.fixed;
   const std::vector<TensorSpec>& own = options().layout.tensors;
   std::unordered_map<std::string_view, std::size_t> index;
   for (std::size_t i = 0; i < own.size(); ++i) index.emplace(own[i].name, i);
@@ -111,8 +110,6 @@ void ModelPlan::say_alone(const Welcome& welcome) {
   for (const TensorSpec& tensor : options().layout.tensors) {
     if (!theirs.contains(tensor.name)) (tensor.buffer ? buffers : added).push_back(tensor.name);
   }
-  if (const std::string text = fixed_difference(options().layout, welcome.layout); !plan_ && !text.empty())
-    log(LogLevel::kWarning, "frozen-tensors-differ", text);
   if (!plan_ && !buffers.empty()) {
     log(LogLevel::kWarning, "buffers-local",
         fmt::format("buffers stay local, because the run began without them: {}. The export lacks them, so save a "

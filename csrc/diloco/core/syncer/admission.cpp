@@ -85,6 +85,7 @@ void Admission::on_hello(const FrameEvent& frame) {
                               "its work is merged; start it again",
                               hello->learner_id));
   }
+  if (const auto why = verdicts_.why_broken(hello->learner_id)) return reject(peer, "loss", *why);
   if (const auto left_s = verdicts_.barred_for(hello->learner_id)) {
     return reject(peer, "ejected",
                   fmt::format("learner '{}' was ejected and may join again in {:.0f} s (readmit_after_s), or "
@@ -237,7 +238,12 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello, boo
   }
 
   bootstrap_.meet_source(hello);
-  if (!known) fragments_.compare_fixed(hello);
+  if (const auto names = known ? std::vector<std::string>{} : fragments_.compare_fixed(hello, invited); !names.empty()) {
+    return reject(peer, "frozen",
+                  fmt::format("expected the frozen tensors of the run, got other values in {}. Load the same base model everywhere, and "
+                              "set a seed before you build a model whose frozen tensors are random",
+                              name_list(names)));
+  }
   orders_.keep_fixed(hello.settings);
   Session& session = open_session(peer, header, hello, fits);
   Account& account = *session.account;

@@ -45,7 +45,7 @@ void Bootstrap::take_up(const SavedRun& run) {
 void Bootstrap::meet_source(const Hello& hello) {
   resumed_ = resumed_ || any_trained(hello.adopted);
   if (resumed_ || context().progress().tokens > 0 || hello.source <= best_source_ || !rounds_.all_are_collecting()) return;
-  if (hello.source == Source::kSeed || (hello.source == Source::kOptimizer && is_seeded())) return;
+  if (hello.source == Source::kOptimizer && is_seeded()) return;
   best_source_ = hello.source;
   if (options().awaits_weights || !std::ranges::all_of(hello.adopted, &Version::none)) return;
   fragments_.take_fixed(hello);
@@ -69,12 +69,10 @@ void Bootstrap::meet_source(const Hello& hello) {
   context().next_epoch(0);
 }
 
-// A bare learner has brought all weights and does not evaluate, which is how a program seeds a run.
+// A bare learner has brought all weights and has left, which is how a program seeds a run.
 bool Bootstrap::is_seeded() const {
   if (!bare_giver_ || fragments_.without_weights() > 0) return false;
-  return std::ranges::none_of(sessions_.live(), [giver = bare_giver_->first](const Session& session) {
-    return session.account->incarnation == giver && (session.source != Source::kSeed || session.pace.steps() > 0);
-  });
+  return std::ranges::none_of(sessions_.live(), [this](const Session& one) { return one.account->incarnation == bare_giver_->first; });
 }
 
 Source Bootstrap::least_source() const { return std::max(best_source_, options().launched ? Source::kOptimizer : Source::kBare); }
@@ -312,7 +310,7 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
   // The bytes contain these intervals; nothing before their ends may be merged again, and nothing after them has been.
   ledger_.settle(p, begin.merged);
   lineage_.descends_from(begin.merged);
-  if (const Session* bare = sessions_.find(from); bare && bare->source <= Source::kSeed && base.none() && !fragments_.added(p)) {
+  if (const Session* bare = sessions_.find(from); bare && bare->source == Source::kBare && base.none() && !fragments_.added(p)) {
     bare_giver_.emplace(bare->account->incarnation, bare->own_weights());
   }
   if (!stored && slot.saved) from_snapshot_.clear();  // a learner has brought newer weights

@@ -165,12 +165,20 @@ void FragmentTable::announce_layout() {
   }
 }
 
-// A run that knows no fixed tensors takes those of the first learner that has some.
-void FragmentTable::compare_fixed(const Hello& hello) {
-  if (layout_->fixed.empty()) take_fixed(hello);
-  if (const std::string text = fixed_difference(hello.layout, *layout_); !text.empty() && options().shard == 0) {
-    log(LogLevel::kWarning, "frozen-tensors-differ", fmt::format("learner '{}': {}", hello.learner_id, text));
+// A run that knows no fixed tensors takes those of the first learner that has some, and a learner with trained weights has the run's.
+// The first learner of a syncer's life may begin a stage with another frozen base, unless it is of an invited site.
+std::vector<std::string> FragmentTable::compare_fixed(const Hello& hello, bool invited) {
+  if (layout_->fixed.empty() || std::ranges::any_of(hello.adopted, [](const Version& one) { return one.n > 0; })) take_fixed(hello);
+  std::vector<std::string> names = other_frozen_tensors(hello.layout, *layout_);
+  if (!names.empty() && (has_met_learner_ || invited)) return options().shard == 0 ? names : std::vector<std::string>{};
+  has_met_learner_ = true;
+  for (const std::string& name : names) layout_->fixed[name] = hello.layout.fixed.at(name), model_.reset();
+  if (!names.empty() && options().shard == 0) {
+    log(LogLevel::kWarning, "script-changed",
+        fmt::format("the run goes on with the frozen tensors of learner '{}', which has other values in {}", hello.learner_id,
+                    name_list(names)));
   }
+  return {};
 }
 
 void FragmentTable::take_fixed(const Hello& hello) {

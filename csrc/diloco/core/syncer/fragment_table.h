@@ -112,7 +112,8 @@ class FragmentTable : InContext {
   void append(const std::vector<TensorSpec>& tensors);
   void clear();
   void announce_layout();
-  void compare_fixed(const Hello& hello);
+  // Returns the frozen tensors for which the learner must be refused.
+  std::vector<std::string> compare_fixed(const Hello& hello, bool invited);
   void take_fixed(const Hello& hello);
 
  private:
@@ -123,6 +124,7 @@ class FragmentTable : InContext {
   Plan plan_;
   std::vector<RunModel::Extent> extents_;
   std::shared_ptr<const RunModel> model_;
+  bool has_met_learner_ = false;
   std::vector<FragmentSlot> slots_;
   std::uint32_t sync_every_ = settings().sync_every;
 };

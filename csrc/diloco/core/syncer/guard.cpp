@@ -75,13 +75,23 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
 }
 
 // Until a learner has been merged, it may have other weights than the run.
-void Guard::review_loss(const Account& account) {
+void Guard::review_loss(const Session& session) {
+  const Account& account = *session.account;
   if (!account.loss || account.merged_tokens == 0 || options().shard != 0) return;
-  if (const auto finding = losses_.note(account.learner, *account.loss)) {
-    name(account.learner, fmt::format("it reports a loss of {:.3g} beside the others' {:.3g}, as another tokenizer or other files would "
-                                      "cause, but it is still merged",
-                                      finding->loss, finding->of_others));
-  }
+  const auto text_of = [](const DistantLosses::Finding& finding) {
+    return fmt::format("it reports a loss of {:.3g} beside the others' {:.3g}, as another tokenizer or other files would cause",
+                       finding.loss, finding.of_others);
+  };
+  if (const auto finding = losses_.note(account.learner, *account.loss)) name(account.learner, text_of(*finding));
+  const auto lasting = losses_.stays_far_above(account.learner, account.steps);
+  if (!lasting || settings().outliers != Outliers::kRefuse || leases_.data_may_differ(account.learner)) return;
+  name(account.learner, text_of(*lasting));
+  const std::string why = fmt::format(
+      "learner '{0}' is no longer merged, because {1}. Correct its data, or set outliers = warn if they differ by design. Then give "
+      "`diloco ctl RUN readmit {0}` and start it again",
+      account.learner, text_of(*lasting));
+  log(LogLevel::kError, "refused-loss", why);
+  verdicts_.expel_broken(session, why);
 }
 
 std::uint64_t Guard::outliers_of(const std::string& learner) const { return named_.contains(learner) ? named_.at(learner).outliers : 0; }

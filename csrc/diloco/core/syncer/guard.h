@@ -1,5 +1,5 @@
 // Keeps outliers out of a round that is about to close, and names their learners. It owns the lengths of recent contributions, the
-// recent losses and the counts of outliers, and calls Verdicts.
+// recent losses and the counts of outliers, and calls Verdicts and Leases.
 #pragma once
 
 #include <cstdint>
@@ -9,19 +9,21 @@
 
 #include "diloco/core/lengths.h"
 #include "diloco/core/syncer/distant_losses.h"
+#include "diloco/core/syncer/leases.h"
 #include "diloco/core/syncer/verdicts.h"
 
 namespace diloco::syncer_core {
 
 class Guard : Component {
  public:
-  Guard(const Component& base, Verdicts& verdicts) : Component(base), verdicts_(verdicts) {}
+  Guard(const Component& base, Verdicts& verdicts, const Leases& leases) : Component(base), verdicts_(verdicts), leases_(leases) {}
 
   // Judges what the mailboxes hold for the round, and fills its `left_out`. Returns how many contributions may be merged; the caller
   // must close the round if there are any. No session ends here.
   std::size_t review(Round& round, bool memory_is_scarce);
-  // Names the learner if the losses that it reports are far from the others'. It is still merged.
-  void review_loss(const Account& account);
+  // Names the learner if the losses that it reports are far from the others'. If they stay several times as high, and its data are not
+  // known to differ, its session ends here.
+  void review_loss(const Session& session);
   std::uint64_t outliers_of(const std::string& learner) const;
   bool suspects(const std::string& learner) const;  // it was named within the last few syncs
 
@@ -41,6 +43,7 @@ class Guard : Component {
   std::string finding_of(const Contribution& contribution) const;
 
   Verdicts& verdicts_;
+  const Leases& leases_;
   std::map<Incarnation, double> rates_;  // the learning rates of those that were connected at the last review
   Lengths lengths_{[this](Incarnation learner) { return rates_.contains(learner); }};
   DistantLosses losses_;

@@ -148,6 +148,16 @@ void Leases::add_to(nlohmann::json& status) const {
   for (const DataRecord* record : begun()) status["data"].push_back(record->to_json(false));
 }
 
+bool Leases::data_may_differ(const std::string& learner) const {
+  return std::ranges::any_of(datasets_, [&](const Dataset& dataset) {
+    if (!dataset.holders.contains(learner) && !dataset.share_readers.contains(learner)) return false;
+    const SampleDigests& digests = dataset.digests;
+    const bool has_identity = !digests.empty() && std::ranges::count(digests, digests.front()) == std::ssize(digests);
+    const std::size_t readers = std::max(dataset.holders.size(), dataset.share_readers.size());
+    return dataset.key.kind != DatasetKind::kIndexed || has_identity || 2 * readers <= sessions_.live_count();
+  });
+}
+
 std::vector<const DataRecord*> Leases::begun() const {
   std::vector<const DataRecord*> records;
   for (const Dataset& dataset : datasets_) {

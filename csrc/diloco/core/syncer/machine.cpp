@@ -170,7 +170,7 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
       if (own || header.transfer != 0) return;  // On a lane, and as the answer to a probe, it is only a sign of life.
       if (const auto beat = decode_heartbeat(frame.payload, &why)) {
         if (presence_.on_heartbeat(session, *beat)) next_tick_ = now();
-        guard_.review_loss(*session.account);
+        if (session.control != 0) guard_.review_loss(session);
         return;
       }
       break;

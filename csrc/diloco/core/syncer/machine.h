@@ -62,7 +62,7 @@ class Machine final : Evictions, public Component {
   Probes probes_{*this};
   Figures figures_{*this};
   Overshoot overshoot_{*this};
-  Guard guard_{*this, verdicts_};
+  Guard guard_{*this, verdicts_, leases_};
   Publisher publisher_{*this, pacer_};
   Collector collector_{*this, pacer_, memory_};
   Growth growth_{*this, memory_};

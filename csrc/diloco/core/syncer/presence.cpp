@@ -49,7 +49,7 @@ bool Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->rate_scale = heartbeat.rate_scale;
   if (!heartbeat.script.empty()) {
     session.account->script = heartbeat.script;
-    check_constants(*session.account);
+    if (refuses_constants(session)) return false;
   }
   check_lr(session);
   const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
@@ -113,17 +113,21 @@ void Presence::check_lr(Session& session) {
 }
 
 // A script may change its masks and constant buffers, but then all of them must.
-void Presence::check_constants(const Account& account) {
+bool Presence::refuses_constants(const Session& session) {
+  const Account& account = *session.account;
   const auto own = account.script.find("constants");
-  if (own == account.script.end() || options().shard != 0) return;
+  if (own == account.script.end() || options().shard != 0) return false;
   for (const Session& other : sessions_.live()) {
     const auto theirs = other.account->script.find("constants");
     if (theirs == other.account->script.end() || theirs->second == own->second) continue;
-    return log(LogLevel::kWarning, "frozen-tensors-differ",
-               fmt::format("learners '{}' and '{}' have different masks or constant buffers, so they train different models. Give all of "
-                           "them the same script",
-                           other.account->learner, account.learner));
+    const std::string why = fmt::format(
+        "learners '{}' and '{}' have different masks or constant buffers, so they would train different models. Give all of them the "
+        "same script",
+        other.account->learner, account.learner);
+    verdicts_.expel(session, {"frozen", why}, "it has other constants");
+    return true;
   }
+  return false;
 }
 
 // Which of the learner, its ranks and their connections has been silent for too long; "" if none.

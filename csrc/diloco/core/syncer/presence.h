@@ -16,6 +16,7 @@ class Presence : Component {
 
   void on_step(Session& session, const Step& step, std::uint64_t other_shards_lack);
   // True if a learner that has not stepped yet tells something new of its optimizer, which may change the scale of its first step.
+  // The session may end here.
   bool on_heartbeat(Session& session, const Heartbeat& heartbeat);
   void on_bytes(PeerId peer);
   void watch();
@@ -23,7 +24,7 @@ class Presence : Component {
   TimePoint next_look() const;
 
  private:
-  void check_constants(const Account& account);
+  bool refuses_constants(const Session& session);
   void check_lr(Session& session);
   std::string silence_of(const Session& session) const;
   void beat(Session& session);

@@ -86,6 +86,15 @@ void Verdicts::expel(const Session& session, const Reject& reject, const std::st
   evictions_.end_session(session.id, why_it_left, true);
 }
 
+void Verdicts::expel_broken(const Session& session, const std::string& why) {
+  broken_[session.account->learner] = why;
+  expel(session, {"loss", why}, "ejected: its loss is far above the others'");
+}
+
+std::optional<std::string> Verdicts::why_broken(const std::string& learner) const {
+  return broken_.contains(learner) ? std::optional(broken_.at(learner)) : std::nullopt;
+}
+
 std::optional<Seconds> Verdicts::barred_for(const std::string& learner) {
   std::erase_if(sent_away_, [this](const auto& entry) { return now() >= entry.second; });
   const auto away = sent_away_.find(learner);

@@ -28,7 +28,10 @@ class Verdicts : Component {
   void expel(const Session& session, const Reject& reject, const std::string& why_it_left);
   // Returns for how much longer this learner id is barred after an ejection, if it is.
   std::optional<Seconds> barred_for(const std::string& learner);
-  bool readmit(const std::string& learner) { return sent_away_.erase(learner) > 0; }
+  // Expels a learner whose loss shows that it is broken, and bars its id until it is readmitted. A restart would not mend its data.
+  void expel_broken(const Session& session, const std::string& why);
+  std::optional<std::string> why_broken(const std::string& learner) const;
+  bool readmit(const std::string& learner) { return sent_away_.erase(learner) + broken_.erase(learner) > 0; }
   const std::map<std::string, TimePoint>& sent_away() const { return sent_away_; }
   const std::map<std::string, std::uint64_t>& refusals() const { return refusals_; }
   const auto& last_refused() const { return last_refused_; }
@@ -37,6 +40,7 @@ class Verdicts : Component {
   Session* send_verdict(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause);
 
   std::map<std::string, TimePoint> sent_away_;     // until when each ejected learner id is barred
+  std::map<std::string, std::string> broken_;      // why each of these ids is barred
   std::map<std::string, std::uint64_t> refusals_;  // of contributions, by cause
   // By learner, the run's tokens at its last refusal and the cause. Work that is only stale does not count.
   std::map<std::string, std::pair<std::uint64_t, std::string>> last_refused_;
