@@ -47,7 +47,7 @@ class Untrained:
         self._model = model
         ours, pairs = {storage_key(one.in_model) for one in parameters}, cleanly_named(named_tensors(model))
         others = [(name, one) for name, one in pairs if is_readable(one) and storage_key(one) not in ours]
-        self._patterns = _patterns(local_buffers, [one[0] for one in (*_registered(model), *others)])
+        self._patterns = _patterns(local_buffers, [name for name, *_ in _registered(model)] + list(dict(others)))
         self.buffers: list[Buffer] = []
         self.masks: list[Parameter] = []
         names: dict[Tensor, list[str]] = {}
