@@ -105,11 +105,11 @@ class LearnerHandle:
     def resume_at(self, step: int, shared: Mapping[str, Stateful] | None = None) -> None:
         """Notes that the framework has loaded the optimizer's state from its own checkpoint of that step.
 
-        If it has loaded the `shared` objects too, the learner needs no donor, and offers them to others.
+        If it has loaded the `shared` objects too, the learner offers them to others.
         """
         self._runtime.resumed(step)
         if shared is not None:
-            self._state.shared, self._state.wants_donors = shared, False
+            self._state.shared = shared
 
     def framework_states(self) -> dict[str, FrameworkState]:
         """Returns those of the `own` objects of `recover()` that an integration has added."""

@@ -6,7 +6,6 @@ import copy
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from diloco._base.config import launched
 from diloco._model.state.schedules import SCHEDULED
 from diloco._model.state.state import FrameworkState, Stateful
 from diloco.data import ShareLoader
@@ -49,13 +48,12 @@ def first_step(
 ) -> int:
     """Recovers the learner, and returns the step at which training goes on.
 
-    One that has resumed from its Trainer's checkpoint asks no donor, and serves as one like any other. It keeps that
-    state, unless the launcher has stored the state with which it ended.
+    If the Trainer has `resumed_at` a checkpoint, that state gives way to a donor's, and to a newer stored one.
     """
     shared = {f"scheduler {number}": scheduler for number, scheduler in enumerate(schedulers)}
     if resumed_at:
         learner = LearnerHandle(optimizer)
         learner.resume_at(resumed_at, shared)  # a checkpoint from before it was a learner does not say
-        if not launched() or learner.steps:  # Unmerged steps come back only if it ended right there.
+        if learner.steps:  # Unmerged steps come back only if it ended right there, so no state is newer.
             return resumed_at
     return optimizer.recover(data=data, shared=shared, own=framework, patience_s=patience_s).step

@@ -53,6 +53,10 @@ class Situation(NamedTuple):
     may_have_donors: bool = True
     donors_are_far: bool = False  # whether all are at other sites
 
+    def outranks_script(self, stored: StoredLearner) -> bool:
+        """Returns whether a stored state is newer than the one that the script has."""
+        return not self.resumed_at or stored.step > self.resumed_at
+
 
 class RestorePlan(NamedTuple):
     """The source of each part of a learner's state."""
@@ -66,8 +70,8 @@ def plan_restore(situation: Situation) -> RestorePlan:
     """Returns the best source for each part of the state.
 
     A stored state with no training since comes first. A new run needs nothing. Otherwise donors come before an older
-    stored state, unless they are all at other sites. If a source fails, the caller takes it out of the situation and
-    asks again.
+    stored state, unless they are all at other sites. A checkpoint that the script has loaded is such an older state,
+    and ranks by its step. If a source fails, the caller takes it out of the situation and asks again.
     """
     stored = _ranked(situation)
     optimizers = [one for one in stored if one.has_optimizer]
@@ -84,7 +88,7 @@ def plan_restore(situation: Situation) -> RestorePlan:
         return RestorePlan(current, current, [current]) if current.is_snapshot else plan(current, current)
     if situation.run_is_new and not any(one.is_snapshot for one in stored):
         return RestorePlan(Live.SCRIPT, Live.SCRIPT, [])
-    older = None if situation.resumed_at else max(optimizers, key=lambda one: one.is_named, default=None)
+    older = max(filter(situation.outranks_script, optimizers), key=lambda one: one.is_named, default=None)
     if not situation.may_have_donors:
         return plan(older or Live.SCRIPT, older or Live.SCRIPT)
     if situation.donors_are_far and older and (older.is_snapshot or older.learner == situation.learner):
@@ -100,14 +104,15 @@ def need_of(plan: RestorePlan, situation: Situation) -> Need:
 
 
 def last_known_step(situation: Situation) -> StoredLearner | None:
-    """Returns the checkpoint with the step of a learner that was killed before it stored any optimizer state.
+    """Returns the checkpoint with the step of a learner that was killed before it stored a newer optimizer state.
 
-    It returns None if there is stored optimizer state. Where that did not fit the script, it belongs to an earlier
-    stage of training, whose step count the script does not continue.
+    It returns None if there is such a state. Where that did not fit the script, it belongs to an earlier stage of
+    training, whose step count the script does not continue.
     """
-    if situation.run_is_new or situation.resumed_at or any(one.has_optimizer for one in situation.stored):
+    newer = list(filter(situation.outranks_script, _ranked(situation)))
+    if situation.run_is_new or any(one.has_optimizer for one in newer):
         return None
-    return next((one for one in _ranked(situation) if one.learner == situation.learner), None)
+    return next((one for one in newer if one.learner == situation.learner), None)
 
 
 def _ranked(situation: Situation) -> list[StoredLearner]:

@@ -75,7 +75,6 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
         stored,
         run_is_new=ranks.of_leader(session.run_is_new),
         resumed_at=state.resumed_at,
-        may_have_donors=state.wants_donors,
         donors_are_far=bool(stored) and ranks.of_leader(lambda: all_are_far(session, patience_s)),
     )
     plan, donated, stored_offset = _load(learner, situation, patience_s)
@@ -155,7 +154,7 @@ def _origin(session: Session, state: State, plan: RestorePlan, donated: Donated,
     if isinstance(source, StoredLearner):
         return Recovery("snapshot", source.step, (source.learner,))
     if state.resumed_at:
-        return Recovery("snapshot", state.resumed_at, (session.learner_id,))
+        return Recovery("snapshot", max(state.resumed_at, fresh_step), (session.learner_id,))
     return Recovery("fresh", fresh_step, donated.donors)
 
 
@@ -168,6 +167,11 @@ def _warning(state: State, plan: RestorePlan, donated: Donated, fresh_step: int)
         return (
             f"no donor ({donated.trouble}): the optimizer state is that of '{source.learner}' at "
             f"step {source.step} in {place_of(source)}, and may be outdated"
+        )
+    if 0 < state.resumed_at < fresh_step:
+        return (
+            f"no donor ({donated.trouble}): the optimizer state is that of the script's checkpoint at step "
+            f"{state.resumed_at}, and training goes on at step {fresh_step}"
         )
     if state.resumed_at or not donated.trouble:
         return ""

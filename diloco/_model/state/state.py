@@ -90,7 +90,6 @@ class State:
     foreign: frozenset[str] = frozenset()  # names of the parameters of other pipeline stages
     step_offset: int | None = None  # the script's step minus the steps that the run counts for this learner's id
     resumed_at: int = 0  # the step of a framework's checkpoint that the optimizer has loaded
-    wants_donors: bool = True
     donors_will_step: bool = (
         False  # whether it is certain that no other learner waits for this one before its first step
     )

@@ -10,7 +10,8 @@ from diloco.integrations._frameworks.torch import TORCH
 _PRIVATE = {
     ":Trainer": "_data_connector _default_root_dir _logger_connector",
     ".callbacks:EarlyStopping": "_run_early_stopping_check",
-    ".callbacks:ModelCheckpoint": "_monitor_candidates _save_last_checkpoint _save_topk_checkpoint",
+    ".callbacks:ModelCheckpoint": "_find_last_checkpoints _monitor_candidates _save_last_checkpoint "
+    "_save_topk_checkpoint",
     ".loggers:CSVLogger": "_root_dir _save_dir",
     ".loops.fit_loop:_FitLoop": "_combined_loader _data_fetcher _should_accumulate",
     ".loops.training_epoch_loop:_TrainingEpochLoop": "_batches_that_stepped",

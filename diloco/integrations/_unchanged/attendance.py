@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from pathlib import Path
 
 from diloco._checkpoint.atomic import replace_text
 from diloco.integrations._handle import LearnerHandle
@@ -22,14 +21,6 @@ _LATE = (
 _LATE_AT_START, _LATE_IN_TRAINING = 0.05, 0.5
 
 
-def has_site_trained() -> bool:
-    return _record_file().exists()
-
-
-def _record_file() -> Path:
-    return site_directory().script_results / "attendance"
-
-
 class Attendance:
     """Records the last epoch in which the first learner has trained, and warns if it misses the end of one.
 
@@ -39,7 +30,7 @@ class Attendance:
     """
 
     def __init__(self, learner: LearnerHandle, stage: str, number: int, epochs: float, first: int = 0) -> None:
-        self._learner, self._stage, self._file = learner, stage, _record_file()
+        self._learner, self._stage, self._file = learner, stage, site_directory().script_results / "attendance"
         self._keeps_record = leads_site() and learner.ranks.rank == 0
         recorded = learner.ranks.of_leader(lambda: self._read_or_begin(number, first))
         self._left_in = self._number = min(recorded, number + 1)  # Lost work can take the run back.

@@ -131,9 +131,11 @@ class Plan:
                 "the script's checkpoint is at the end of its training, so a new run has nothing to do. Give the "
                 "script more epochs or steps, or do not let it resume"
             )
-        if not self.progress and self._learner.ranks.rank == 0:
-            text = "another learner has begun the run without this script's checkpoint. Give that to every site"
-            self._learner.warn("schedule-restarts", text)
+        if not (self.progress or self._learner.has_trained_before):
+            raise ValueError(
+                "expected all learners to resume from the script's checkpoint, and another has begun the run without "
+                "it. Give every site that checkpoint, and launch again with a new --out"
+            )
 
     def __iter__(self) -> Iterator[Any]:
         """Yields the rest of the epoch, or else the next one.

@@ -59,7 +59,7 @@ class UnchangedScript:
 
     def __init__(self, *, is_first: bool) -> None:
         self.is_first = is_first
-        self.folder = Path(variable("DILOCO_LEARNER_DIR"))
+        self.folder = Path(variable("DILOCO_LEARNER_DIR")).resolve()
         self.has_trained = self._has_joined = self._has_warned = self.is_over = self._is_saving = False
         self.destination: Callable[[Any], Any] | None = None
         self.before_later_training: Callable[[], None] = lambda: None
@@ -175,6 +175,8 @@ class UnchangedScript:
             wanted, path = path, self.destination(path)
             arguments = tuple(path if one is wanted else one for one in arguments)
             options = {key: path if one is wanted else one for key, one in options.items()}
+        if path:
+            self.outputs.before_saving(path)
         if self._is_saving or os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
             return save(*arguments, **options)
         self._is_saving, self.saves = True, self.saves + 1

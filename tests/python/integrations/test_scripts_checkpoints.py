@@ -41,6 +41,10 @@ def last_of_trainer(folder):
     return "last"
 
 
+def contents(folder):
+    return {str(file.relative_to(folder)): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
 def samples(notes):
     return Counter(sample for row in notes for sample in row["samples"])
 
@@ -52,8 +56,13 @@ def rates(notes):
 @pytest.mark.parametrize("learners", [1, 2])
 @pytest.mark.parametrize("kind", CHECKPOINTS)
 def test_a_new_run_begins_where_the_checkpoint_stands(train, tmp_path, kind, learners):
-    rest, finds_it = train(kind, 1)[0][40:], (kind, learners) == ("trainer", 2)
-    notes, said = train(kind, 1, last_of_trainer(tmp_path) if finds_it else CHECKPOINTS[kind], learners=learners)
+    rest, how = train(kind, 1)[0][40:], CHECKPOINTS[kind]
+    if (kind, learners) == ("trainer", 2):
+        how, _ = "glob", last_of_trainer(tmp_path)
+    earlier = contents(tmp_path / "out0")
+    notes, said = train(kind, 1, how, learners=learners)
+    if how == "glob":
+        assert earlier.items() < contents(tmp_path / "out0").items()
     assert len(notes) == len(rest) and notes[0]["adam_step"] == rest[0]["adam_step"]
     assert max(rates(notes)) == pytest.approx(rest[0]["lr"])
     assert learners > 1 or rates(notes) == pytest.approx(rates(rest))
@@ -62,6 +71,21 @@ def test_a_new_run_begins_where_the_checkpoint_stands(train, tmp_path, kind, lea
     assert not any(f"[{code}]" in said for code in false_warnings)
     if (kind, learners) == ("accelerate", 1):  # After its scheduler's step, the script reads the next rate.
         assert [row["read"] for row in notes[1:]] == rates(notes[1:])
+
+
+@pytest.mark.parametrize(("data", "folder"), [("", "out0"), ("no dirpath", "checkpoints")])
+def test_lightning_finds_its_last_checkpoint_and_replaces_only_that(train, tmp_path, monkeypatch, data, folder):
+    monkeypatch.setenv("DATA", data)
+    with monkeypatch.context() as first:
+        first.setenv("MAX_STEPS", "40")
+        train("lightning", 1)
+    (tmp_path / folder / "step=60.ckpt").write_text("of another training")
+    earlier = contents(tmp_path / folder)
+    notes, _ = train("lightning", 1, "last", learners=2)
+    assert len(notes) == 56 and min(row["adam_step"] for row in notes) == 40
+    later = contents(tmp_path / folder)
+    assert [name for name in earlier if later[name] != earlier[name]] == ["last.ckpt"]
+    assert later.keys() - earlier.keys() <= {"step=60-v1.ckpt", "step=80.ckpt"} and "step=60-v1.ckpt" in later
 
 
 @pytest.mark.parametrize(("kind", "data"), [("trainer", "uneven"), ("trainer", "stream"), ("accelerate", "stateful")])
@@ -129,6 +153,8 @@ def test_a_run_that_has_begun_from_a_checkpoint_keeps_its_own_position_after_a_k
     notes, _ = train(kind, 1, last_of_trainer(tmp_path) if kind == "trainer" else CHECKPOINTS[kind], learners=2)
     assert 56 <= len(notes) < 56 + 16 + 1 and max(rates(notes)) == pytest.approx(0.01 * 56 / 96)
     assert min(rates(notes)) < 0.01 * 4 / 96
+    restarted = [row["adam_step"] for row in notes if row["name"] == "learner-0"][16:]
+    assert kind == "accelerate" or min(restarted, default=41) > 40  # A loop's repeated epochs come before its state.
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])

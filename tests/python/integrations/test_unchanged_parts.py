@@ -257,6 +257,43 @@ def test_a_folder_has_the_last_learners_files_beside_the_users(tmp_path):
     assert learners["a"].place_of_copy(tmp_path / "a/tuned/checkpoint-a") == wanted / "checkpoint-a"
 
 
+def files_in(folder):
+    return {str(file.relative_to(folder)): file.read_text() for file in folder.rglob("*") if file.is_file()}
+
+
+def test_a_learner_finds_the_scripts_files_and_replaces_only_what_the_script_would(tmp_path, monkeypatch):
+    monkeypatch.setattr("diloco.integrations._unchanged.outputs._SMALL_BYTES", 4)
+    before = dict.fromkeys(["checkpoint-20/a", "checkpoint-48/a", "checkpoint-48/b", "final/a", "final/b"], "user")
+    before |= {"log": "user", "notes": "user", "weights": "the user's", "step_7.pt": "the user's"}
+    for name, text in before.items():
+        (file := tmp_path / "tuned" / name).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text), os.utime(file, (1, 1))
+    outputs = Outputs(tmp_path / "a", tmp_path / "copies")
+    own = Path(outputs.redirect(str(wanted := tmp_path / "tuned")))
+    assert {name: (own / name).read_text() for name in before} == before and outputs.publish() == []
+    outputs.before_checkpoint(str(own), 30)
+    assert [one.name for one in own.glob("checkpoint-*")] == ["checkpoint-20"]
+    saved = dict.fromkeys(["checkpoint-48/a", "final/a", "weights", "step_7.pt"], "run")
+    for name in saved:
+        outputs.before_saving(own / name)
+        (own / name).parent.mkdir(exist_ok=True), (own / name).write_text("run")
+    with (own / "log").open("a") as log:
+        log.write(", run")
+    assert files_in(wanted) == before and (own / "final/b").read_text() == "user"
+    outputs.publish(), Outputs(tmp_path / "a", tmp_path / "copies").redirect(str(wanted)), outputs.publish()
+    aside = {f"earlier-{name}": before.pop(name) for name in ("checkpoint-48/a", "checkpoint-48/b", "step_7.pt")}
+    assert files_in(wanted) == before | aside | saved | {"log": "user, run"}
+    other = Path(Outputs(tmp_path / "b", tmp_path / "copies").redirect(str(wanted)))
+    assert [one.name for one in other.glob("checkpoint-*")] == ["checkpoint-20"]
+
+
+def test_a_checkpoint_that_cannot_be_linked_is_refused(tmp_path, monkeypatch):
+    (tmp_path / "tuned/checkpoint-20").mkdir(parents=True)
+    monkeypatch.setattr(os, "symlink", mock.Mock(side_effect=PermissionError))
+    with pytest.raises(ValueError, match="symbolic links"):
+        Outputs(tmp_path / "a", tmp_path / "copies").redirect(str(tmp_path / "tuned"))
+
+
 def test_the_closing_line_names_the_best_models_copy_if_there_is_one(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (run := RunDirectory(tmp_path / "run")).script_results.mkdir(parents=True)

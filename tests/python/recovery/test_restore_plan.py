@@ -38,6 +38,9 @@ ALONE, FAR = {"may_have_donors": False}, {"donors_are_far": True}
         ([NAMED], {}, (DONORS, DONORS, [])),
         ([NAMED, EXIT, SYNC], ALONE, (NAMED, NAMED, [SYNC, NAMED])),
         ([EXIT, SYNC], ALONE | {"resumed_at": 120}, (SCRIPT, SCRIPT, [SYNC])),
+        ([EXIT, SYNC], {"resumed_at": 120}, (DONORS, DONORS, [SYNC])),
+        ([EXIT, SYNC], ALONE | {"resumed_at": 5}, (EXIT, EXIT, [SYNC, EXIT])),
+        ([EXIT, SYNC], FAR | {"resumed_at": 120}, (DONORS, DONORS, [SYNC])),
     ],
 )
 def test_each_part_comes_from_its_best_source(stored, facts, plan):

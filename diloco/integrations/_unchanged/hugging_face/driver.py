@@ -120,8 +120,9 @@ class HuggingFaceDriver(TrainerCallback):
         elif self._plan.is_done:  # Its last checkpoint must not replace its best one.
             least = max(self._plan.steps_per_learner, (state.best_global_step or 0) + 1)
             framework.go_to_step(self._joined.trainer, max(state.global_step, least))
-        else:
-            framework.go_to_step(self._joined.trainer, max(state.global_step, state.best_global_step or 0))
+        else:  # A donor may have made fewer steps than the checkpoints of this learner are named after.
+            least = max(state.best_global_step or 0, self._own_step or 0)
+            framework.go_to_step(self._joined.trainer, max(state.global_step, least))
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):
                 around(callback, "on_evaluate", self._count_patience)

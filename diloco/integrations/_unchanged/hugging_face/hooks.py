@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sized
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from diloco._base import config, shard_status
 from diloco._base.errors import log_warning
 from diloco._base.patience import RECOVERY_S
-from diloco._checkpoint.atomic import replace_text
 from diloco.integrations._around import around_all
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._handle import LearnerHandle
-from diloco.integrations._unchanged.attendance import has_site_trained
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.peers import leads_site
@@ -28,8 +24,6 @@ class HuggingFaceHooks:
         self._script = script
         after_import("transformers.training_args", self._change_arguments)
         after_import("transformers.trainer", self._change_trainer)
-        for name in ("transformers.trainer_utils", "transformers.trainer"):
-            after_import(name, lambda module: around_all(module, "get_last_checkpoint", self._find))
         if not script.is_first:
             after_import("transformers.utils.hub", lambda module: skip_pushes(module.PushToHubMixin))
 
@@ -39,27 +33,9 @@ class HuggingFaceHooks:
     def _change_trainer(self, module: Any) -> None:
         around_all(module.Trainer, "__init__", self._make_trainer)
         around_all(module.Trainer, "train", self._train)
+        around_all(module.Trainer, "_save_checkpoint", self._save_checkpoint)
         if not self._script.is_first:
             skip_pushes(module.Trainer)
-
-    def _find(self, find: Callable[[Any], str | None], /, folder: Any) -> str | None:
-        """Finds a learner's last checkpoint. One that has none gets the checkpoint from which the site has begun."""
-        wanted = self._script.outputs.place_of_copy(Path(folder))
-        given = self._start_of_site(find, wanted) if wanted != Path(folder) and wanted.is_dir() else None
-        if given is None:
-            return find(folder)
-        return (find(folder) if Path(folder).is_dir() else None) or given
-
-    def _start_of_site(self, find: Callable[[Any], str | None], folder: Path) -> str | None:
-        """Returns the last checkpoint that the script's folder had before any learner of the site trained."""
-        note = self._script.records / "resumed-from"
-        if not has_site_trained():
-            with suppress(OSError):
-                note.parent.mkdir(exist_ok=True)
-                replace_text(note, Path(find(folder) or "").name, durable=False)
-            return find(folder)
-        name = note.read_text() if note.exists() else ""
-        return str(folder / name) if name and (folder / name).is_dir() else None
 
     def _make_arguments(self, make: Callable[[Any], None], args: Any) -> None:
         """Gives new arguments the learner's `output_dir`, where scripts look for a checkpoint before any Trainer."""
@@ -104,6 +80,10 @@ class HuggingFaceHooks:
             script.note_best(best, metric, value, greater_is_better=args.greater_is_better)
         script.end_training(LearnerHandle(callback.optimizer).ranks)
         return result
+
+    def _save_checkpoint(self, save: Callable[..., Any], trainer: Any, /, *arguments: Any, **options: Any) -> Any:
+        self._script.outputs.before_checkpoint(trainer.args.output_dir, trainer.state.global_step)
+        return save(trainer, *arguments, **options)
 
     def _keep_apart(self, args: Any) -> None:
         if not self._script.is_over:  # Then the learners take turns, so they can write where the script says.

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -91,9 +93,17 @@ class LightningDriver(DiLoCoCallback):
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         super().on_load_checkpoint(trainer, pl_module, checkpoint)
+        for wanted, own in self._folders(trainer):
+            _move_paths(checkpoint, wanted, own)
         self._own_step = checkpoint.get(_OWN_STEP)
         loop = checkpoint.get("loops", {}).get("fit_loop", {})
         self._loaded_at = loop.get("epoch_progress", {}), loop.get("epoch_loop.batch_progress", {})
+
+    def _folders(self, trainer: Any) -> Iterator[tuple[str, str]]:
+        """Yields the script's and the learner's folder of each ModelCheckpoint, whose state must name its own."""
+        for saver in savers_of(trainer):
+            if (own := saver.dirpath) and "://" not in own:
+                yield os.path.realpath(self._script.outputs.place_of_copy(Path(own))), own
 
     def _resume(self, trainer: Any) -> None:
         """Tells the plan where the script's checkpoint stands, and lets `global_step` count this learner's steps."""
@@ -108,6 +118,8 @@ class LightningDriver(DiLoCoCallback):
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Gives the checkpoint the run's step and batch, from which the script can resume without diloco."""
         super().on_save_checkpoint(trainer, pl_module, checkpoint)
+        for wanted, own in self._folders(trainer):
+            _move_paths(checkpoint, own, wanted)
         if self._epochs is None or not self._plan.has_begun or self._plan.budget:
             return
         checkpoint[_OWN_STEP], loop = trainer.global_step, trainer.fit_loop
@@ -282,6 +294,19 @@ class _Epochs:
             yield batch
             if is_last:
                 return
+
+
+def _move_paths(checkpoint: dict[str, Any], old: str, new: str) -> None:
+    """Changes the folder in the state of the ModelCheckpoint that has the old one."""
+
+    def moved(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {moved(key): moved(one) for key, one in value.items()}
+        return new + value.removeprefix(old) if isinstance(value, str) and value.startswith(old) else value
+
+    for key, state in checkpoint.get("callbacks", {}).items():
+        if state.get("dirpath") == old:
+            checkpoint["callbacks"][key] = moved(state)
 
 
 def _lift_limit(trainer: Any, loop: Any, name: str) -> tuple[Any, str, int]:

@@ -5,7 +5,6 @@ Lightning's entry point for callbacks would load diloco into every program, and 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import Any
 
@@ -23,13 +22,16 @@ from diloco.integrations._unchanged.script import UnchangedScript
 class LightningHooks:
     def __init__(self, script: UnchangedScript) -> None:
         self._script = script
+        self._roots: list[tuple[dict[str, Any], str, Any]] = []  # the attributes that were moved, with their values
         for package in ("lightning.pytorch", "pytorch_lightning"):
             after_import(package, self._change)
 
     def _change(self, package: Any) -> None:
         around_all(package.Trainer, "__init__", self._make_trainer)
         around_all(package.Trainer, "fit", self._fit)
+        around_all(package.Trainer, "save_checkpoint", self._save)
         around_all(package.callbacks.ModelCheckpoint, "setup", self._set_up_checkpoints)
+        around_all(package.callbacks.ModelCheckpoint, "_find_last_checkpoints", self._find_last)
 
     def _make_trainer(self, make: Callable[..., None], trainer: Any, /, **options: Any) -> None:
         if not self._script.has_trained or options.get("devices") != 1:  # Scripts often test on one device.
@@ -39,11 +41,27 @@ class LightningHooks:
             options |= {"devices": ranks, "num_nodes": ranks_of_learner() // ranks}
         make(trainer, **options)
         if not leads_site():  # or the learners would count the same versions, and write the same logs
-            trainer._default_root_dir = str(self._script.folder)
             for logger in trainer.loggers:
-                vars(logger).update(
-                    dict.fromkeys(vars(logger).keys() & {"_root_dir", "_save_dir"}, trainer._default_root_dir)
-                )
+                self._move_roots(logger, "_root_dir", "_save_dir")
+
+    def _move_roots(self, owner: Any, *names: str) -> None:
+        for name in vars(owner).keys() & names:
+            self._roots.append((vars(owner), name, vars(owner)[name]))
+            vars(owner)[name] = str(self._script.folder)
+
+    def _find_last(self, find: Callable[..., set[str]], /, *arguments: Any) -> set[str]:
+        """Looks for `ckpt_path="last"` below the script's own folders, if the ModelCheckpoint has no `dirpath`."""
+        for place, name, root in reversed(self._roots):
+            place[name] = root
+        try:
+            return find(*arguments)
+        finally:
+            for place, name, _ in self._roots:
+                place[name] = str(self._script.folder)
+
+    def _save(self, save: Callable[..., None], trainer: Any, /, filepath: Any, *arguments: Any, **options: Any) -> None:
+        self._script.outputs.before_saving(filepath)
+        save(trainer, filepath, *arguments, **options)
 
     def _fit(self, fit: Callable[..., None], trainer: Any, /, *arguments: Any, **options: Any) -> None:
         framework.check(trainer)  # before the imports, which an older version may fail
@@ -52,6 +70,8 @@ class LightningHooks:
 
         joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callbacks)
         joins = self._script.begin_training("call of fit()", joins=joins)
+        if not leads_site():  # Until now the script may look there for a checkpoint.
+            self._move_roots(trainer, "_default_root_dir")
         for saver in trainer.checkpoint_callbacks:  # Lightning looks for the last checkpoint before their setup().
             self._keep_apart(saver, trainer)
         if not joins:
@@ -89,4 +109,4 @@ class LightningHooks:
                 saver.dirpath = f"{folder}/{script.folder.name}"
         elif folder and not (is_named and script.outputs.is_own(folder)):
             script.outputs.redirect(folder, name := f"checkpoints-{trainer.checkpoint_callbacks.index(saver)}")
-            saver.dirpath = os.path.realpath(script.folder / name)
+            saver.dirpath = str(script.folder / name)

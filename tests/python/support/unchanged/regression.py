@@ -2,6 +2,7 @@
 
 An epoch has 32 steps. Of its 96 steps, the script notes each, and saves every 20th. With DATA=stream, the Trainer reads
 a stream, and with DATA=uneven an epoch's last batch is short. With DATA=stateful, the loop's loader has a state.
+The CHECKPOINT "last" is left to the framework to find, and with "glob" the Trainer's script looks for one itself.
 """
 
 import io
@@ -70,7 +71,8 @@ def with_trainer():
     while True:
         arguments = TrainingArguments(f"out{training}", save_steps=20, **plain)
         trainer = Noting(Net(), arguments, train_dataset=Stream() if data == "stream" else rows)
-        yield trainer.train(resume_from_checkpoint=checkpoint == "last" or checkpoint)
+        found = checkpoint == "last" or (checkpoint == "glob" and any(Path(arguments.output_dir).glob("checkpoint-*")))
+        yield trainer.train(resume_from_checkpoint=found if checkpoint in ("last", "glob") else checkpoint)
         yield trainer.train()
 
 
@@ -91,10 +93,12 @@ def with_lightning():
             return [adam], [{"scheduler": schedule, "interval": "step"}]
 
     while True:
+        folder = None if data == "no dirpath" else f"out{training}"
         saver = lightning.pytorch.callbacks.ModelCheckpoint(
-            f"out{training}", "{step}", every_n_train_steps=20, save_top_k=-1
+            folder, "{step}", every_n_train_steps=20, save_top_k=-1, save_last=True
         )
-        trainer = lightning.Trainer(max_epochs=3, callbacks=[saver], logger=False, enable_progress_bar=False)
+        limits = {"max_epochs": 3, "max_steps": int(os.environ.get("MAX_STEPS", -1))}
+        trainer = lightning.Trainer(callbacks=[saver], logger=False, enable_progress_bar=False, **limits)
         yield trainer.fit(Module(), DataLoader(rows, 4, shuffle=True), ckpt_path=checkpoint)
         trainer.fit_loop.max_epochs += 3
         yield trainer.fit(Module(), DataLoader(rows, 4, shuffle=True))
