@@ -162,13 +162,13 @@ class ShareLoader(Loader):
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """The next loop starts at the saved position. ValueError if that is a position in another share or order.
 
-        A loader in the `data=` of recover() still skips what the run has merged since then, as do leases and a later
-        resume(). A position does not name its dataset, so such a loader ignores it in a run that has read other data.
+        A loader that is attached to a run still skips what the run has merged since then. A position does not name its
+        dataset, so such a loader ignores it in a run that has read other data.
         """
         self._source.load(state_dict)
 
     def attach(self, learner: DiLoCoOptimizer | Learner) -> None:
-        """Continues this loader at the run's position unless you load another, also after the first step.
+        """Continues this loader at the run's position, also after the first step.
 
         All ranks of an island call it. ValueError if the run leases another dataset under this name.
         """
@@ -194,8 +194,7 @@ class ShareLoader(Loader):
             raise ValueError("resume: collective mode has no syncer that counts tokens; load the loader's state_dict()")
         return self._attach(_session_of(learner), tokens, {})
 
-    def _kept_position(self, *, follows_run: bool) -> KeptPosition:
-        self._source.follows_run |= follows_run
+    def _kept_position(self) -> KeptPosition:
         return KeptPosition(
             self._source.trained_state, lambda session, kept: self._attach(session, 0, kept), self.load_state_dict
         )
@@ -268,9 +267,3 @@ def origin_of(loader: ShareLoader) -> Origin:
 def description_of(loader: ShareLoader) -> str:
     """For the integrations: a text for the dataset as the run knows it, once the loader is attached."""
     return repr(loader._source.described)
-
-
-def follow_run(loader: ShareLoader, *, tolerant: bool = True) -> ShareLoader:
-    """For the integrations: lets the run's position outrank that of a framework's checkpoint."""
-    loader._source.follows_run, loader._source.tolerant = True, tolerant
-    return loader

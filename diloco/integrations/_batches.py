@@ -9,7 +9,7 @@ from typing import Any
 
 from diloco._base.errors import Advised
 from diloco._learner.data.sampled import SampledBatches
-from diloco.data import ShareLoader, follow_run
+from diloco.data import ShareLoader
 from diloco.integrations._share import LoaderShare, options_of, share_of
 
 
@@ -32,7 +32,6 @@ class Batches:
             options = options_of(plain)
             options.update(collate_fn=list, drop_last=True, shuffle=sampler.shuffle)
             self.loader = ShareLoader(dataset, share, sampler.batch_size, seed=seed, ranks=(0, 1), **options)
-            follow_run(self.loader)
         elif sampler is not getattr(plain, "sampler", None):
             raise ValueError(
                 Advised(

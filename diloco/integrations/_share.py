@@ -17,7 +17,7 @@ from torch.utils.data import (
 from diloco._base.errors import Advised, log_warning
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import fixed_or_leased
-from diloco.data import ShareLoader, follow_run
+from diloco.data import ShareLoader
 from diloco.optimizer import DiLoCoOptimizer
 
 LoaderShare: TypeAlias = tuple[int, int] | Literal["lease"]
@@ -50,10 +50,10 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int])
     if _has_plain_order(loader):
         shuffle = _plain_type(batcher.sampler) is RandomSampler or getattr(batcher.sampler, "shuffle", False)
         options |= {"shuffle": shuffle, "drop_last": batcher.drop_last}
-        return follow_run(ShareLoader(loader.dataset, share, batcher.batch_size, **options))
+        return ShareLoader(loader.dataset, share, batcher.batch_size, **options)
     batches = SampledBatches(loader.dataset, batcher, seed)
     options |= {"ranks": (0, 1)} if batches.is_of_one_rank else {}
-    return follow_run(ShareLoader(batches, share, name="sampled batches", **options))
+    return ShareLoader(batches, share, name="sampled batches", **options)
 
 
 def options_of(loader: Any) -> dict[str, Any]:

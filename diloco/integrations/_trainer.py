@@ -20,7 +20,7 @@ from diloco.integrations._batches import Batches
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.accelerate import parallel_size
 from diloco.integrations._handle import Copies, LearnerHandle
-from diloco.integrations._recover import first_step, recover_unasked
+from diloco.integrations._recover import first_step
 from diloco.integrations._share import LoaderShare, Share, warn_of_equal_batches
 from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
 from diloco.optimizer import DiLoCoOptimizer
@@ -106,10 +106,10 @@ class JoinedTrainer:
         `wrap(optimizer, model)` makes the learner, and `wrap(None, engine)` does under DeepSpeed.
         """
         self.trainer, self._wrap, self._schedule = trainer, wrap, schedule
-        self._share, self._recover, self._patience_s = share, recover, patience_s
+        self._share, self._patience_s = share, patience_s
         # A script that has made the learner itself may also have recovered it.
         is_ours = not isinstance(unwrapped(trainer.optimizer), DiLoCoOptimizer)
-        self._recovers_unasked = recover is None and launched() and is_ours
+        self._recovers = launched() and is_ours if recover is None else recover
         self._optimizer: DiLoCoOptimizer | None = None
         self._loader: ShareLoader | None = None
         self.has_position = False
@@ -129,9 +129,7 @@ class JoinedTrainer:
         """Joins the run, recovers and attaches the data, before the first step."""
         trainer, optimizer = self.trainer, self.wrapper()
         data = [] if self._loader is None else [self._loader]
-        if self._recovers_unasked and not state.global_step:
-            recover_unasked(optimizer, [trainer.lr_scheduler], data, self._patience_s)
-        elif self._recover:
+        if self._recovers:
             own = {PROGRESS: TrainerProgress(trainer), "trainer log": TrainerLog(trainer)}
             step = first_step(optimizer, [trainer.lr_scheduler], data, own, state.global_step, self._patience_s)
             framework.go_to_step(trainer, max(step, state.best_global_step or 0))  # It must not overwrite that one.

@@ -21,7 +21,7 @@ from diloco._base.errors import Advised
 from diloco._base.patience import RECOVERY_S
 from diloco._learner.parts.loss import is_loss
 from diloco._model.dtensor import reshard
-from diloco.data import ShareLoader, expect_read_ahead, follow_run
+from diloco.data import ShareLoader, expect_read_ahead
 from diloco.integrations._around import around
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._frameworks import lightning as framework
@@ -29,7 +29,7 @@ from diloco.integrations._frameworks.library import missing
 from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._lightning_state import CallbackStates
 from diloco.integrations._output import warn_if_shared
-from diloco.integrations._recover import first_step, recover_unasked
+from diloco.integrations._recover import first_step
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
 from diloco.integrations._tokens import count_tokens as count_tokens
 from diloco.metrics import flatten
@@ -63,9 +63,8 @@ class DiLoCoCallback(Callback):
             `"lease"` leases the samples from the run.
         schedule: A function that creates a per-step scheduler from the wrapper, such as `diloco.ProgressLR`.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
-        recover: Whether a learner that joins without a checkpoint copies the optimizer state, the schedulers and
-            `global_step` from a donor. Set it on all learners. By default a learner of `diloco launch` recovers its
-            optimizer state and its data, and counts its steps from 0.
+        recover: Whether a learner that joins a run under way copies the optimizer state, the schedulers and
+            `global_step` from a donor. Set it on all learners. The default is True under `diloco launch`.
         patience_s: How long `recover` waits for the syncer or a silent donor.
         **options: The keyword arguments of `Learner`. Give none if `configure_optimizers()` itself returns a
             `DiLoCoOptimizer`.
@@ -89,7 +88,7 @@ class DiLoCoCallback(Callback):
         self._optimizer: DiLoCoOptimizer | None = None
         self._logged = 0
         self._loaded: dict[str, Any] = {}  # what a checkpoint has for a wrapper that is made after it was loaded
-        self._has_position = self._recovers_unasked = False
+        self._has_position = self._recovers = False
 
     @property
     def optimizer(self) -> DiLoCoOptimizer:
@@ -124,7 +123,8 @@ class DiLoCoCallback(Callback):
             )
         made = trainer.optimizers[0]
         # A module that has made the learner itself may also have recovered it.
-        self._recovers_unasked = self._recover is None and launched() and not isinstance(made, DiLoCoOptimizer)
+        by_default = launched() and not isinstance(made, DiLoCoOptimizer)
+        self._recovers = by_default if self._recover is None else self._recover
         if isinstance(made, DiLoCoOptimizer):
             self._optimizer = made
             if self._options:
@@ -158,10 +158,7 @@ class DiLoCoCallback(Callback):
         loaders = self._shares(trainer)
         placed = self._has_position or any(loader.moved for loader in loaders)  # by a checkpoint, or by the user
         _take_back_read_ahead(trainer, loaders)
-        if self._recovers_unasked and not trainer.global_step:
-            schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-            recover_unasked(self.optimizer, schedulers, loaders, self._patience_s)
-        elif self._recover:
+        if self._recovers:
             self._take_donors_step(trainer, loaders)
         self._continue_shares(trainer, loaders, placed=placed)
         for directory in {getattr(saver, "dirpath", None) for saver in trainer.checkpoint_callbacks}:
@@ -189,7 +186,7 @@ class DiLoCoCallback(Callback):
     def _continue_shares(self, trainer: Trainer, loaders: list[ShareLoader], *, placed: bool) -> None:
         for loader in loaders:
             if placed or len(trainer.fit_loop._combined_loader.flattened) > 1:
-                follow_run(loader).attach(self.optimizer)
+                loader.attach(self.optimizer)
             else:
                 loader.resume(self.optimizer, self._tokens)
         if loaders:

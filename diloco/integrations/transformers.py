@@ -76,9 +76,8 @@ def join(
         schedule: A function that creates a scheduler from the wrapper, such as `diloco.ProgressLR`. That scheduler
             replaces the Trainer's.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
-        recover: Whether a learner that joins without a checkpoint copies the optimizer state, the scheduler and
-            `global_step` from a donor. Set it on all learners. By default a learner of `diloco launch` recovers its
-            optimizer state and its data, and counts its steps from 0.
+        recover: Whether a learner that joins a run under way copies the optimizer state, the scheduler and
+            `global_step` from a donor. Set it on all learners. The default is True under `diloco launch`.
         patience_s: How long `recover` waits for the syncer or a silent donor.
         evaluate_global: Whether `evaluate()` uses the global weights, and reports its figures to the run, such as
             `eval_loss`. The model in a checkpoint is then the global one too.

@@ -137,8 +137,6 @@ std::span<const CodeInfo> codes_table() {
        "stage](../guides/stages.md)."},
       {"no-lease", kQuality, "A learner chooses samples itself, because it has no lease.",
        "It gets one when the syncer answers again. Until then some samples may be trained on twice."},
-      {"data-differ", kQuality, "Learners lease one dataset, and its samples differ between them.",
-       "Give all sites the same files and tokenizer. If the difference is intended, give all loaders one `identity=`."},
       {"data-position", kQuality, "The exact position in the data is not restored, so samples may be repeated or skipped.",
        "Call `optimizer.recover(data=loader)` on all ranks before the loop. [Datasets](datasets.md) says what each kind repeats after a "
        "restart."},
@@ -155,8 +153,8 @@ std::span<const CodeInfo> codes_table() {
        "Begin a new run with more patience, or with a `sync_every` below the steps that a learner makes between two evaluations."},
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",
        "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
-       "[`recover(shared=...).step`](../guides/training.md#count-steps-instead-of-tokens). A Trainer needs `recover=True`. Add the first "
-       "step to the seed of random batches, or they repeat."},
+       "[`recover(shared=...).step`](../guides/training.md#count-steps-instead-of-tokens). Without the launcher, a Trainer needs "
+       "`recover=True`. Add the first step to the seed of random batches, or they repeat."},
       {"script-changed", kOther, "The script has other settings, constants, frozen weights or data than before, and they take effect.",
        "No action is needed if you meant to begin [another stage](../guides/stages.md)."},
       {"no-donor", kQuality, "No other learner gave its optimizer state, so this one's is older or fresh.",

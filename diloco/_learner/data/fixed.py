@@ -89,8 +89,7 @@ class FixedShare(Source):
 
     def load(self, saved: Mapping[str, Any]) -> None:
         super().load(saved)
-        if self.follows_run:
-            self._catch_up()
+        self._catch_up()
         self._start, self._target = self._cursor(), None
 
     def close(self) -> None:
@@ -114,13 +113,12 @@ class FixedShare(Source):
     def _continue(
         self, client: LeaseClient | None, record: DataRecord, cutter: Cutter, kept: Mapping[str, Any]
     ) -> None:
-        name, is_obeyed = self._session.learner_id, self._is_loaded
-        self._reports = ShareReports(client, name, knows_record=record.answered or is_obeyed) if client else None
+        name = self._session.learner_id
+        self._reports = ShareReports(client, name, knows_record=record.answered) if client else None
         self._of_run = cursor_of_share(record.cursors, self._number, name)
         self._take_if_ahead(kept)
-        self._is_loaded = is_obeyed
-        if not is_obeyed:
-            self._go_to_record(record, cutter)
+        self._is_loaded = False
+        self._go_to_record(record, cutter)
         self._start = self._cursor()
 
     def _go_to_record(self, record: DataRecord, cutter: Cutter) -> None:

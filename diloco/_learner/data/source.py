@@ -99,8 +99,6 @@ class Source(ABC):
     def __init__(self, data: Data) -> None:
         self._data = data
         self.reads_ahead = False  # whether the loop takes a batch before it trains on the one before
-        self.follows_run = False  # whether the run's record outranks a position that the script loads
-        self.tolerant: bool | None = None  # of samples that differ from the run's; by default unless it follows the run
         self.has_told_length = False
         self.origin: Origin | None = None  # until it is attached that of the script, and then that of the run
         self.described: dict[str, Any] = {}
@@ -213,11 +211,7 @@ class Source(ABC):
         for former in dict.fromkeys([self, session.readers.attached.get(self._slot(), self)]):
             former.close()
         session.readers.attached[self._slot()], self._session_ref = self, weakref.ref(session)
-        client = (
-            LeaseClient(session, self.described | {"tolerant": self._is_tolerant()})
-            if session.ranks.rank == 0
-            else None
-        )
+        client = LeaseClient(session, self.described) if session.ranks.rank == 0 else None
         read, cursors, other_data, *rest = session.ranks.of_leader(lambda: _recall(client))
         record, self._due_warning = (
             DataRecord(Spans(read), [Cursor(*cursor) for cursor in cursors], other_data, *rest),
@@ -229,11 +223,9 @@ class Source(ABC):
         # A position does not name its dataset. Where there have been several, only the run's record can be trusted.
         session.readers.began_without_record |= record.knows_no_data
         is_only_dataset = session.readers.began_without_record or not other_data
-        self._takes_positions = is_only_dataset or not self.follows_run
-        if self._is_loaded and (self.follows_run or tokens):
-            self._is_loaded = False
-            if not is_only_dataset:
-                self._go_to_start()
+        if self._is_loaded and not is_only_dataset:
+            self._go_to_start()
+        self._takes_positions, self._is_loaded = is_only_dataset, False
         # A stored position includes unmerged work, so it holds only if recovery has brought that work back.
         holds = session.ranks.of_leader(
             lambda: record.is_empty or session.progress.crossed.tokens > 0 or self._has_counted_steps()
@@ -248,11 +240,6 @@ class Source(ABC):
             )
             self.origin = Origin.in_order(described["order"])
         return described
-
-    def _is_tolerant(self) -> bool:
-        """Whether samples may differ, as in 0.2, which had no identity=, recover(data=) or leased streams."""
-        tolerant = not self.follows_run if self.tolerant is None else self.tolerant
-        return tolerant and self.leases and self._data.kind is Kind.INDEXED and self._data.identity is None
 
     def _has_counted_steps(self) -> bool:
         """Whether the script may have planned its schedule by len(), so that further batches could overrun it."""

@@ -34,7 +34,7 @@ class Stream:
         self._apart = False
         self._earlier = 0  # samples of the epochs before the position, as far as they are known
         self._together_in: int | None = None  # the epoch in which a batch could not be sent
-        self._placed = False  # whether the script has set the position since the last loop began
+        self._placed = False  # whether the position has been set, or a loop has begun
         self._read_ahead = False  # whether the dataset may be somewhere else than the position
 
     def __getstate__(self) -> dict[str, Any]:
@@ -91,7 +91,9 @@ class Stream:
             yield piece.samples, piece.batch
 
     def rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]:
-        self._follow_dataset()
+        if not self._placed and (saved := self._source.position_in_dataset()):
+            self.load(saved)
+        self._placed = True
         delivered = False
         while True:
             try:
@@ -106,24 +108,12 @@ class Stream:
                 self._source.warn("slow-reading", f"all ranks read the rest of the epoch, because {error}")
                 self._together_in = self.position.epoch
                 continue
-            self._source.note_in_dataset(self.position)
             ended = self.position.epoch > before.epoch
             if piece is not None and not before.skip:
                 self.previous, delivered = before, True
                 yield piece.batch
             if ended and delivered:
                 return
-
-    def _follow_dataset(self) -> None:
-        saved = self._source.newly_loaded()
-        if saved and not self._placed:
-            self.load(saved)
-        elif saved and loaded_position(saved) != self.position:
-            self._source.warn(
-                "data-position",
-                "the state that was loaded into the dataset is not used, since the loader has a position",
-            )
-        self._placed = False
 
     def _go_to(self, position: StreamPosition) -> None:
         self.previous = self.position = position

@@ -23,8 +23,6 @@ class StreamSource:
         self._workers = max(1, options.get("num_workers", 0))
         self._splits_by_worker: bool | None = None
         self._first_state: str | None = None
-        self._loaded_state: dict[str, Any] | None = None
-        self._own_state = traits.packed_states(dataset.shard(1, 0), None) if traits.has_own_files(dataset) else ""
         self._warned: set[str] = set()
 
     def why_not_by_file(self) -> str:
@@ -91,42 +89,34 @@ class StreamSource:
         if self._first_state and traits.packed_states(self.dataset) != self._first_state:
             self.dataset.load_state_dict(*traits.unpacked_states(self._first_state))
 
-    def note_in_dataset(self, position: StreamPosition) -> None:
-        """Puts the position into the dataset's own state_dict(), since only copies of the dataset are read."""
-        if (state := traits.live_state(self.dataset)) is not None:
-            state["diloco"] = position.saved() | {"share": list(self.share)}
+    def position_in_dataset(self) -> dict[str, Any] | None:
+        """Returns a position that the script has loaded into a dataset with files, of which only copies are read.
 
-    def newly_loaded(self) -> dict[str, Any] | None:
-        """Returns the saved position that the script has loaded into the dataset itself since the last call."""
-        state = traits.loaded_state(self.dataset)
-        if not state:
-            return self._moved_to()
-        if state is self._loaded_state:
+        Releases up to 0.5.0 noted the loader's position in the state of a Hugging Face dataset, under "diloco".
+        """
+        state, epoch = traits.loaded_state(self.dataset), 0
+        if state and (noted := state.get("diloco")):
+            if tuple(noted["share"]) != self.share:
+                raise ValueError(
+                    f"the dataset's state was saved with share = {noted['share']}, and the loader has "
+                    f"{list(self.share)}; make the loader as it was then, or do not load the state"
+                )
+            return dict(noted)
+        if state:
+            text, epoch = traits.as_text([state, None]), state["epoch"]
+        elif not traits.has_own_files(self.dataset):
             return None
-        noted: dict[str, Any] | None = state.get("diloco")
-        if noted and tuple(noted["share"]) != self.share:
-            raise ValueError(
-                f"the dataset's state was saved with share = {noted['share']}, and the loader has {list(self.share)}; "
-                "make the loader as it was then, or do not load the state"
-            )
-        self._loaded_state = state
-        return noted or self._undivided(state["epoch"], traits.as_text([state, None]))
-
-    def _moved_to(self) -> dict[str, Any] | None:
-        """Finds a state that the script has loaded into a dataset with files, of which only copies are read."""
-        if not traits.has_own_files(self.dataset):
-            return None
-        before, self._own_state = self._own_state, traits.packed_states(self.dataset, None)
-        return self._undivided(0, self._own_state) if self._own_state != before else None
-
-    def _undivided(self, epoch: int, state: str) -> dict[str, Any]:
+        else:
+            text = traits.packed_states(self.dataset, None)
+            if text == traits.packed_states(self.dataset.shard(1, 0), None):
+                return None
         if self.share[1] > 1:
             self.warn(
                 "shares-overlap",
                 "the state in the dataset does not say how it was divided, so the shares overlap unless all learners "
                 "have loaded the same one. Save and load the loader's state_dict() instead",
             )
-        return StreamPosition(epoch, places=(Place(state=state),)).saved()
+        return StreamPosition(epoch, places=(Place(state=text),)).saved()
 
     def warn_of_limits(self, position: StreamPosition, ranks_per_strand: int) -> None:
         if (times := ranks_per_strand * (1 if position.by_file else self.share[1])) > 1:

@@ -77,11 +77,6 @@ def loaded_state(dataset: Any) -> dict[str, Any] | None:
     return getattr(dataset, "_starting_state_dict", None)
 
 
-def live_state(dataset: Any) -> dict[str, Any] | None:
-    """Returns what the state_dict() of a Hugging Face dataset copies."""
-    return getattr(dataset, "_state_dict", None) if hasattr(dataset, "_starting_state_dict") else None
-
-
 def has_unsaved_buffer(dataset: Any) -> bool:
     return _stages(dataset) & {_BUFFER, _REPLAYED} == {_BUFFER}
 

@@ -21,7 +21,6 @@ from diloco._base.shard_status import addresses
 from diloco._checkpoint.client import Client, Request
 from diloco._learner.parts.session import Session
 from diloco._learner.recovery.plan import Need
-from diloco._learner.recovery.positions import KeptPosition
 from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, dequantise
 from diloco._model.island import Island
 from diloco._model.state.serialise import as_tensor, joined, pack, unpack
@@ -82,15 +81,6 @@ def _on_all_ranks(island: Island | None, donations: Donations, adopt: Callable[[
         yield news
         if "moments" not in news:
             return
-
-
-def _accepts_quantised(state: State) -> bool:
-    """Returns whether a donor at another site may send quantised moments.
-
-    Scripts that were written for release 0.2 keep getting exact ones. They are recognised by not passing `data=`, which
-    that release lacked.
-    """
-    return any(isinstance(one, KeptPosition) and one.follows_run for one in state.own.values())
 
 
 def all_are_far(session: Session, patience_s: float) -> bool:
@@ -246,15 +236,14 @@ class Donations:
         begun: Moments = {}
         resets: dict[str, int | None] = {}
         far = _is_far(self._session, donor)
-        quantises = far and _accepts_quantised(self._state)
         budget = chunk_budget(self._session.native.largest_fragment(), far=far)
         if self._state.economises:  # Both learners hold copies of an answer, which count towards their peak memory.
             budget = min(budget, sum(size for _, _, size in items) // _FEWEST_ANSWERS)
         quantised = {name: size for index in indices for name, size in index.get("quantised_bytes", {}).items()}
-        sizes = [quantised.get(name, 0) for name in left] if quantises else [size for _, _, size in items]
+        sizes = [quantised.get(name, 0) for name in left] if far else [size for _, _, size in items]
         self._expected = self._received + sum(sizes)
         for batch in _batches(items, budget):
-            request = QUANTISED * quantises + json.dumps([(name, keys) for name, keys, _ in batch])
+            request = QUANTISED * far + json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, clients, request, sum(size for _, _, size in batch))
             for (name, keys, _), values in zip(batch, answers, strict=True):
                 # Both moments must be from the same side of a reset. An old first moment divided by a fresh second one

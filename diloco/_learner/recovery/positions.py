@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from diloco._learner.parts.session import Session
@@ -20,7 +20,6 @@ class KeptPosition:
     attach: Callable[[Session, Mapping[str, Any]], object]
     load_alone: Callable[[Mapping[str, Any]], None]
     kept: Mapping[str, Any] = field(default_factory=dict)
-    follows_run: bool = False  # whether it was given as `data`
 
     def load_state_dict(self, state: Any) -> None:
         self.kept = state if isinstance(state, Mapping) else {}
@@ -30,7 +29,7 @@ class Loader(ABC):
     """The base of ShareLoader."""
 
     @abstractmethod
-    def _kept_position(self, *, follows_run: bool) -> KeptPosition: ...
+    def _kept_position(self) -> KeptPosition: ...
 
 
 def with_positions(own: Mapping[str, Stateful], data: Loader | Sequence[Loader]) -> dict[str, Stateful]:
@@ -47,7 +46,7 @@ def with_positions(own: Mapping[str, Stateful], data: Loader | Sequence[Loader])
             holders[f"data #{len(holders)}" if "data" in holders else "data"] = loader
     for name, one in holders.items():
         if isinstance(one, Loader):
-            holders[name] = replace(one._kept_position(follows_run=one in loaders), follows_run=one in loaders)
+            holders[name] = one._kept_position()
     return holders
 
 

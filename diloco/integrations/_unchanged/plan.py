@@ -15,7 +15,7 @@ from diloco._base.config import variable
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.data.origin import Origin
 from diloco._learner.data.spans import Spans
-from diloco.data import begin_at, description_of, ends_epoch, expect_read_ahead, follow_run, origin_of, share
+from diloco.data import begin_at, description_of, ends_epoch, expect_read_ahead, origin_of, share
 from diloco.integrations._batches import Batches
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._share import LoaderShare
@@ -58,7 +58,7 @@ class Plan:
     ) -> None:
         """Plans for so many `steps` or `epochs`, whichever end first. A `limit` cuts epochs to so many batches."""
         self._batches, self.accumulated, self.tokens_of = batches, accumulated, tokens_of
-        self.loader = follow_run(batches.loader, tolerant=False)
+        self.loader = batches.loader
         self.dataset, self.per_epoch = batches.dataset, batches.per_epoch
         self._samples = self.loader.batch_size * self.loader.ranks[1]  # of a batch
         self._stream = copy.copy(self.dataset) if isinstance(self.dataset, IterableDataset) else None  # at its start

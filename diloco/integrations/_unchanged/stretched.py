@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
-from diloco.integrations._recover import scheduled_values
+from diloco._model.state.schedules import SCHEDULED
 
 
 class Stretched:
@@ -18,7 +19,8 @@ class Stretched:
         self._own, self._is_smooth = scheduler, is_smooth
         self._reached = getattr(self._own, "last_epoch", 0)
         self._optimizer = optimizer
-        self._first = scheduled_values(self._optimizer.param_groups)
+        groups = optimizer.param_groups
+        self._first = [{key: copy.deepcopy(one[key]) for key in one.keys() & SCHEDULED} for one in groups]
         if isinstance(self._own, LRScheduler):  # or torch warns of a step before the optimizer's first
             vars(self._own.optimizer)["_opt_called"] = True
 

@@ -71,16 +71,15 @@ def test_shuffled_shares_are_disjoint_and_say_what_resuming_loses(stream, caplog
 
 
 @pytest.mark.parametrize("share", [(0, 1), (1, 2)])
-def test_a_script_may_save_and_load_the_dataset_in_place_of_the_loader(stream, share, caplog):
+def test_a_position_that_an_earlier_release_has_noted_in_the_dataset_is_continued(stream, share, caplog):
     first, second, placed = (ShareLoader(stream.shard(1, 0), share, 8) for _ in range(3))
     start = samples([first], 30)
     for loader in (second, placed):
-        loader.dataset.load_state_dict(first.dataset.state_dict())
+        loader.dataset.load_state_dict(first.dataset.state_dict() | {"diloco": first.state_dict()})
     for steps in (3, None, 3):
         assert samples([second], steps) == samples([first], steps)
-    assert not caplog.text
     placed.load_state_dict(placed.state_dict())
-    assert samples([placed], 30) == start and "is not used" in caplog.text
+    assert samples([placed], 30) == start and not caplog.text
     with pytest.raises(ValueError, match="saved with share"):
         samples([ShareLoader(second.dataset, (0, 2))], 1)
 

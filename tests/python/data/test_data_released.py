@@ -1,4 +1,4 @@
-"""What programs of earlier releases did with their data and their token counts."""
+"""The position in the data and the token counts, whichever calls a program makes and whichever release stored them."""
 
 import json
 import shutil
@@ -28,12 +28,10 @@ def life(cleanup):
 
 
 @pytest.mark.parametrize("has_other_data", [False, True])
-@pytest.mark.parametrize(
-    ("calls", "following"),
-    [(calls, 3) for calls in ("load attach", "attach load", "resume load", "own load", "load own")]
-    + [(calls, 20) for calls in ("load resume", "load data", "data load")],
-)
-def test_a_loaded_position_holds_unless_a_call_asks_for_the_runs(syncer, life, calls, following, has_other_data):
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("order", ["load {}", "{} load"])
+def test_the_runs_position_outranks_a_loaded_one_under_any_call(syncer, life, order, call, has_other_data):
+    calls, following = order.format(call), 20
     run, loader = syncer(), partial(ShareLoader, share=(0, 1), shuffle=False)
     for size in [50] * has_other_data + [99]:
         first = life(run, "a", loader(range(size)))
@@ -46,19 +44,12 @@ def test_a_loaded_position_holds_unless_a_call_asks_for_the_runs(syncer, life, c
     assert life(run, "a", loader(range(99))).train(1) == [following + 1]
 
 
-@pytest.mark.parametrize("call", ["attach", "resume", "own"])
-def test_learners_whose_samples_differ_share_their_leases_with_a_warning(syncer, life, tmp_path, call):
-    seen = []
-    for firsts in ((0, 1000), (1000, 0)):
-        run = syncer(options=["--state-dir", str(tmp_path)])
-        lives = [life(run, f"l{at}", ShareLoader(range(at, at + 1000), "lease"), CALLS[call]) for at in firsts]
-        if not seen:
-            run.wait_line("[data-differ]")
-        seen += [sample % 1000 for one in lives for sample in one.train(10)]
-        for one in lives:
-            one.stop()
-        run.stop()
-    assert len(set(seen)) == 40
+@pytest.mark.parametrize("call", CALLS)
+def test_a_learner_whose_samples_differ_is_refused_under_any_call(syncer, life, call):
+    run = syncer()
+    life(run, "a", ShareLoader(range(1000), "lease"), CALLS[call])
+    with pytest.raises(ValueError, match=r"\[refused-data\]"):
+        life(run, "b", ShareLoader(range(1000, 2000), "lease"), CALLS[call])
 
 
 def test_a_stream_is_divided_by_sample_after_a_position_of_version_0_1():
@@ -69,11 +60,11 @@ def test_a_stream_is_divided_by_sample_after_a_position_of_version_0_1():
 
 
 def stored_loaders():
-    """Returns those of tests/released/data-2, by learner."""
+    """Returns those of tests/released/data-2, by learner. learner-2 had other samples then, which are now refused."""
     return {
         "learner-0": ShareLoader(Files([6] * 24), "lease", name="files"),
         "learner-1": ShareLoader(range(1000), "lease", shuffle=False),
-        "learner-2": ShareLoader(range(1000, 2000), "lease", shuffle=False),
+        "learner-2": ShareLoader(range(1000), "lease", shuffle=False),
         "oslo.learner-0": ShareLoader(range(500), (1, 2), shuffle=False),
     }
 
@@ -85,7 +76,7 @@ def test_a_stored_record_gives_back_what_its_weights_lack(syncer, life, tmp_path
     assert run.status()["counted_tokens"] == expected["counted_tokens"] != run.status()["trained"]
     for name, loader in stored_loaders().items():
         one = life(run, name, loader)
-        assert one.train(3) == expected["next"][name]
+        assert one.train(3) == [sample % 1000 for sample in expected["next"][name]]
         one.stop()
 
 

@@ -392,17 +392,17 @@ def test_a_checkpoint_has_the_weights_that_were_evaluated_and_keeps_the_local_on
     assert local and not any(one.equal(initial[name]) for name, one in local.items())
 
 
-@pytest.mark.parametrize(("options", "adam_steps"), [({}, 10), ({"recover": False}, 5)])
-def test_a_launched_trainer_recovers_unasked_and_keeps_its_steps_and_rates(
-    train: Train, options: dict[str, bool], adam_steps: int, tmp_path: Path, monkeypatch: Any, caplog: Any
+@pytest.mark.parametrize(("options", "steps"), [({}, 10), ({"recover": False}, 5)])
+def test_a_launched_trainer_recovers_its_steps_and_rates_by_default(
+    train: Train, options: dict[str, bool], steps: int, tmp_path: Path, monkeypatch: Any, caplog: Any
 ) -> None:
     monkeypatch.setenv("DILOCO_LAUNCHED", "1")
     monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
     models, options = [Model(), Model()], options | {"schedule": lambda one: ExponentialLR(one, 0.5), "share": (0, 1)}
     with alone(sync_every=5) as syncer:
-        _, again = (train(model, syncer.endpoint, 5, **options).optimizer for model in models)
+        train(models[0], syncer.endpoint, 5, **options)
+        again = train(models[1], syncer.endpoint, steps, **options).optimizer
     assert sorted(models[0].seen + models[1].seen) == list(range(SAMPLES))
-    assert {int(state["step"]) for state in again.state.values()} == {adam_steps}
-    assert again.param_groups[0]["lr"] == pytest.approx(0.01 * 0.5**5)
-    assert "starts again at step 0" in caplog.text and "[schedule-restarts]" in caplog.text
-    assert ("Pass recover=True" in caplog.text) == ("recover" not in options)
+    assert {int(state["step"]) for state in again.state.values()} == {steps}
+    assert again.param_groups[0]["lr"] == pytest.approx(0.01 * 0.5**steps)
+    assert ("[schedule-restarts]" in caplog.text) == ("recover" in options)

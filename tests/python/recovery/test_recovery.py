@@ -294,14 +294,14 @@ def test_a_donor_at_another_site_sends_a_tenth_and_one_at_this_site_is_preferred
     assert_equal(second.moments(), near.moments())
 
 
-def test_a_program_of_version_0_2_gets_exact_moments_from_another_site(live, donor, trainer, monkeypatch):
+def test_moments_from_another_site_are_compressed_without_a_loader_too(live, donor, trainer, monkeypatch):
     monkeypatch.setenv("DILOCO_SITE", "lyon")
     monkeypatch.setattr(quantised, "_FEWEST", 1)
     far, near = donor(live, "learner-0"), trainer(live, "lyon.learner-0")
     sent, pack = [], serving.pack
     monkeypatch.setattr(serving, "pack", lambda *what: sent.append(pack(*what)) or sent[-1])
     assert meanwhile(near.recover, far.idle).learners == ("learner-0",)
-    assert_equal(near.moments(), far.moments())
+    assert not any(one["exp_avg"].any() for one in near.moments().values() if one["exp_avg"].dim() > 1)
     assert len(sent) == 3  # The moments take one of the donor's steps, between its index and its schedule.
 
 

@@ -73,7 +73,6 @@ DataRecord DataRecord::from_json(const nlohmann::json& row) {
   record.trained = true;
   const auto list = [&](const char* field) { return row.value(field, nlohmann::json::array()); };  // Version 0.3 lacks these.
   for (const auto& one : list("invited_places")) record.invited_places[{mark_in(one).at, mark_in(one).name}] = mark_in(one);
-  list("variants").get_to(record.variants);
   list("file_names").get_to(record.file_names);
   for (const auto& one : list("journals")) read_journal(one, record);
   return record;
@@ -91,8 +90,7 @@ bool digests_agree(const SampleDigests& a, const SampleDigests& b) {
 }
 
 bool DataRecord::is_of(const Lease& request) const {
-  const auto agree = [&](const SampleDigests& known) { return digests_agree(known, request.digests); };
-  return name == request.name && key == request.dataset && (agree(digests) || (request.tolerant && std::ranges::any_of(variants, agree)));
+  return name == request.name && key == request.dataset && digests_agree(digests, request.digests);
 }
 
 Journal& DataRecord::journal_of(Incarnation incarnation, const std::string& learner, std::uint64_t share, bool invited) {
@@ -175,7 +173,6 @@ nlohmann::json DataRecord::to_json(bool whole) const {
                         {"read", read.all().edges()},
                         {"files", marks_json(files | std::views::values, whole)},
                         {"places", marks_json(shown | std::views::values, whole)}};
-  if (!variants.empty()) row["variants"] = variants;
   if (!whole) return row;
   row["invited_places"] = marks_json(invited_places | std::views::values, true);
   row["file_names"] = file_names;

@@ -15,7 +15,7 @@ namespace diloco::syncer_core {
 
 namespace {
 
-constexpr std::size_t kMostLeasedNames = 16, kMostDatasets = 1024, kMostVariants = 1024, kCheckedFiles = 8;
+constexpr std::size_t kMostLeasedNames = 16, kMostDatasets = 1024, kCheckedFiles = 8;
 constexpr int kDataFormat = 1;
 constexpr std::size_t kMostStateBytes = std::size_t{32} << 20, kMostStateBytesOfReply = std::size_t{2} << 20;
 constexpr Seconds kHoldersAwaitedS = 30.0, kRecountEveryS = 1.0;
@@ -350,11 +350,6 @@ std::string Leases::make_way(const Lease& request, const std::string& learner, S
   };
   const bool is_decided = known->local && known->opened_at && !standing.local;  // At a new stage, another site may start sooner.
   const bool is_in_use = is_decided || !std::ranges::all_of(known->holders, is_idle);
-  if (is_in_use && request.tolerant && known->key == request.dataset && known->variants.size() < kMostVariants) {
-    known->variants.push_back(request.digests);
-    log(LogLevel::kWarning, "data-differ", fmt::format("learner '{}': {}", learner, dataset_difference(*known, request)));
-    return {};
-  }
   if (is_in_use && !outranks) return dataset_difference(*known, request);
   known->leased = false;
   known->holders.clear();
