@@ -23,7 +23,7 @@ class Batches:
     def __init__(
         self, plain: Any, dataset: Any, sampler: Any, share: LoaderShare, seed: int, ranks: tuple[int, int]
     ) -> None:
-        self.plain, self._sampler, self._rank = plain, sampler, ranks[0]
+        self.plain, self._sampler, self.rank = plain, sampler, ranks[0]
         self.are_prompts = (type(sampler).__module__.partition(".")[0], type(sampler).__name__) == (
             "trl",
             "RepeatSampler",
@@ -79,5 +79,5 @@ class Batches:
 
     def _own_copies(self) -> Any:
         size, copies = self.plain.batch_size, self._sampler.mini_repeat_count
-        places = range(self._rank * size, (self._rank + 1) * size)
+        places = range(self.rank * size, (self.rank + 1) * size)
         return self.plain.collate_fn([copy.deepcopy(self._last[place // copies]) for place in places])

@@ -6,6 +6,7 @@ from torch import nn
 
 from diloco._base.arguments import seconds
 from diloco._model.dtensor import reshard
+from diloco.integrations._averages import Averages
 from diloco.integrations._handle import LearnerHandle
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -21,6 +22,6 @@ def finish(
     if optimizer.learner.closed:
         return
     for holder in LearnerHandle(optimizer).framework_states().values():
-        holder.has_ended = not is_interrupted
+        holder.has_ended = not (is_interrupted or isinstance(holder, Averages))  # These belong to the weights.
     reshard(model)
     optimizer.close(finish_s, finish=True)

@@ -14,12 +14,15 @@ from torch.utils.data import IterableDataset
 from diloco._base.config import launched
 from diloco._learner.template.hints import hints_of
 from diloco._model.dtensor import reshard
+from diloco._model.state.state import FrameworkState
 from diloco.data import ShareLoader
 from diloco.integrations._around import around, replace
+from diloco.integrations._averages import AVERAGES, Averages, by_class
 from diloco.integrations._batches import Batches
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.accelerate import parallel_size
 from diloco.integrations._handle import Copies, LearnerHandle
+from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._recover import first_step
 from diloco.integrations._share import LoaderShare, Share, warn_of_equal_batches
 from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
@@ -76,7 +79,7 @@ def wrap_in_place(accelerated: Any, model: Any, wrap: Callable[[Any, Any], DiLoC
             return found
         found = found.inner
     reshard(model)
-    wrapper = wrap(found, model)
+    wrapper = wrap(found, with_outside_parameters(model, found))
     # It keeps the step() that a GradScaler calls, so setting its attribute would not be enough.
     prepared.__init__(wrapper, device_placement=False, scaler=prepared.scaler)
     return wrapper
@@ -113,6 +116,7 @@ class JoinedTrainer:
         self._optimizer: DiLoCoOptimizer | None = None
         self._loader: ShareLoader | None = None
         self.has_position = False
+        self.averages: Averages | None = None
         self.generates_every = 0  # batches, if the Trainer generates its text and counts the tokens then
         framework.report_own_mean_loss(trainer)
         around(trainer, "train", self.train)
@@ -130,7 +134,8 @@ class JoinedTrainer:
         trainer, optimizer = self.trainer, self.wrapper()
         data = [] if self._loader is None else [self._loader]
         if self._recovers:
-            own = {PROGRESS: TrainerProgress(trainer), "trainer log": TrainerLog(trainer)}
+            own: dict[str, FrameworkState] = {PROGRESS: TrainerProgress(trainer), "trainer log": TrainerLog(trainer)}
+            self.averages = own[AVERAGES] = Averages(self._holders, trainer.model, optimizer)
             step = first_step(optimizer, [trainer.lr_scheduler], data, own, state.global_step, self._patience_s)
             framework.go_to_step(trainer, max(step, state.best_global_step or 0))  # It must not overwrite that one.
         if self._share is None:
@@ -140,6 +145,10 @@ class JoinedTrainer:
         elif self._loader is not None:
             self._loader.attach(optimizer)
         return optimizer
+
+    def _holders(self) -> dict[str, Any]:
+        """Returns the objects in which a script may keep a moving average."""
+        return by_class(self.trainer.callback_handler.callbacks) | {"trainer": vars(self.trainer)}
 
     def wrapper(self) -> DiLoCoOptimizer:
         if self._optimizer is None or self._optimizer.learner.closed:

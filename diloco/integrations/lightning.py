@@ -23,12 +23,14 @@ from diloco._learner.parts.loss import is_loss
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader, expect_read_ahead
 from diloco.integrations._around import around
+from diloco.integrations._averages import AVERAGES, Averages, by_class
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._frameworks.library import missing
 from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._lightning_state import CallbackStates
 from diloco.integrations._output import warn_if_shared
+from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._recover import first_step
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
 from diloco.integrations._tokens import count_tokens as count_tokens
@@ -87,6 +89,7 @@ class DiLoCoCallback(Callback):
         self._share, self._schedule, self._finish_s = checked(share), schedule, checked_limit(finish_s)
         self._optimizer: DiLoCoOptimizer | None = None
         self._logged = 0
+        self._averages: Averages | None = None  # until they have begun
         self._loaded: dict[str, Any] = {}  # what a checkpoint has for a wrapper that is made after it was loaded
         self._has_position = self._recovers = False
 
@@ -140,7 +143,7 @@ class DiLoCoCallback(Callback):
                 )
         else:
             reshard(pl_module)
-            self._optimizer = DiLoCoOptimizer(made, pl_module, **self._options)
+            self._optimizer = DiLoCoOptimizer(made, with_outside_parameters(pl_module, made), **self._options)
             trainer.optimizers = [self._optimizer]
         LearnerHandle(self._optimizer).save_with(Copies.ON_THE_HOST)
         if self._schedule is not None:
@@ -166,7 +169,9 @@ class DiLoCoCallback(Callback):
 
     def _take_donors_step(self, trainer: Trainer, data: list[ShareLoader]) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        own, resumed_at = {"trainer callbacks": CallbackStates(trainer)}, trainer.global_step
+        module, resumed_at = trainer.lightning_module, trainer.global_step
+        self._averages = Averages(lambda: by_class([module, *trainer.callbacks]), module, self.optimizer)
+        own = {"trainer callbacks": CallbackStates(trainer), AVERAGES: self._averages}
         set_global_step(trainer, first_step(self.optimizer, schedulers, data, own, resumed_at, self._patience_s))
         around(trainer, "save_checkpoint", self._save_and_remember)
 
@@ -234,8 +239,14 @@ class DiLoCoCallback(Callback):
     # ---- training ----
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+        self._begin_averages()
         ranks_per_batch = trainer.world_size // data_ranks(trainer)[1]  # tensor-parallel ranks are neighbours
         self.optimizer.add_tokens(self._tokens(batch) if trainer.global_rank % ranks_per_batch == 0 else 0)
+
+    def _begin_averages(self) -> None:
+        if self._averages:
+            self._averages.begin()
+        self._averages = None
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -258,6 +269,7 @@ class DiLoCoCallback(Callback):
             each.log_metrics(flatten(self.optimizer.stats()), step=step)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._begin_averages()  # No step may have been left.
         self._finish(trainer, pl_module)
 
     def _finish(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -177,6 +177,8 @@ class DiLoCoCallback(TrainerCallback):
     def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         if not self._batches:  # A callback may have restored the count of an earlier launch.
             self._counted = state.num_input_tokens_seen
+            if self.joined and self.joined.averages:
+                self.joined.averages.begin()
 
     def _count(self, args: TrainingArguments, state: TrainerState) -> None:
         """Adds this rank's share of the new tokens.

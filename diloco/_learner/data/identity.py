@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import random
 import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import cycle, islice
@@ -19,6 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from diloco._base.errors import Advised, log_warning
 from diloco._learner.data import stream_traits as traits
+from diloco._learner.data.generators import random_states_kept, seed_generators
 from diloco._learner.data.strand import become_worker
 
 _SAMPLES = _FIELDS = 8  # These are the protocol's numbers.
@@ -41,6 +41,12 @@ def digests_of(dataset: Any, given: str | None, options: dict[str, Any]) -> list
         )
         log_warning("data-position", text, repr(error))
         return []
+
+
+def digests_differ(ours: list[int], theirs: list[int]) -> bool:
+    """Returns whether half of the samples differ in a field that is not random, as `digests_agree()` in the syncer."""
+    pairs = [a != b and bool(a and b) for a, b in zip(ours, theirs, strict=False)]
+    return any(2 * sum(pairs[at : at + _SAMPLES]) >= _SAMPLES for at in range(0, len(pairs), _SAMPLES))
 
 
 def name_of_file(file: Any, identity: str | None, of_dataset: list[int], options: dict[str, Any]) -> str:
@@ -154,21 +160,3 @@ def _content(value: Any) -> bytes:
 
 def _digest(content: bytes) -> int:
     return zlib.crc32(content) or 1
-
-
-def seed_generators(seed: int) -> None:
-    """Seeds the global generators of Python, numpy and torch's CPU."""
-    torch.default_generator.manual_seed(seed)
-    random.seed(seed)
-    np.random.seed(seed % 2**32)
-
-
-@contextmanager
-def random_states_kept() -> Iterator[None]:
-    of_torch, of_python, of_numpy = torch.get_rng_state(), random.getstate(), np.random.get_state()
-    try:
-        yield
-    finally:
-        torch.set_rng_state(of_torch)
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)

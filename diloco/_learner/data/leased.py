@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 
 from diloco._base.errors import Advised, coded, with_code
 from diloco._learner.data.cutter import Cutter
+from diloco._learner.data.identity import digests_differ
 from diloco._learner.data.lease import Lease
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.source import Data, DataRecord, Source
@@ -124,6 +125,8 @@ class Leased(Source, Generic[_L]):
                 f"the loader has ranks={cutter.rank, cutter.ranks}; expected at most the learner's "
                 f"{self._session.ranks.size}. Pass ranks=(rank, count) among the data-parallel ranks of this learner"
             )
+        if cutter.ranks > 1:
+            self._refuse_data_of_each_rank()
         self._previews, self._thread_id = 0, threading.get_ident()
         in_shares = not record.read and record.cursors and all(cursor.at >> 32 for cursor in record.cursors)
         with suppress(ValueError, LookupError):
@@ -137,6 +140,16 @@ class Leased(Source, Generic[_L]):
             self._lease = self._new_lease(client, record, cutter)
             self._lease.claim(self._read_in_shares(record) if in_shares else passed)
         self._begin(record, cutter)
+
+    def _refuse_data_of_each_rank(self) -> None:
+        """Raises ValueError if the ranks have divided the dataset already. Each would keep only a part of its part."""
+        ranks, first = self._session.ranks, self.described
+        own = self._describe() if ranks.rank else first
+        if any(ranks.gather(own["samples"] != first["samples"] or digests_differ(own["digests"], first["digests"]))):
+            raise ValueError(
+                "expected the same dataset on all ranks, because the loader divides it among them, and got other "
+                "samples on each. Do not select samples by rank, and shuffle with one seed on all ranks"
+            )
 
     def _check_thread(self) -> None:
         if self._session.ranks.island is not None and threading.get_ident() != self._thread_id:

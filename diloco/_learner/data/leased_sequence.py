@@ -28,7 +28,7 @@ class _Reader:
         workers = min(1, data.options.get("num_workers", 0))
         options = data.options | {"collate_fn": list, "num_workers": workers, "pin_memory": False}
         dataset = traits.with_exact_state(data.dataset)
-        self.stream = Stream(dataset, (0, 1), False, options)
+        self.stream = Stream(dataset, (0, 1), False, options, data.seed)
         self._exact = not traits.has_unsaved_buffer(dataset)  # Otherwise a state leads to other samples.
         self._chunk: list[Any] = []
         self.cursor = Cursor()  # at the start of the chunk

@@ -7,9 +7,10 @@ there, whichever checkpoint its own script has loaded.
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from diloco._base.patience import RECOVERY_S
+from diloco._learner.data.identity import digests_differ
 from diloco._learner.parts.session import Session
 
 
@@ -36,3 +37,11 @@ class Origin(NamedTuple):
         if orders := [record["order"] for record in status.get("data", ())]:
             return max(map(Origin.in_order, orders))
         return Origin() if status["run_tokens"] else self
+
+
+def is_first_dataset(session: Session, described: dict[str, Any]) -> bool:
+    """Returns whether the run has begun with this dataset. The samples of its origin lie in no other."""
+    for first in session.status(RECOVERY_S).get("data", [])[:1]:
+        is_alike = (first["size"], first["order"]) == (described["samples"], described["order"])
+        return is_alike and not digests_differ(first["digests"], described["digests"])
+    return True

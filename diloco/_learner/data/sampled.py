@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator, Sized
 from itertools import islice
 from typing import Any
 
-import numpy as np
-import torch
 from torch.utils.data import Sampler
 
-from diloco._learner.data.identity import random_states_kept, seed_generators
+from diloco._learner.data.generators import random_states_kept, reseed, seed_generators
 
 _COMPARED_BATCHES = 8
 _RANK_COUNTS = ("num_replicas", "world_size", "dp_size")
@@ -58,7 +55,7 @@ class SampledBatches:
             seed_generators(self._seed + epoch)
             for part in _parts(self._sampler):
                 for value in vars(part).values():
-                    _reseed(value)
+                    reseed(value)
                 if hasattr(part, "set_epoch"):
                     part.set_epoch(epoch)
             return [list(batch) for batch in islice(self._sampler, count)]
@@ -72,12 +69,3 @@ def _parts(sampler: Any) -> Iterator[Any]:
             if isinstance(value, Sampler) or name.endswith(("sampler", "samplers")):
                 for one in value if isinstance(value, list | tuple) else [value]:
                     yield from _parts(one)
-
-
-def _reseed(generator: object) -> None:
-    if isinstance(generator, torch.Generator):
-        generator.manual_seed(random.getrandbits(32))
-    elif isinstance(generator, random.Random | np.random.RandomState):
-        generator.seed(random.getrandbits(32))
-    elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(random.getrandbits(32)).state

@@ -15,6 +15,7 @@ from torch.utils.data._utils import worker as torch_worker
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from diloco._learner.data.cutter import Cutter
+from diloco._learner.data.generators import drawn_apart
 from diloco._learner.data.stream_position import Place
 from diloco._learner.data.stream_traits import digest_of, packed_states, unpacked_states, without_pause
 
@@ -42,6 +43,7 @@ class Strand(IterableDataset[PlacedBatch]):
     start: Place
     options: dict[str, Any]  # of the DataLoader
     first_state: str = ""  # that of the unread dataset
+    seed: int | None = None  # of the random numbers that it draws, if all learners must get the same samples
 
     def pieces(self) -> Iterator[PlacedBatch]:
         """Returns the batches. Each strand has a DataLoader, so that their places decide which comes next."""
@@ -52,16 +54,18 @@ class Strand(IterableDataset[PlacedBatch]):
         return iter(DataLoader(self, batch_size=None, **options))
 
     def __iter__(self) -> Iterator[PlacedBatch]:
-        pieces = self._pieces()
+        become_worker(self.dataset, self.worker, self.options["worker_init_fn"])
+        pieces = self._pieces() if self.seed is None else drawn_apart(self._pieces(), self.seed + self.epoch)
+        collate = self.options["collate_fn"] or default_collate
         while True:
             with without_pause():
                 piece = next(pieces, None)
             if piece is None:
                 return
-            yield piece
+            yield piece._replace(batch=collate(piece.batch)) if piece.samples else piece
 
     def _pieces(self) -> Iterator[PlacedBatch]:
-        become_worker(self.dataset, self.worker, self.options["worker_init_fn"])
+        """Yields the batches as lists of their samples."""
         (index, shares), taken = self.share, self.start.taken
         self._yielded, self._states = self.start.state_at, deque[tuple[str, int]]()
         own = islice(self._samples(), index + taken * shares - self.start.state_at, None, shares)
@@ -71,8 +75,7 @@ class Strand(IterableDataset[PlacedBatch]):
             state = ("", 0)
             while self._states and self._states[0][1] <= cut.taken * shares:  # the cutter reads ahead
                 state = self._states.popleft()
-            batch = (self.options["collate_fn"] or default_collate)(cut.samples)
-            yield PlacedBatch(batch, len(cut.samples), Place(cut.taken, cut.after[0] > 0, *state), digest)
+            yield PlacedBatch(cut.samples, len(cut.samples), Place(cut.taken, cut.after[0] > 0, *state), digest)
             digest = ""
         if cut is None:
             yield PlacedBatch(None, 0, Place(len(range(index, self._yielded, shares)), ended=True), digest)

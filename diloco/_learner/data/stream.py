@@ -23,8 +23,11 @@ from diloco._learner.data.stream_traits import node_of
 
 
 class Stream:
-    def __init__(self, dataset: Any, share: tuple[int, int], per_rank: bool, options: dict[str, Any]) -> None:
-        self._source, self._per_rank = StreamSource(dataset, share, options), per_rank
+    def __init__(
+        self, dataset: Any, share: tuple[int, int], per_rank: bool, options: dict[str, Any], seed: int | None
+    ) -> None:
+        """Give a `seed` if other learners read the same samples and keep others of them."""
+        self._source, self._per_rank = StreamSource(dataset, share, options, seed), per_rank
         self._files = 0 if per_rank or self._source.why_not_by_file() else self._source.files
         self.position = StreamPosition(files=self._files)
         self.previous = self.position  # before the last batch

@@ -8,6 +8,7 @@ from typing import Any
 from diloco._learner.data.cutter import Cutter, Position
 from diloco._learner.data.fixed import FixedShare
 from diloco._learner.data.journal import Cursor
+from diloco._learner.data.origin import is_first_dataset
 from diloco._learner.data.source import Data, DataRecord
 from diloco._learner.data.stream import Stream
 
@@ -20,7 +21,8 @@ _OTHER_SAMPLES = (
 class StreamShare(FixedShare):
     def __init__(self, data: Data, share: tuple[int, int], per_rank: bool) -> None:
         super().__init__(data, share)
-        self._stream, self._per_rank = Stream(data.dataset, share, per_rank, data.options), per_rank
+        self._stream = Stream(data.dataset, share, per_rank, data.options, data.seed if share[1] > 1 else None)
+        self._per_rank = per_rank
 
     @property
     def moved(self) -> bool:
@@ -64,9 +66,11 @@ class StreamShare(FixedShare):
 
     def _go_to_record(self, record: DataRecord, cutter: Cutter) -> None:
         super()._go_to_record(record, cutter)
-        if self.origin and self.origin.samples and not (self._of_run or record.other_data or any(self._point())):
+        skipped, session = self.origin.samples if self.origin else 0, self._session
+        is_at_start = not (self._of_run or record.other_data or any(self._point()))
+        if skipped and is_at_start and session.ranks.of_leader(lambda: is_first_dataset(session, self.described)):
             index, count = self._share
-            self._start_after(len(range(index, self.origin.samples, count)), cutter)
+            self._start_after(len(range(index, skipped, count)), cutter)
             if self._stream.position.by_file and count > 1 and not self._due_warning:
                 self._due_warning = "data-position", _OTHER_SAMPLES
 

@@ -17,8 +17,8 @@ _FILES_PER_SHARE = 5  # Then one file more makes a share at most 1.2 times as la
 
 
 class StreamSource:
-    def __init__(self, dataset: Any, share: tuple[int, int], options: dict[str, Any]) -> None:
-        self.dataset, self.share, self._options = dataset, share, options
+    def __init__(self, dataset: Any, share: tuple[int, int], options: dict[str, Any], seed: int | None) -> None:
+        self.dataset, self.share, self._options, self._seed = dataset, share, options, seed
         self.files = traits.files_of(dataset)
         self._workers = max(1, options.get("num_workers", 0))
         self._splits_by_worker: bool | None = None
@@ -77,7 +77,8 @@ class StreamSource:
         strand = Strand(self.dataset, (0, 1), (0, 1), cutter, position.epoch, position.places[index], self._options)
         if position.by_file:
             return replace(strand, dataset=self._own().shard(strands, index))
-        strand = replace(strand, share=self.share, worker=(index // ranks, strands // ranks))
+        seed = None if self._seed is None or position.own_ranks else self._seed + (index << 20)
+        strand = replace(strand, share=self.share, worker=(index // ranks, strands // ranks), seed=seed)
         if self.files:  # A copy, since such a dataset would return to a loaded state in every later loop.
             return replace(strand, dataset=self.dataset.shard(1, 0))
         if self._first_state is None:

@@ -10,11 +10,13 @@ from torch import nn
 
 from diloco._learner.template.subject import Describe
 
+OUTSIDE = "outside_model"  # It begins the names of trained parameters that are no part of the model.
+
 
 @dataclass
 class Hints:
     tokenizer: Any = None  # or a processor, of this module or of one inside it
-    original: nn.Module | None = None  # the model of which this one is only a view with the same names
+    original: nn.Module | None = None  # the model of which this one is only a view, with the same names
     describe: Describe | None = None  # for a framework that only its integration knows
 
 

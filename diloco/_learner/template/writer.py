@@ -22,7 +22,7 @@ from diloco._checkpoint.export.uploader import Uploader
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.template.frameworks import framework_of
-from diloco._learner.template.hints import given_tokenizer, hints_of
+from diloco._learner.template.hints import OUTSIDE, given_tokenizer, hints_of
 from diloco._learner.template.subject import Describe, Subject, saved_tensors
 from diloco._model.dtensor import is_sharded, unsharded
 from diloco._model.parameters import Parameter, cleanly_named, without_wrappers
@@ -92,7 +92,7 @@ class _Writer:
         """Lists the sources that the syncer does not have, in the order of their file."""
         sources = {entry.source for entry in template.entries.values()}
         trained = {one.name for one in self._replica.parameters}
-        if absent := sorted(trained - sources):
+        if absent := sorted(name for name in trained - sources if not name.startswith(OUTSIDE)):
             raise ValueError(f"its framework does not save the trained parameters {name_list(absent)}")
         lacking = sorted(sources - trained - {buffer.name for buffer, _ in self._replica.anchors.of_buffers()})
         if unfit := [name for name in lacking if not is_readable(self._tensors[name])]:

@@ -18,8 +18,8 @@ TRANSFORMERS = Library(
     "5.27.1",
     {
         _TRAINER: "_created_lr_scheduler _get_train_sampler _globalstep_last_logged _inner_training_loop "
-        "_load_best_model _load_optimizer_and_scheduler _maybe_log_save_evaluate _save_checkpoint "
-        "_save_optimizer_and_scheduler",
+        "_load_best_model _load_optimizer_and_scheduler _load_rng_state _maybe_log_save_evaluate "
+        "_save_checkpoint _save_optimizer_and_scheduler",
         "transformers.modeling_utils:PreTrainedModel": "_auto_class",
         "transformers.utils.hub:PushToHubMixin": "_upload_modified_files",
     },

@@ -8,6 +8,7 @@ from typing import Any
 
 from diloco._checkpoint.atomic import move, replacing
 from diloco._model.state.serialise import as_bytes, pack, unpack
+from diloco.integrations._averages import AVERAGES
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.plan import Plan
 
@@ -29,7 +30,7 @@ class FinalState:
 
     def __init__(self, folder: Path, learner: LearnerHandle, plan: Plan) -> None:
         self._learner, self._file = learner, folder / f"{learner.learner_id}.final"
-        self._holders = learner.framework_states()
+        self._holders = {name: one for name, one in learner.framework_states().items() if name != AVERAGES}
         self._plan, self._stage = plan.name, plan.stage
         earlier = self._file.with_suffix(".earlier")  # It counts until the learner has stored a newer state.
         has_newer = self._file.exists() or any(one.is_recovered for one in self._holders.values())

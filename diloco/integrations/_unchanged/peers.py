@@ -6,8 +6,11 @@ import threading
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from diloco._base.config import variable
+from diloco._base import shard_status
+from diloco._base.config import key_files, variable
+from diloco._base.patience import RECOVERY_S
 from diloco._base.shard_status import EARLY_STOP, has_stopped_early
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco.integrations._handle import LearnerHandle
@@ -18,6 +21,12 @@ _LOOK_EVERY_S = 2.0
 def site_directory() -> RunDirectory:
     """Returns the directory that has the folders of this site's learners."""
     return RunDirectory(Path(variable("DILOCO_LEARNER_DIR")).parents[1])
+
+
+def data_of_run() -> list[dict[str, Any]]:
+    """Asks the syncer for its records of datasets. It needs no learner."""
+    answers = shard_status.ask(variable("DILOCO_SYNCER"), RECOVERY_S, key_files(None, None), need_all=True)
+    return list(shard_status.joined(answers).get("data", ()))
 
 
 def leads_site() -> bool:

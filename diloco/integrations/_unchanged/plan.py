@@ -15,20 +15,29 @@ from diloco._base.config import variable
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.data.origin import Origin
 from diloco._learner.data.spans import Spans
+from diloco._learner.data.stream_traits import files_of, node_of
 from diloco.data import begin_at, description_of, ends_epoch, expect_read_ahead, origin_of, share
 from diloco.integrations._batches import Batches
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._share import LoaderShare
 from diloco.integrations._unchanged.attendance import Attendance
 from diloco.integrations._unchanged.first_learner import FirstLearner
-from diloco.integrations._unchanged.peers import EarlyStop
+from diloco.integrations._unchanged.peers import EarlyStop, data_of_run
+from diloco.integrations._unchanged.seeds import Seeds
 
 _MEASURED_BATCHES = 64
 
 
 def share_for(dataset: Any) -> LoaderShare:
-    """Returns how a dataset is divided. With leases an epoch has every sample once, however fast each learner is."""
-    return share() if isinstance(dataset, IterableDataset) else "lease"
+    """Returns how a dataset is divided. With leases an epoch has every sample once, however fast each learner is.
+
+    Leases cannot take a stream that the script has split by node, or continue one that the run has in fixed shares.
+    """
+    if not isinstance(dataset, IterableDataset):
+        return "lease"
+    order = f"{files_of(dataset)} files"
+    places = (at for one in data_of_run() if one["order"].startswith(order) for at, *_ in one["places"])
+    return share() if node_of(dataset) is not None or any(at >> 32 for at in places) else "lease"
 
 
 def batches_of(plain: Any, ranks: tuple[int, int]) -> Batches:
@@ -125,6 +134,10 @@ class Plan:
                 tokens = self._stream_tokens * (self._total - self._skipped)
                 learner.describe("planned tokens of the whole run", f"{tokens:.3g}")
 
+    def set_apart(self, seeds: Seeds) -> None:
+        """Gives this learner random numbers of its own, and new ones after a restart."""
+        seeds.set_apart(f"{self._learner.learner_id} {self._first_tokens}", self._batches.rank, self.dataset)
+
     def _check_start(self) -> None:
         if self.is_done:
             raise ValueError(
@@ -168,7 +181,7 @@ class Plan:
         self._measure(self._learner.budget()[0])
         self.early_stop.look()
         self.attendance.after_step(self._shared(self.position))
-        if self._stream is None:  # Each learner has its own share of a stream.
+        if self._stream is None:  # The run does not know the length of a stream.
             self._keep_epochs_together()
 
     def end(self) -> None:

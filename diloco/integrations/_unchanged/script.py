@@ -11,22 +11,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco._checkpoint.atomic import replace_text
-from diloco._learner.data.identity import seed_generators
 from diloco.integrations._around import around_all, undo_with
 from diloco.integrations._handle import Ranks
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.peers import leads_site, site_directory
+from diloco.integrations._unchanged.seeds import Seeds
 from diloco.integrations._unchanged.turns import Turns
 
-_SEED = 42  # A stored run's data depend on it, so it must stay the same in every release.
 _SAVERS = {
     "torch": ["save"],
     "safetensors.torch": ["save_file"],
@@ -42,8 +39,8 @@ _SAVERS = {
 class UnchangedScript:
     """Makes the learners of a site look like one run of their script.
 
-    Before training they draw the same random numbers. While they train, only one at a time saves to a common path.
-    Afterwards they run the rest of the script one after another, and the site's first learner is the last.
+    While they train, only one at a time saves to a common path. Afterwards they run the rest of the script one
+    after another, and the site's first learner is the last.
 
     Attributes:
         is_first: Whether this is the first learner of the whole run, which finishes last and pushes to a hub.
@@ -79,10 +76,7 @@ class UnchangedScript:
         self.until_training.enter_context(register_optimizer_step_pre_hook(self._warn_of_another_loop))
         for module, names in _SAVERS.items():
             after_import(module, partial(self._watch_savers, names))
-        seed_generators(_SEED)
-        torch.manual_seed(_SEED)  # It reaches the GPUs too, and opens no context.
-        self._seeds = np.random.SeedSequence(_SEED)
-        around_all(np.random, "default_rng", self._make_generator)
+        self.seeds = Seeds()
 
     def begin_training(self, what: str, *, joins: bool = True) -> bool:
         """Notes that a training begins, and returns whether to join it. Only the first one is joined.
@@ -93,7 +87,7 @@ class UnchangedScript:
         if self._has_joined:
             self._begin_later_training(what)
             return False
-        self.has_trained, self._has_joined = True, joins
+        self.has_trained, self._has_joined, self.seeds.are_common = True, joins, False
         self.until_training.close()
         if joins:
             undo_with(self.until_next_training)
@@ -159,10 +153,6 @@ class UnchangedScript:
         if self._is_leader and leads_site():
             with suppress(OSError):
                 self._unfinished.unlink()
-
-    def _make_generator(self, make: Callable[..., Any], /, seed: Any = None) -> Any:
-        is_common = seed is None and not self.has_trained and os.getpid() == self._pid
-        return make(self._seeds.spawn(1)[0] if is_common else seed)
 
     def _watch_savers(self, names: list[str], module: Any) -> None:
         for name in names:

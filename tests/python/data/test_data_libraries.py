@@ -12,6 +12,7 @@ from stream_ranks import continued, island, job, samples
 from diloco._learner.data.origin import Origin
 from diloco.data import ShareLoader, begin_at
 from diloco.integrations._share import share_of
+from diloco.integrations._unchanged.plan import share_for
 
 datasets = pytest.importorskip("datasets")
 LENGTHS = [80 + 7 * (file % 6) for file in range(41)]
@@ -252,3 +253,21 @@ def test_a_launched_island_with_workers_reads_an_epoch_over_two_launches(folder,
     lines = [line for file in out.glob("learners/learner-0/seen-*") for line in file.read_text().splitlines()]
     assert sorted(sample for line in set(lines) for sample in json.loads(line)) == ALL
     assert len(lines) <= len(set(lines)) + (max(LENGTHS) / 8 + 1 if sites else 1)  # One rank ends the last file.
+
+
+def test_a_learner_that_is_added_for_a_later_stage_skips_nothing_of_its_stream(stream, syncer, cleanup):
+    run = syncer()
+    for name, data, first in (("a", stream, 300), ("b", stream.skip(1000), 1000)):
+        begin_at(loader := ShareLoader(data, (0, 1), 8), Origin(300, 0.5))
+        one = Life(cleanup, run, name, loader)
+        assert one.train(2) == ALL[first : first + 16]
+        one.stop()
+
+
+def test_a_script_under_trainer_leases_its_stream_unless_the_run_has_it_in_shares(stream, syncer, cleanup, monkeypatch):
+    monkeypatch.setenv("DILOCO_SYNCER", (run := syncer()).endpoint)
+    few = stream.shard(21, 0)
+    assert few.num_shards == 2 and share_for(few) == "lease"
+    one = Life(cleanup, run, "a", ShareLoader(few, (0, 2), 8))
+    one.train(2), one.stop()
+    assert (share_for(few), share_for(stream)) == ((0, 1), "lease")

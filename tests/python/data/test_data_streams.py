@@ -188,3 +188,20 @@ def test_stored_positions_keep_their_meaning():
         ShareLoader(Files(6), (1, 2)).load_state_dict(stored["files"])
     with pytest.raises(ValueError, match="got format 2"):
         loader.load_state_dict(by_sample | {"position": '{"format": 2}'})
+
+
+def test_shares_of_a_stream_that_shuffles_with_the_global_generators_are_disjoint():
+    class Shuffled(IterableDataset):
+        def __iter__(self):
+            for block in torch.arange(120).view(3, 40):
+                yield from block[torch.randperm(40)].tolist()
+
+    def collate(ids):
+        noise.append(torch.rand(()).item())
+        return torch.tensor(ids)
+
+    seen, noise = [], []
+    for index in (0, 1):
+        torch.manual_seed(index)
+        seen += samples([ShareLoader(Shuffled(), (index, 2), 4, collate_fn=collate)])
+    assert sorted(seen) == list(range(120)) and len(set(noise)) == len(noise)

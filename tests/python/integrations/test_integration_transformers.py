@@ -59,6 +59,25 @@ def test_micro_batches_are_no_steps(make: Callable[..., Trainer]) -> None:
     assert len(learner.optimizer.param_groups) == 2
 
 
+def test_the_weights_of_a_loss_are_synchronised_and_stay_out_of_the_model(tmp_path: Path) -> None:
+    model, head = WithLoss(), torch.nn.Linear(1, 1)
+    names, first = list(model.state_dict()), head.bias.detach().clone()
+
+    class WithHead(Trainer):
+        def compute_loss(self, *arguments: Any, **options: Any) -> Any:
+            return head(super().compute_loss(*arguments, **options)[None]).square().sum()
+
+    arguments = TrainingArguments(str(tmp_path), max_steps=10, save_strategy="no", report_to="none", use_cpu=True)
+    adam = torch.optim.Adam([*model.parameters(), *head.parameters()])
+    trainer = WithHead(model, arguments, train_dataset=rows(1, 100), optimizers=(adam, None))
+    with alone(sync_every=5) as syncer:
+        join(trainer, syncer.endpoint, learner_id="a")
+        trainer.train()
+        weights = syncer.weights()
+    assert weights["outside_model.1"].equal(head.bias) and not head.bias.equal(first)
+    assert list(model.state_dict()) == names and weights.keys() == {*names, "outside_model.0", "outside_model.1"}
+
+
 def test_trains_as_a_bare_trainer_does(make: Callable[..., Trainer], nobody: str) -> None:
     """Without a syncer every loss, learning rate and gradient norm is that of a Trainer that was not joined."""
     bare = make(gradient_accumulation_steps=2, logging_steps=1)

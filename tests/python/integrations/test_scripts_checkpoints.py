@@ -1,7 +1,9 @@
 """Under --trainer, a script's own checkpoint counts, and the script may train more than once."""
 
 import json
+import re
 import shutil
+import signal
 import sys
 from collections import Counter
 
@@ -67,6 +69,9 @@ def test_a_new_run_begins_where_the_checkpoint_stands(train, tmp_path, kind, lea
     assert max(rates(notes)) == pytest.approx(rest[0]["lr"])
     assert learners > 1 or rates(notes) == pytest.approx(rates(rest))
     assert samples(notes) == samples(rest) or kind == "lightning"  # It draws a new order.
+    assert len({value for row in notes for value in row["noise"]}) == 3 * len(notes)
+    if kind != "accelerate":
+        assert [1 - row["annealed"] for row in notes] == pytest.approx([100 * one for one in rates(notes)], abs=0.02)
     false_warnings = "schedule-restarts", "epochs-missed", "data-position", "work-dropped"
     assert not any(f"[{code}]" in said for code in false_warnings)
     if (kind, learners) == ("accelerate", 1):  # After its scheduler's step, the script reads the next rate.
@@ -127,6 +132,18 @@ def test_a_second_site_begins_at_the_checkpoint_too(train, program, tmp_path, mo
 
 
 @pytest.mark.parametrize("kind", CHECKPOINTS)
+def test_a_moving_average_outlasts_a_stop(program, train, tmp_path, kind):
+    (tmp_path / "notes").write_text("")
+    words = "launch", "--trainer", "--learners", "1", "--out", "run", str(SCRIPT), kind, "1"
+    launcher = program(*words, module="diloco", cwd=tmp_path)
+    until(lambda: (tmp_path / "notes").read_text().count("\n") > 36, launcher.tail, timeout_s=150)
+    launcher.send_signal(signal.SIGINT)
+    assert launcher.wait(150) == 130
+    stopped_at, notes = notes_in(tmp_path)[-1]["averaged"], train(kind, 1, learners=1)[0]
+    assert 36 < stopped_at < 96 and notes[-1]["averaged"] == pytest.approx(96, abs=2)
+
+
+@pytest.mark.parametrize("kind", CHECKPOINTS)
 def test_a_budget_is_spent_on_the_rest_of_the_schedule_also_after_a_kill(train, monkeypatch, kind):
     first = train(kind, 1)[0][40]["lr"]
     monkeypatch.setenv("KILL_AT", "30")
@@ -171,6 +188,7 @@ def test_the_script_alone_resumes_at_the_runs_place(train, tmp_path, kind):
 def test_a_loop_names_its_checkpoints_after_the_runs_steps(train, tmp_path):
     train("accelerate", 1, learners=2)
     assert {one.name for one in (tmp_path / "out0").iterdir()} == {f"step_{step}" for step in (20, 40, 60, 80)}
+    assert re.findall(r"mean (\S+)", (tmp_path / "run/logs/learner-0.log").read_text()) == ["1.500"] * 3
     rest, _ = train("accelerate", 1, "out0/step_60")
     assert len(rest) == 36 and rest[0]["lr"] == pytest.approx(0.01 * 36 / 96, abs=0.01 * 8 / 96)
 

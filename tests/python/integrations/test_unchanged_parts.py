@@ -32,7 +32,7 @@ from diloco._learner.parts.ranks import Ranks
 from diloco.integrations._share import share_of
 from diloco.integrations._unchanged.__main__ import _drop_api_advice
 from diloco.integrations._unchanged.devices import device_map_of_rank, explain_wrapper
-from diloco.integrations._unchanged.loop.counter import RunCounter, run_counter
+from diloco.integrations._unchanged.loop.counter import RunCounter, refuse_annealing_by_index, run_counter
 from diloco.integrations._unchanged.loop.source import Extent, training_loops
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.turns import Turns
@@ -189,6 +189,30 @@ def test_only_a_counter_of_checkpoints_whose_uses_are_known_follows_the_run(tmp_
     functions = "def log(step):| return step % 4|def log_every(step, every):| return step % every|"
     counter = extent_of(tmp_path, functions + EPOCHS + lines, lambda loops: run_counter(loops, ["n"]))
     assert counter == (found and ("n", *found))
+
+
+@pytest.mark.parametrize(
+    ("lines", "can_move", "outcome"),
+    [
+        ("  a.loss(min(1, n / k))", True, "moves"),
+        ("  weight = 0.9 ** n|  a.loss(weight)", True, "moves"),
+        ("  a.loss(beta(1, step=n))", True, "moves"),
+        ("  if n > k * k: a.unfreeze()", True, "moves"),
+        ("  a.loss(n / k)", False, "refused"),
+        ("  a.loss(n / k), print(a.total / n)", True, "refused"),
+        ("  a.loss(e + i / k)", True, "refused"),
+        ("  speed = n * 8 / a.elapsed|  print(speed, 100 * i / k, a.total / n), a.log({'n': n / k})", False, None),
+        ("  if n > 10 and (i + 1) % 2 == 0: a.evaluate(n, e * k + i)|  if n >= 500: break", False, None),
+    ],
+)
+def test_a_value_that_a_loop_anneals_follows_the_run_or_is_refused(tmp_path, lines, can_move, outcome):
+    def analyse(loops):
+        refuse_annealing_by_index(loops[0], lambda one: ast.unparse(one) == "k", has_epochs=True)
+        return run_counter(loops, ["n"], can_move=can_move)
+
+    text = f"def beta(top, step): return top * step / k|{EPOCHS}  n += 1|{lines}"
+    with pytest.raises(ValueError, match=r"`.* / k.*` would follow") if outcome == "refused" else nullcontext():
+        assert bool(extent_of(tmp_path, text, analyse)) == (outcome == "moves")
 
 
 @pytest.mark.parametrize(("periods", "stride"), [({50}, 1), ({2, 50, 70}, 1), ({5, 50}, 5)])

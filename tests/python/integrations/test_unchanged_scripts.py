@@ -210,6 +210,11 @@ def test_a_budget_outlasts_the_scripts_epochs_and_stretches_its_schedule(place, 
     assert not re.search(r"(?<!Epoch) \d+/-\d", launched.first_log())  # No progress bar has a negative total.
 
 
+def test_a_dataset_that_the_script_has_divided_by_rank_is_refused(place):
+    (launched := place("launched")).launch("accelerate", {"by_rank": True}, "--learners 1 --ranks 2")
+    assert "expected the same dataset on all ranks" in launched.end(1) and not launched.batches()
+
+
 def test_a_loop_takes_zero_from_a_configuration(place):
     """Without a GPU, accelerate lets DeepSpeed have only one rank."""
     words = "--learners 1 --accelerate-config zero2"

@@ -6,6 +6,7 @@ import copy
 import math
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -22,6 +23,7 @@ from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._trainer import POSITION, JoinedTrainer, unwrap_in_place
 from diloco.integrations._unchanged.finale import TrainerFinale
 from diloco.integrations._unchanged.plan import Plan
+from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.stretched import Stretched
 
@@ -34,8 +36,8 @@ class HuggingFaceDriver(TrainerCallback):
     It comes before all other callbacks. `global_step` still counts one learner's steps.
     """
 
-    def __init__(self, joined: JoinedTrainer, script: UnchangedScript) -> None:
-        self._joined, self._script = joined, script
+    def __init__(self, joined: JoinedTrainer, script: UnchangedScript, step: RunStep) -> None:
+        self._joined, self._script, self._step = joined, script, step
         self._counted_at: int | None = -1  # the step of the last evaluation, if that has counted for the patience
         self._best_to_beat: float | None = None
         self._own_step: int | None = None  # of a checkpoint that a learner has written
@@ -46,6 +48,7 @@ class HuggingFaceDriver(TrainerCallback):
         around(joined.trainer, "get_batch_samples", self._take_batches)
         around(joined.trainer.callback_handler, "on_step_end", self._end_step)
         around(joined.trainer, "_load_optimizer_and_scheduler", self._load)
+        around(joined.trainer, "_load_rng_state", self._load_random_state)
 
     def _make_plan(self, make: Callable[[], Batches]) -> Plan:
         args = self._joined.trainer.args
@@ -73,6 +76,11 @@ class HuggingFaceDriver(TrainerCallback):
         if checkpoint and Path(checkpoint, POSITION).exists():  # A learner has named it after its own steps.
             number = Path(checkpoint).name.rpartition("-")[2]
             self._own_step = int(number) if number.isdecimal() else None
+
+    def _load_random_state(self, load: Callable[[str | None], None], checkpoint: str | None) -> None:
+        load(checkpoint)  # All learners may have the same one.
+        if self._plan.has_begun:
+            self._plan.set_apart(self._script.seeds)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Gives the checkpoint the run's step, so that the script resumes at the right place without diloco."""
@@ -113,6 +121,10 @@ class HuggingFaceDriver(TrainerCallback):
     def _begin(self, state: Any) -> None:
         learner, self._trains = self._learner, True
         self._plan.begin(learner)
+        self._plan.set_apart(self._script.seeds)
+        self._step.follow(
+            lambda: self._plan.steps_done, lambda: state.global_step, partial(setattr, state, "global_step")
+        )
         self.finale = TrainerFinale(self._script, self._plan, learner)
         if self.finale.state.metrics is not None:
             around(self._joined.trainer, "_maybe_log_save_evaluate", lambda *_, **__: None)

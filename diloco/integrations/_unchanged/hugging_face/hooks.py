@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sized
 from typing import Any
 
-from diloco._base import config, shard_status
+from diloco._base import config
 from diloco._base.errors import log_warning
-from diloco._base.patience import RECOVERY_S
 from diloco.integrations._around import around_all
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
-from diloco.integrations._unchanged.peers import leads_site
+from diloco.integrations._unchanged.peers import data_of_run, leads_site
 from diloco.integrations._unchanged.plan import share_for
+from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import keep_apart, skip_pushes
 
@@ -70,9 +70,10 @@ class HuggingFaceHooks:
             )
         _keep_the_runs_order(args, trainer.train_dataset)
         share = share_for(trainer.train_dataset)
+        step = RunStep([trainer, *trainer.model.modules(), *trainer.callback_handler.callbacks])
         callback = join(trainer, share=share, recover=True, evaluate_global=True, split_replicas=None)
         assert callback.joined is not None
-        trainer.callback_handler.callbacks.insert(0, driver := HuggingFaceDriver(callback.joined, script))
+        trainer.callback_handler.callbacks.insert(0, driver := HuggingFaceDriver(callback.joined, script, step))
         script.until_next_training.callback(driver.leave, callback)
         result = driver.train(train, trainer, *arguments, **options)
         if args.load_best_model_at_end and (best := trainer.state.best_model_checkpoint):
@@ -121,10 +122,7 @@ def _keep_the_runs_order(args: Any, dataset: Any) -> None:
     strategy = getattr(args, "train_sampling_strategy", "")
     if strategy not in ("group_by_length", "batch_rebalance") or not isinstance(dataset, Sized):
         return
-    answers = shard_status.ask(
-        config.variable("DILOCO_SYNCER"), RECOVERY_S, config.key_files(None, None), need_all=True
-    )
-    if any((one["name"], one["size"]) == ("", len(dataset)) for one in shard_status.joined(answers).get("data", ())):
+    if any((one["name"], one["size"]) == ("", len(dataset)) for one in data_of_run()):
         args.train_sampling_strategy = "random"
         text = "the run has begun these data in a random order, which therefore replaces train_sampling_strategy=%r"
         log_warning("argument-replaced", text, strategy)

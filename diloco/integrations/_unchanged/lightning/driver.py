@@ -24,6 +24,7 @@ from diloco.integrations._unchanged.finale import TrainerFinale
 from diloco.integrations._unchanged.lightning.missed_epoch import end_missed_epoch, savers_of
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
 from diloco.integrations._unchanged.plan import Plan, batches_of
+from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a, set_global_step
@@ -53,6 +54,7 @@ class LightningDriver(DiLoCoCallback):
         if stage == "fit":
             _refuse_unsupported(trainer)
             self._trainer = trainer
+            self._step = RunStep([*pl_module.modules(), *trainer.callbacks])
             for stopper in trainer.early_stopping_callbacks:
                 around(stopper, "_run_early_stopping_check", partial(self._check_early_stop, stopper))
             around(trainer._data_connector, "_prepare_dataloader", self._make_plan)
@@ -138,6 +140,8 @@ class LightningDriver(DiLoCoCallback):
         self._resume(trainer)
         super().on_train_start(trainer, pl_module)
         self._plan.begin(self._learner)
+        self._plan.set_apart(self._script.seeds)
+        self._step.follow(lambda: self._plan.steps_done, lambda: trainer.global_step, partial(set_global_step, trainer))
         self._finale = TrainerFinale(self._script, self._plan, self._learner)
         self._has_missed_end = self._plan.is_done
         for stopper in trainer.early_stopping_callbacks if self._finale.state.is_extended else ():

@@ -11,6 +11,7 @@ import torch
 from diloco._base.errors import name_list
 from diloco._checkpoint.atomic import replacing
 from diloco.data import share
+from diloco.integrations._averages import Averages
 from diloco.integrations._handle import LearnerHandle
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.source import Statement
@@ -51,15 +52,17 @@ class CatchUp:
         learner: LearnerHandle,
         plan: Plan,
         variables: Variables,
+        averages: Averages,
         device: torch.device,
     ) -> None:
         self._script, self._learner, self._plan, self._device = script, learner, plan, device
-        self._files, self._variables = files, variables
+        self._files, self._variables, self._averages = files, variables, averages
         self._patience = self._variables.patience()
         self._first_counts = self._counts()
         self._file = script.records / f"{script.folder.name}.loop"
         self._stage = plan.stage
         self._is_behind = self._lacks_variables = plan.progress > 0
+        averages.begin(again_later=self._is_behind)
         self._number = self._saves = self.counted = 0
         self._missed = 0  # the epochs in a row that the others have finished without this learner
         self._has_warned = self._are_foreign = False
@@ -79,6 +82,8 @@ class CatchUp:
         self._variables.loops, self._number = loops, number
         if not self._is_behind:
             self._store()
+            if any(self._learner.ranks.gather(bool(self._averages.state_dict()))):  # A best copy must fit its loss.
+                self._learner.save_framework_states()
             if is_finished:  # The others have overtaken this learner.
                 self._is_behind, self._patience = True, self._variables.patience()
         if self._is_behind:
@@ -150,6 +155,7 @@ class CatchUp:
         elif self._record:
             self._variables.restore(self._record.values)
             self._files.discard(self._learner.ranks)
+        self._averages.begin()
         self._lacks_variables, self._patience = False, self._variables.patience()
 
     def _warn_of(self, names: list[str], code: str, outcome: str) -> None:

@@ -1,17 +1,19 @@
-"""Lets the counter by which a loop saves its checkpoints count the steps of all learners.
+"""Lets the counter by which a loop anneals a value or saves its checkpoints count the steps of all learners.
 
-A script takes its place from that number when it resumes, also without diloco.
+A script takes its place from a checkpoint's number when it resumes, also without diloco.
 """
 
 from __future__ import annotations
 
 import ast
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
 from typing import NamedTuple
 
 from diloco.integrations._unchanged.loop.dataflow import assigned
-from diloco.integrations._unchanged.loop.source import Statement, called, mentions
+from diloco.integrations._unchanged.loop.source import Statement, called, exits, index_of, mentions
+from diloco.integrations._unchanged.step_uses import Use, uses_of
 
 
 class RunCounter(NamedTuple):
@@ -35,11 +37,61 @@ class RunCounter(NamedTuple):
         return count + max(0, jump) // self.stride * self.stride
 
 
-def run_counter(loops: list[Statement], counters: Iterable[str]) -> RunCounter | None:
-    """Returns the counter by which a loop over batches calls save_state(), if it is safe to move."""
+def run_counter(loops: list[Statement], counters: Collection[str], *, can_move: bool = True) -> RunCounter | None:
+    """Returns the counter by which a loop over batches anneals or calls save_state(), if it is safe to move.
+
+    Raises ValueError if the loop would anneal by the steps of one learner.
+    """
+    loop = loops[0]
+    saving = [
+        one.test
+        for one in loop.nodes(of_script=True)
+        if isinstance(one, ast.If) and _calls(loop.nodes(one), "save_state")
+    ]
+    annealing = {name: use for name in sorted(counters) for use in _annealing(loop, name)}
+    name = min(annealing or [name for name in counters if any(mentions(test, {name}) for test in saving)], default="")
+    counter = _if_movable(loops, name) if can_move else None
+    for other, use in annealing.items():
+        if not counter or other != name:
+            raise _refusal(loop, use)
+    return counter
+
+
+def refuse_annealing_by_index(loop: Statement, is_size: Callable[[ast.expr], bool], *, has_epochs: bool) -> None:
+    """Raises ValueError if the loop anneals by the index of its batch, which ends at one learner's part of an epoch."""
+    index = index_of(loop.node)
+    parts = [one for one in ast.walk(loop.node) if isinstance(one, ast.BinOp) and isinstance(one.op, ast.Div)]
+    if not has_epochs or any(mentions(one.left, {index}) and is_size(one.right) for one in parts):
+        for use in _annealing(loop, index):
+            raise _refusal(loop, use)
+
+
+def _refusal(loop: Statement, use: ast.AST) -> ValueError:
+    return loop.refusal(
+        f"`{ast.unparse(use)}` would follow the steps of one learner, and so stop short. Take it from a counter that "
+        "begins before the first epoch and is no divisor, and launch without --max-tokens"
+    )
+
+
+def _annealing(loop: Statement, name: str) -> Iterator[ast.AST]:
+    """Yields where the loop, or a function to which it gives the variable, anneals by it. Its limit does not count."""
+    limits = {node for test in exits(loop.node) for node in ast.walk(test)}
+    for use, node in uses_of(loop.node, lambda one: one not in limits and ast.unparse(one) == name):
+        if use is Use.ANNEALS:
+            yield node
+        elif isinstance(node, ast.Call) and (function := loop.function(node, of_script=True)):
+            names = [one.arg for one in ast.walk(function) if isinstance(one, ast.arg) and one.arg != "self"]
+            given = [*zip(names, node.args, strict=False), *((one.arg, one.value) for one in node.keywords)]
+            meant = {parameter for parameter, value in given if mentions(value, {name})}
+            yield from (one for use, one in uses_of(function, partial(_is_among, meant)) if use is Use.ANNEALS)
+
+
+def _is_among(names: Collection[str | None], node: ast.AST) -> bool:
+    return ast.unparse(node) in names
+
+
+def _if_movable(loops: list[Statement], name: str) -> RunCounter | None:
     loop, nodes = loops[0], list(loops[0].nodes(of_script=True))
-    saving = [one.test for one in nodes if isinstance(one, ast.If) and _calls(loop.nodes(one), "save_state")]
-    name = min((name for name in counters if any(mentions(test, {name}) for test in saving)), default="")
     divisors = [one.right for one in nodes if isinstance(one, ast.BinOp) and isinstance(one.op, ast.Div)]
     if not name or _is_set_anew(name, loops[-1]) or any(mentions(one, {name}) for one in divisors):
         return None

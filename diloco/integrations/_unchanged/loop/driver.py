@@ -17,6 +17,7 @@ from diloco._learner.parts.loss import is_loss
 from diloco._model.dtensor import local, reshard
 from diloco._model.nested_optimizers import tensors_of
 from diloco.integrations._around import around
+from diloco.integrations._averages import AVERAGES, Averages
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import finish
 from diloco.integrations._frameworks import accelerate as framework
@@ -27,11 +28,12 @@ from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.evaluations import SyncMark
 from diloco.integrations._unchanged.finale import Finale
 from diloco.integrations._unchanged.loop.catch_up import CatchUp
-from diloco.integrations._unchanged.loop.counter import run_counter
+from diloco.integrations._unchanged.loop.counter import refuse_annealing_by_index, run_counter
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.plateau import Plateau
 from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
 from diloco.integrations._unchanged.loop.source import Extent, Statement, refusal, running_loops
+from diloco.integrations._unchanged.loop.sums import EpochSums
 from diloco.integrations._unchanged.loop.variables import Variables
 from diloco.integrations._unchanged.peers import is_next_in_line, leads_site
 from diloco.integrations._unchanged.plan import Plan, batches_of
@@ -74,6 +76,12 @@ class LoopDriver:
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
         steps = extent.batches / accumulated
         self._plan = Plan(batches, steps, extent.epochs.stop, accumulated, tokens_or_samples(plain.batch_size))
+        per_epoch, ranks = self._plan.per_epoch, accelerator.num_processes
+        samples = len(plain.dataset) if per_epoch else 0
+        self._sums = EpochSums(loops, [per_epoch, per_epoch * ranks, per_epoch / accumulated, samples, samples / ranks])
+        is_size = partial(self._sums.is_size, loops[0])
+        refuse_annealing_by_index(loops[0], lambda one: is_size([one]), has_epochs=len(extent.epochs) > 1)
+        self._variables, self._may_swallow_errors = Variables(loops, extent), loops[-1].may_swallow_errors()
         schedulers = schedulers_of(prepared, accelerator._schedulers)
         self._schedules = [Schedule(one, prepared, extent.epochs.start, self._batches) for one in schedulers]
         self._engine = (
@@ -86,14 +94,20 @@ class LoopDriver:
         self._learner.warn_only_while("weights-loaded-late", loops[-1].is_running)  # No step follows the loop.
         self._resume(framework.skipped_batches(loader))
         kept: list[Any] = [*self._schedules, *(one for one in schedulers if isinstance(one, ReduceLROnPlateau))]
-        self._optimizer.recover(data=batches.loader, shared={f"schedule {at}": one for at, one in enumerate(kept)})
+        shared = {f"schedule {at}": one for at, one in enumerate(kept)}
+        averages = Averages(self._variables.objects, self._model, self._optimizer)
+        own = {AVERAGES: averages} if any(self._learner.ranks.gather(averages.exist())) else {}
+        self._optimizer.recover(data=batches.loader, shared=shared, own=own)
         self._plan.begin(self._learner)
+        self._plan.set_apart(script.seeds)
         self._finale = Finale(script, self._plan, self._learner)
         self._follow()
-        self._variables, self._may_swallow_errors = Variables(loops, extent), loops[-1].may_swallow_errors()
         self._plateau = Plateau(self._variables.history)
-        self._catch_up = CatchUp(script, files, self._learner, self._plan, self._variables, accelerator.device)
-        self._counter, self._has_moved_counter = run_counter(loops, self._variables.counters), False
+        self._catch_up = CatchUp(
+            script, files, self._learner, self._plan, self._variables, averages, accelerator.device
+        )
+        self._counter = run_counter(loops, self._variables.counters, can_move=not self._plan.budget)
+        self._has_moved_counter = False
         self._inherited = 0  # the batches that the script's counters include, and this process has not made
         self._finish_if_done()
 
@@ -147,9 +161,11 @@ class LoopDriver:
         device = getattr(loader, "device", self._accelerator.device)
         self.is_in_epoch, self._has_cut_epoch, self._updates = True, False, 0
         mark = None if self._is_idle else SyncMark(self._learner)
+        count = 0  # of this epoch's batches
         loader.begin()
         loader.remainder = -1  # No batch is padded, so gather_for_metrics() has nothing to drop.
         for batch in [plan.any_batch()] if self._is_idle else plan.endless():
+            count += 1
             loader.end_of_dataloader = is_last = self._is_idle or plan.has_read_all or plan.whole_epochs >= until
             if not self._is_idle:
                 self._own += 1
@@ -158,6 +174,7 @@ class LoopDriver:
                 yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
             except GeneratorExit:  # The script has left its loop.
                 self.is_in_epoch, self._has_cut_epoch = False, True
+                self._sums.scale(loops[0], count)
                 if self._extent.may_stop_in_epoch:  # It may now load its best weights.
                     self._leave_weights_to_script(shows_local=True)
                 raise
@@ -173,6 +190,7 @@ class LoopDriver:
             if is_last or self._learner.closed:
                 break
         loader.end()
+        self._sums.scale(loops[0], count)
         if not (self._updates or self._is_idle):
             raise _refusal("an epoch without accelerator.backward(). Evaluate these data inside torch.no_grad()")
         self.is_in_epoch, self._updates = False, 0
@@ -302,7 +320,7 @@ class LoopDriver:
 
     def _move_counter(self) -> None:
         """Brings the counter of the checkpoints up to the run's steps. Only the run's end may take it to its limit."""
-        if self._counter is None or self._plan.budget or self._is_idle:
+        if self._counter is None or self._is_idle:
             return
         count, period = self._variables.get(self._counter.name), self._variables.counters[self._counter.name]
         moved = self._counter.before_step(count, self._plan.steps_of(period))

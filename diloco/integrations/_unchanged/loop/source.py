@@ -7,6 +7,7 @@ before the script goes on to save its model. Nothing is rewritten, and a loop of
 from __future__ import annotations
 
 import ast
+import ctypes
 import inspect
 import linecache
 import math
@@ -53,15 +54,35 @@ class Statement(NamedTuple):
         why = f"it cannot tell the value of `{ast.unparse(expression)}`. Assign that to a variable before the loop"
         raise self.refusal(why)
 
+    def assign(self, target: str, value: Any) -> None:
+        """Sets a variable of the loop's frame, an attribute or an item."""
+        names = self.frame.f_locals
+        if target.isidentifier():
+            (names if target in names else self.frame.f_globals)[target] = value
+            self.keep_locals()
+        else:
+            exec(f"{target} = __value", self.frame.f_globals, {**names, "__value": value})
+
+    def keep_locals(self) -> None:
+        """Makes changes to `f_locals` take effect. Before Python 3.13, that is only a copy."""
+        if sys.version_info < (3, 13):
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.frame), 0)
+
+    def function(self, call: ast.Call, *, of_script: bool) -> ast.AST | None:
+        """Returns the source of the function that is called, if it is known."""
+        if type(function := self._look_up(call.func)) in _FUNCTIONS:
+            function = getattr(function, "__func__", function)
+            with suppress(TypeError, OSError, SyntaxError):
+                if not (of_script and is_installed(inspect.getfile(function))):
+                    return _parsed(textwrap.dedent(inspect.getsource(function)))
+        return None
+
     def nodes(self, part: ast.AST | None = None, *, of_script: bool = False) -> Iterator[ast.AST]:
         """Yields the code of the loop or of a part, and that of the functions which it calls directly."""
         for node in ast.walk(part or self.node):
             yield node
-            if isinstance(node, ast.Call) and type(function := self._look_up(node.func)) in _FUNCTIONS:
-                function = getattr(function, "__func__", function)
-                with suppress(TypeError, OSError, SyntaxError):
-                    if not (of_script and is_installed(inspect.getfile(function))):
-                        yield from ast.walk(_parsed(textwrap.dedent(inspect.getsource(function))))
+            if isinstance(node, ast.Call) and (function := self.function(node, of_script=of_script)):
+                yield from ast.walk(function)
 
     def _look_up(self, name: ast.expr) -> Any:
         """Returns what a name stands for, or None. It runs no code, so it does not see through a property."""
@@ -174,15 +195,15 @@ class Extent:
         for node in ast.walk(inner.node):
             if isinstance(node, ast.Assign):  # One that is set back counts something else, such as patience.
                 counters.pop(ast.unparse(node.targets[0]), None)
-        index = _index_of(inner.node)
-        limits = [test for test in _exits(inner.node) if mentions(test, {*counters, index})]
+        index = index_of(inner.node)
+        limits = [test for test in exits(inner.node) if mentions(test, {*counters, index})]
         counters |= {index: []} if len(self.epochs) == 1 else {}
         self.batches = min((_limit_of(inner, test, counters, accumulated) for test in limits), default=math.inf)
         steps = {name for name, conditions in counters.items() if all(map(_is_a_period, conditions))}
-        if not limits and any(mentions(test, steps) for test in _exits(loops[-1].node)):
+        if not limits and any(mentions(test, steps) for test in exits(loops[-1].node)):
             raise loops[-1].refusal(f"expected {_LIMIT} in the loop over the batches too")
-        self.early_exits = [test for loop in loops for test in _exits(loop.node) if not mentions(test, steps)]
-        self.may_stop_in_epoch = any(test in self.early_exits for test in _exits(inner.node))
+        self.early_exits = [test for loop in loops for test in exits(loop.node) if not mentions(test, steps)]
+        self.may_stop_in_epoch = any(test in self.early_exits for test in exits(inner.node))
         self.periods: dict[str, int] = {}
         for node in ast.walk(loops[-1].node):
             if isinstance(node, ast.If) and any(called(one) == "set_trigger" for one in ast.walk(node)):
@@ -229,7 +250,7 @@ def _limit_of(loop: Statement, test: ast.expr, counters: dict[str, list[ast.expr
         case ast.Compare(left, [ast.GtE() | ast.Gt() | ast.Eq() as sign], [right]) if ast.unparse(left) in counters:
             if (limit := loop.value(right)) is None or limit < 0:
                 return math.inf
-            limit += _index_offset(loop, test) if ast.unparse(left) == _index_of(loop.node) else 0
+            limit += _index_offset(loop, test) if ast.unparse(left) == index_of(loop.node) else 0
             periods = (_period_of(loop, condition, accumulated) for condition in counters[ast.unparse(left)])
             return float(limit + isinstance(sign, ast.Gt)) * math.prod(periods)
     raise loop.refusal(f"expected {_LIMIT}, got `{ast.unparse(test)}`")
@@ -289,7 +310,7 @@ def _loops_at(source: str, line: int) -> list[ast.For | ast.While]:
     return [node for node in loops if node.lineno <= line <= (node.end_lineno or 0)][::-1]
 
 
-def _exits(node: ast.AST) -> Iterator[ast.expr]:
+def exits(node: ast.AST) -> Iterator[ast.expr]:
     """Yields the conditions under which a loop is left. Loops inside it have their own."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.If) and any(
@@ -297,7 +318,7 @@ def _exits(node: ast.AST) -> Iterator[ast.expr]:
         ):
             yield child.test
         if not isinstance(child, ast.For | ast.While | ast.FunctionDef):
-            yield from _exits(child)
+            yield from exits(child)
 
 
 def _swallows(node: ast.AST) -> bool:
@@ -323,7 +344,7 @@ def _bare(over: ast.expr) -> ast.expr:
     return _bare(over.args[0]) if isinstance(over, ast.Call) and called(over) in _WRAPPERS and over.args else over
 
 
-def _index_of(loop: ast.AST) -> str:
+def index_of(loop: ast.AST) -> str:
     assert isinstance(loop, ast.For)
     is_enumerated = any(called(one) == "enumerate" for one in ast.walk(loop.iter))
     return ast.unparse(loop.target.elts[0]) if is_enumerated and isinstance(loop.target, ast.Tuple) else ""

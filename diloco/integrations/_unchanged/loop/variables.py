@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import csv
-import ctypes
 import inspect
 import io
-import sys
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -81,6 +79,11 @@ class Variables:
         """Returns whether earlier epochs have a part in the script's decision to stop."""
         return bool(self._changed_among(self._deciding()))
 
+    def objects(self) -> dict[str, Any]:
+        """Returns those that the loop can change only in place."""
+        names = self._flow.names - self._flow.rebound
+        return {name: self.get(name) for name in names if name in self._places(name)[0]}
+
     def get(self, name: str) -> Any:
         return self._places(name)[0].get(name.rpartition(".")[2])
 
@@ -97,9 +100,8 @@ class Variables:
             scopes = [] if "." in name else self._scopes(name)  # This reads f_locals, which would undo the change.
             for place in self._places(name):
                 place[name.rpartition(".")[2]] = value
-            if sys.version_info < (3, 13):  # Until then, f_locals is only a copy.
-                for loop in scopes:
-                    ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(loop.frame), 0)
+            for loop in scopes:
+                loop.keep_locals()
 
     def _scopes(self, name: str) -> list[Statement]:
         """Returns the loops that have a variable. A function may count on in its copy of the caller's."""

@@ -8,10 +8,12 @@ The CHECKPOINT "last" is left to the framework to find, and with "glob" the Trai
 import io
 import json
 import os
+import random
 import sys
 import time
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, IterableDataset
@@ -38,9 +40,14 @@ class Net(torch.nn.Linear):
         return {"loss": (super().forward(x) - x).square().mean()}
 
 
+AVERAGE = Net()
+FIRST_BIAS = AVERAGE.bias.max().item()
+
+
 def note(optimizer, batch, **more):
     row = {"name": name, "training": training, "lr": optimizer.param_groups[0]["lr"], **more}
     row["adam_step"] = min((int(one["step"]) for one in optimizer.state.values()), default=0)
+    row["noise"] = [torch.rand(()).item(), random.random(), np.random.random()]
     row["samples"] = batch["x"][:, 0].tolist()
     with io.FileIO("notes", "a") as file:  # Unlike open(), it reaches the real file in every learner.
         file.write(f"{json.dumps(row)}\n".encode())
@@ -50,6 +57,12 @@ def note(optimizer, batch, **more):
     while len({json.loads(line)["name"] for line in Path("notes").read_text().splitlines()}) < learners:
         time.sleep(0.05)  # They meet at their first step.
     time.sleep(0.03 * (name != "alone" and not training))
+
+
+def count(average):
+    """Stands in for the update of a moving average."""
+    average.bias.data += 1
+    return round(average.bias.max().item() - FIRST_BIAS)
 
 
 def adam_and_schedule(model):
@@ -63,7 +76,7 @@ def with_trainer():
 
     class Noting(Trainer):
         def training_step(self, *arguments):
-            note(self.optimizer, arguments[1])
+            note(self.optimizer, arguments[1], annealed=self.state.global_step / 96, averaged=count(self.kept))
             return super().training_step(*arguments)
 
     plain = {"per_device_train_batch_size": 4, "learning_rate": 0.01, "report_to": "none", "use_cpu": True}
@@ -71,6 +84,7 @@ def with_trainer():
     while True:
         arguments = TrainingArguments(f"out{training}", save_steps=20, **plain)
         trainer = Noting(Net(), arguments, train_dataset=Stream() if data == "stream" else rows)
+        trainer.kept = AVERAGE
         found = checkpoint == "last" or (checkpoint == "glob" and any(Path(arguments.output_dir).glob("checkpoint-*")))
         yield trainer.train(resume_from_checkpoint=found if checkpoint in ("last", "glob") else checkpoint)
         yield trainer.train()
@@ -82,10 +96,10 @@ def with_lightning():
     class Module(lightning.LightningModule):
         def __init__(self):
             super().__init__()
-            self.net = Net()
+            self.net, self.kept = Net(), [AVERAGE]
 
         def training_step(self, batch):
-            note(self.trainer.optimizers[0], batch)
+            note(self.trainer.optimizers[0], batch, annealed=self.global_step / 96, averaged=count(self.kept[0]))
             return self.net(**batch)
 
         def configure_optimizers(self):
@@ -118,14 +132,17 @@ def loop():
     for epoch in range(first, 3):
         skips = epoch == first and skipped and data != "stateful"
         batches = accelerator.skip_first_batches(loader, skipped) if skips else loader
+        total = 0.0
         for batch in batches:
-            note(adam, batch, read=read)
+            note(adam, batch, read=read, averaged=count(AVERAGE))
+            total += 1.5
             accelerator.backward(model(**batch)["loss"])
             adam.step(), schedule.step(), adam.zero_grad()
             done += 1
             read = schedule.get_last_lr()[0]
             if done % 20 == 0:
                 accelerator.save_state(f"out{training}/step_{done}")
+        print(f"mean {total / len(loader):.3f}")
 
 
 def with_accelerate():

@@ -16,6 +16,7 @@ if options.get("fp16"):  # accelerate makes a scaler only for a GPU. This one ov
     accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127)
 rows, streams = task.make_rows(), options.get("stream", False)
 rows = datasets.Dataset.from_list(rows).to_iterable_dataset().with_format("torch") if streams else rows
+rows = rows[accelerator.process_index :: accelerator.num_processes] if options.get("by_rank") else rows
 model, loader = task.make_model(), DataLoader(rows, task.BATCH, shuffle=not streams)
 optimizer = torch.optim.AdamW(model.parameters(), task.RATE)
 if by_epoch:
