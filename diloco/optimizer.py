@@ -484,7 +484,7 @@ class DiLoCoOptimizer(Optimizer):
         replica.weights.check_open("load_state_dict()")
         if own is not None or session.ranks.island is not None:
             check(session, replica, own)  # before anything is changed
-        state_dict = in_our_order(state_dict, own or {}, self._inner, self._names, session.warn)
+        state_dict = in_our_order(state_dict, own or {}, self._inner, self._names)
         replica.weights.search()
         replica.weights.copies.expect((own or {}).get("masters", ()))
         load_keeping_precision(self._inner, state_dict, replica.parameters, same_model=own is not None)

@@ -1,44 +1,45 @@
-"""Notices that several learners save their checkpoints into one directory."""
+"""Keeps several learners from saving their checkpoints into one directory."""
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote, unquote
 
 from diloco._base import config
-from diloco._base.errors import log_warning, name_list
-from diloco.learner import Learner
+from diloco._base.errors import name_list
+from diloco.integrations._handle import LearnerHandle
 
 _MARK = ".diloco-learner-"
 
 
-def warn_if_shared(learner: Learner, directory: str | os.PathLike[str] | None, argument: str) -> None:
-    """Warns if another learner saves into this directory.
+def claim_folder(learner: LearnerHandle, folder: str, argument: str | None) -> str:
+    """Returns where the learner saves. All ranks call it together.
 
-    Each learner leaves an empty file there, since only that tells whether two hosts see the same directory.
-
-    The directory is not replaced, because the script and its user look for the checkpoints where they put them.
+    If another learner saves into a folder that the framework has chosen, this one gets a folder inside it. One that the
+    script has named by an `argument` raises ValueError, because the script and its user look for the checkpoints there.
     """
-    if learner.rank or directory is None or "://" in str(directory):
-        return
-    folder, own = Path(directory).resolve(), config.variable("DILOCO_LEARNER_DIR")
-    if own and folder.is_relative_to(Path(own).resolve()):
-        return
-    with suppress(OSError):  # The Trainer reports a directory that it cannot write to.
+    own = config.variable("DILOCO_LEARNER_DIR")
+    if "://" in folder or (own and Path(folder).resolve().is_relative_to(Path(own).resolve())):
+        return folder
+    if not (others := learner.ranks.of_leader(lambda: _other_users(Path(folder), learner.learner_id))):
+        return folder
+    if argument is None:
+        return str(Path(folder, quote(learner.learner_id, safe="")))
+    remedy = "os.environ['DILOCO_LEARNER_DIR'], which is {learner_dir} in the script's arguments"
+    raise ValueError(
+        f"expected a folder for the checkpoints of '{learner.learner_id}' alone, and {name_list(others)} would "
+        f"overwrite them in {folder}. Set {argument} to {remedy if own else 'a folder for each learner'}. If no other "
+        f"learner saves there any more, remove the files {_MARK}* from it"
+    )
+
+
+def _other_users(folder: Path, learner: str) -> list[str]:
+    """Leaves an empty file in a folder that is free, since only that tells whether two hosts see the same one."""
+    with suppress(OSError):  # The Trainer reports a folder that it cannot write to.
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / (_MARK + quote(learner.learner_id, safe=""))).touch()
-        users = {unquote(mark.name.removeprefix(_MARK)) for mark in folder.glob(f"{_MARK}*")}
-        if others := sorted(users - {learner.learner_id}):
-            remedy = "os.environ['DILOCO_LEARNER_DIR'], which is {learner_dir} in the script's arguments"
-            log_warning(
-                "checkpoints-shared",
-                "[%s] %s is also where %s saves, so the learners overwrite each other's checkpoints and cannot resume "
-                "from them. Set %s to %s",
-                learner.learner_id,
-                folder,
-                name_list(others),
-                argument,
-                remedy if own else "a directory of each learner's own",
-            )
+        (mark := folder / (_MARK + quote(learner, safe=""))).touch()
+        if others := sorted(unquote(one.name.removeprefix(_MARK)) for one in folder.glob(f"{_MARK}*") if one != mark):
+            mark.unlink()
+        return others
+    return []

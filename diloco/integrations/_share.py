@@ -1,4 +1,4 @@
-"""`share=` of the Trainers: a DataLoader becomes a ShareLoader, and a learner without a share is warned."""
+"""`share=` of the Trainers: a DataLoader becomes a ShareLoader, and a learner that lacks a share is refused."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from diloco._base.errors import Advised, log_warning
+from diloco._base.config import variable
+from diloco._base.errors import Advised
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import fixed_or_leased
 from diloco.data import ShareLoader
-from diloco.optimizer import DiLoCoOptimizer
 
 LoaderShare: TypeAlias = tuple[int, int] | Literal["lease"]
 # False: the learners' data differ already; None: the user has not said.
@@ -98,13 +98,11 @@ def _has_plain_order(loader: Any) -> bool:
     return _plain_type(sampler) is DistributedSampler
 
 
-def warn_of_equal_batches(optimizer: DiLoCoOptimizer, where: str) -> None:
-    if optimizer.learner.rank == 0:
-        log_warning(
-            "no-share",
-            "[%s] this learner has no share of the data: learners with the same dataset and seed train on the same "
-            "batches, and together learn no more than one. Pass share=(index, count) to %s, or share=False if the "
-            "learners' data differ already",
-            optimizer.learner.learner_id,
-            where,
+def refuse_equal_batches(where: str) -> None:
+    """Raises ValueError if the launcher may start other learners. Call it for one that was given no `share`."""
+    if variable("DILOCO_SITE") or not variable("DILOCO_SHARE", "0/1").endswith("/1"):
+        raise ValueError(
+            "expected a share of the data for this learner, because learners with the same dataset and seed would "
+            f"train on the same batches. Pass share=diloco.data.share() to {where}, or share=False if the learners' "
+            "data differ already"
         )

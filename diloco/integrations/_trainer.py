@@ -24,7 +24,7 @@ from diloco.integrations._frameworks.accelerate import parallel_size
 from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._recover import first_step
-from diloco.integrations._share import LoaderShare, Share, warn_of_equal_batches
+from diloco.integrations._share import LoaderShare, Share
 from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -109,7 +109,7 @@ class JoinedTrainer:
         `wrap(optimizer, model)` makes the learner, and `wrap(None, engine)` does under DeepSpeed.
         """
         self.trainer, self._wrap, self._schedule = trainer, wrap, schedule
-        self._share, self._patience_s = share, patience_s
+        self._patience_s = patience_s
         # A script that has made the learner itself may also have recovered it.
         is_ours = not isinstance(unwrapped(trainer.optimizer), DiLoCoOptimizer)
         self._recovers = launched() and is_ours if recover is None else recover
@@ -138,9 +138,7 @@ class JoinedTrainer:
             self.averages = own[AVERAGES] = Averages(self._holders, trainer.model, optimizer)
             step = first_step(optimizer, [trainer.lr_scheduler], data, own, state.global_step, self._patience_s)
             framework.go_to_step(trainer, max(step, state.best_global_step or 0))  # It must not overwrite that one.
-        if self._share is None:
-            warn_of_equal_batches(optimizer, "join()")
-        elif self._loader is not None and not self.has_position:
+        if self._loader is not None and not self.has_position:
             self._loader.resume(optimizer, self.tokens_of)
         elif self._loader is not None:
             self._loader.attach(optimizer)

@@ -29,10 +29,10 @@ from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._frameworks.library import missing
 from diloco.integrations._handle import Copies, LearnerHandle
 from diloco.integrations._lightning_state import CallbackStates
-from diloco.integrations._output import warn_if_shared
+from diloco.integrations._output import claim_folder
 from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._recover import first_step
-from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
+from diloco.integrations._share import LoaderShare, Share, checked, refuse_equal_batches, share_of
 from diloco.integrations._tokens import count_tokens as count_tokens
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
@@ -61,7 +61,7 @@ class DiLoCoCallback(Callback):
         syncer: The syncer's address, as for `Learner`.
         tokens: A function that returns the number of tokens in a batch. The default is `count_tokens`.
         share: `(index, count)` trains on that share of the dataset, and continues it after a restart. False states that
-            the learners' data already differ. Without either, `fit()` warns, unless its loader is a ShareLoader.
+            the learners' data already differ. A launch of several learners needs one of the two, or a ShareLoader.
             `"lease"` leases the samples from the run.
         schedule: A function that creates a per-step scheduler from the wrapper, such as `diloco.ProgressLR`.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
@@ -108,6 +108,7 @@ class DiLoCoCallback(Callback):
         framework.check(trainer)
         _refuse_unsupported(trainer.strategy)
         self._loaded, self._has_position = {}, False
+        self._unnamed_savers = [one for one in trainer.checkpoint_callbacks if not getattr(one, "dirpath", None)]
         if self._share and not isinstance(trainer._data_connector._prepare_dataloader, _IntoShare):
             trainer._data_connector._prepare_dataloader = _IntoShare(trainer, self._share)
 
@@ -164,8 +165,10 @@ class DiLoCoCallback(Callback):
         if self._recovers:
             self._take_donors_step(trainer, loaders)
         self._continue_shares(trainer, loaders, placed=placed)
-        for directory in {getattr(saver, "dirpath", None) for saver in trainer.checkpoint_callbacks}:
-            warn_if_shared(self.optimizer.learner, directory, "ModelCheckpoint's dirpath")
+        savers: list[Any] = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", None)]
+        for saver in savers:
+            argument = None if saver in self._unnamed_savers else "ModelCheckpoint's dirpath"
+            saver.dirpath = claim_folder(LearnerHandle(self.optimizer), saver.dirpath, argument)
 
     def _take_donors_step(self, trainer: Trainer, data: list[ShareLoader]) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
@@ -185,7 +188,7 @@ class DiLoCoCallback(Callback):
                     "data-parallel ones. Pass that, or give share= and a plain DataLoader"
                 )
         if not shared and self._share is None:
-            warn_of_equal_batches(self.optimizer, "DiLoCoCallback()")
+            refuse_equal_batches("DiLoCoCallback()")
         return shared
 
     def _continue_shares(self, trainer: Trainer, loaders: list[ShareLoader], *, placed: bool) -> None:

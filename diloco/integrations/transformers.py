@@ -25,8 +25,8 @@ from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.library import missing
 from diloco.integrations._handle import LearnerHandle
-from diloco.integrations._output import warn_if_shared
-from diloco.integrations._share import Share, checked
+from diloco.integrations._output import claim_folder
+from diloco.integrations._share import Share, checked, refuse_equal_batches
 from diloco.integrations._trainer import JoinedTrainer, refuse_unsupported, unwrapped
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
@@ -71,8 +71,8 @@ def join(
         trainer: The Trainer.
         syncer: The syncer's address, as for `Learner`.
         share: `(index, count)` trains on that share of the dataset, and continues it after a restart. It turns on
-            `ignore_data_skip`. False states that the learners' data already differ. Without either, `train()` warns.
-            `"lease"` leases the samples from the run, and needs `max_steps`.
+            `ignore_data_skip`. False states that the learners' data already differ. A launch of several learners
+            needs one of the two. `"lease"` leases the samples from the run, and needs `max_steps`.
         schedule: A function that creates a scheduler from the wrapper, such as `diloco.ProgressLR`. That scheduler
             replaces the Trainer's.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
@@ -90,6 +90,8 @@ def join(
     """
     framework.check(trainer)
     refuse_unsupported(trainer)
+    if share is None:
+        refuse_equal_batches("join()")
     plugin = trainer.accelerator.state.deepspeed_plugin if trainer.is_deepspeed_enabled else None
     if plugin and schedule and "scheduler" in plugin.deepspeed_config:
         raise ValueError("expected one schedule, got schedule= and a 'scheduler' in DeepSpeed's config; remove one")
@@ -168,7 +170,8 @@ class DiLoCoCallback(TrainerCallback):
             return
         self._optimizer, self._has_run_weights = self.joined.begin(state), True
         self._counted = state.num_input_tokens_seen  # It may have been recovered.
-        warn_if_shared(self._optimizer.learner, None if args.save_strategy == "no" else args.output_dir, "output_dir")
+        if args.save_strategy != "no":
+            claim_folder(LearnerHandle(self._optimizer), str(args.output_dir), "output_dir")
         self._ranks_per_batch = framework.ranks_per_batch(self.joined.trainer)
         for other in self.joined.trainer.callback_handler.callbacks:
             if isinstance(other, PrinterCallback | ProgressCallback) and "on_log" not in vars(other):

@@ -124,9 +124,6 @@ std::span<const CodeInfo> codes_table() {
       {"same-data", kQuality, "Learners seem to train on the same batches.",
        "Give each learner [its own data](../guides/data.md). If they have that, the updates of 16-bit weights may all round to zero, so "
        "train with master weights."},
-      {"no-share", kQuality, "A learner reads all the data instead of a share.",
-       "Use `diloco launch`, or set `DILOCO_SHARE=INDEX/COUNT`. An integration also needs `share=diloco.data.share()`, or `share=False` "
-       "if the learners' data differ already."},
       {"shares-overlap", kQuality, "The learners' shares of the data may overlap.",
        "Use a `ShareLoader` with `diloco.data.share()`, and keep `--learners` unchanged. With `share=\"lease\"` their number may change."},
       {"few-files", kQuality, "A leased stream has so few files that some ranks begin the next epoch long before others end this one.",
@@ -171,16 +168,10 @@ std::span<const CodeInfo> codes_table() {
        "A learner's optimizer state or its loop's variables are missing from a snapshot or from the next start.",
        "The weights are not affected. If the message names a variable, keep [only plain values](unchanged.md#a-loop-after-a-restart) in "
        "it. Otherwise check the room on the disk, and that learner's log."},
-      {"state-by-position", kQuality, "Optimizer state is paired with parameters by position, although their order has changed.",
-       "Build the optimizer with its parameters in their earlier order."},
       {"steps-differ", kOther, "The ranks of a collective run continue from different steps.",
        "Load the checkpoint of the same step on all ranks."},
       {"learners-missing", kQuality, "Learners of the snapshot that the run began from have not joined.",
        "Start them with their earlier ids, unless you meant to go on with fewer."},
-      {"checkpoints-shared", kQuality, "Several learners save their checkpoints into one directory.",
-       "Save into `$DILOCO_LEARNER_DIR`, which the script's arguments can name as `{learner_dir}`."},
-      {"checkpoints-ignored", kQuality, "A learner does not load the checkpoints of a directory that is not its own.",
-       "To start a torchtitan run from one of them, pass it as `--checkpoint.initial_load_path`."},
       // Leaving
       {"left-on-request", kRoutine, "A learner has left the run because it was asked to.", "No action is needed."},
       {"over-budget", kRoutine, "A learner keeps training although the budget is spent.",

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._base.errors import Warn, name_list
+from diloco._base.errors import name_list
 from diloco._model.dtensor import local
 from diloco._model.nested_optimizers import is_torchs, local_optimizers, tensors_of
 from diloco._model.parameters import Parameter, has_plain_storage
@@ -45,20 +45,18 @@ def in_our_order(
     own: dict[str, Any],
     optimizer: Optimizer,
     names: Mapping[int, str],
-    warn: Warn,
 ) -> dict[str, Any]:
     """Moves each saved state to its parameter's present position, by which torch pairs them.
 
-    `own` is the checkpoint's "diloco" entry. Raises ValueError if a parameter has changed its group.
+    `own` is the checkpoint's "diloco" entry. Raises ValueError if a parameter has another group or an unknown place.
     """
     ours, theirs = names_in_order(optimizer, names), own.get("names")
     if theirs is None:
         saved = [name for name in own.get("weights", ()) if name in set(names.values())]
         if saved and saved != list(names.values()):
-            warn(
-                "state-by-position",
-                "the model's parameters were in another order when this state was saved, and the optimizer's state has "
-                "no names. It is paired by position, which is right only if the optimizer has its earlier order",
+            raise ValueError(
+                "expected the model's parameters in the order in which this state was saved, because the optimizer's "
+                "state has no names and is paired by position. Load it into the model as it was, and save it again"
             )
         return state_dict
     if theirs == ours or [len(group) for group in theirs] != [len(group) for group in ours]:

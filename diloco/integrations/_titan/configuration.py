@@ -10,7 +10,6 @@ from torchtitan.tools import filesystem
 from torchtitan.trainer import Trainer
 
 from diloco._base.config import variable
-from diloco._base.errors import log_warning
 
 
 def refuse_unsupported(config: Any) -> None:
@@ -49,13 +48,12 @@ def use_own_folders(config: Any) -> None:
     if os.path.isabs(checkpoint.folder) or filesystem.is_remote(checkpoint.folder):
         checkpoint.folder = apart(checkpoint.folder)
     now = filesystem.join(config.dump_folder, checkpoint.folder)
-    would_load = checkpoint.enable and not checkpoint.initial_load_path and now != common and filesystem.isdir(common)
-    if would_load and any(entry.startswith("step-") for entry in filesystem.listdir(common)):
-        log_warning(
-            "checkpoints-ignored",
-            "[%s] the checkpoints in %s are not loaded, because this learner keeps its own in %s. To start a run from "
-            "one of them, pass it as --checkpoint.initial_load_path",
-            name,
-            common,
-            now,
+    if checkpoint.enable and not checkpoint.initial_load_path and _has_checkpoint(common) and not _has_checkpoint(now):
+        raise ValueError(
+            f"torchtitan alone would resume from {common}, and this learner keeps its checkpoints in {now}. To begin "
+            "at one of those, pass it as --checkpoint.initial_load_path. Otherwise choose another --dump_folder"
         )
+
+
+def _has_checkpoint(folder: str) -> bool:
+    return bool(filesystem.isdir(folder)) and any(entry.startswith("step-") for entry in filesystem.listdir(folder))

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 
-from diloco._base.config import variable
-from diloco._base.errors import log_warning
 from diloco.data import share
 
 
@@ -13,10 +11,6 @@ def data_ranks(given: str | None, ranks: int) -> tuple[int, int]:
     """Returns the number of the first of this learner's `ranks`, and how many the run has. `given` is --data-ranks."""
     index, count = tuple.__iter__(share())  # without the warning that other sites have the same numbers
     if given is None:
-        if not variable("DILOCO_SHARE"):
-            log_warning(
-                "no-share", "this learner reads all the data; beside other learners, set DILOCO_SHARE=INDEX/COUNT"
-            )
         return index * ranks, count * ranks
     found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
     if not found or int(found[1]) + count * ranks > int(found[2]):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -112,21 +113,34 @@ def test_two_shares_cover_each_epoch_once(train: Train, data: Any, nobody: str) 
         assert sorted(models[0].seen[epoch] + models[1].seen[epoch]) == list(range(SAMPLES))
 
 
-def test_learners_that_save_into_one_directory_are_warned_before_the_first_save(
-    train: Train, nobody: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    for name, warns in (("a", False), ("a", False), ("b", True)):
-        with pytest.raises(KeyError, match="mine"):
+def test_a_second_learner_in_one_directory_is_refused_before_the_first_step(train: Train, nobody: str) -> None:
+    for name in "aaba":
+        with pytest.raises(KeyError, match="mine") if name == "a" else pytest.raises(ValueError, match="'a' would"):
             train(Model(fails_at=1), nobody, 3, learner_id=name)
-        assert ("is also where 'a' saves" in caplog.text) == ("[checkpoints-shared]" in caplog.text) == warns
 
 
-@pytest.mark.parametrize(("share", "warns"), [(None, True), (False, False), ((0, 2), False)])
-def test_a_learner_without_a_share_is_warned(
-    train: Train, share: Any, warns: bool, nobody: str, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    ("share", "given", "refused"),
+    [(None, "0/2", True), (None, "0/1", False), (False, "0/2", False), ((0, 2), "0/2", False)],
+)
+def test_one_of_several_learners_is_refused_without_a_share(
+    train: Train, share: Any, given: str, refused: bool, nobody: str, monkeypatch: Any
 ) -> None:
-    train(Model(), nobody, 1, share=share)
-    assert ("train on the same batches" in caplog.text) == ("[no-share]" in caplog.text) == warns
+    monkeypatch.setenv("DILOCO_SHARE", given)
+    with pytest.raises(ValueError, match="Pass share=") if refused else nullcontext():
+        train(model := Model(), nobody, 1, share=share)
+    assert bool(model.seen) != refused
+
+
+def test_a_second_learner_gets_a_folder_inside_the_one_that_lightning_has_chosen(nobody: str, tmp_path: Path) -> None:
+    for name in "ab":
+        learner = diloco.integrations.lightning.DiLoCoCallback(nobody, learner_id=name)
+        trainer = lightning_trainer(learner, ModelCheckpoint(filename="own"), max_steps=1, default_root_dir=tmp_path)
+        trainer.fit(Model(), DataLoader(ROWS, BATCH))
+    assert {str(one.relative_to(tmp_path / "checkpoints")) for one in tmp_path.rglob("*.ckpt")} == {
+        "own.ckpt",
+        "b/own.ckpt",
+    }
 
 
 @DATA

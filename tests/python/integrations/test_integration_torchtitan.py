@@ -227,7 +227,6 @@ config = torchtitan_on_cpu.llama3()
 with mock.patch.object(type(config), "_owner", type("Flux", (), {})), pytest.raises(ValueError, match="with Flux"):
     refuse_unsupported(config)
 os.environ.update(DILOCO_LEARNER_ID="a", DILOCO_LEARNER_DIR="/run/a")
-os.makedirs("outputs/saved/step-0")
 for given, expected in [
     (("./outputs", "saved"), ("/run/a", "saved")),
     (("/run/a/titan", "/big"), ("/run/a/titan", "/big/a")),
@@ -237,13 +236,18 @@ for given, expected in [
     config.checkpoint.enable, config.dump_folder, config.checkpoint.folder = True, *given
     use_own_folders(config)
     assert (config.dump_folder, config.checkpoint.folder) == expected
+os.makedirs("outputs/saved/step-0")
+config.dump_folder, config.checkpoint.folder = "./outputs", "saved"
+with pytest.raises(ValueError, match="would resume from ./outputs/saved"):
+    use_own_folders(config)
+config.dump_folder, config.checkpoint.initial_load_path = "./outputs", "outputs/saved/step-0"
+use_own_folders(config)
 """
 
 
 def test_refusals_and_folders(run):
     checks = run.fork(code=CONFIGURATIONS)
     assert checks.wait() == 0, checks.tail()
-    assert "./outputs/saved are not loaded" in checks.tail() and "[checkpoints-ignored]" in checks.tail()
 
 
 POSITIONS = """

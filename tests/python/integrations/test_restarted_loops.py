@@ -514,7 +514,7 @@ def test_a_stage_on_other_data_saves_all_of_its_epochs(launch):
 
 
 def test_a_variable_that_cannot_be_stored_is_named(launch):
-    said = launch(KEEPS_BEST.replace("deepcopy(net.state_dict())", "deepcopy(net)"), 3, kill_at=36, warns=True)
+    said = launch(KEEPS_BEST.replace("deepcopy(net.state_dict())", "deepcopy(range(epoch))"), 3, kill_at=36, warns=True)
     assert "would not outlast a restart, because 'best_state' cannot be stored" in said
 
 
@@ -564,6 +564,9 @@ CARRIED = {
     "beside-a-file": "import csv, os|x = 0|with open(os.devnull, 'w') as f: w = csv.writer(f)|"
     + EPOCHS
     + "x += a.loss| if x:|  with open(os.devnull, 'a') as f: w = csv.writer(f)",
+    "module": "import torch|m = None|"
+    + EPOCHS
+    + "x = a.loss + (m.bias.item() if m else 0)| m = torch.nn.Linear(1, 1)| m.bias.data.fill_(x)",
     "container": "import collections, numpy|h = collections.defaultdict(list)|"
     + EPOCHS
     + "h['l'].append(numpy.float32(a.loss))|x = sum(h['l'] + h['other'])",
@@ -581,7 +584,7 @@ def test_a_second_life_gets_the_variables_of_the_first(tmp_path, text):
 
     lives, records = [], []
     assert [run_loop(tmp_path, f"a.loss = {loss}|{text}", begin_epoch)["x"] for loss in (10, 1)] == [20, 11]
-    assert all(values.keys() <= {"x", "h", "t.x", "self.x"} and not lost for values, lost in records)
+    assert all(values.keys() <= {"x", "h", "m", "t.x", "self.x"} and not lost for values, lost in records)
 
 
 @pytest.mark.parametrize(

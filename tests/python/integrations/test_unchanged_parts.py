@@ -387,12 +387,12 @@ def test_each_rank_loads_onto_its_own_gpu(monkeypatch):
 @pytest.mark.parametrize("is_unchanged", [False, True])
 def test_only_a_script_that_calls_diloco_gets_advice_on_its_arguments(caplog, monkeypatch, is_unchanged):
     monkeypatch.setattr(logger, "filters", [_drop_api_advice] if is_unchanged else [])
-    log_warning("no-share", Advised("%d differ", "; pass share="), 2)
-    log_warning("no-share", "[%s] %s", "a", pickle.loads(pickle.dumps(Advised("one", " (name=)", " differs"))))
+    log_warning("same-data", Advised("%d differ", "; pass share="), 2)
+    log_warning("same-data", "[%s] %s", "a", pickle.loads(pickle.dumps(Advised("one", " (name=)", " differs"))))
     assert caplog.messages == (
-        ["2 differ [no-share]", "[a] one differs [no-share]"]
+        ["2 differ [same-data]", "[a] one differs [same-data]"]
         if is_unchanged
-        else ["2 differ; pass share= [no-share]", "[a] one (name=) differs [no-share]"]
+        else ["2 differ; pass share= [same-data]", "[a] one (name=) differs [same-data]"]
     )
 
 

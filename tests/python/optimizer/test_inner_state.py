@@ -143,14 +143,18 @@ def test_a_parameter_that_changed_its_group_is_refused(nobody):
 
 
 @pytest.mark.parametrize("order", ["ab", "ba"])
-def test_a_checkpoint_without_names_loads_by_position_and_warns_of_another_order(nobody, caplog, order):
+def test_a_checkpoint_without_names_loads_only_in_its_own_order(nobody, order):
     saved, moments = saved_by("ab", nobody)
     del saved["diloco"]["names"], saved["diloco"]["masters"]
     model = layers(order)
     with wrap(torch.optim.AdamW(model.parameters()), model, nobody) as opt:
-        opt.load_state_dict(saved)
-        assert_equal([opt.state[p] for p in model.parameters()], list(moments.values()))
-    assert ("paired by position" in caplog.text) == ("[state-by-position]" in caplog.text) == (order == "ba")
+        if order == "ba":
+            with pytest.raises(ValueError, match="paired by position"):
+                opt.load_state_dict(saved)
+            assert not opt.state
+        else:
+            opt.load_state_dict(saved)
+            assert_equal([opt.state[p] for p in model.parameters()], list(moments.values()))
 
 
 def test_numpy_hyperparameters_give_a_checkpoint_that_weights_only_loads(nobody):

@@ -150,8 +150,8 @@ class CatchUp:
 
     def _restore_variables(self) -> None:
         """Restores all of them or none, because a best loss is wrong without the model that had it."""
-        if self._record and self._record.not_stored:
-            self._warn_of(self._record.not_stored, "state-not-restored", "the loop's variables begin again")
+        if lost := self._record and self._record.not_stored + self._variables.lacking_modules(self._record.values):
+            self._warn_of(lost, "state-not-restored", "the loop's variables begin again")
         elif self._record:
             self._variables.restore(self._record.values)
             self._files.discard(self._learner.ranks)

@@ -89,6 +89,7 @@ class LoopDriver:
         )
         self._model = self._engine or _model_of(accelerator, prepared)
         self._optimizer = self._join(prepared)
+        self._variables.trained = set(self._model.parameters())
         self._learner = LearnerHandle(self._optimizer)
         self._learner.follow_run()
         self._learner.warn_only_while("weights-loaded-late", loops[-1].is_running)  # No step follows the loop.

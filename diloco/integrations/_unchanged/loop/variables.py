@@ -13,12 +13,14 @@ from pathlib import PosixPath
 from typing import Any
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
 
+from diloco._model.dtensor import is_sharded
 from diloco.integrations._unchanged.loop.dataflow import Dataflow, assigned
 from diloco.integrations._unchanged.loop.source import Extent, Statement, is_installed
 
 _DEPTH = 2  # of attributes, as in self.stopper.best
+_MODULE = "#module"  # the key of a module's state_dict() among the plain values
 _MOST_PARTS = 10_000  # What has more before the loop is a dataset.
 _LEFT_ALONE = bool, np.bool_, io.IOBase, csv.DictWriter, type(csv.writer(io.StringIO()))
 # What torch.load() must allow for plain values.
@@ -34,10 +36,12 @@ class Variables:
     Attributes:
         counters: Those that count steps, each with the batches of one.
         loops: The running loops from the innermost on. One in a function has a new frame in each epoch.
+        trained: The model's parameters. A module that has none of them, such as a copy, is stored by its state.
     """
 
     def __init__(self, loops: list[Statement], extent: Extent) -> None:
         self.loops, self._flow = loops, Dataflow(loops, extent.early_exits)
+        self.trained: set[Tensor] = set()
         self._others: set[str] = set()  # datasets, temporaries and counters
         found = self._found()
         self._first_parts = {name: list(islice(_parts(value), _MOST_PARTS)) for name, value in found.items()}
@@ -49,7 +53,21 @@ class Variables:
 
     def changed(self) -> tuple[dict[str, Any], list[str]]:
         """Returns the plain values that the loop has changed, and the names of the other things that it has."""
-        return _split(self._changed_among(self._found()))
+        found = self._changed_among(self._found())
+        for name, module in [(name, one) for name, one in found.items() if isinstance(one, nn.Module)]:
+            if not self.trained.isdisjoint(module.parameters()):  # It is another name for the model.
+                del found[name]
+            elif not any(map(is_sharded, module.parameters())):
+                found[name] = {_MODULE: module.state_dict()}
+        return _split(found)
+
+    def lacking_modules(self, values: dict[str, Any]) -> list[str]:
+        """Returns the names of the stored copies of a module for which the script has made no object to load them."""
+        stored = [name for name, one in values.items() if isinstance(one, dict) and _MODULE in one]
+        return [name for name in stored if not self._is_copy(self.get(name))]
+
+    def _is_copy(self, value: Any) -> bool:
+        return isinstance(value, nn.Module) and self.trained.isdisjoint(value.parameters())
 
     def restore(self, values: dict[str, Any]) -> None:
         """Makes these the only changes that the loop has made."""
@@ -90,7 +108,9 @@ class Variables:
     def set(self, name: str, value: Any) -> None:
         """Sets a variable. A container keeps its type and its identity, since others may refer to it."""
         old = self.get(name)
-        if isinstance(old, list | deque) and isinstance(value, list):
+        if isinstance(value, dict) and _MODULE in value:
+            old.load_state_dict(value[_MODULE])
+        elif isinstance(old, list | deque) and isinstance(value, list):
             old.clear()
             old.extend(value)
         elif isinstance(old, dict) and isinstance(value, dict):
