@@ -28,7 +28,7 @@ _FRAMEWORKS = {"transformers", "lightning", "pytorch_lightning"}
 
 
 class _Found(NamedTuple):
-    """A tensor or a number, and the dictionary that has it. A tensor's is not needed."""
+    """A tensor or a number, and the attributes of the object that has it, if one does."""
 
     value: Any
     holder: dict[Any, Any] | None
@@ -116,11 +116,12 @@ def by_class(callbacks: Iterable[object]) -> dict[str, Any]:
 def _below(path: str, one: _Found, seen: set[int], depth: int) -> Iterator[tuple[str, _Found]]:
     value = one.value
     if isinstance(value, int | float):
-        yield from [(path, one)] if one.holder is not None else []
+        yield path, one
     elif id(value) not in seen and depth > 0:
         seen.add(id(value))
         if isinstance(value, Tensor):
-            yield from [(path, one)] if has_plain_storage(local(value)) and not value.is_meta else []
+            if has_plain_storage(local(value)) and not value.is_meta:
+                yield path, one
         else:
             for part in _parts(value):
                 yield from _below(f"{path}.{part.key}", part, seen, depth - (not isinstance(part.value, nn.Module)))
@@ -133,7 +134,9 @@ def _parts(value: Any) -> list[_Found]:
         return [_Found(one, vars(value), key) for key, one in held + own]
     if isinstance(value, dict | list | tuple):
         items = value.items() if isinstance(value, dict) else enumerate(value)
-        return [_Found(one, None, key) for key, one in items] if len(value) <= _MOST_ITEMS else []
+        if len(value) > _MOST_ITEMS:
+            return []
+        return [_Found(one, None, key) for key, one in items if not isinstance(one, int | float | str)]
     if _is_plumbing(type(value)) or isinstance(value, Dataset | type):
         return []
     return [_Found(one, vars(value), key) for key, one in getattr(value, "__dict__", {}).items()]

@@ -146,7 +146,8 @@ class JoinedTrainer:
 
     def _holders(self) -> dict[str, Any]:
         """Returns the objects in which a script may keep a moving average."""
-        return by_class(self.trainer.callback_handler.callbacks) | {"trainer": vars(self.trainer)}
+        parts = {name: one for name, one in vars(self.trainer).items() if not (name[0] == "_" and torch.is_tensor(one))}
+        return by_class(self.trainer.callback_handler.callbacks) | {"trainer": parts}
 
     def wrapper(self) -> DiLoCoOptimizer:
         if self._optimizer is None or self._optimizer.learner.closed:

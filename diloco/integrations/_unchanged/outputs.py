@@ -19,7 +19,7 @@ from diloco._checkpoint.run_directory import of_this_learner
 
 _SMALL_BYTES = 16 << 20
 _CHECKPOINT = re.compile(r"checkpoint-\d+|.*\.ckpt")
-_SHARD_NUMBER = re.compile(r"\d+-of-\d+")
+_SHARD_NUMBER, _STEP_NUMBER = re.compile(r"\d+-of-\d+"), re.compile(r"checkpoint-\d|\d\d")
 
 
 class Outputs:
@@ -28,6 +28,7 @@ class Outputs:
         self._own, self._record = own, record
         self._wanted: dict[Path, Path] = {}  # by the folder that stands in for it
         self._copied: dict[Path, list[int]] = {}  # the stamps of the files that this process has copied
+        self._as_shown: dict[Path, list[int]] = {}  # and of those that it has taken from the script's folders
 
     def is_own(self, path: str | os.PathLike[str]) -> bool:
         return Path(path).resolve().is_relative_to(self._own.resolve())
@@ -68,16 +69,16 @@ class Outputs:
         """Replaces the earlier copies by this learner's files, and returns the folders that have some.
 
         A file that the script or the user has put there is never removed, and gives way only to a newer one. If its
-        name has a number, it is renamed instead, because the script alone would have counted other steps.
+        name may count steps, it is renamed instead, because the script alone would have counted others.
         """
-        copies = self._untouched_copies()
         sources = {
             wanted / file.relative_to(own): file
             for own, wanted in self._wanted.items()
             for file in own.rglob("*")
-            if file.is_file() and not self._is_borrowed(file) and not _is_untouched(file, own, wanted, copies)
+            if file.is_file() and not self._is_borrowed(file) and self._as_shown.get(file) != _stamp(file)
         }
         filled = [one for one in dict.fromkeys(self._wanted.values()) if any(one in file.parents for file in sources)]
+        copies = self._untouched_copies()
         for target, source in sources.items():
             if target not in copies and [] < _stamp(target) < _stamp(source):
                 self._set_aside(target)
@@ -88,7 +89,7 @@ class Outputs:
                 copies.add(target)
                 self._copied[source] = new
         for outdated in copies - sources.keys():
-            if any(one in outdated.parents for one in filled):
+            if any(one in outdated.parents for one in filled) and not self._has(outdated):
                 outdated.unlink(missing_ok=True)
                 with suppress(OSError):
                     os.removedirs(outdated.parent)
@@ -117,10 +118,20 @@ class Outputs:
                     _borrow_checkpoint(entry, shown)
             elif not (is_launchers or (entry in copies and shown.exists())):
                 with suppress(OSError):
-                    if not entry.is_file() or entry.stat().st_size > _SMALL_BYTES:
-                        shown.symlink_to(entry)
-                    elif _stamp(shown) < _stamp(entry):
-                        _copy(entry, shown)
+                    self._copy_or_borrow(entry, shown)
+
+    def _copy_or_borrow(self, entry: Path, shown: Path) -> None:
+        if not entry.is_file() or entry.stat().st_size > _SMALL_BYTES:
+            shown.symlink_to(entry)
+        elif _stamp(shown) <= _stamp(entry):
+            if _stamp(shown) != _stamp(entry):  # Another rank may have opened it.
+                _copy(entry, shown)
+            self._as_shown[shown] = _stamp(shown)
+
+    def _has(self, copy: Path) -> bool:
+        """Whether the learner's folder has this file of the script's folder in any form."""
+        pairs = [(own, wanted) for own, wanted in self._wanted.items() if wanted in copy.parents]
+        return any((own / copy.relative_to(wanted)).exists() for own, wanted in pairs)
 
     def _is_borrowed(self, path: Path) -> bool:
         return os.path.islink(path) and self.is_own(path.parent) and not self.is_own(path)
@@ -160,15 +171,9 @@ def _borrow_checkpoint(checkpoint: Path, link: Path) -> None:
         ) from None
 
 
-def _is_untouched(file: Path, own: Path, wanted: Path, copies: set[Path]) -> bool:
-    """Whether it is still the copy of a file that the script's folder had."""
-    original = wanted / file.relative_to(own)
-    return original not in copies and _stamp(original) == _stamp(file)
-
-
 def _is_numbered(path: Path) -> bool:
     """Whether the name may count steps. Those of a model's shards do not."""
-    return any(map(str.isdecimal, _SHARD_NUMBER.sub("", path.name)))
+    return bool(_STEP_NUMBER.search(_SHARD_NUMBER.sub("", path.name)))
 
 
 def _checkpoints_in(folder: Path) -> dict[int, Path]:

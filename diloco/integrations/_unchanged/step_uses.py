@@ -7,8 +7,10 @@ import enum
 import re
 from collections.abc import Callable, Iterator
 
-_LOGGING = re.compile(r"print|log|info|debug|warn|write|track|report|format|postfix|description|^add_|^str$|^dict$")
-_CONVERTING = ("int", "float", "min", "max", "tensor")
+_LOGGING = re.compile(
+    r"print|(^|_)(log|info|debug|warn|write|track|report|save|format|postfix|description)|^add_|^(str|dict|update)$"
+)
+_CONVERTING = ("int", "float", "min", "max")
 _FEW_STEPS = 100  # A comparison with fewer only skips the start.
 
 
@@ -41,6 +43,8 @@ def uses_of(code: ast.AST, is_count: Callable[[ast.AST], bool]) -> Iterator[tupl
                 least = _FEW_STEPS if is_order else 2
                 if (is_order and is_derived) or all(isinstance(one, int | float) and one >= least for one in numbers):
                     yield Use.ANNEALS if is_order else Use.COUNTS, parent
+            case ast.Call(ast.Attribute(ast.Name("math" | "np" | "numpy" | "torch"), name)) if name != "save":
+                yield from uses(parent, is_derived or name != "tensor")
             case ast.Call(function) if _LOGGING.search(ast.unparse(function).rpartition(".")[2]):
                 pass
             case ast.Call(function) if is_derived or ast.unparse(function).rpartition(".")[2] in _CONVERTING:

@@ -518,6 +518,21 @@ def test_a_variable_that_cannot_be_stored_is_named(launch):
     assert "would not outlast a restart, because 'best_state' cannot be stored" in said
 
 
+def test_a_value_that_is_annealed_by_a_counter_comes_to_its_end(launch):
+    loop = """
+steps, me = 0, os.environ["DILOCO_LEARNER_ID"]
+for epoch in range(epochs):
+    for batch in loader:
+        os.system(f"touch {me}; until [ -e learner-0 -a -e learner-1 ]; do sleep 0.1; done")
+        beta = steps / (21 * epochs)
+        train_on(beta * batch, 0)
+        steps += 1
+json.dump(beta, open("beta", "w"))
+"""
+    launch(loop, 4, words="--learners 2")
+    assert 0.85 < json.loads(Path("beta").read_text()) <= 1
+
+
 def test_checkpoints_go_on_where_accelerate_numbers_them(launch):
     loop = """
 accelerator.project_configuration = accelerate.utils.ProjectConfiguration(".", None, True, total_limit=3)

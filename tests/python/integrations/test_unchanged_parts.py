@@ -197,6 +197,7 @@ def test_only_a_counter_of_checkpoints_whose_uses_are_known_follows_the_run(tmp_
         ("  a.loss(min(1, n / k))", True, "moves"),
         ("  weight = 0.9 ** n|  a.loss(weight)", True, "moves"),
         ("  a.loss(beta(1, step=n))", True, "moves"),
+        ("  a.loss(math.log(n))", True, "moves"),
         ("  if n > k * k: a.unfreeze()", True, "moves"),
         ("  a.loss(n / k)", False, "refused"),
         ("  a.loss(n / k), print(a.total / n)", True, "refused"),
@@ -288,7 +289,7 @@ def files_in(folder):
 def test_a_learner_finds_the_scripts_files_and_replaces_only_what_the_script_would(tmp_path, monkeypatch):
     monkeypatch.setattr("diloco.integrations._unchanged.outputs._SMALL_BYTES", 4)
     before = dict.fromkeys(["checkpoint-20/a", "checkpoint-48/a", "checkpoint-48/b", "final/a", "final/b"], "user")
-    before |= {"log": "user", "notes": "user", "weights": "the user's", "step_7.pt": "the user's"}
+    before |= {"log": "user", "notes": "user", "weights": "the user's", "step_70.pt": "the user's"}
     for name, text in before.items():
         (file := tmp_path / "tuned" / name).parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text), os.utime(file, (1, 1))
@@ -297,18 +298,22 @@ def test_a_learner_finds_the_scripts_files_and_replaces_only_what_the_script_wou
     assert {name: (own / name).read_text() for name in before} == before and outputs.publish() == []
     outputs.before_checkpoint(str(own), 30)
     assert [one.name for one in own.glob("checkpoint-*")] == ["checkpoint-20"]
-    saved = dict.fromkeys(["checkpoint-48/a", "final/a", "weights", "step_7.pt"], "run")
+    saved = dict.fromkeys(["checkpoint-48/a", "final/a", "weights", "step_70.pt"], "run")
     for name in saved:
         outputs.before_saving(own / name)
         (own / name).parent.mkdir(exist_ok=True), (own / name).write_text("run")
     with (own / "log").open("a") as log:
         log.write(", run")
+    absent = Outputs(tmp_path / "c", tmp_path / "copies")
+    Path(absent.redirect(str(wanted)), "result").write_text("run")
     assert files_in(wanted) == before and (own / "final/b").read_text() == "user"
     outputs.publish(), Outputs(tmp_path / "a", tmp_path / "copies").redirect(str(wanted)), outputs.publish()
-    aside = {f"earlier-{name}": before.pop(name) for name in ("checkpoint-48/a", "checkpoint-48/b", "step_7.pt")}
+    aside = {f"earlier-{name}": before.pop(name) for name in ("checkpoint-48/a", "checkpoint-48/b", "step_70.pt")}
     assert files_in(wanted) == before | aside | saved | {"log": "user, run"}
     other = Path(Outputs(tmp_path / "b", tmp_path / "copies").redirect(str(wanted)))
     assert [one.name for one in other.glob("checkpoint-*")] == ["checkpoint-20"]
+    absent.publish()
+    assert files_in(wanted).keys() >= before.keys() | {"result"}
 
 
 def test_a_checkpoint_that_cannot_be_linked_is_refused(tmp_path, monkeypatch):

@@ -32,10 +32,11 @@ class EpochSums:
             divisions = list(_divisions_of(name, rest))
             by_size = [node for node, divisor in divisions if self.is_size(inner, divisor)]
             by_count = [node for node, divisor in divisions if any(mentions(one, counts) for one in divisor)]
+            by_size += [one for one in ast.walk(step) if _divides(one) and self.is_size(inner, [one.right])]
             if by_size and (by_count or isinstance(step, ast.Call)):
                 raise _refusal(inner, by_size[0])
-            if by_size or any(self.is_size(inner, [one.right]) for one in ast.walk(step) if _divides(one)):
-                self._names |= {name} if not isinstance(step, ast.Call) else set()
+            if by_size:
+                self._names.add(name)
             elif inner.frame is not outer.frame and not divisions and _is_returned(name, rest):
                 for node, divisor in _divisions_of(inner.frame.f_code.co_name, outer.node):
                     if self.is_size(outer, divisor):
@@ -53,7 +54,7 @@ class EpochSums:
     def scale(self, loop: Statement, batches: int) -> None:
         """Makes the sums over so many batches those of a whole epoch."""
         for name in self._names if batches else ():
-            with suppress(ValueError):  # The script has not come to define it.
+            with suppress(ValueError, TypeError):  # The script has not come to give it a number.
                 value = loop.value(ast.parse(name, mode="eval").body)
                 loop.assign(name, _scaled(value, math.ceil(self._sizes[0]) / batches))
 
