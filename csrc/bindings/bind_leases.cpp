@@ -59,7 +59,6 @@ Lease lease_in(const py::dict& given) {
   take("after", request.after);
   take("rewinds", request.rewinds);
   take("file", request.file);
-  take("tolerant", request.tolerant);
   take("recalls", request.recalls);
   request.dataset.kind = static_cast<DatasetKind>(kind);
   for (const auto& [id, token, read, marks] : batches) {

@@ -77,7 +77,6 @@ constexpr auto kLeaseFields = [](auto& io, auto& m) {
   io.field("after", m.after);
   io.field("rewinds", m.rewinds);
   io.field("file", m.file, text_form(kMaxLearnerId));
-  io.field("tolerant", m.tolerant);
   io.field("recalls", m.recalls);
 };
 

@@ -69,7 +69,6 @@ struct Lease {
   std::uint64_t after = 0;    // The batches follow the one with this id, or are the oldest that the learner has.
   std::uint64_t rewinds = 0;  // The learner has obeyed this many.
   std::string file = {};      // With `recalls`, it asks how far this file was read as a part of other streams.
-  bool tolerant = false;      // Samples that differ from the run's are no reason to refuse it.
 };
 
 struct LeaseGrant {

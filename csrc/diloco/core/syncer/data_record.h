@@ -23,7 +23,6 @@ struct DataRecord {
   std::string name;
   DatasetKey key;
   SampleDigests digests;
-  std::vector<SampleDigests> variants;  // Tolerant learners have leased it with these.
   bool leased = false;                  // It is the dataset that is leased under its name at present.
   bool local = false;                   // The first site has leased it.
   bool trained = false;                 // A batch has been reported, although it may not be merged.
