@@ -18,6 +18,7 @@ from diloco.integrations._around import replace
 from diloco.integrations._unchanged.loop.source import is_installed
 from diloco.integrations._unchanged.step_uses import Use, uses_of
 
+_FRAMEWORKS = ("builtins", "diloco", "lightning", "pytorch_lightning", "torch", "transformers")
 _TRAINS = re.compile("compute_loss|forward|training_step|step_begin|batch_start")
 
 
@@ -28,32 +29,32 @@ class _Method(NamedTuple):
 
 
 def _methods_with_step(objects: Iterable[object]) -> list[_Method]:
-    """Lists the methods that need one of the two steps. Raises ValueError for one that needs both."""
-    kinds = dict.fromkeys(kind for one in objects for kind in type(one).__mro__)
+    """Lists the methods that need one of the two steps. Raises ValueError for one of the script that needs both."""
+    kinds = dict.fromkeys(kind for one in objects for kind in type(one).__mro__ if _package_of(kind) not in _FRAMEWORKS)
     return [method for kind in kinds for name in vars(kind) for method in _classified(kind, name)]
+
+
+def _package_of(kind: type) -> str:
+    return kind.__module__.partition(".")[0]
 
 
 def _classified(kind: type, name: str) -> Iterator[_Method]:
     function = member.fget if isinstance(member := vars(kind)[name], property) else member
-    if not inspect.isfunction(function):
+    if name == "global_step" or not inspect.isfunction(function):
         return
     with suppress(AttributeError, OSError, SyntaxError):  # It has no source.
-        code = inspect.unwrap(function).__code__
-        if (
-            "global_step" not in code.co_names
-            or is_installed(code.co_filename)
-            or kind.__module__.startswith("diloco.")
-        ):
+        if "global_step" not in (code := inspect.unwrap(function).__code__).co_names:
             return
         source = textwrap.dedent(inspect.getsource(function))
         uses = dict(uses_of(ast.parse(source), lambda node: getattr(node, "attr", "") == "global_step"))
-        if Use.ANNEALS in uses and Use.COUNTS in uses:
+        if Use.ANNEALS in uses and Use.COUNTS in uses and not is_installed(code.co_filename):
             raise ValueError(
                 f"--trainer cannot divide among learners a script whose {kind.__name__}.{name}() needs the run's step "
                 f"in `{ast.unparse(uses[Use.ANNEALS])}`, and one learner's in `{ast.unparse(uses[Use.COUNTS])}`. Move "
                 "the first into a method of its own, which reads global_step itself"
             )
-        if Use.COUNTS in uses or re.search("checkpoint-|PREFIX_CHECKPOINT_DIR", source):
+        finds_files = re.search("checkpoint-|PREFIX_CHECKPOINT_DIR", source)
+        if Use.COUNTS in uses or finds_files or _package_of(kind) == "trl":  # TRL counts its generations by it.
             yield _Method(kind, name, anneals=False)
         elif Use.ANNEALS in uses or (Use.PASSES in uses and _TRAINS.search(name)):
             yield _Method(kind, name, anneals=True)

@@ -41,7 +41,10 @@ def test_the_runs_position_outranks_a_loaded_one_under_any_call(syncer, life, or
     second = life(run, "a", loader(range(99)), lambda *both: [known[call](*both) for call in calls.split()])
     assert second.train(1) == [following]
     second.stop()
-    assert life(run, "a", loader(range(99))).train(1) == [following + 1]
+    third = life(run, "a", loader(range(99)))
+    assert third.train(1) == [following + 1]
+    third.stop()
+    assert life(run, "a", loader(range(99), name="again")).train(1) == [0]
 
 
 @pytest.mark.parametrize("call", CALLS)

@@ -166,12 +166,12 @@ def test_a_checkpoint_at_the_end_is_refused_and_leaves_no_trace_in_the_run(train
 def test_a_run_that_has_begun_from_a_checkpoint_keeps_its_own_position_after_a_kill(train, tmp_path, monkeypatch, kind):
     """The Trainer looks for the last checkpoint, and its learner has none of its own yet."""
     train(kind, 1)
-    monkeypatch.setenv("KILL_AT", "16")
+    monkeypatch.setenv("KILL_AT", "6")
     notes, _ = train(kind, 1, last_of_trainer(tmp_path) if kind == "trainer" else CHECKPOINTS[kind], learners=2)
     assert 56 <= len(notes) < 56 + 16 + 1 and max(rates(notes)) == pytest.approx(0.01 * 56 / 96)
     assert min(rates(notes)) < 0.01 * 4 / 96
-    restarted = [row["adam_step"] for row in notes if row["name"] == "learner-0"][16:]
-    assert kind == "accelerate" or min(restarted, default=41) > 40  # A loop's repeated epochs come before its state.
+    restarted = [row["adam_step"] for row in notes if row["name"] == "learner-0"][6:]
+    assert min(restarted) > 40  # The checkpoint has 40.
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])

@@ -51,8 +51,10 @@ def note(optimizer, batch, **more):
     row["samples"] = batch["x"][:, 0].tolist()
     with io.FileIO("notes", "a") as file:  # Unlike open(), it reaches the real file in every learner.
         file.write(f"{json.dumps(row)}\n".encode())
-    if name == "learner-0" and Path("notes").read_text().count(name) == int(os.environ.get("KILL_AT", 0)):
-        os.kill(os.getpid(), 9)
+    if Path("notes").read_text().count("learner-0") == int(os.environ.get("KILL_AT", -1)):
+        if name == "learner-0":
+            os.kill(os.getpid(), 9)
+        time.sleep(1)  # It leaves steps for the killed learner, and goes on stepping as its donor.
     learners = int(os.environ.get("LEARNERS") or os.environ.get("DILOCO_SHARE", "0/1").partition("/")[2])
     while len({json.loads(line)["name"] for line in Path("notes").read_text().splitlines()}) < learners:
         time.sleep(0.05)  # They meet at their first step.
