@@ -92,11 +92,6 @@ class RunDirectory:
         return self.path / "learners"
 
     @property
-    def layout_mark(self) -> Path:
-        """An empty file in a run whose launches may choose their ranks, which those of earlier releases did not."""
-        return self.path / ".laid-out"
-
-    @property
     def script_results(self) -> Path:
         """The folder in which unchanged scripts take turns, and note what they have saved."""
         return self.path / ".scripts"
@@ -181,10 +176,6 @@ class RunDirectory:
 
     def abandoned(self) -> list[Path]:
         return [folder for _, folder in self._numbered("abandoned-*/snapshots/*")]
-
-    def has_abandoned(self) -> bool:
-        """Returns whether going back has set a state aside, which a start in a new directory does not."""
-        return any(self.path.glob("abandoned-*"))
 
     def next_snapshot(self, tokens: int) -> Path:
         used = self._numbered("snapshots/*") + self._numbered("abandoned-*/snapshots/*")

@@ -53,7 +53,7 @@ class LaunchOptions:
     alone_s: float = 21600.0  # that a joined site trains without its syncer
     take_over: bool = False
     trainer: bool = False  # whether the launcher joins an unchanged script
-    keep_momentum: bool = False  # when the run goes back
+    keep_momentum: bool = False  # when the run goes back; it may have built up at a far higher learning rate
     patient: bool = False  # whether `stop_s` counts only time without progress, as it does unless the user sets it
     bind: str = ""  # the addresses to which those of `listen` are forwarded
     key_dir: str = ""  # for the secret keys, if they are not kept in `out`
@@ -131,14 +131,7 @@ class LaunchOptions:
 
     @classmethod
     def from_json(cls, text: str) -> LaunchOptions:
-        """Reads the options of a stored job. One of version 0.2 lacks `take_over`, and went back with its momentum."""
-        given = json.loads(text)
-        return cls(**{"keep_momentum": "take_over" not in given} | given)
-
-    @property
-    def clears_momentum(self) -> bool:
-        """Whether going back drops the outer momentum, which may have built up at a far higher learning rate."""
-        return self.directory.has_abandoned() and not self.keep_momentum
+        return cls(**json.loads(text))
 
     def as_json(self) -> str:
         return json.dumps(asdict(self))

@@ -33,6 +33,7 @@ _OF_THE_SYNCER = (
     *("shard_nodes", "snapshot_every_s", "keep_snapshots", "from_snapshot", "http", "http_public", "take_over"),
     "keep_momentum",
 )
+_STOP_S = 60.0
 _OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s", "syncer")
 
 
@@ -58,11 +59,25 @@ def launch(
         str, typer.Option(metavar="DIRECTORY", help="Where model, state and logs go. A run that is there continues.")
     ] = "diloco-run",
     learners: Annotated[
-        int, typer.Option(min=0, metavar="N", help="Learners, each of them one torchrun job. --listen allows 0.")
-    ] = 2,
+        int | None,
+        typer.Option(
+            min=0,
+            max=65536,
+            metavar="N",
+            help="Learners, each of them one torchrun job. The default is 2, or under --trainer what suits the GPUs. "
+            "--listen allows 0.",
+        ),
+    ] = None,
     ranks: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Processes of each learner, on each of its nodes.")
-    ] = 1,
+        int | None,
+        typer.Option(
+            min=1,
+            max=256,
+            metavar="N",
+            help="Processes of each learner, on each of its nodes. The default is 1, or under --trainer one for "
+            "each GPU.",
+        ),
+    ] = None,
     max_tokens: Annotated[
         str | None, typer.Option(metavar="N", help="The token budget, such as 1e9. Without it the script decides.")
     ] = None,
@@ -89,7 +104,10 @@ def launch(
     gpus: Annotated[
         int | None,
         typer.Option(
-            min=0, metavar="N", help="GPUs of a learner's node, or 0 for the CPU. The default is an equal share."
+            min=0,
+            max=256,
+            metavar="N",
+            help="GPUs of a learner's node, or 0 for the CPU. The default is an equal share.",
         ),
     ] = None,
     max_restarts: Annotated[
@@ -102,15 +120,15 @@ def launch(
         ),
     ] = None,
     stop_s: Annotated[
-        float,
+        float | None,
         typer.Option(
             min=1,
             max=86400,
             metavar="S",
-            help="How long learners may take to deliver and leave. Unless you set it or SIGTERM stops the launch, only "
-            "time without progress counts.",
+            help="A deadline for the learners to deliver and leave. Without it they have as long as they make "
+            "progress, or 60 s after SIGTERM.",
         ),
-    ] = 60.0,
+    ] = None,
     module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m.")] = False,
     trainer: Annotated[
         bool,
@@ -196,7 +214,9 @@ def launch(
             min=1, max=2**31 - 1, metavar="UID", help="With --kubernetes: the pods' user, for restricted pod security."
         ),
     ] = None,
-    nodes: Annotated[int, typer.Option(min=1, metavar="N", help="On a cluster: the hosts of each learner.")] = 1,
+    nodes: Annotated[
+        int, typer.Option(min=1, max=4096, metavar="N", help="On a cluster: the hosts of each learner.")
+    ] = 1,
     shard_nodes: Annotated[
         bool, typer.Option("--shard-nodes", help="On a cluster: a host for each shard. Kubernetes needs --claim.")
     ] = False,
@@ -214,7 +234,7 @@ def launch(
         Path | None,
         typer.Option(
             metavar="FILE.invite",
-            help="Add these learners to another site's run. It gives up if no syncer answers within --stop-s.",
+            help="Add these learners to another site's run. It waits 60 s, or --stop-s, for the syncer to answer.",
         ),
     ] = None,
     key_file: Annotated[
@@ -305,6 +325,7 @@ def launch(
     from diloco._launcher.sites.proxy import given_proxy
 
     way_out = given_proxy(proxy)
+    learners, ranks = 2 if learners is None else learners, ranks or 1
     on_cluster = slurm or kubernetes is not None
     if join is None:
         _refuse(context, _OF_A_JOINING_SITE, "without --join; add that, or leave it out")
@@ -337,7 +358,7 @@ def launch(
         if used and kubernetes is None:
             raise CommandError(f"{flag} has no effect without --kubernetes; add that, or leave it out")
     times = {"--snapshot-every-s": snapshot_every_s, "--hang-s": hang_s, "--save-s": save_s, "--alone-s": alone_s}
-    for flag, seconds in times.items():
+    for flag, seconds in (times | {"--stop-s": stop_s or 0}).items():
         if not math.isfinite(seconds):
             raise CommandError(f"{flag}: expected a finite number of seconds, got {seconds}")
     if os.path.basename(script) in ("trl", "trl.cli"):
@@ -366,8 +387,8 @@ def launch(
         shards=shards,
         gpus=gpus,
         max_restarts=max_restarts,
-        stop_s=stop_s,
-        patient=not _is_given(context, "stop_s"),
+        stop_s=stop_s or _STOP_S,
+        patient=stop_s is None,
         settings=checked_settings(setting or [], preset, max_tokens),
         config=config,
         merge_device=checked_device(merge_device, on_cluster),
@@ -411,7 +432,6 @@ def launch(
         print(coded("loopback-proxy", f"{text} A proxy elsewhere must listen on an address that the nodes reach."))
     if kubernetes is not None:
         return manifests.write(options, kubernetes)
-    layout.mark_if_new(options)
     if slurm:
         return job.submit(options, sbatch_words)
     return run(options, local.placement(options))

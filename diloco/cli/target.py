@@ -86,13 +86,7 @@ def _candidates(run: Path, launch: _Launch | None) -> Iterator[Target]:
     if not (address := public and config.document(public, "file").strip()):
         return
     own = secrets_of(run / "keys") / ("learner.secret" if has_joined(run) else "operator.secret")
-    if not own.exists():
-        # Without keys nothing tells this run from another one that has its port, later or on this other host. So the
-        # address counts only for the launchers of earlier releases, which keep neither of these files.
-        if not any((run / name).exists() for name in ("launch.json", "result.json")):
-            yield Target(address, "", "")
-        return
-    if not (launch or is_private(own)):  # This is a copy, whose modes its first launch mends.
+    if not own.exists() or not (launch or is_private(own)):  # The first launch of a copy mends its modes.
         return
     keys = str(own), str(own.with_name("syncer.public"))
     yield Target(address, *keys)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 from diloco._base.display.command import CommandError
 from diloco._base.errors import counted
@@ -19,22 +17,15 @@ from diloco.integrations._unchanged.accelerate_config import AccelerateConfig
 def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) -> tuple[LaunchOptions, str]:
     """Returns the completed options, and a line about the configuration. `given` are the names of the user's options.
 
-    A run of an earlier release goes on as it began, unless a configuration is `named`. On Kubernetes it may be one.
-    Only a `named` configuration is refused, because the same command has worked in release 0.3.0.
+    This machine's default configuration says nothing about the pods of a cluster.
     """
     keys, program = accelerate_config.trl_keys(options.program)
-    name = named or keys.get("accelerate_config") or accelerate_config.default_file()
-    if not named and ("kubernetes" in given or _began_without_layout(options)):
-        line = f"This run does not use accelerate's configuration {name}, unless you name it with --accelerate-config."
-        return options, line if name else ""
+    name = named or keys.get("accelerate_config") or ("kubernetes" not in given and accelerate_config.default_file())
     try:
         config = accelerate_config.read(name, keys) if name and name != "none" else None
     except CommandError as error:
-        if named:
-            raise
-        config, line = None, f"This run goes on without a configuration: {error}."
-    else:
-        line = str(config or "")
+        raise CommandError(f"{error}. To launch without a configuration, give --accelerate-config none") from None
+    line = str(config or "")
     if config:
         options = replace(options, program=program)
     elif "mixed_precision" in keys and not name:
@@ -50,20 +41,6 @@ def laid_out(options: LaunchOptions, named: str | None, given: Collection[str]) 
         if config.is_sharded and ranks < config.processes:
             line += f" A learner shards the model over {counted(ranks, 'rank')}, and not over its {config.processes}."
     return options, line
-
-
-def mark_if_new(options: LaunchOptions) -> None:
-    """Lets the later launches of a new run choose as its first one has."""
-    if options.trainer and not _began_without_layout(options):
-        options.make_directory()
-        with suppress(OSError):
-            options.directory.layout_mark.touch()
-
-
-def _began_without_layout(options: LaunchOptions) -> bool:
-    run = options.directory
-    has_trained = options.model.exists() or any(options.state.glob("*")) or any(Path(options.out).glob("timeline-*"))
-    return has_trained and not run.layout_mark.exists()
 
 
 def _on_nodes(options: LaunchOptions, config: AccelerateConfig | None) -> LaunchOptions:

@@ -41,7 +41,6 @@ from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF, EndingReport, Reports, task_of
 
-_LIMITS = {"hang": 0, "stop": 60, "alone": 0}  # in seconds, for the manifests of a release that lacks one
 _LEDGER_BYTES = 1 << 20
 _WAIT_FOR_SYNCER_S = 600.0
 _ENDED_WITHOUT_POD = (
@@ -210,7 +209,7 @@ def main() -> int:
     rewrite = client.tunnel.with_real_addresses if own.get("--proxy") else None
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, relayed_output(rewrite):
         listener = Listener(scratch, report)
-        hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
+        hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", 0)) for one in ("hang", "stop", "alone"))
         os.environ[config.GRACE_VARIABLE] = str(WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s))
         os.environ[config.LOCKSTEP_VARIABLE] = "1" if view.lockstep else ""
         watchdog = Watchdog(

@@ -72,7 +72,7 @@ def syncer_command(
         command += ["--http-record", options.out]
     if not role.parked and (origin := options.directory.origin()):  # It is read only until the weights are stored.
         command += ["--from-snapshot", str(origin.folder)]
-        if options.clears_momentum:
+        if not options.keep_momentum:
             command.append("--clear-momentum")
     if placement.keys:
         command += ["--key-file", str(secrets_of(placement.keys) / "syncer.secret")]

@@ -17,7 +17,7 @@ from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.core.events import Ending, Outcome
 from diloco._launcher.core.view import View
 
-# A Job of Kubernetes sees only the exit status, and stored manifests name these numbers.
+# A Job of Kubernetes sees only the exit status.
 STATUS_OF = {
     Outcome.FINISHED: 0,
     Outcome.STOPPED: 0,

@@ -107,8 +107,6 @@ def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator
     directory.record_origin(wanted)
     kept = f" What it abandons is kept in {aside.folder} until you remove it." if aside.folder.exists() else ""
     yield f"The run goes back to the snapshot {options.from_snapshot}.{kept}"
-    if not directory.has_abandoned():
-        yield "A new --out keeps the snapshot's outer momentum. For a lower learning rate, go back in the old --out."
     yield (
         "The optimizer state returns in a Trainer and where the script calls recover(), unless the script "
         "loads a later checkpoint of its own."

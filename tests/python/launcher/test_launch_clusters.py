@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import signal
@@ -15,7 +14,7 @@ import torch
 from ended import gone
 from launch import SUPPORT, output_of, run_diloco
 from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model, seen_by, training, until
-from pods import node_of, read_manifests, start_pod, write_manifests
+from pods import node_of, start_pod, write_manifests
 from slurm_cluster import Cluster
 
 from diloco._checkpoint.run_directory import RunDirectory
@@ -29,7 +28,6 @@ from diloco._launcher.state.endings import NEVER_AGAIN
 from diloco._model.state.serialise import unpack
 
 RECOVERS = SUPPORT / "recovering_script.py"
-RELEASED = Path(__file__).parents[2] / "released/clusters"
 
 
 @pytest.mark.netns
@@ -205,33 +203,6 @@ def test_the_pods_of_the_manifests_train_to_the_budget(host, process, tmp_path: 
     assert syncer.wait() == 0, syncer.tail()
     assert_delivered(out, events(out, "join")[-1])
     saved_model(out)
-
-
-@pytest.mark.netns
-@pytest.mark.timeout(300)
-@pytest.mark.usefixtures("warm_scripts")
-def test_the_job_script_of_a_release_still_trains(host, process, cleanup, tmp_path_factory) -> None:
-    home = tmp_path_factory.mktemp("slurm")
-    cluster = Cluster(home, host("cluster"), process)
-    cleanup.callback(cluster.close)
-    shutil.copy(RECOVERS, home / "train.py")
-    (home / "run/logs").mkdir(parents=True)
-    path = f"--export=ALL,PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
-    cluster.ask("sbatch", f"--chdir={home}", path, RELEASED / "job.sh")
-    until(lambda: cluster.ask("squeue", "-h", "-t", "all", "-o", "%T") == "COMPLETED", lambda: logs(home / "run"))
-    assert events(home / "run", "merge") and (home / "run/model.safetensors").exists()
-
-
-@pytest.mark.netns
-@pytest.mark.timeout(300)
-@pytest.mark.usefixtures("warm_scripts")
-def test_the_manifests_of_a_release_still_train(host, process, tmp_path: Path) -> None:
-    manifests = read_manifests(RELEASED)
-    shutil.copy(RECOVERS, tmp_path / "train.py")
-    node = node_of(manifests, "127.0.0.1", host, tmp_path)
-    for pod in [start_pod(process, node, tmp_path, manifests, job) for job in ("-learners", "-syncer")]:
-        assert pod.wait(100) == 0, pod.tail()
-    assert events(tmp_path / "volume", "merge") and (tmp_path / "volume/model.safetensors").exists()
 
 
 @pytest.mark.netns

@@ -3,6 +3,7 @@
 import os
 import shutil
 from importlib import resources
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -86,16 +87,17 @@ def test_the_option_comes_before_trls_key_and_that_before_the_default_file(launc
     assert launch("--accelerate-config zero3", program=sft)[0].accelerate[stage] == "3"
 
 
-@pytest.mark.parametrize("is_earlier", [False, True])
-def test_a_run_continues_as_it_began(launch, tmp_path, is_earlier):
+def test_a_stored_run_is_laid_out_like_a_new_one(launch, tmp_path):
     os.mkdir("accelerate"), shutil.copy(SHIPPED / "multi_gpu.yaml", "accelerate/default_config.yaml")
-    if not is_earlier:
-        launch()
-    (tmp_path / "run/state/learners").mkdir(parents=True)
-    for _ in range(2):
-        options, said = launch()
-        assert options.ranks == (1 if is_earlier else 4)
-        assert ("does not use accelerate's configuration" in said) == is_earlier == (not options.accelerate)
+    shutil.copytree(Path(__file__).parents[2] / "released/c6fbc99/t", tmp_path / "run")
+    options, _ = launch()
+    assert options.ranks == 4 and options.accelerate
+
+
+@pytest.mark.parametrize(("words", "patient"), [("", True), ("--stop-s 60", False)])
+def test_a_stop_has_a_deadline_only_if_one_is_given(launch, words, patient):
+    options, _ = launch(words)
+    assert (options.stop_s, options.patient) == (60, patient)
 
 
 @pytest.mark.parametrize(("name", "why"), [("fsdp1", "got FSDP1"), ("zero4", "one of TRL's"), ("bad", "Correct it")])
@@ -105,11 +107,11 @@ def test_a_file_that_cannot_be_used_is_refused(launch, tmp_path, name, why):
     assert options is None and why in said and not os.path.exists("run")
 
 
-def test_a_default_file_that_cannot_be_used_does_not_stop_a_released_command(launch):
+def test_a_default_file_that_cannot_be_used_is_refused_too(launch):
     os.mkdir("accelerate"), shutil.copy(SHIPPED / "fsdp1.yaml", "accelerate/default_config.yaml")
     options, said = launch()
-    assert options.ranks == 4 and not options.accelerate
-    assert "goes on without a configuration" in said and "got FSDP1" in said
+    assert options is None and "got FSDP1" in said and "--accelerate-config none" in said
+    assert launch("--accelerate-config none")[0].ranks == 4
 
 
 @pytest.mark.parametrize(

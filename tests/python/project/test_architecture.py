@@ -20,7 +20,6 @@ LAYERS = {
     "diloco._model": "state optim island values dist *",
 }
 EXTENSIONS = {"_C", "_C_lab"}
-RELEASED_ENTRY_POINTS = {"diloco._tools.launch.__main__", "diloco._tools.launch.island"}
 
 
 def imports(module):
@@ -59,7 +58,7 @@ def test_imports_run_one_way(package):
         name = module.removeprefix(f"{package}.").partition(".")[0]
         return layers.index(name if name in layers else "*")
 
-    inside = {module for module in FILES if within(module, [package])} - RELEASED_ENTRY_POINTS
+    inside = {module for module in FILES if within(module, [package])}
     assert set(map(layer, inside)) == set(range(len(layers)))
     assert not [(a, b) for a in inside for b in imports(a) if b in inside and layer(b) < layer(a)]
 

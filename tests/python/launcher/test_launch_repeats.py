@@ -1,6 +1,5 @@
-"""What commands and jobs of earlier releases get from the launcher, as docs/reference/compatibility.md lists it."""
+"""When a launch runs a finished script again, and the limits on restarts and snapshots."""
 
-import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -41,17 +40,6 @@ def test_a_finished_script_runs_again_when_its_configuration_is_edited(words):
     assert finished_after_writing("a.yaml", "epochs: 1")
 
 
-def test_going_back_keeps_the_momentum_on_request_and_in_a_job_of_version_0_2():
-    def job(*lacking):
-        given = json.loads(OPTIONS.as_json())
-        return LaunchOptions.from_json(json.dumps({name: given[name] for name in given.keys() - lacking}))
-
-    Path("run/abandoned-1").mkdir()
-    assert job().clears_momentum and job("keep_momentum").clears_momentum
-    assert not job("keep_momentum", "take_over", "trainer").clears_momentum
-    assert not replace(OPTIONS, keep_momentum=True).clears_momentum
-
-
 @pytest.mark.parametrize(("limit", "restarts"), [(3, 3), (None, 36)])
 def test_restarts_end_at_the_given_limit_or_after_six_hours(limit, restarts):
     context, granted = Context(replace(OPTIONS, max_restarts=limit), in_pod=False), 0
@@ -62,6 +50,6 @@ def test_restarts_end_at_the_given_limit_or_after_six_hours(limit, restarts):
     assert granted == restarts
 
 
-def test_the_three_snapshots_that_version_0_2_kept_are_still_kept():
+def test_the_last_three_snapshots_are_always_kept():
     times = [3600.0 * hour for hour in range(30)]
     assert {27, 28, 29} == retention.kept(times, 3) < retention.kept(times, None)
