@@ -2,12 +2,12 @@
 torchrun --nproc-per-node 2 examples/streaming_collective.py
 
 The ranks of one torchrun job are the learners, each with its own data. Fragments of the model travel to all ranks while
-training goes on, and are merged one step later. Started without torchrun it starts torchrun on itself.
+training goes on, and are merged one step later. Started without torchrun, it starts its ranks itself.
 """
 
 import argparse
 import os
-import sys
+import tempfile
 
 import torch
 from torch import distributed, nn
@@ -22,11 +22,6 @@ def options() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--ranks", type=int, default=2, help="learners, when started without torchrun")
     return parser.parse_args()
-
-
-def start_torchrun(ranks: int) -> None:
-    launch = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks), *sys.argv]
-    os.execv(sys.executable, [sys.executable, *launch])
 
 
 class Block(nn.Module):
@@ -100,13 +95,22 @@ def train(steps: int) -> None:
     assert last <= 0.9 * first, (first, last)
 
 
+def run_rank(rank: int, ranks: int, meeting: str, steps: int) -> None:
+    distributed.init_process_group("gloo", init_method=meeting, rank=rank, world_size=ranks)
+    train(steps)
+    distributed.destroy_process_group()  # After an error NCCL would wait here for the other ranks, and hide it.
+
+
 def main() -> None:
     given = options()
-    if "RANK" not in os.environ:
-        start_torchrun(given.ranks)
-    distributed.init_process_group("gloo")
-    train(given.steps)
-    distributed.destroy_process_group()  # After an error NCCL would wait here for the other ranks, and hide it.
+    if "RANK" in os.environ:
+        run_rank(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), "env://", given.steps)
+        return
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"  # Gloo has no keys, so other machines must not reach it.
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as folder:
+        arguments = given.ranks, f"file://{folder}/store", given.steps
+        torch.multiprocessing.start_processes(run_rank, arguments, given.ranks, start_method="fork")
 
 
 if __name__ == "__main__":

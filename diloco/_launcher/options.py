@@ -125,7 +125,7 @@ class LaunchOptions:
 
     def make_directory(self) -> None:
         try:
-            Path(self.out, "logs").mkdir(parents=True, exist_ok=True)
+            Path(self.out, "logs").mkdir(0o700, parents=True, exist_ok=True)  # A script may print its secrets.
         except OSError as error:
             raise CommandError(f"cannot make --out {self.out}: {error.strerror}; choose another directory") from None
 

@@ -9,7 +9,6 @@ from typing import Annotated
 import typer
 
 from diloco._base.display.command import CommandError, exits
-from diloco._base.errors import coded
 
 
 @exits("invite", {OSError: 1})
@@ -37,7 +36,7 @@ def invite(
     from diloco._launcher.clusters import kubernetes
     from diloco._launcher.sites import admission
     from diloco._launcher.sites.invitation import checked_site
-    from diloco._launcher.sites.private import is_private, keeps_secrets, secrets_of
+    from diloco._launcher.sites.private import keeps_secrets, secrets_of
 
     if revoke and (file or public_key or may_host):
         raise CommandError("--file, --public-key and --may-host have no effect with --revoke; leave them out")
@@ -58,13 +57,13 @@ def invite(
         private = secrets_of(run / "keys")
         hides = private != run / "keys" and private.is_dir() and not (public_key or keeps_secrets(Path()))
         file = file or (private if hides else Path()) / f"{site}.invite"
+        if not (public_key or keeps_secrets(file.parent)):
+            raise CommandError(f"others could read the secret key in {file}; give --file a place on a private disk")
         admission.invite(run / "keys", checked_site(site), public_key, file)
         if may_host:
             admission.allow_hosting(run / "keys", site)
         own_key = ["--key-file", public_key.with_suffix(".secret").name] if public_key else []
         print(f"Wrote {file}." + ("" if public_key else " It contains a secret key, so send it privately."))
-        if not (public_key or is_private(file)):
-            print(coded("secret-exposed", f"Warning: others can read {file}. Give --file a place on a private disk."))
         words = shlex.join(["--join", file.name, *own_key, *(["--listen", "HOST:PORT"] if may_host else [])])
         print(f"The site joins with `diloco launch {words} SCRIPT`, and adds --trainer if this site has that option.")
     if command := kubernetes.update_allow_list(run):

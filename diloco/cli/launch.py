@@ -341,8 +341,6 @@ def launch(
         _refuse(context, ("bind", "key_dir"), "with --kubernetes, which has Services and Secrets; leave it out")
     else:
         _refuse(context, ("secret", "env"), "without --kubernetes, since learners inherit your variables; leave it out")
-    if not (has_keys := bool(listen or join or slurm)):
-        _refuse(context, ("key_dir",), "without --listen, --join or --slurm; leave it out")
     if from_snapshot is None:
         _refuse(context, ("keep_momentum",), "without --from-snapshot; add that, or leave it out")
     if not trainer:
@@ -419,7 +417,7 @@ def launch(
         options, line = layout.laid_out(options, accelerate_config, named)
         if line:
             print(line, flush=True)
-    if has_keys and kubernetes is None:
+    if kubernetes is None:
         options = replace(options, key_dir=os.path.abspath(key_dir) if key_dir else choose_key_dir(options.keys))
     if join:
         invitation = addresses.invitation_at(join, syncer)

@@ -10,7 +10,10 @@
 #include <cerrno>
 #include <cstdint>
 #include <cstring>
+#include <map>
+#include <mutex>
 #include <sstream>
+#include <utility>
 
 #include "diloco/base/descriptor.h"
 #include "diloco/base/errors.h"
@@ -140,7 +143,16 @@ std::optional<ClientKeys> read_client_keys(const KeyFiles& files) {
                                   "syncer_key_file (DILOCO_SYNCER_KEY_FILE), the syncer's .public file; got only ") +
                       (files.own.empty() ? "syncer_key_file" : "key_file"));
   }
-  return ClientKeys{read_key_pair(files.own), read_syncer_key(files.syncer)};
+  static std::mutex mutex;
+  static std::map<std::pair<std::string, std::string>, ClientKeys> last_read;
+  const std::lock_guard lock(mutex);
+  try {
+    return last_read[{files.own, files.syncer}] = ClientKeys{read_key_pair(files.own), read_syncer_key(files.syncer)};
+  } catch (const ConfigError&) {
+    const auto known = last_read.find({files.own, files.syncer});
+    if (known == last_read.end() || (::access(files.own.c_str(), F_OK) == 0 && ::access(files.syncer.c_str(), F_OK) == 0)) throw;
+    return known->second;
+  }
 }
 
 std::optional<ServerKeys> read_server_keys(const std::string& key_file, const std::string& allow_list) {

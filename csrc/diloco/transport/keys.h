@@ -29,7 +29,8 @@ struct ClientKeys {
   KeyPair own;
   std::string syncer;  // its public key
 };
-// nullopt if neither file is named; ConfigError if only one is.
+// nullopt if neither file is named; ConfigError if only one is. If the files have been deleted since this process last read them, it gets
+// the same keys again, so that a run whose directory is removed can still be stopped and saved.
 std::optional<ClientKeys> read_client_keys(const KeyFiles& files);
 
 struct ServerKeys {

@@ -9,6 +9,7 @@ import ctypes
 import json
 import logging
 import math
+import os
 import sys
 import time
 from dataclasses import dataclass
@@ -128,6 +129,7 @@ def serve(job: Job, pipe: Connection) -> None:
     torch.set_num_threads(1)
     keep_freed_memory(False)
     logging.getLogger("diloco").setLevel(logging.ERROR)  # nobody at the syncer's address is what "alone" is for
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"  # It has no keys.
     distributed.init_process_group(
         "gloo", init_method=f"file://{job.store}", rank=job.rank, world_size=job.ranks, timeout=TIMEOUT
     )

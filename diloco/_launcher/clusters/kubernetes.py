@@ -28,7 +28,7 @@ from diloco._launcher.node.nodes import variables_of_nodes
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites import keys
 from diloco._launcher.sites.admission import record_address
-from diloco._launcher.sites.private import PASSWORD_FILE, is_private, secrets_of, write_private
+from diloco._launcher.sites.private import PASSWORD_FILE, keeps_secrets, secrets_of, write_private
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF
 
 _RUN = Path("/diloco/run")
@@ -49,6 +49,8 @@ def write(options: LaunchOptions, image: str) -> int:
         raise CommandError(f"--merge-device: a pod has its own GPUs, so expected cuda; got {options.merge_device}")
     if options.shard_nodes and not options.claim:
         raise CommandError("--shard-nodes: the pods of the shards share the run's directory, so expected --claim")
+    if not keeps_secrets(Path(options.out)):
+        raise CommandError(f"others could read the secret keys in {options.out}; choose an --out on a private disk")
     options.make_directory()
     run = _name_and_keys(options)
     if options.from_snapshot is not None:
@@ -92,8 +94,8 @@ def placement(options: LaunchOptions) -> Placement:
         hosts = [dialled_as(host) for host in hosts]
     return Placement(
         [],
-        hosts[0],
         secrets,
+        hosts[0],
         [_FIRST_PORT + index for index in range(options.shards)],
         cores=divide(options, ranks=0, ranks_have_gpus=False),
         in_pod=True,
@@ -133,9 +135,6 @@ def _apply(file: Path) -> str:
 
 def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator[str]:
     jobs = " ".join(one["metadata"]["name"] for one in items if one["kind"] == "Job")
-    if not is_private(Path(options.out, "kubernetes.json")):
-        text = f"Warning: others can read the keys in {options.out}. It has only manifests and keys, so move it to a"
-        yield coded("secret-exposed", f"{text} private disk.")
     if options.from_snapshot is not None:
         yield f"First end the earlier Jobs with `kubectl delete --cascade=foreground job {jobs}`."
     if items[0]["kind"] == "PersistentVolumeClaim":

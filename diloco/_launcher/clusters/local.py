@@ -25,14 +25,12 @@ def placement(options: LaunchOptions) -> Placement:
     shares, shard_gpus, unused = _divide_gpus(options)
     cores = divide(options, options.learners * options.ranks, any(shares))
     seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
-    keys, listen = options.keys if options.listen or options.join else None, endpoints(options.bound)
-    ports = [port for _, port in listen]
-    placed = Placement(seats, keys=keys, ports=ports, cores=cores, shard_gpus=shard_gpus, unused_gpus=unused)
-    if listen and (is_loopback(interface := listen[0][0]) or options.bind):
-        host = "127.0.0.1" if interface in EVERYWHERE else interface
-        return replace(placed, host=host, interface=interface)
-    everywhere = "[::]" if listen and socket.has_dualstack_ipv6() else ""  # the public address may be a router's
-    return replace(placed, interface=everywhere)
+    listen = endpoints(options.bound)
+    ports, interface = [port for _, port in listen], listen[0][0] if listen else "127.0.0.1"
+    placed = Placement(seats, options.keys, ports=ports, cores=cores, shard_gpus=shard_gpus, unused_gpus=unused)
+    if is_loopback(interface) or options.bind:
+        return replace(placed, host="127.0.0.1" if interface in EVERYWHERE else interface, interface=interface)
+    return replace(placed, interface="[::]" if socket.has_dualstack_ipv6() else "")  # The address may be a router's.
 
 
 def _divide_gpus(options: LaunchOptions) -> tuple[list[list[str]], list[str], int]:

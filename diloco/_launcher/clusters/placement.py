@@ -33,15 +33,15 @@ class ShardHost:
 @dataclass(frozen=True)
 class Placement:
     seats: list[Seat]  # empty if the cluster starts and restarts the learners
+    keys: Path
     host: str = "127.0.0.1"  # of the syncer, for the learners
-    keys: Path | None = None  # with keys the syncer listens on all interfaces
     ports: list[int] = field(default_factory=list)  # of the shards; the kernel chooses those that are missing or 0
     signals_all: bool = False  # whether the cluster ends a run with SIGTERM to all of its processes at once
     cores: Cores = field(default_factory=lambda: Cores(1, 1))
     shard_gpus: list[str] = field(default_factory=list)  # empty if the shards see what the launcher sees
     preempted: Callable[[], bool] = bool  # whether the cluster is about to take the job's nodes away
     in_pod: bool = False
-    interface: str = ""  # to listen on, in place of the one that follows from `host` and `keys`
+    interface: str = ""  # to listen on, in place of all that are of the kind of `host`
     shard_hosts: dict[int, ShardHost] = field(default_factory=dict)
     allow_list: Path | None = None  # in place of the one in `keys`
     terminate: Callable[[str], bool] = lambda _: False  # It returns whether the cluster has sent that learner SIGTERM.
@@ -54,9 +54,7 @@ class Placement:
 
     @property
     def bind(self) -> str:
-        if self.interface or self.keys is None:
-            return self.interface or self.host
-        return "[::]" if self.host.startswith("[") else "0.0.0.0"
+        return self.interface or ("[::]" if self.host.startswith("[") else "0.0.0.0")
 
 
 def dialled_as(node: str) -> str:
@@ -66,7 +64,7 @@ def dialled_as(node: str) -> str:
 
 
 def variables_of_learner(
-    options: LaunchOptions, index: int | str, syncer: str, keys: Path | None, out: Path | None
+    options: LaunchOptions, index: int | str, syncer: str, keys: Path, out: Path | None
 ) -> dict[str, str]:
     """Returns a learner's environment. `out` is the run's directory, if the learner can reach it."""
     variables = options.accelerate | {
@@ -81,10 +79,8 @@ def variables_of_learner(
         variables["DILOCO_SITE"] = options.site or FIRST_SITE
     if out:
         variables["DILOCO_RUN_DIR"] = str(out)
-    if keys:
-        own, syncers = (str(keys / name) for name in LEARNER_FILES)
-        variables |= {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncers}
-    return variables
+    own, syncers = (str(keys / name) for name in LEARNER_FILES)
+    return variables | {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncers}
 
 
 def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False, patient: bool = False) -> list[str]:

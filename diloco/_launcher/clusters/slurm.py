@@ -23,12 +23,14 @@ from diloco._launcher.clusters.placement import Placement, Seat, ShardHost, dial
 from diloco._launcher.node.nodes import variables_of_nodes
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites.admission import record_address
+from diloco._launcher.sites.private import keeps_secrets, secrets_of, write_private
 from diloco._launcher.sites.provision import provide_keys
 from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.going_back import wanted_snapshot
 
 _MEETING_PORTS = range(20000, 29000)  # below those that the kernel hands out
 _EARLY_SIGNAL_S = 60  # Slurm may send --signal this much earlier than it was asked to.
+_ANSWER_S = 300  # sbatch itself retries for two minutes.
 _NAMES_GPUS = re.compile(r"-G|--gpus|--gres|--tres-per-task")
 _NAMES_MEMORY = re.compile(r"--mem($|=|-per-)")
 _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
@@ -37,6 +39,10 @@ _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
 def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     if not shutil.which("sbatch"):
         raise CommandError("--slurm: expected sbatch on PATH; run this on a login node of the cluster")
+    if re.search(r"[\x00-\x1f\x7f\\]", path := os.path.abspath(options.out)):
+        raise CommandError(
+            f"--out: Slurm cannot log to a path with a backslash or a control character, got {path!r}; choose another"
+        )
     wanted_snapshot(options)  # a mistyped one is refused before the wait in the queue
     if pinned := _listening_nodes(options):
         sbatch = [f"--nodelist={','.join(dict.fromkeys(pinned))}", *sbatch]
@@ -46,7 +52,8 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
         provide_keys(options, print)
     if options.listen:
         record_address(options.keys, options.listen)
-    script = Path(options.out, "job.sh")
+    # The script's arguments may hold a token.
+    script = (Path(options.out) if keeps_secrets(Path(options.out)) else secrets_of(options.keys)) / "job.sh"
     if (
         options.learners
         and options.gpus is None
@@ -54,7 +61,7 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
         and not any(map(_NAMES_GPUS.match, sbatch))
     ):
         options = _with_gpus_if_offered(options, sbatch, script)
-    script.write_text(job_script(options, sbatch))
+    write_private(script, job_script(options, sbatch))
     job = _ask("sbatch", "--parsable", *sbatch, str(script.absolute())).partition(";")[0]
     print(
         f"Submitted Slurm job {job} with {counted(_nodes(options), 'node')}. Its progress is in "
@@ -81,7 +88,7 @@ def _time_limit_s(job: str) -> float:
 
 def _with_gpus_if_offered(options: LaunchOptions, sbatch: list[str], script: Path) -> LaunchOptions:
     wanted = replace(options, gpus=options.ranks)
-    script.write_text(job_script(wanted, sbatch))
+    write_private(script, job_script(wanted, sbatch))
     try:
         _ask("sbatch", "--test-only", *sbatch, str(script.absolute()))
     except CommandError:
@@ -180,8 +187,8 @@ def placement(options: LaunchOptions) -> Placement:
     host, ports = dialled_as(_address_of(here)), [port for _, port in endpoints(options.bound)]
     return Placement(
         seats,
-        host,
         options.keys,
+        host,
         ports,
         signals_all=True,
         cores=cores,
@@ -227,7 +234,10 @@ def await_requeue(exit_status: int) -> None:
 
 
 def _ask(*command: str) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=_ANSWER_S, check=False)
+    except subprocess.TimeoutExpired:
+        raise CommandError(f"`{shlex.join(command)}` has not answered in {_ANSWER_S} s; check Slurm", 1) from None
     if done.returncode != 0:
         raise CommandError(f"`{shlex.join(command)}` failed: {done.stderr.strip()}", 1)
     return done.stdout.strip()

@@ -123,7 +123,6 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
     """Returns 0, 1 if a rank has failed, or 128 plus the signal that has ended it."""
     # On a cluster only the node knows its cores. torchrun would give each rank one thread.
     os.environ.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // ranks)))
-    hosts.choose_interface()
     gc.disable()  # Searching torch's objects for garbage, now and at the exit, would delay every restart.
     from torch.distributed import run
     from torch.distributed.elastic.multiprocessing import api
@@ -139,19 +138,20 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
     gc.freeze()
     gc.enable()
     python, *arguments = tied([sys.executable, "-u", *program], signal.SIGKILL, pipe)
-    own = [*hosts.torchrun_options, f"--nproc-per-node={ranks}", f"--log-dir={scratch}", "--no-python"]
-    parsed = run.parse_args([*own, python])  # type: ignore[no-untyped-call]
-    # The script's arguments bypass torchrun's parser, which would take some of them for its own. Each $ is doubled,
-    # because torchrun expands macros.
-    parsed.training_script_args = [argument.replace("$", "$$") for argument in arguments]
     for name in [name for name in logging.root.manager.loggerDict if name.startswith("torch")]:
         logging.getLogger(name).disabled = True
-    try:
-        run.run(parsed)  # type: ignore[no-untyped-call]
-    except api.SignalException as error:
-        return 128 + error.sigval
-    except ChildFailedError:
-        return 1
+    with hosts.meeting() as meeting:
+        own = [*meeting, f"--nproc-per-node={ranks}", f"--log-dir={scratch}", "--no-python"]
+        parsed = run.parse_args([*own, python])  # type: ignore[no-untyped-call]
+        # The script's arguments bypass torchrun's parser, which would take some of them for its own. Each $ is
+        # doubled, because torchrun expands macros.
+        parsed.training_script_args = [argument.replace("$", "$$") for argument in arguments]
+        try:
+            run.run(parsed)  # type: ignore[no-untyped-call]
+        except api.SignalException as error:
+            return 128 + error.sigval
+        except ChildFailedError:
+            return 1
     return 0
 
 

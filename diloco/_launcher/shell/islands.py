@@ -32,7 +32,7 @@ class Islands:
         replaced = {f"DILOCO_{name.upper()}" for name in [*settings, "key_file", "syncer_key_file", "site"]}
         inherited = {name: value for name, value in os.environ.items() if name not in replaced}
         patient = options.patient and not self._placement.on_cluster
-        keys = self._placement.keys and secrets_of(self._placement.keys)
+        keys = secrets_of(self._placement.keys)
         for index, (name, seat) in enumerate(self._seats.items()):
             own = variables_of_learner(options, index, syncer, keys, Path(options.out).absolute())
             command = [*seat.prefix, *island_command(sys.executable, options, patient=patient)]

@@ -95,7 +95,7 @@ class _Shell:
 
     def run(self, found: events.FoundOnDisk) -> int:
         options = self._options
-        if options.join and self._placement.keys:
+        if options.join:
             key_file = secrets_of(self._placement.keys) / "learner.secret"
             client = self._connect(FollowingClient(options.join, key_file, options.proxy, options.directory))
             words = ["diloco._launcher.state.fetch", options.out, client.address, str(key_file)]

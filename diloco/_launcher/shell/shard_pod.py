@@ -39,7 +39,6 @@ def run_shard(options: LaunchOptions, placement: Placement, index: int) -> int:
 
 
 def _of_first_shard(placement: Placement) -> Status | None:
-    assert placement.keys
     keys = config.key_files(placement.keys / "operator.secret", placement.keys / "syncer.public")
     with suppress(OSError):
         address = f"{dialled_as(placement.host.strip('[]'))}:{placement.ports[0]}"

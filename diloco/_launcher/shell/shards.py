@@ -74,9 +74,8 @@ def syncer_command(
         command += ["--from-snapshot", str(origin.folder)]
         if not options.keep_momentum:
             command.append("--clear-momentum")
-    if placement.keys:
-        command += ["--key-file", str(secrets_of(placement.keys) / "syncer.secret")]
-        command += ["--allow-list", str(placement.allow_list or placement.keys / "allowed")]
+    command += ["--key-file", str(secrets_of(placement.keys) / "syncer.secret")]
+    command += ["--allow-list", str(placement.allow_list or placement.keys / "allowed")]
     if options.config:
         command += ["--config", options.config]
     command += as_flags(options.settings)
@@ -137,7 +136,7 @@ class ShardProcesses:
         pages = pages if options.http_host in _LOOPBACK_OF else [options.http_host] * options.shards
         self.urls = [f"http://{host}:{one.http}/" for host, one in zip(pages, ports, strict=True) if one.http]
         here = "127.0.0.1" if placement.bind in _LOOPBACK_OF else placement.bind
-        key_file = secrets_of(placement.keys) / "operator.secret" if placement.keys else ""
+        key_file = secrets_of(placement.keys) / "operator.secret"
         self.client = SyncerClient(self._at(_hosts(options, placement, here)), key_file, NEAR_S)
 
     def _at(self, hosts: list[str]) -> str:

@@ -116,7 +116,7 @@ class LaunchedSyncer:
         """Yields until the shards listen. If it fails or is cancelled, it leaves none of them running."""
         with no_process_left(only_after_error=True):
             placement = self._placement
-            if placement.keys and not placement.in_pod:
+            if not placement.in_pod:
                 provide_keys(self._options, self._say)
                 placement = replace(placement, allow_list=allow_list_of(placement.keys))
             self._about_the_state += clear_untrained(self._options, self._undo)

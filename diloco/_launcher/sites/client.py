@@ -23,7 +23,7 @@ NEAR_S, FAR_S = 2.0, 10.0  # for an answer from this site, and from another
 
 
 class SyncerClient:
-    """Talks to the syncer. With an empty `key_file` it uses no keys, and with None those of the environment."""
+    """Talks to the syncer. Without a `key_file` it uses the keys of the environment."""
 
     _IS_DISTANT = False
 

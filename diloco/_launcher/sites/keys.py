@@ -103,12 +103,16 @@ def write_keys(directory: Path, site: str, key_dir: str) -> None:
 def shut_out_earlier_learners(directory: Path, snapshot: str, site: str) -> None:
     """Gives the learners a new key, once for each return to a snapshot. A pod that outlives the abandoned run would
     otherwise reach the new syncer at the same address, and bring its newer weights back."""
-    record, allowed = directory / "went-back-to", directory / "allowed"
-    if record.exists() and record.read_text() == snapshot:
-        return
-    others = [line for line in allowed.read_text().splitlines() if not line.endswith(f" {learner_name('*', site)}")]
-    public, secret = new_pair()
-    write_private(secrets_of(directory) / "learner.secret", pair_text(public, secret))
-    write_private(directory / "learner.public", f"{public} learner\n")
-    allowed.write_text("\n".join([f"{public} {learner_name('*', site)}", *others, ""]))
-    record.write_text(snapshot)
+    record = directory / "went-back-to"
+    if not (record.exists() and record.read_text() == snapshot):
+        renew_key(directory, "learner", learner_name("*", site))
+        record.write_text(snapshot)
+
+
+def renew_key(directory: Path, name: str, ids: str) -> None:
+    """Replaces the key of the first site's learners or of its operator. No invitation depends on those."""
+    earlier, (public, secret) = read_public(directory / f"{name}.public"), new_pair()
+    others = [line for line in (directory / "allowed").read_text().splitlines() if line.split()[:1] != [earlier]]
+    write_private(secrets_of(directory) / f"{name}.secret", pair_text(public, secret))
+    write_private(directory / "allowed", "\n".join([f"{public} {ids}", *others, ""]))
+    write_private(directory / f"{name}.public", f"{public} {name}\n")

@@ -83,8 +83,11 @@ def store_secrets(keys: Path, secrets: Mapping[str, str], key_dir: str) -> None:
         (keys / name).unlink(missing_ok=True)
 
 
-def restore_secrets(keys: Path, key_dir: str, say: Callable[[str], None]) -> bool:
-    """Brings existing secrets to their place, and mends the modes that a copy has lost. False if there are none."""
+def restore_secrets(keys: Path, key_dir: str, on_exposure: Callable[[Path], None]) -> bool:
+    """Brings existing secrets to their place, and mends the modes that a copy has lost. False if there are none.
+
+    `on_exposure` is called with the folder in which others could read them.
+    """
     present = secrets_of(keys)
     places = [present, *([Path(key_dir, present.name), Path(key_dir)] if key_dir and present != keys else [])]
     if not (found := next((one for one in places if _has_secrets_of(one, keys)), None)):
@@ -98,7 +101,7 @@ def restore_secrets(keys: Path, key_dir: str, say: Callable[[str], None]) -> boo
         for file in filter(Path.exists, files):  # A restored backup stays where it is.
             with suppress(OSError):
                 file.chmod(0o600)
-        say(exposure_warning(found, keys))
+        on_exposure(found)
     for file in (secrets_of(keys) / name for name in ("syncer.public", "allowed")):
         if file.exists() and not is_private(file, _CHANGED_BY_OTHERS):
             write_private(file, file.read_text())

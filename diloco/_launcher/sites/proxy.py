@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import base64
-import ctypes
 import http.client
 import os
 import re
 import socket
-import sys
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from urllib.parse import quote, unquote
 
 from diloco._base.display.command import CommandError
-from diloco._base.errors import coded
 from diloco._launcher.options import checked_address
 from diloco._launcher.sites.private import PASSWORD_FILE
 
@@ -120,16 +117,15 @@ class Proxy:
 
 
 def given_proxy(text: str | None) -> Proxy | None:
-    """Reads --proxy. The password leaves the environment, which scripts may log, and the command line."""
+    """Reads --proxy. The password leaves the environment, which scripts may log."""
     password = os.environ.pop(PASSWORD_VARIABLE, None)
     if text is None:
         return None
     proxy = Proxy.parse(text)
     if proxy.password is not None:
-        _hide_argument(text)
-        warning = "Warning: the password in --proxy showed in the process list for a moment."
-        print(coded("secret-exposed", f"{warning} Give it in {PASSWORD_VARIABLE} instead."), file=sys.stderr)
-        return proxy
+        raise CommandError(
+            f"--proxy: other users can read a command line, so expected the password in {PASSWORD_VARIABLE}"
+        )
     if proxy.user and password is None:
         raise CommandError(f"--proxy names a user, so expected the password in the variable {PASSWORD_VARIABLE}")
     return replace(proxy, password=password) if proxy.user else proxy
@@ -139,11 +135,3 @@ def stored_proxy(url: str, secrets: Path) -> Proxy:
     """Returns the proxy with the password that lies beside the site's key."""
     file = secrets / PASSWORD_FILE
     return replace(Proxy.parse(url), password=file.read_text() if file.exists() else None)
-
-
-def _hide_argument(text: str) -> None:
-    """Overwrites that text in the memory from which the kernel shows this process's command line."""
-    secret = os.fsencode(text)
-    start, end = map(int, Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:47])
-    if start:
-        ctypes.memmove(start, ctypes.string_at(start, end - start).replace(secret, b"*" * len(secret)), end - start)

@@ -11,13 +11,12 @@ from importlib import import_module, metadata
 import pytest
 import torch
 from launch import forks, run_diloco
-from launched import events, logs, until
+from launched import events, logs, status_of, until
 from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tokenizers import Tokenizer, models, pre_tokenizers
 from warm_starts import relayed_to
 
-import diloco
 from diloco.integrations._frameworks.library import release_of
 from diloco.integrations._titan.data import data_ranks
 
@@ -53,7 +52,7 @@ class Run:
         assert self.launcher.wait(300) == 0, self.launcher.tail() + logs(self.out)
 
     def status(self):
-        return diloco.status((self.out / "address").read_text().strip())
+        return status_of(self.out)
 
     def own(self, learner):
         return self.out / "learners" / f"learner-{learner}"

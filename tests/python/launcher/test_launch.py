@@ -12,11 +12,22 @@ import pytest
 import torch
 from ended import gone
 from launch import run_diloco
-from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model, seen_by, syncer_pids, training, until
+from launched import (
+    SCRIPT,
+    SMALL,
+    assert_delivered,
+    events,
+    logs,
+    saved_model,
+    seen_by,
+    status_of,
+    syncer_pids,
+    training,
+    until,
+)
 from safetensors.torch import load_file
 from watching import view_at
 
-import diloco
 from diloco._base.display.command import CommandError
 from diloco._base.light import light
 from diloco._checkpoint.run_directory import RunDirectory
@@ -45,7 +56,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     first.wait_line("learner-0 died; restart 1 of 3", stream="stdout")
     first.wait_line("was killed by signal 9 (Killed); restart 1 of 3", stream="stdout")
     again = training(out, "learner-0", life=2)
-    assert [shard["error"] for shard in diloco.status((out / "address").read_text().strip())["shards"]] == ["", ""]
+    assert [shard["error"] for shard in status_of(out)["shards"]] == ["", ""]
     (url,) = re.findall(r"Watch it at (http://127.0.0.1:\d+/) ", "\n".join(first.stdout_lines))
     until(lambda: view_at(url)["shards_answering"] == 2)  # also after the restart of one
 

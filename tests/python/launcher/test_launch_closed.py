@@ -206,23 +206,17 @@ def test_a_socks_proxy_gets_the_password(program):
                 Proxy.parse(wrong).connect(*server.getsockname())
 
 
-def test_a_password_in_the_url_leaves_the_process_list(program, nobody, tmp_path, monkeypatch):
-    monkeypatch.setenv("WARM_SCRIPTS_ONLY", "1")
-    words = "launch", "--join", INVITATION, f"--proxy=http://ada:{TELLTALE}@{nobody}", "--gpus", 0, SCRIPT
-    launcher = program(*words, module="diloco", cwd=tmp_path, forks=None)
-    launcher.wait_line("[secret-exposed]")
-    shown = Path(f"/proc/{launcher.pid}/cmdline").read_text()
-    assert "--proxy=***" in shown and TELLTALE not in shown
-
-
-@pytest.mark.parametrize("url", ["https://ada:{}@proxy:1", "http://ada:{}@proxy", "ada:{}", "http://{}@proxy:1"])
+@pytest.mark.parametrize(
+    "url", ["https://ada:{}@proxy:1", "http://ada:{}@proxy", "ada:{}", "http://{}@proxy:1", "ada:{}@localhost:1"]
+)
 def test_a_refused_url_is_not_quoted(url, tmp_path):
     done = run_diloco("launch", "--join", INVITATION, "--proxy", url.format(TELLTALE), SCRIPT, cwd=tmp_path)
     assert done.returncode == 2 and "--proxy" in done.stderr and TELLTALE not in done.stdout + done.stderr
 
 
-def test_pods_get_secrets_and_variables_and_no_password_in_their_commands(tmp_path):
-    words = "--proxy", f"http://ada:{TELLTALE}@proxy:3128", "--secret", "tokens", "--env", "NOTE=a=$(b)"
+def test_pods_get_secrets_and_variables_and_no_password_in_their_commands(tmp_path, monkeypatch):
+    monkeypatch.setenv(PASSWORD_VARIABLE, TELLTALE)
+    words = "--proxy", "http://ada@proxy:3128", "--secret", "tokens", "--env", "NOTE=a=$(b)"
     manifests = write_manifests(tmp_path, "--join", INVITATION, *words, "train.py")
     (container,) = manifests["Job", "-learners"]["spec"]["template"]["spec"]["containers"]
     assert container["envFrom"] == [{"secretRef": {"name": "tokens"}}]

@@ -6,6 +6,7 @@ import re
 import shutil
 import signal
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model,
 from pods import node_of, start_pod, write_manifests
 from slurm_cluster import Cluster
 
+from diloco._base.display.command import CommandError
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
 from diloco._launcher.clusters import slurm
@@ -94,6 +96,22 @@ def test_a_job_requests_a_gpu_for_each_rank_where_slurm_offers_them(sbatch, requ
     assert ("--gpus-per-node=8" in wanted) == requested and "--signal=B:TERM@960" in wanted
 
 
+def test_a_job_script_is_private_and_its_paths_stay_text(monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(slurm, "_ask", lambda *_: "1")
+    monkeypatch.setattr("shutil.which", str)
+    monkeypatch.chdir(tmp_path)
+    options = LaunchOptions(["train.py", "--token=it's\n$(touch made)"], "a; $(touch made)", 1, 1, 1, 0, None, 60)
+    slurm.submit(options, [])
+    script = Path(options.out, "job.sh")
+    assert [one.stat().st_mode & 0o077 for one in (script, script.with_name("logs"))] == [0, 0]
+    shown = output_of("sh", "-c", script.read_text().replace("\nexec ", "\nprintf '%s\\n' "))
+    assert LaunchOptions.from_json(shown.splitlines()[-1]) == options and not Path("made").exists()
+    for out in ("a\ntouch made", "a\\b"):
+        with pytest.raises(CommandError, match="--out"):
+            slurm.submit(replace(options, out=out), [])
+        assert not Path(out).exists()
+
+
 def test_a_job_takes_whole_nodes_unless_the_user_asks_for_cpus() -> None:
     options = LaunchOptions(["train.py"], "run", 4, 8, shards=1, gpus=8, max_restarts=3, stop_s=60)
     wanted = set(re.findall(r"#SBATCH (\S+)", job_script(options, ["--time=10"])))
@@ -105,7 +123,7 @@ def test_a_job_takes_whole_nodes_unless_the_user_asks_for_cpus() -> None:
 
 @pytest.mark.parametrize(("node", "host", "bind"), [("127.0.0.1", "127.0.0.1", "0.0.0.0"), ("::1", "[::1]", "[::]")])
 def test_the_syncer_listens_on_the_kind_of_address_that_its_node_has(node: str, host: str, bind: str) -> None:
-    placement = Placement([], dialled_as(node), Path("keys"))
+    placement = Placement([], Path("keys"), dialled_as(node))
     assert (placement.host, placement.bind) == (host, bind)
 
 

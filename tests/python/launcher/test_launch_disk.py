@@ -11,10 +11,9 @@ from pathlib import Path
 
 import pytest
 from launch import output_of, run_diloco
-from launched import syncer_pids, training, until
+from launched import status_of, syncer_pids, training, until
 from safetensors.torch import load_file
 
-import diloco
 from diloco._base.light import light
 from diloco._lab.testing import Process
 from diloco._launcher.core.view import lacking
@@ -68,7 +67,7 @@ class Run:
 
     def merges(self) -> int:
         with suppress(ConnectionError):
-            return diloco.status((self.out / "address").read_text().strip())["rounds_merged"]
+            return status_of(self.out)["rounds_merged"]
         return 0
 
     def is_final(self, file: Path) -> bool:

@@ -76,7 +76,6 @@ def test_every_changed_or_lost_letter_is_noticed(tmp_path: Path) -> None:
         ("launch --listen 127.0.0.1:9 --bind 29410 -m x", "--bind: expected HOST:PORT"),
         ("launch --syncer 127.0.0.1:9 -m x", "without --join"),
         ("launch --join lyon.invite --syncer 127.0.0.1:8,127.0.0.1:9 -m x", "for each of 1 shards"),
-        ("launch --key-dir keys -m x", "without --listen, --join or --slurm"),
         ("launch --secret tokens -m x", "without --kubernetes"),
         ("launch --kubernetes image --secret HF_TOKEN=a -m x", "expected the name of a Secret"),
         ("launch --kubernetes image --env HF_TOKEN -m x", "expected NAME=VALUE"),

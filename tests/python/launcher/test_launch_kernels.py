@@ -12,8 +12,8 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import kernels
 
 ROOT = Path(__file__).resolve().parents[3]
-ON_CPU, ON_GPU = (Placement([Seat(variables={"CUDA_VISIBLE_DEVICES": gpus})]) for gpus in ("", "0"))
-IN_POD, ON_SLURM = Placement([], in_pod=True), Placement([Seat(["srun"])])
+ON_CPU, ON_GPU = (Placement([Seat(variables={"CUDA_VISIBLE_DEVICES": gpus})], Path()) for gpus in ("", "0"))
+IN_POD, ON_SLURM = Placement([], Path(), in_pod=True), Placement([Seat(["srun"])], Path())
 
 
 def warning(placement: Placement, **changes: Any) -> str:

@@ -66,7 +66,7 @@ def test_a_file_of_trl_sets_what_accelerate_launch_would(launch, name):
     def start(command, env=os.environ, quiet=False):
         theirs.update(env.items() - before.items())
 
-    ours = variables_of_learner(launch(f"--accelerate-config {SHIPPED / name}.yaml")[0], 0, "", None, None)
+    ours = variables_of_learner(launch(f"--accelerate-config {SHIPPED / name}.yaml")[0], 0, "", Path(), None)
     before, theirs = dict(os.environ), {}
     words = [f"--config_file={SHIPPED / name}.yaml", "--main_process_port=0", "train.py"]
     with mock.patch.multiple(accelerate_launch, _run_torchrun=start, _run_subprocess=start):

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from launched import SMALL, logs, training, until
+from launched import SMALL, logs, status_of, training, until
 
 import diloco
 
@@ -52,8 +52,7 @@ def test_same_batches_and_a_start_from_step_0_are_in_the_display_and_the_summary
     training(out, "learner-0")
     (tmp_path / "go").touch()
     training(out, "learner-1")
-    address = (out / "address").read_text().strip()
-    until(lambda: all(row["loss"] for row in diloco.status(address)["learners"]))
+    until(lambda: all(row["loss"] for row in status_of(out)["learners"]))
     (out / "learners/learner-1/die").touch()
     training(out, "learner-1", life=2)
     (tmp_path / "end").touch()

@@ -14,11 +14,10 @@ from typing import Any
 import pytest
 import torch
 from launch import SUPPORT, run_diloco
-from launched import logs, training, until
+from launched import logs, status_of, training, until
 from recovering import assert_equal
 from safetensors.torch import load_file
 
-import diloco
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
 from diloco._lab.testing import Process
@@ -88,7 +87,7 @@ def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, progra
         assert_equal(seen, moments | {"loop": steps, "schedule": steps, "own": seen["counted"], "counted": seen["own"]})
         merged = read_index(good)["learners"][f"learner-{at // ranks}"]["merged_to"]
         assert min(merged) <= seen["own"] <= max(merged) + ranks  # The unmerged work is dropped, and read again.
-    tokens = diloco.status((run.path / "address").read_text().strip())["run_tokens"] - sum(one["loop"] for one in began)
+    tokens = status_of(run.path)["run_tokens"] - sum(one["loop"] for one in began)
     assert any(name.startswith("outer0.") and one.any() for name, one in first_versions(good).items())
     (tmp_path / "hold").unlink()
     assert contents(run.path / "abandoned-1/state") == abandoned
@@ -185,7 +184,7 @@ def test_a_learner_without_a_donor_takes_the_newest_snapshot_and_a_plain_script_
     launcher = program(*command, "--from-snapshot", newest.name, SCRIPT, "plain", module="diloco", cwd=tmp_path)
     (seen,) = noted(tmp_path, "start", 1)
     merged = read_index(newest)["learners"]["learner-0"]["merged_to"]
-    assert seen["counted"] == diloco.status((run.path / "address").read_text().strip())["run_tokens"] == min(merged)
+    assert seen["counted"] == status_of(run.path)["run_tokens"] == min(merged)
     assert newest.name.endswith(f"-at-{max(merged)}-tokens")
     assert "and where the script calls recover()" in interrupt(launcher)
 

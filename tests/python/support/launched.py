@@ -16,6 +16,8 @@ from launch import run_diloco
 from quiet import assert_quiet
 from safetensors.torch import load_file
 
+import diloco
+
 SCRIPT = Path(__file__).with_name("launched_script.py")
 SMALL = ("--setting", "sync_every=8", "--setting", "num_fragments=4")
 FRAGMENTS = 4
@@ -32,6 +34,11 @@ def until(holds: Callable[[], Any], what: Callable[[], str] = str, timeout_s: fl
 
 def logs(out: Path) -> str:
     return "\n".join(f"==> {log.name}\n{log.read_text()[-3000:]}" for log in sorted(out.glob("logs/*")))
+
+
+def status_of(out: Path) -> dict[str, Any]:
+    keys = {"key_file": out / "keys/operator.secret", "syncer_key_file": out / "keys/syncer.public"}
+    return diloco.status((out / "address").read_text().strip(), **keys)
 
 
 def syncer_pids(out: Path) -> list[int]:
