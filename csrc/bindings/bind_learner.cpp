@@ -236,10 +236,10 @@ py::list wanted_objects(PyLearner& self) {
   return out;
 }
 
-// The state, tokens and reconnects of stats(), whose dictionary takes too long to make at every step.
-std::tuple<std::string, std::uint64_t, std::uint64_t> standing(PyLearner& self) {
+// Returns whether leases can be had, and the tokens and reconnects of stats(), whose dictionary takes too long to make at every step.
+std::tuple<bool, std::uint64_t, std::uint64_t> standing(PyLearner& self) {
   const LearnerStats stats = self.get().stats();
-  return {stats.state, stats.tokens, stats.reconnects};
+  return {stats.state == "training" || (stats.state == "away" && stats.has_first_shard), stats.tokens, stats.reconnects};
 }
 
 py::dict stats_dict(PyLearner& self) {

@@ -254,6 +254,7 @@ struct LearnerStats {
   // no longer. "rejected", "closed".
   std::string state;
   std::string trouble;                      // why the first shard that is not connected is not; "" if all are
+  bool has_first_shard = false;             // whether shard 0, which grants the leases on data, is connected
   std::uint64_t epoch = 0;                  // the highest of any shard
   std::uint64_t steps = 0, tokens = 0;
   Clock clock = 0;

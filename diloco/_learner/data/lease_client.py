@@ -44,8 +44,8 @@ class LeaseClient:
         self._unsent.pop(repr(dataset), None)
 
     def is_connected(self) -> bool:
-        state, _, _ = self.session.native.standing()
-        return state == "training"
+        """Whether the learner is connected to shard 0. The other shards may be away, as when they move."""
+        return self.session.native.standing()[0]
 
     def next_token(self) -> int:
         """Returns the number of the first token that travels with the coming step's update."""
@@ -54,12 +54,12 @@ class LeaseClient:
 
     def is_ready(self) -> bool:
         """Whether it can ask. After an outage it connects anew, because TCP may take long to retry the old request."""
-        state, _, reconnects = self.session.native.standing()
+        is_connected, _, reconnects = self.session.native.standing()
         self._incarnation = self.session.native.incarnation()  # new if it has joined again
         if reconnects != self._reconnects:
             self._reconnects, self._reply, self._connection = reconnects, None, None
             self.journal.acknowledge(heard=0)  # It may be a new syncer.
-        return self._reply is None and state == "training"
+        return self._reply is None and is_connected
 
     def ask(self, request: dict[str, Any]) -> None:
         """Returns at once. The request has the connection to itself until its reply is taken."""
@@ -100,7 +100,7 @@ class LeaseClient:
     def recall(self, file: str = "") -> _C.LeaseGrant | None:
         """Waits for the run's record of the dataset, or of one file. A learner that is still joining gets it too."""
         for _ in range(_RECALLS):
-            if self.session.native.stats()["state"] in ("training", "joining"):
+            if self.is_connected() or self.session.native.stats()["state"] == "joining":
                 self.ask({"recalls": True, "file": file})
                 wait(filter(None, [self._reply]), _RECALL_S)
                 reply, self._reply = self.reply(), None

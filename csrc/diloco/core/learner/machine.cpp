@@ -71,6 +71,7 @@ bool LearnerMachine::joined() const {
 LearnerStats LearnerMachine::stats() const {
   LearnerStats out;
   out.state = state();
+  out.has_first_shard = links_.begin()->up();
   out.steps = steps();
   out.tokens = tokens();
   out.clock = clock();
