@@ -214,10 +214,9 @@ def test_a_refused_url_is_not_quoted(url, tmp_path):
     assert done.returncode == 2 and "--proxy" in done.stderr and TELLTALE not in done.stdout + done.stderr
 
 
-def test_pods_get_secrets_and_variables_and_no_password_in_their_commands(tmp_path, monkeypatch):
-    monkeypatch.setenv(PASSWORD_VARIABLE, TELLTALE)
+def test_pods_get_secrets_and_variables_and_no_password_in_their_commands(tmp_path):
     words = "--proxy", "http://ada@proxy:3128", "--secret", "tokens", "--env", "NOTE=a=$(b)"
-    manifests = write_manifests(tmp_path, "--join", INVITATION, *words, "train.py")
+    manifests = write_manifests(tmp_path, "--join", INVITATION, *words, "train.py", env={PASSWORD_VARIABLE: TELLTALE})
     (container,) = manifests["Job", "-learners"]["spec"]["template"]["spec"]["containers"]
     assert container["envFrom"] == [{"secretRef": {"name": "tokens"}}]
     assert {"name": "NOTE", "value": "a=$$(b)"} in container["env"]

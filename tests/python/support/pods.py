@@ -14,9 +14,9 @@ from launch import run_diloco
 from diloco._lab.testing import Host, Process
 
 
-def write_manifests(tmp_path: Path, *words: object) -> dict[tuple[str, str], Any]:
+def write_manifests(tmp_path: Path, *words: object, **options: Any) -> dict[tuple[str, str], Any]:
     budget = [] if "--join" in words else ["--max-tokens", "2e7"]
-    done = run_diloco("launch", "--kubernetes", "image:1", "--out", tmp_path / "My run", *budget, *words)
+    done = run_diloco("launch", "--kubernetes", "image:1", "--out", tmp_path / "My run", *budget, *words, **options)
     assert done.returncode == 0 and "never been run on a cluster" in done.stdout, done.stderr
     file = tmp_path / "My run/kubernetes.json"
     assert file.stat().st_mode & 0o077 == 0
