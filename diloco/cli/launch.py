@@ -34,6 +34,7 @@ _OF_THE_SYNCER = (
     "keep_momentum",
 )
 _STOP_S = 60.0
+_MOST = {"learners": 65536, "ranks": 256, "gpus": 256, "nodes": 4096}
 _OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s", "syncer")
 
 
@@ -62,7 +63,6 @@ def launch(
         int | None,
         typer.Option(
             min=0,
-            max=65536,
             metavar="N",
             help="Learners, each of them one torchrun job. The default is 2, or under --trainer what suits the GPUs. "
             "--listen allows 0.",
@@ -72,7 +72,6 @@ def launch(
         int | None,
         typer.Option(
             min=1,
-            max=256,
             metavar="N",
             help="Processes of each learner, on each of its nodes. The default is 1, or under --trainer one for "
             "each GPU.",
@@ -104,10 +103,7 @@ def launch(
     gpus: Annotated[
         int | None,
         typer.Option(
-            min=0,
-            max=256,
-            metavar="N",
-            help="GPUs of a learner's node, or 0 for the CPU. The default is an equal share.",
+            min=0, metavar="N", help="GPUs of a learner's node, or 0 for the CPU. The default is an equal share."
         ),
     ] = None,
     max_restarts: Annotated[
@@ -185,8 +181,8 @@ def launch(
             min=0,
             metavar="S",
             help="Restart a learner that makes no step and is idle for this long. One that is starting, computing or "
-            "using a disk gets 12 times as long. If the budget was spent without it, --stop-s is the limit. A learner "
-            "that has finished training is never ended. 0 turns this off.",
+            "using a disk gets 12 times as long, and so does one that is idle after its training. If the budget was "
+            "spent without it, --stop-s is the limit. 0 turns this off.",
         ),
     ] = 900.0,
     save_s: Annotated[
@@ -214,9 +210,7 @@ def launch(
             min=1, max=2**31 - 1, metavar="UID", help="With --kubernetes: the pods' user, for restricted pod security."
         ),
     ] = None,
-    nodes: Annotated[
-        int, typer.Option(min=1, max=4096, metavar="N", help="On a cluster: the hosts of each learner.")
-    ] = 1,
+    nodes: Annotated[int, typer.Option(min=1, metavar="N", help="On a cluster: the hosts of each learner.")] = 1,
     shard_nodes: Annotated[
         bool, typer.Option("--shard-nodes", help="On a cluster: a host for each shard. Kubernetes needs --claim.")
     ] = False,
@@ -326,6 +320,9 @@ def launch(
 
     way_out = given_proxy(proxy)
     learners, ranks = 2 if learners is None else learners, ranks or 1
+    for name, most in _MOST.items():
+        if (context.params[name] or 0) > most:
+            raise CommandError(f"--{name}: expected at most {most:,}, got {context.params[name]:,}")
     on_cluster = slurm or kubernetes is not None
     if join is None:
         _refuse(context, _OF_A_JOINING_SITE, "without --join; add that, or leave it out")

@@ -12,6 +12,8 @@ from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, Seat
 from diloco._launcher.options import EVERYWHERE, LaunchOptions, endpoints, is_loopback
 
+_MOST_RANKS = 1024
+
 
 def visible_gpus() -> list[str]:
     if (named := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
@@ -22,6 +24,8 @@ def visible_gpus() -> list[str]:
 
 
 def placement(options: LaunchOptions) -> Placement:
+    if (ranks := options.learners * options.ranks) > _MOST_RANKS:
+        raise CommandError(f"--learners and --ranks: expected at most {_MOST_RANKS:,} ranks on one host, got {ranks:,}")
     shares, shard_gpus, unused = _divide_gpus(options)
     cores = divide(options, options.learners * options.ranks, any(shares))
     seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]

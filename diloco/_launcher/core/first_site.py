@@ -13,6 +13,7 @@ from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.lending import Lending
 from diloco._launcher.core.opening import Opening
+from diloco._launcher.core.outage import Outage
 from diloco._launcher.core.posts import Term
 from diloco._launcher.core.safekeeping import Safekeeping
 from diloco._launcher.core.shards import Shards
@@ -22,6 +23,7 @@ from diloco._launcher.core.view import Steps, View, lacking, site_of
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
 _LAST_ROUNDS_S = 3.0  # The last rounds are over after this long, plus three merge times, without a merge.
 _EXPLAIN_AFTER_S = 10.0
+_INSIST = "Pressing Ctrl-C twice gives them up, and so does a second SIGTERM."
 
 
 class FirstSite:
@@ -37,6 +39,7 @@ class FirstSite:
         self._since_open, self._held, self._unheard = context.timer(), context.timer(), context.timer()
         self._others_leave, self._last_rounds, self._away_at_end = Departure(context), context.timer(), context.timer()
         self._rounds_at_end: int | None = None
+        self._outage, self._has_given_up = Outage(context), False
 
     @property
     def is_over(self) -> bool:
@@ -56,6 +59,11 @@ class FirstSite:
     @property
     def moves_shards(self) -> bool:
         return self._lending.is_moving
+
+    @property
+    def gives_up(self) -> bool:
+        """Whether the launch ends its shards without waiting for them any longer."""
+        return self._has_given_up
 
     @property
     def _weights(self) -> Steps:
@@ -104,6 +112,10 @@ class FirstSite:
             context.stop("the syncer is lost")
         if terms := self._lending.stranded(_EXPLAIN_AFTER_S):
             context.say_once(("stranded", terms[0]), f"The run waits, because {_about(terms[0])}.", "shard-stranded")
+        if why := self._outage.verdict(runs=shards.running, ends=not goes_on and phase is not Phase.STARTING):
+            self._has_given_up = True
+            context.fail("syncer-lost", f"{why}, so it was ended. The same command continues from its stored weights")
+            context.stop("the syncer is given up")
         self._snapshots.advance(trains=goes_on, shards_move=self._lending.is_moving)
 
     def dismiss_learners(self) -> None:
@@ -113,7 +125,7 @@ class FirstSite:
         self._held.run_while(held)
         if self._held.elapsed_s > _EXPLAIN_AFTER_S:
             text = "The learners may have newer weights than the syncer, so they stay until it has taken those."
-            context.say_once("held", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
+            context.say_once("held", f"{text} {_INSIST}", "waiting-for-syncer")
         if held:
             self._learners.suspend_dismissal()
             return
@@ -270,12 +282,12 @@ class FirstSite:
         return view.in_flight and not (view.connected and (enough or waited_s > self._options.save_s / 2))
 
     def _hears_syncer(self) -> bool:
-        """Whether the syncer answers. A silent one may have the newest weights, so it is awaited while it lives."""
+        """Whether the syncer answers. A silent one may have the newest weights, so only Outage ends this wait."""
         heard = self._shards.are_heard()
         self._unheard.run_while(not heard)
         if self._unheard.elapsed_s > _EXPLAIN_AFTER_S:
             text = "The syncer does not answer, and may have the newest weights, so the launcher waits for it."
-            self._context.say_once("unheard", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
+            self._context.say_once("unheard", f"{text} {_INSIST}", "waiting-for-syncer")
         return heard
 
     def save(self) -> Phase:

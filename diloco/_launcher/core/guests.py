@@ -18,6 +18,7 @@ class Guests:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._expected: set[str] = set()  # sites
+        self._ever_invited: set[str] = set()
         self._only_serves = False  # whether the run was over when this launch began
         self._has: dict[str, Steps] = {}  # by site, the outer steps of the model that it has confirmed
         self._vanished_at: dict[str, float] = {}  # when each remote learner with undelivered work was last heard
@@ -34,6 +35,7 @@ class Guests:
 
     def observe(self, view_holds: Steps) -> None:
         context = self._context
+        self._ever_invited |= set(context.seen.invited)
         self._answering.run_while(bool(context.full_answer))
         if not (view := context.full_answer):
             return
@@ -57,7 +59,9 @@ class Guests:
         """Returns the learners elsewhere that may still train. One that has vanished may be restarting or cut off."""
         context = self._context
         recent = (name for name, at in self._vanished_at.items() if context.now - at < min(within_s, context.late_s))
-        return sorted(name for name in recent if context.view.confirmed.get(site_of(name)) != LEFT)
+        gone = self._ever_invited - set(context.seen.invited)  # They were revoked.
+        gone |= {site for site, label in context.view.confirmed.items() if label == LEFT}
+        return sorted(name for name in recent if site_of(name) not in gone)
 
     def is_silent(self, site: str) -> bool:
         """Whether an invited site has vanished with its launcher, which would otherwise restart its learners."""

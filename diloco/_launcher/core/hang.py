@@ -31,7 +31,7 @@ class HangJudge:
     def verdict(self, view: View | None, now: float, *, busy: bool, finished: bool) -> str:
         """Returns why the learner counts as hung, or "". `view` is None while the syncer is away.
 
-        A script that has `finished` training never counts as hung, because its remaining code may take any time.
+        A script that has `finished` training is not judged by its steps, because its remaining code may take any time.
         """
         if busy:
             self._busy_at = now

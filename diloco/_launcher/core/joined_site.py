@@ -68,6 +68,10 @@ class JoinedSite:
         return self._tenancy.is_moving
 
     @property
+    def gives_up(self) -> bool:
+        return self._tenancy.is_overdue
+
+    @property
     def _has_final(self) -> bool:
         return self.is_current and self._fetched_at.final
 

@@ -63,7 +63,7 @@ class Lending:
                 self._barred_until[loan.term.site] = context.now + _BARRED_S * 2 ** self._failures[loan.term.site]
                 self._failures[loan.term.site] += 1
         self._loans = {index: loan for index, loan in self._loans.items() if loan.stage is not Stage.OVER}
-        if view and view.offers and view.has_weights and all(view.steps.values()):
+        if view and view.offers and context.seen.charter and view.has_weights and all(view.steps.values()):
             self._survey(view)
             if may_move and not (view.paused or view.storage_error or context.seen.displaced):
                 self._spread(view)

@@ -72,14 +72,14 @@ class Machine:
             self.learners.kill()
         elif context.stopping:
             site.dismiss_learners()
-        self.phase = self._next_phase(insists=len(seen.signals) > self._used_signals)
+        self.phase = self._next_phase(insists=len(seen.signals) > self._used_signals or site.gives_up)
         # The model's folder is written while other sites still fetch, because a job's time limit may cut that wait
         # short. It is not written while a script runs, which might save under the same name.
         if self.phase is Phase.SERVING and not (context.options.join or self.learners.running):
             self._folder.update()
 
     def _next_phase(self, insists: bool) -> Phase:
-        """Advances the present phase, and returns the next. `insists` means a further Ctrl-C, which gives up saving."""
+        """Advances the present phase, and returns the next. If the launch `insists`, it gives up saving."""
         site = self._site
         if insists:
             return site.close(at_once=True)

@@ -65,7 +65,7 @@ class Report(NamedTuple):
 class Roster(NamedTuple):
     wants: Mapping[Term, Want]
     hosts: tuple[str, ...] = ()  # the sites that have the operator's consent
-    charter: str = ""  # the settings and keys that a host starts its shards with; only the shells read it
+    charter: str = ""  # the settings and keys that a host starts its shards with, if the first site can lend any
 
     def text(self) -> str:
         return json.dumps(self._asdict() | {"wants": {str(term): want for term, want in self.wants.items()}})

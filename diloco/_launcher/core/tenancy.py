@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Assign, Cancel, Command, CopyShard, DropShard, Role, Say
+from diloco._launcher.core.opening import START_S
 from diloco._launcher.core.posts import Offer, Report, Stay, Term, Want
 from diloco._launcher.core.process import IN_A_ROW, ProcessState, Supervised
 
@@ -18,6 +19,7 @@ class Tenancy:
         self._room = len(context.options.hosts_at)
         self._guests: dict[Term, _HostedShard] = {}
         self._wants: dict[Term, Want] | None = None
+        self._ending = context.timer()
 
     @property
     def is_needed(self) -> bool:
@@ -32,6 +34,11 @@ class Tenancy:
     def running(self) -> bool:
         return any(one.running for one in self._guests.values())
 
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the launch is closing, and a shard has not ended in the time that storing its weights may take."""
+        return self._ending.elapsed_s > START_S and self.running
+
     def withdraw(self) -> None:
         """Asks the first site to take its shards back."""
         self._room = 0
@@ -45,10 +52,9 @@ class Tenancy:
         if view and view.roster:
             self._wants = {term: want for term, want in view.roster.wants.items() if term.site == site}
             if self._room and site not in view.roster.hosts:
-                text = (
-                    f"This site hosts no shard until the first one gives `diloco invite --may-host DIRECTORY {site}`."
-                )
-                context.say_once("consent", f"Warning: {text}", "may-not-host")
+                text = f"until the first one gives `diloco invite --may-host DIRECTORY {site}`"
+                text = text if view.roster.charter else "because the first one keeps all of them"
+                context.say_once("consent", f"Warning: This site hosts no shard {text}.", "may-not-host")
         if self._wants is not None:
             self._follow(self._wants)
         reports = {term: one.report for term, one in self._guests.items() if term in (self._wants or {})}
@@ -59,6 +65,7 @@ class Tenancy:
 
     def end(self, at_once: bool) -> None:
         """Ends the processes. The files stay, since the first site may ask for them in a later launch."""
+        self._ending.start()
         for one in self._guests.values():
             one.end(at_once)
 

@@ -1,6 +1,6 @@
 """One learner as a torchrun job: python -m diloco._launcher.node.island [OPTION ...] RANKS SCRIPT ARGUMENT ...
 
-It differs from the plain `torchrun` in four ways. No rank outlives it, a hung learner is ended, the script's own error
+It differs from the plain `torchrun` in four ways. No process outlives it, a hung learner is ended, the script's error
 is the last thing in the log, and a report tells how the learner has ended.
 """
 
@@ -35,6 +35,7 @@ from diloco._launcher.node import nodes
 from diloco._launcher.node.gpus import claim_gpus
 from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.output import relayed_output
+from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.node.tied import tied
 from diloco._launcher.node.watchdog import Watchdog
 from diloco._launcher.sites.client import SyncerClient
@@ -215,7 +216,7 @@ def main() -> int:
         watchdog = Watchdog(
             client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)
         )
-        with closing(listener), closing(watchdog):
+        with closing(listener), no_process_left(), closing(watchdog):
             claim_gpus()
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)

@@ -1,4 +1,4 @@
-"""Ends whatever the launcher's children have left behind, such as a script's own subprocesses."""
+"""Ends whatever the children of this process have left behind, such as a script's own subprocesses."""
 
 from __future__ import annotations
 

@@ -15,12 +15,13 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from diloco._base.config import STACKS_SIGNAL
+from diloco._base.display import units
 from diloco._base.errors import log_warning
 from diloco._base.patience import Patience
 from diloco._launcher.core import grace
 from diloco._launcher.core.contact import Contact
 from diloco._launcher.core.events import Outcome, Silence
-from diloco._launcher.core.hang import HangJudge
+from diloco._launcher.core.hang import BUSY_FACTOR, HangJudge
 from diloco._launcher.core.view import View, view_of
 from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.processes import Activity, catches, descendants, kill_descendants
@@ -89,10 +90,11 @@ class Watchdog:
             if why := self.judge.verdict(current, now, busy=busy, finished=finished or waits):
                 return self._end_learner(why)
             idle_s = idle_s + self._poll_s if finished and not busy else 0.0
+            if idle_s > (limit_s := BUSY_FACTOR * self._hang_s or math.inf):
+                return self._end_learner(f"it has been idle for {units.duration(limit_s)} after its training")
             if idle_s - self._poll_s < (self._hang_s or math.inf) <= idle_s:
-                log_warning(
-                    "idle-after-training", "the script is idle after its training; if it hangs, stop the launch"
-                )
+                text = "the script is idle after its training, and is ended when that has lasted %s"
+                log_warning("idle-after-training", text, units.duration(limit_s))
 
     def _follow_progress(self, is_active: bool) -> None:
         ranks = self._listener.ranks

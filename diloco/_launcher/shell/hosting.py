@@ -38,7 +38,7 @@ class HostedShards:
 
     def add_to(self, seen: Observation) -> Observation:
         """Completes an observation. It also keeps the shards' allow-list as current as the first site's."""
-        if isinstance(view := seen.answer, View) and view.roster and self._options.hosts_at:
+        if isinstance(view := seen.answer, View) and view.roster and view.roster.charter and self._options.hosts_at:
             with suppress(OSError):
                 if (charter := Charter.parse(view.roster.charter)).allowed != self._charter.allowed:
                     write_private(self._secrets / "hosted.allowed", charter.allowed)

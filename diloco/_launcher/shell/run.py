@@ -16,6 +16,7 @@ from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Action, Ending, Observation, Outcome, Say, Silence
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.view import QUIET_S, REUSE_S, View, view_of
+from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import summary, texts
 from diloco._launcher.shell.child import Child, module_child
@@ -26,7 +27,6 @@ from diloco._launcher.shell.kernels import missing_kernels
 from diloco._launcher.shell.notices import Notices
 from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
-from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.shell.syncer import LaunchedSyncer
 from diloco._launcher.shell.tasks import Task, Tasks, in_thread
 from diloco._launcher.shell.waits import DeadlineCheck, Waits
@@ -50,7 +50,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
     check_file_system(options.directory.path)
     with (
         presence.alone_in(options.directory, options.stop_s),
-        counted_signals(options.directory.sigterm_file) as signals,
+        counted_signals(options.directory.sigterm_file, by_scheduler=placement.signals_all) as signals,
         no_process_left(),
         ExitStack() as stack,
     ):

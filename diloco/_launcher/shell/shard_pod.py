@@ -7,9 +7,12 @@ import time
 from contextlib import suppress
 
 from diloco._base import config
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded
 from diloco._base.light import light
 from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement, dialled_as
+from diloco._launcher.core.opening import START_TRAINED_S
 from diloco._launcher.core.timeline import Timeline
 from diloco._launcher.core.view import view_of
 from diloco._launcher.options import LaunchOptions
@@ -24,7 +27,10 @@ _POLL_S = 0.25
 
 
 def run_shard(options: LaunchOptions, placement: Placement, index: int) -> int:
+    deadline = time.monotonic() + START_TRAINED_S
     while (status := _of_first_shard(placement)) is None:
+        if time.monotonic() > deadline:
+            raise CommandError(coded("no-answer", "shard 0 has not answered for an hour; see the log of its pod"), 1)
         time.sleep(_POLL_S)
     options, view = with_default_preset(with_inherited_settings(options)), view_of(status)
     with counted_signals() as signals:

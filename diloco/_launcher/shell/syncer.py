@@ -18,13 +18,13 @@ from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Ending, FoundOnDisk, Observation, Outcome, WriteModel
 from diloco._launcher.core.view import View
+from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.display import LearnerRow
 from diloco._launcher.shell.lending import LentShards
 from diloco._launcher.shell.shards import ShardProcesses, event_log
 from diloco._launcher.shell.snapshots import Snapshots
-from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.shell.summary import Summary, of_first_site
 from diloco._launcher.sites.admission import invited_sites, record_address
 from diloco._launcher.sites.keys import allow_list_of

@@ -16,7 +16,7 @@ from diloco._launcher.sites.take_over import take_over
 def invitation_at(file: Path, syncer: str | None) -> Invitation:
     """Reads an invitation, and puts `syncer` in place of its address. The key in it says who must answer there."""
     invitation = read_invitation(file)
-    shards = len([checked_address("--join", one) for one in invitation.address.split(",")])
+    shards = len(_one_for_each("--join", invitation.address, invitation.address.count(",") + 1))
     if syncer is None:
         return invitation
     given = _one_for_each("--syncer", syncer, shards)
@@ -117,8 +117,9 @@ def _one_for_each(flag: str, addresses: str, shards: int) -> list[tuple[str, int
     if len(given) == 1:
         host, port = given[0]
         given = [(host, port and port + index) for index in range(shards)]
-    if len(given) != shards or given[-1][1] > 65535:
-        raise CommandError(f"{flag}: expected a valid address for each of {shards} shards; got '{addresses}'")
+    fixed = [one for one in given if one[1]]
+    if len(given) != shards or given[-1][1] > 65535 or len(set(fixed)) < len(fixed):
+        raise CommandError(f"{flag}: expected an address of its own for each of {shards} shards; got '{addresses}'")
     return given
 
 

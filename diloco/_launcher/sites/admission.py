@@ -26,6 +26,7 @@ from diloco._launcher.sites.private import (
 from diloco._launcher.sites.proxy import Proxy
 
 _OF_SITE = re.compile(r"\s*\S{40}\s+([\w-]+)\.learner-\*(\s+#.*)?\s*")
+_LOCK_S = 30.0
 _MAY_HOST = " # may host shards"  # It ends a site's line, so a revocation takes it away too.
 
 
@@ -147,7 +148,10 @@ def _editing(keys: Path) -> Iterator[list[str]]:
     if not listens_at(keys):
         raise CommandError(f"expected the --out of a launch with --listen, and {keys.parent} is none; launch it first")
     with (keys / ".lock").open("a") as lock:
+        deadline = time.monotonic() + _LOCK_S
         while light.try_lock(lock.fileno()) == "held":
+            if time.monotonic() > deadline:
+                raise CommandError(f"another `diloco invite` has held {lock.name} for {_LOCK_S:g} s; end it", 1)
             time.sleep(0.01)
         lines = (keys / "allowed").read_text().splitlines()
         yield lines

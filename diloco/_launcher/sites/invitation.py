@@ -63,7 +63,7 @@ def read_invitation(file: Path) -> Invitation:
         if (found := fields.pop("format")) not in _FORMATS:
             raise CommandError(f"--join: expected format 1 or 2, and {file} has {found}; install a newer diloco")
         invitation = Invitation(**{name: str(value) for name, value in fields.items()})
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, RecursionError):
         raise CommandError(
             f"--join: the invitation {file} is damaged or incomplete; have it sent again, best as an attachment"
         ) from None

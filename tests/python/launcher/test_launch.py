@@ -152,12 +152,13 @@ def test_a_second_ctrl_c_saves_without_the_learner_that_does_not_leave(program, 
 
 
 def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text("import os, time; print('pids', os.getpid(), os.getppid()); time.sleep(600)")
+    script = "import os, subprocess, time; stray = subprocess.Popen(['sleep', '600'], start_new_session=True)\n"
+    (tmp_path / "train.py").write_text(f"{script}print('pids', os.getpid(), os.getppid(), stray.pid); time.sleep(600)")
     launcher = program("launch", "--learners", 1, "train.py", module="diloco", cwd=tmp_path)
-    (found,) = until(lambda: re.findall(r"pids (\d+) (\d+)\n", logs(tmp_path / "diloco-run")), launcher.tail)
+    (found,) = until(lambda: re.findall(r"pids (\d+) (\d+) (\d+)\n", logs(tmp_path / "diloco-run")), launcher.tail)
     pids = [*map(int, found), *syncer_pids(tmp_path / "diloco-run")]
     launcher.kill()
-    assert len(pids) == 3 and all(map(gone, pids))
+    assert len(pids) == 4 and all(map(gone, pids))
 
 
 SLOW_TO_LEAVE = """

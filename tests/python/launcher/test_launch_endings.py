@@ -66,6 +66,12 @@ def test_a_script_may_wait_after_its_training(budget, launch, tmp_path):
     assert launcher.wait() == 0 and (tmp_path / "graded").exists() and steps_in_model(tmp_path) == 20
 
 
+def test_a_script_that_stays_idle_after_its_training_is_ended(launch, tmp_path):
+    launcher = launch("import signal; signal.pause()", "--hang-s", 1)
+    assert launcher.wait(100) == 1 and "after its training" in logs(tmp_path / "run")
+    assert (codes(tmp_path), steps_in_model(tmp_path)) == (["failed-after-training"], 20)
+
+
 @pytest.mark.parametrize("then", ["1 / 0", "os.kill(os.getpid(), 9)"])
 def test_a_failure_after_the_training_is_reported_and_trains_nothing_again(then, launch, tmp_path):
     assert launch(then).wait(100) == 1

@@ -20,8 +20,13 @@ def check(holds, rule):
         raise BrokenRuleError(rule)
 
 
+def is_past_its_deadline(site):
+    """After SIGTERM, a syncer that stays silent gets only the time that a scheduler would leave."""
+    return site.world.now - site.heard_at > site.options.stop_s + site.options.save_s
+
+
 def _insists(site):
-    return len(site.signals) > 1
+    return len(site.signals) > 1 or site.has_given_up or is_past_its_deadline(site)
 
 
 def _on_disk(syncer, index):
@@ -186,7 +191,7 @@ def a_waiting_site_gets_the_model(site):
 def no_passing_error_ends_a_trained_run(site):
     """Without a budget, errors in training always count."""
     codes = {failure.code for failure in site.exit.failures}
-    if not site.joins and site.had_trained and site.options.max_restarts is None:
+    if not site.joins and site.had_trained and site.options.max_restarts is None and not site.has_given_up:
         fatal = {"failed-before-training", "syncer-lost", "no-answer"}
         fatal |= {"too-few-learners", "learner-unfinished"} if site.syncer.budget else set()
         check(not codes & fatal, "a passing error ended a trained run")

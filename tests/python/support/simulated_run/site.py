@@ -1,6 +1,7 @@
 """A site: its directory, its processes, and the shell around the launcher's machine."""
 
 import math
+import signal
 from collections import Counter
 from typing import NamedTuple
 
@@ -91,7 +92,8 @@ class Site:
             self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back, self.unfinished_script
         )
         self.done, self.shard_deaths, self.unreachable_s = set(), Counter(), Counter()
-        self.hosting.roles = {}
+        self.hosting.roles, self.heard_at = {}, self.world.now  # by all shards, or at the first SIGTERM
+        self.has_given_up = False
         self.longest_cut_s = Counter()  # of those that last beyond the training
         self.pods = set(self.options.names if self.in_pod else ())
         self.world.progress_at = self.world.now
@@ -252,6 +254,8 @@ class Site:
             or self.world.loses(("answers", self.name))
         )
         answer, task = NO_ANSWER if lost else self._ask(), (self.syncer.budget, self.syncer.timeline)
+        is_heard = not (isinstance(answer, Silence) or answer.silent)
+        self.heard_at = self.world.now if is_heard or signal.SIGTERM not in self.signals else self.heard_at
         if not isinstance(answer, Silence):
             self.answered |= answer.steps
             self.heard_of |= set() if answer.silent else {*answer.asked_s, *map(site_of, answer.trained)}
@@ -271,6 +275,7 @@ class Site:
             new_model=self.new_model,
             activity={name: one.busy_at for name, one in self.learners.items()} | {FETCH: self.fetched_at},
             hosts=[name for name in self.world.invited if not self.world.has(("no consent", name))],
+            charter="" if self.in_pod else "settings",
             marked=list(self.syncer.marked.values()),
             held=list(self.hosting.files),
             listening=self.hosting.listening,
@@ -361,6 +366,7 @@ class Site:
             self.hosting.terminate(name)
             if not self.joins and (shard := self.syncer.shards.get(self.options.shard_names.index(name))):
                 rules.shard_is_not_the_last_holder(self, shard)
+                self.has_given_up |= rules.is_past_its_deadline(self)
                 shard.terminated = True
         if at_once and name not in self.ended:
             self.end(name, Outcome.KILLED)
