@@ -139,6 +139,16 @@ class RunDirectory:
         return self.path / "result.json"
 
     @property
+    def command_file(self) -> Path:
+        """The record of the script and the arguments of the last launch."""
+        return self.path / ".command"
+
+    @property
+    def interim_file(self) -> Path:
+        """The record of a model that a stopped launch has written, and that its continuation may replace."""
+        return self.path / ".interim"
+
+    @property
     def stop_file(self) -> Path:
         return self.path / ".stop"
 

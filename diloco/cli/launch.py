@@ -57,8 +57,13 @@ def launch(
         typer.Argument(metavar="ARGS", help="The script's arguments. {learner_dir} becomes each learner's directory."),
     ] = None,
     out: Annotated[
-        str, typer.Option(metavar="DIRECTORY", help="Where model, state and logs go. A run that is there continues.")
-    ] = "diloco-run",
+        str | None,
+        typer.Option(
+            metavar="DIRECTORY",
+            help="Where model, state and logs go. A run that is there continues. The default is diloco-run, whose run "
+            "continues only with the same script and arguments.",
+        ),
+    ] = None,
     learners: Annotated[
         int | None,
         typer.Option(
@@ -317,6 +322,7 @@ def launch(
     from diloco._launcher.sites import addresses
     from diloco._launcher.sites.private import choose_key_dir
     from diloco._launcher.sites.proxy import given_proxy
+    from diloco._launcher.state import ownership
 
     way_out = given_proxy(proxy)
     learners, ranks = 2 if learners is None else learners, ranks or 1
@@ -376,7 +382,7 @@ def launch(
     http_host, http_port = checked_http(http, http_public, shards)
     options = LaunchOptions(
         program=[*(["-m"] if module else []), script, *(arguments or [])],
-        out=out,
+        out="diloco-run" if out is None else out,
         learners=learners,
         ranks=ranks,
         shards=shards,
@@ -409,11 +415,15 @@ def launch(
         secrets=checked_secrets(secret or []),
         variables=checked_variables(env or []),
     )
+    ownership.check_files(options)
+    is_meant = out is not None or bool(join or take_over or from_snapshot)
+    digest, lines = ownership.digest_of(options), [ownership.check_command(options, is_meant=is_meant)]
     if trainer and learners:
         named = [name for name in context.params if _is_given(context, name)]
         options, line = layout.laid_out(options, accelerate_config, named)
-        if line:
-            print(line, flush=True)
+        lines.append(line)
+    for line in filter(None, lines):
+        print(line, flush=True)
     if kubernetes is None:
         options = replace(options, key_dir=os.path.abspath(key_dir) if key_dir else choose_key_dir(options.keys))
     if join:
@@ -425,8 +435,10 @@ def launch(
     if on_cluster and way_out and is_loopback(way_out.host):
         text = f"Warning: each node looks for the proxy on its own {way_out.host}:{way_out.port}."
         print(coded("loopback-proxy", f"{text} A proxy elsewhere must listen on an address that the nodes reach."))
-    if kubernetes is not None:
-        return manifests.write(options, kubernetes)
-    if slurm:
-        return job.submit(options, sbatch_words)
-    return run(options, local.placement(options))
+    if on_cluster:
+        status = job.submit(options, sbatch_words) if kubernetes is None else manifests.write(options, kubernetes)
+        ownership.record_command(options, digest)
+        return status
+    placement = local.placement(options)
+    ownership.record_command(options, digest)
+    return run(options, placement)

@@ -294,7 +294,7 @@ std::span<const CodeInfo> codes_table() {
        "Repeat the command if you still want that value."},
       // The launcher
       {"launch-running", kOther, "Another launch uses the same `--out`.", "Stop it with `diloco stop`, or choose another `--out`."},
-      {"start-refused", kOther, "The launch cannot prepare its state directory or start its syncer.",
+      {"start-refused", kOther, "The launch may not use its `--out`, or cannot prepare its state or start its syncer.",
        "Correct what the message names, and repeat the command."},
       {"learner-count", kOther, "The number of learners is not between `min_quorum` and `max_learners`.",
        "Change `--learners`, or that setting."},
@@ -318,11 +318,9 @@ std::span<const CodeInfo> codes_table() {
        "If you do not trust them, change the password, or [replace the keys](sites.md#lost-or-leaked-keys)."},
       {"keys-missing", kOther, "The run's secret keys were kept outside its directory, and this machine lacks them.",
        "Restore your backup of them, or [replace the keys](sites.md#lost-or-leaked-keys)."},
-      {"volume-not-kept", kOther, "Deleting the run's manifests would delete its model.",
-       "Delete only the Jobs until you have copied the model."},
       {"files-not-kept", kOther, "A learner has no place for its files, or the script's folders lack its last ones.",
        "If the message names a folder with the script's files, copy them from there. Otherwise make room in `--out` and make it writable "
-       "on every node, or give Kubernetes a `--claim`."},
+       "on every node."},
       {"restarted", kOther, "A process has ended unexpectedly, and is started again.", "Read the end of its log in `run1/logs/`."},
       {"keeps-failing", kOther, "A process of a trained run keeps failing, and is started again after longer pauses.",
        "Correct the error that the launcher shows. The next restart runs the corrected script."},

@@ -1,4 +1,4 @@
-"""A run as Kubernetes manifests. One Job has the launcher with the syncer, and an indexed Job has the learners."""
+"""A run as Kubernetes manifests. One Job has the launcher with the syncer, and indexed Jobs have the learners."""
 
 from __future__ import annotations
 
@@ -16,10 +16,16 @@ from typing import Any
 
 from diloco._base import config
 from diloco._base.display.command import CommandError
-from diloco._base.errors import coded
 from diloco._launcher.clusters import pods
 from diloco._launcher.clusters.cores import divide
-from diloco._launcher.clusters.placement import Placement, ShardHost, dialled_as, island_command, variables_of_learner
+from diloco._launcher.clusters.placement import (
+    OWN_VOLUME_VARIABLE,
+    Placement,
+    ShardHost,
+    dialled_as,
+    island_command,
+    variables_of_learner,
+)
 from diloco._launcher.clusters.pods import SECRETS, Manifest
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome
@@ -31,7 +37,7 @@ from diloco._launcher.sites.admission import record_address
 from diloco._launcher.sites.private import PASSWORD_FILE, keeps_secrets, secrets_of, write_private
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF
 
-_RUN = Path("/diloco/run")
+_RUN, _OWN = Path("/diloco/run"), Path("/diloco/own")
 _FIRST_PORT = 29410  # clear of torchrun's defaults
 _MEETING_PORT = 29500
 _WARNING = "These manifests are checked by an API server of Kubernetes, and have never been run on a cluster."
@@ -49,6 +55,8 @@ def write(options: LaunchOptions, image: str) -> int:
         raise CommandError(f"--merge-device: a pod has its own GPUs, so expected cuda; got {options.merge_device}")
     if options.shard_nodes and not options.claim:
         raise CommandError("--shard-nodes: the pods of the shards share the run's directory, so expected --claim")
+    if options.nodes > 1 and not options.claim:
+        raise CommandError("--nodes: the pods of a learner save their files into one directory, so expected --claim")
     if not keeps_secrets(Path(options.out)):
         raise CommandError(f"others could read the secret keys in {options.out}; choose an --out on a private disk")
     options.make_directory()
@@ -58,9 +66,9 @@ def write(options: LaunchOptions, image: str) -> int:
     if options.listen:
         record_address(options.keys, options.listen)
     launcher = _of_joined_site if options.join else _syncer
-    items = [*_volume(options, run, image), *launcher(options, run, image), *_learners(options, run, image)]
+    items = [*_volumes(options, run, image), *launcher(options, run, image), *_learners(options, run, image)]
     _write_list(Path(options.out, "kubernetes.json"), items)
-    _write_list(Path(options.out, "reader.json"), [_reader(options, run, image)])
+    _write_list(Path(options.out, "reader.json"), _readers(options, run, image))
     start = _apply(Path(options.out, "kubernetes.json"))
     print(f"Wrote {Path(options.out, 'kubernetes.json')}, which contains secret keys. Start the run with {start}.")
     print("\n".join([*_advice(options, run, items), _WARNING]))
@@ -118,7 +126,7 @@ def _name_and_keys(options: LaunchOptions) -> str:
     beside them keeps the one of its volume."""
     words = re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())
     file = options.keys / "name"
-    if not options.keys.exists() or (options.join and not file.exists()):
+    if not (file.exists() or Path(options.out, "kubernetes.json").exists()):
         keys.make_keys(options.keys)
         digest = hashlib.sha256((options.keys / "syncer.public").read_bytes() + options.site.encode()).hexdigest()[:8]
         file.write_text("-".join(filter(None, ["diloco", words[:27].strip("-"), digest])))
@@ -129,6 +137,11 @@ def _claim(options: LaunchOptions, run: str) -> str:
     return options.claim or (f"run-{run}-0" if (options.keys / "name").exists() else run)
 
 
+def _own_claims(options: LaunchOptions, run: str) -> list[str]:
+    """Names the claim of each learner that does not share the run's volume."""
+    return [] if options.claim else [f"own-{run}-learners-{index}" for index in range(options.learners)]
+
+
 def _apply(file: Path) -> str:
     return f"`kubectl apply -f {shlex.quote(str(file))}`"
 
@@ -137,13 +150,11 @@ def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator
     jobs = " ".join(one["metadata"]["name"] for one in items if one["kind"] == "Job")
     if options.from_snapshot is not None:
         yield f"First end the earlier Jobs with `kubectl delete --cascade=foreground job {jobs}`."
-    if items[0]["kind"] == "PersistentVolumeClaim":
-        text = f"Warning: deleting this run's manifests deletes its model. `kubectl delete job {jobs}` keeps it."
-        yield coded("volume-not-kept", text)
-    elif not options.claim:
+    if not options.claim:
+        claims = " ".join([_claim(options, run), *_own_claims(options, run)])
         yield (
-            f"The volume outlasts the manifests, until `kubectl delete pvc {_claim(options, run)}`. The pod {run}-0 "
-            "only makes that claim, and never starts."
+            f"The volumes outlast the manifests, until `kubectl delete pvc {claims}`. The pods of the StatefulSets "
+            "only make those claims, and never start."
         )
     if balancers := [one["metadata"]["name"] for one in items if one.get("spec", {}).get("type") == "LoadBalancer"]:
         yield f"Other sites dial {options.listen}, which must lead to the load balancer of {', '.join(balancers)}."
@@ -154,10 +165,10 @@ def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator
         yield f"Fit the requests to your model, as with --request parameters=8e9; they are {requests}."
     if options.run_as is None:
         yield "Only root can read the pods' keys. An image from diloco's Dockerfile needs --run-as 1000."
-    if not options.claim:
+    if _own_claims(options, run):
         yield (
-            "Without --claim the learners have no volume. Their ledgers and files are lost, and their optimizer state "
-            "starts fresh when the run is continued or goes back to a snapshot."
+            f"What the script of learner N saves is in {_OWN} of the pod {run}-reader-N. Without --claim, its "
+            "optimizer state starts fresh when the run is continued or goes back to a snapshot."
         )
     yield (
         f"Afterwards, fetch the model with {_apply(Path(options.out, 'reader.json'))} and "
@@ -225,28 +236,39 @@ def _launcher(
         pod["metadata"]["labels"]["diloco/shard-of"] = run
         apart = {"labelSelector": {"matchLabels": {"diloco/shard-of": run}}, "topologyKey": "kubernetes.io/hostname"}
         pod["spec"]["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
-    return _job(name, pod, [], backoffLimit=_most_failures(options))
+    return _job(run, name, pod, [], backoffLimit=_most_failures(options))
 
 
 def _learners(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
-    """Returns the learners' manifests. The index of a Job counts the learners, or with --nodes the pods of one
-    learner."""
+    """Returns the learners' manifests. Those that share a volume and have one node each are the indices of one Job.
+
+    Otherwise each learner has a Job, whose index counts its nodes.
+    """
     if not options.learners:
         return []
     name, services = f"{run}-learners", _services(options, f"{run}-syncer")
     address = options.join or ",".join(f"{host}:{_FIRST_PORT + index}" for index, host in enumerate(services))
     password = [PASSWORD_FILE] if (options.keys / PASSWORD_FILE).exists() else []
     items = [_object("Secret", name, stringData=_contents(options.keys, (*keys.LEARNER_FILES, *password)))]
-    out = _RUN if options.claim else None
+    if claims := _own_claims(options, run):
+        # A run that has gone back must not find the scripts' later checkpoints.
+        went_back = options.keys / "went-back-to"
+        folder = _OWN / f"from-{went_back.read_text()}" if went_back.exists() else _OWN
+        for index, claim in enumerate(claims):
+            variables = variables_of_learner(options, index, address, SECRETS, None)
+            variables[OWN_VOLUME_VARIABLE] = str(folder).replace("$", "$$")
+            items.append(_learner_job(options, run, image, f"{run}-learner-{index}", 1, variables))
+            pods.mount(items[-1]["spec"]["template"], "own", {"persistentVolumeClaim": {"claimName": claim}}, _OWN)
+        return items
     if options.nodes == 1:
-        variables = variables_of_learner(options, "$(INDEX)", address, SECRETS, out)
+        variables = variables_of_learner(options, "$(INDEX)", address, SECRETS, _RUN)
         return [*items, _learner_job(options, run, image, name, options.learners, variables)]
     headless = {"clusterIP": "None", "selector": {"app": name}, "publishNotReadyAddresses": True}
     items.append(_object("Service", name, spec=headless))
     for index in range(options.learners):
         job = f"{run}-learner-{index}"
         hosts = {str(node): f"{job}-{node}.{name}" for node in range(options.nodes)}
-        variables = variables_of_learner(options, index, address, SECRETS, out)
+        variables = variables_of_learner(options, index, address, SECRETS, _RUN)
         variables |= variables_of_nodes(hosts, _MEETING_PORT, "INDEX")
         items.append(_learner_job(options, run, image, job, options.nodes, variables))
         items[-1]["spec"]["template"]["spec"]["subdomain"] = name
@@ -277,39 +299,48 @@ def _learner_job(
         actions[ALWAYS_AGAIN] = "Ignore"
     rules = [{"action": do, "onExitCodes": {"operator": "In", "values": [code]}} for code, do in actions.items()]
     each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": _most_failures(options)}
-    return _job(job, pod, rules, completions=count, parallelism=count, **each_alone)
+    return _job(run, job, pod, rules, completions=count, parallelism=count, **each_alone)
 
 
 def _most_failures(options: LaunchOptions) -> int:
     return IN_A_ROW if options.max_restarts is None else options.max_restarts
 
 
-def _volume(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
-    """Describes the run's volume. A claim that is listed in a file is deleted with it. One that a StatefulSet makes for
-    its pod is kept."""
-    if options.claim:
-        return []
+def _volumes(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
+    """Describes the volumes of the run and of its learners.
+
+    A claim that is listed in a file is deleted with it, whereas one that a StatefulSet makes for a pod is kept.
+    """
     size = {"requests": {"storage": pods.requests_of(options)["storage"]}}
-    claim = {"accessModes": ["ReadWriteOnce"], "resources": size}
-    if _claim(options, run) == run:  # the run's claim has a name that no StatefulSet would give it
-        return [_object("PersistentVolumeClaim", run, spec=claim)]
-    pod = pods.pod(options, run, image, ["true"], {})
-    pod["spec"] |= {"restartPolicy": "Always", "schedulingGates": [{"name": "diloco/only-makes-the-claim"}]}
-    pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "1m", "memory": "1Mi"}}
-    spec = {"serviceName": run, "selector": {"matchLabels": {"app": run}}, "template": pod}
-    return [
-        _object(
-            "StatefulSet", run, spec=spec | {"volumeClaimTemplates": [{"metadata": {"name": "run"}, "spec": claim}]}
-        )
-    ]
+    wanted = {"run": (run, int(_claim(options, run) == f"run-{run}-0" and not options.claim))}
+    wanted["own"] = f"{run}-learners", len(_own_claims(options, run))
+    items = []
+    for volume, (name, count) in wanted.items():
+        app = run if volume == "run" else f"{run}-volumes"
+        pod = pods.pod(options, app, image, ["true"], {})
+        pod["spec"] |= {"restartPolicy": "Always", "schedulingGates": [{"name": "diloco/only-makes-the-claim"}]}
+        pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "1m", "memory": "1Mi"}}
+        claim = {"metadata": {"name": volume}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": size}}
+        spec = {"serviceName": name, "selector": {"matchLabels": {"app": app}}, "template": pod}
+        if volume == "own":
+            spec |= {"replicas": count, "podManagementPolicy": "Parallel"}
+        items += [_object("StatefulSet", name, spec=spec | {"volumeClaimTemplates": [claim]})] * bool(count)
+    return items
 
 
-def _reader(options: LaunchOptions, run: str, image: str) -> Manifest:
-    """Describes a pod that mounts the volume, because `kubectl cp` cannot read from one that has ended."""
-    pod = pods.pod(options, f"{run}-reader", image, ["sleep", "86400"], {})
-    pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "100m", "memory": "128Mi"}}
-    _mount_run(pod, options, run)
-    return _object("Pod", f"{run}-reader", spec=pod["spec"])
+def _readers(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
+    """Describes a pod for each volume, because `kubectl cp` cannot read from one that has ended."""
+    items = []
+    for index, claim in enumerate(["", *_own_claims(options, run)], start=-1):
+        name = f"{run}-reader-{index}" if claim else f"{run}-reader"
+        pod = pods.pod(options, name, image, ["sleep", "86400"], {})
+        pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "100m", "memory": "128Mi"}}
+        if claim:
+            pods.mount(pod, "own", {"persistentVolumeClaim": {"claimName": claim}}, _OWN)
+        else:
+            _mount_run(pod, options, run)
+        items.append(_object("Pod", name, spec=pod["spec"]))
+    return items
 
 
 def _mount_run(pod: Manifest, options: LaunchOptions, run: str) -> None:
@@ -317,10 +348,12 @@ def _mount_run(pod: Manifest, options: LaunchOptions, run: str) -> None:
     pods.mount(pod, "run", claim, _RUN, **({"subPath": run} if options.claim else {}))
 
 
-def _job(name: str, pod: Manifest, rules: list[Manifest], **spec: Any) -> Manifest:
+def _job(run: str, name: str, pod: Manifest, rules: list[Manifest], **spec: Any) -> Manifest:
     """Evictions do not count as failures, and a pod is replaced only when its predecessor has ended."""
     policy = {"podFailurePolicy": {"rules": [_EVICTED, *rules]}, "podReplacementPolicy": "Failed"}
-    return _object("Job", name, spec=policy | spec | {"template": pod})
+    job = _object("Job", name, spec=policy | spec | {"template": pod})
+    job["metadata"]["labels"] = {"diloco/run": run}
+    return job
 
 
 def _contents(directory: Path, names: tuple[str, ...]) -> dict[str, str]:

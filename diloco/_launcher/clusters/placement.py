@@ -13,6 +13,8 @@ from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.invitation import FIRST_SITE
 from diloco._launcher.sites.keys import LEARNER_FILES
 
+OWN_VOLUME_VARIABLE = "LEARNER_VOLUME"  # the folder for the files of a pod that does not share the run's directory
+
 
 @dataclass(frozen=True)
 class Seat:

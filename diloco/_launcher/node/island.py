@@ -15,7 +15,7 @@ import socket
 import sys
 import tempfile
 import time
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
@@ -25,7 +25,7 @@ from diloco._base.errors import coded, log_warning
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
-from diloco._launcher.clusters.placement import dialled_as
+from diloco._launcher.clusters.placement import OWN_VOLUME_VARIABLE, dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
@@ -38,6 +38,7 @@ from diloco._launcher.node.output import relayed_output
 from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.node.tied import tied
 from diloco._launcher.node.watchdog import Watchdog
+from diloco._launcher.node.working_files import mirrored_in
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF, EndingReport, Reports, task_of
@@ -56,8 +57,8 @@ def _say(text: str) -> None:
 
 
 def _run_directory() -> RunDirectory:
-    """Returns the run's directory, or a temporary one in a pod that has none."""
-    return of_this_learner() or RunDirectory(Path(tempfile.gettempdir(), "diloco-learner"))
+    """Returns the run's directory, or in a pod that shares none, a folder on the pod's own volume."""
+    return of_this_learner() or RunDirectory(Path(os.environ[OWN_VOLUME_VARIABLE]))
 
 
 def _keep_a_ledger() -> None:
@@ -81,6 +82,8 @@ def _enter_timeline(timeline: str, joined: bool) -> None:
         os.environ["DILOCO_RUN_DIR"] = str(run.of_timeline(timeline).path)
         with suppress(OSError):  # the learner reports what it cannot keep
             run.of_timeline(timeline).learner_states.parent.mkdir(parents=True, exist_ok=True)
+    elif joined:
+        os.environ[OWN_VOLUME_VARIABLE] = str(_run_directory().of_timeline(timeline).path)
 
 
 def _with_own_directory(program: list[str]) -> list[str]:
@@ -221,7 +224,10 @@ def main() -> int:
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
             program = _joining_its_trainer(program, joined) if "--trainer" in own else program
-            code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
+            program = _with_own_directory(program)
+            saved = Path(os.environ["DILOCO_LEARNER_DIR"], f"saved-{hosts.rank}" if hosts.rank else "saved")
+            with mirrored_in(saved) if in_pod else nullcontext():
+                code = _torchrun(int(size), program, scratch, hosts, listener.pipe)
         ranks = listener.ranks
         outcome = watchdog.verdict or ranks.outcome(succeeded=code == 0)
         if ranks.were_cut_short:

@@ -34,6 +34,7 @@ from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.sites.private import secrets_of
 from diloco._launcher.state import presence, results, room, site_copy
+from diloco._launcher.state.earlier import EarlierModels, keep_foreign_records
 from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.model_folder import write_folder
 from diloco._launcher.state.roles import check_role, step_down, survey
@@ -42,6 +43,7 @@ from diloco._launcher.state.writes import last_write
 _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
 _LONGEST_POLL_S = QUIET_S / 3
 _REUSE_OF_HOSTS_S = {True: 8.0, False: 1.0}  # by whether the run trains; a permit is renewed every ten seconds
+_WRITES_MODEL = (events.WriteModel, events.ModelFromCopy, events.LeaveWithCopy)
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
@@ -58,6 +60,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
         if warning := missing_kernels(options, placement):
             display.say(warning)
         check_role(options)
+        keep_foreign_records(options.directory.path, display.say)
         found = survey(options)
         syncer = (
             None
@@ -89,7 +92,7 @@ class _Shell:
         self._trains = self._has_checked_room = False
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
         self._earlier_model, self._how_to_load = _identity(options.model), ""
-        self._tasks = Tasks()
+        self._tasks, self._models = Tasks(), EarlierModels(options, display.say)
         self._waits, self._deadline = Waits(options, display.say), DeadlineCheck(options, placement.on_cluster)
         self._began, self._working_directory = time.monotonic(), str(Path.cwd())
 
@@ -138,6 +141,8 @@ class _Shell:
         if codes and not self._signals and self._placement.preempted():
             self._display.say("The job is being preempted.")
             self._signals.append(signal.SIGTERM)
+        if events.FETCH in codes or any(isinstance(action, _WRITES_MODEL) for action in done):
+            self._models.after_write()
         seen = Observation({name: self._islands.ending(name, code) for name, code in codes.items()}, results=done)
         if self._client and self._machine.phase not in (Phase.CLOSING, Phase.EXPORTING):
             reuse_s = REUSE_S if self._options.join else _REUSE_OF_HOSTS_S[self._machine.phase is Phase.TRAINING]
@@ -157,6 +162,8 @@ class _Shell:
 
     def _carry_out(self, action: Action) -> None:
         syncer, tasks, say = self._syncer, self._tasks, self._display.say
+        if isinstance(action, _WRITES_MODEL) or action == events.Start(events.FETCH):
+            self._models.before_write()
         match action:
             case Say():
                 say(self._text(action))
@@ -183,6 +190,7 @@ class _Shell:
                 tasks.run(action, lambda: say(step_down(self._options)))
             case events.ModelFromCopy():
                 self._about_the_copy = site_copy.write_model(self._options, say)
+                tasks.report(action, Ending(Outcome.FINISHED))
             case events.LeaveWithCopy(steps):
                 tasks.start(action, in_thread(lambda: site_copy.leave_with_copy(self._options, steps, say)))
             case events.WriteFolder():
@@ -318,7 +326,8 @@ class _Shell:
         how_to_load = self._how_to_load if options.model.exists() else ""
         if best and how_to_load:
             how_to_load = f"The run's own model has the last weights, which need not be the best.\n{how_to_load}"
-        was_stopped = bool(end.status or not (end.is_over or end.complete or self._machine.learners.skipped))
+        has_trained_all = end.is_over or end.complete or self._machine.learners.skipped
+        was_stopped = bool(end.status or not has_trained_all)
         lines = []
         if self._first and (status["run_tokens"] or status["trained"]):
             saved = [results.saved_folders(options.directory), best]
@@ -328,6 +337,9 @@ class _Shell:
         lines.append(self._about_the_copy)
         if without := [site for site, has_it in end.sites.items() if not has_it]:
             lines.append(summary.without_model(options, without, may_train=bool(end.status) and not end.is_over))
+        has_failed_later = any(failure.code == "failed-after-training" for failure in end.failures)
+        self._models.conclude(is_finished=has_trained_all or has_failed_later)
+        keep_foreign_records(options.directory.path, say)
         presence.write_record(
             options.directory.result_file,
             status=end.status,

@@ -100,16 +100,17 @@ def test_a_restricted_namespace_admits_all_pods_and_keeps_the_volume(sized, host
 
     plain = written("plain", "--run-as", 1000, "--preset", "auto", "--learners", 2, "--ranks", 8)
     cluster.apply(plain)
-    volumes = [one for pod in cluster.pods(4) for one in pod["spec"]["volumes"] if "persistentVolumeClaim" in one]
-    ((name, claim),) = cluster.get("pvc").items()
-    assert [one["persistentVolumeClaim"]["claimName"] for one in volumes] == [name, name]
+    volumes = [one for pod in cluster.pods(6) for one in pod["spec"]["volumes"] if "persistentVolumeClaim" in one]
+    claims = cluster.get("pvc")
+    assert sorted(one["persistentVolumeClaim"]["claimName"] for one in volumes) == sorted([*claims, *claims])
     cluster.ask("delete", "-f", plain)
     cluster.pods(0)
     cluster.apply(plain.with_name("reader.json"))
     cluster.apply(plain)
-    cluster.pods(5)
-    kept = cluster.get("pvc")[name]["metadata"]
-    assert kept["uid"] == claim["metadata"]["uid"] and not {"deletionTimestamp", "ownerReferences"} & kept.keys()
+    cluster.pods(9)
+    for name, claim in claims.items():
+        kept = cluster.get("pvc")[name]["metadata"]
+        assert kept["uid"] == claim["metadata"]["uid"] and not {"deletionTimestamp", "ownerReferences"} & kept.keys()
 
     shards = ["--shards", 2, "--shard-nodes", "--claim", "shared", "--http", "0.0.0.0:9400", "--http-public"]
     first = written("first", "--run-as", 1000, "--listen", "10.99.0.2:7000,10.99.0.3:7000", "--learners", 0, *shards)
@@ -118,10 +119,11 @@ def test_a_restricted_namespace_admits_all_pods_and_keeps_the_volume(sized, host
     cluster.apply(first)
     lists = [base64.b64decode(one["data"].get("allowed", "")) for one in cluster.get("secrets").values()]
     assert sum(b" lyon.learner-*" in one for one in lists) == 1
-    cluster.apply(written("lyon", "--run-as", 1000, "--join", tmp_path / "lyon.invite", "--learners", 2, "--nodes", 2))
-    pods = cluster.pods(5 + 2 + 6)
+    join = "--join", tmp_path / "lyon.invite", "--learners", 2, "--nodes", 2, "--claim", "shared"
+    cluster.apply(written("lyon", "--run-as", 1000, *join))
+    pods = cluster.pods(9 + 2 + 5)
     assert {pod["status"]["qosClass"] for pod in pods} == {"Burstable"}
-    nodes = [pod["spec"] for pod in pods if "-learner-" in pod["metadata"]["name"]]
+    nodes = [pod["spec"] for pod in pods if "-learner-" in pod["metadata"]["name"] and "subdomain" in pod["spec"]]
     assert len(nodes) == 4
     for spec in nodes:
         assert f"={spec['hostname']}.{spec['subdomain']}" in str(spec["containers"][0]["env"])
@@ -141,5 +143,5 @@ def test_the_guides_commands_make_and_remove_every_object(sized, host, process, 
             command = command.replace("$RUN", Path("run1/keys/name").read_text()).replace("run1/", f"{tmp_path}/run1/")
             cluster.ask(*command.split()[1:])
             if "apply" in command:
-                cluster.pods(5 if "reader" in command else 4)
+                cluster.pods(9 if "reader" in command else 6)
     assert not cluster.pods(0) and not cluster.get("pvc,jobs,secrets,services")

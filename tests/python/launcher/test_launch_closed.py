@@ -217,11 +217,11 @@ def test_a_refused_url_is_not_quoted(url, tmp_path):
 def test_pods_get_secrets_and_variables_and_no_password_in_their_commands(tmp_path):
     words = "--proxy", "http://ada@proxy:3128", "--secret", "tokens", "--env", "NOTE=a=$(b)"
     manifests = write_manifests(tmp_path, "--join", INVITATION, *words, "train.py", env={PASSWORD_VARIABLE: TELLTALE})
-    (container,) = manifests["Job", "-learners"]["spec"]["template"]["spec"]["containers"]
+    (container,) = manifests["Job", "-learner-0"]["spec"]["template"]["spec"]["containers"]
     assert container["envFrom"] == [{"secretRef": {"name": "tokens"}}]
     assert {"name": "NOTE", "value": "a=$$(b)"} in container["env"]
     assert [key for key, one in manifests.items() if TELLTALE in json.dumps(one)] == [("Secret", "-learners")]
-    pytest.importorskip("kubernetes_validate").validate(manifests["Job", "-learners"], "1.33", strict=True)
+    pytest.importorskip("kubernetes_validate").validate(manifests["Job", "-learner-0"], "1.33", strict=True)
 
 
 GIVES_UP_SOON = """
@@ -232,7 +232,7 @@ raise SystemExit(island.main())
 
 
 def test_a_joined_pod_that_finds_no_syncer_is_not_replaced(process, tmp_path):
-    job = write_manifests(tmp_path, "--join", INVITATION, "train.py")["Job", "-learners"]["spec"]
+    job = write_manifests(tmp_path, "--join", INVITATION, "train.py")["Job", "-learner-0"]["spec"]
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         env = {"DILOCO_LEARNER_ID": "lyon.learner-0", "DILOCO_SYNCER": f"127.0.0.1:{nobody.getsockname()[1]}"}
@@ -255,7 +255,7 @@ signal.raise_signal(signal.SIGTERM)
 def test_a_learner_behind_a_proxy_knows_the_syncers_address_and_mode(program, syncer, tmp_path):
     address = syncer(mode="lockstep", options=["--state-dir", str(tmp_path / "state")]).endpoint
     proxy = program("127.0.0.1", "127.0.0.1", script=SUPPORT / "socks_proxy.py").wait_line(":", stream="stdout")
-    env = {"DILOCO_SYNCER": address, "DILOCO_LEARNER_ID": "a", "DILOCO_LAUNCHED": "1", "TMPDIR": str(tmp_path)}
+    env = {"DILOCO_SYNCER": address, "DILOCO_LEARNER_ID": "a", "DILOCO_LAUNCHED": "1", "LEARNER_VOLUME": "own"}
     words = "--joined", f"--proxy={proxy}", 1, "-c", SIGNALS_ITSELF
     (node := program(*words, module="diloco._launcher.node.island", env=env, cwd=tmp_path)).wait(200)
     assert f"<diloco.Learner 'a' of {address}> in lockstep: 1" in node.stderr_lines

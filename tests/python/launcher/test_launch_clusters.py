@@ -130,12 +130,14 @@ def test_the_syncer_listens_on_the_kind_of_address_that_its_node_has(node: str, 
 def test_each_run_has_names_of_its_own_and_keeps_them(tmp_path: Path) -> None:
     def claim(home: str) -> str:
         manifests = write_manifests(tmp_path / home, "train.py")
-        assert (("PersistentVolumeClaim", "") in manifests) == (home == "released")
+        assert (("StatefulSet", "") in manifests) != (home == "released")  # That run has its claim already.
+        assert all(kind != "PersistentVolumeClaim" for kind, _ in manifests)
         return manifests["Pod", "-reader"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"]
 
     assert claim("a") == claim("a") != claim("b")
     (tmp_path / "released/My run").mkdir(parents=True)
     keys.make_keys(tmp_path / "released/My run/keys")
+    (tmp_path / "released/My run/kubernetes.json").touch()
     assert claim("released") == "diloco-my-run"
 
 
@@ -151,10 +153,16 @@ def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path)
     (claim,) = manifests["StatefulSet", ""]["spec"]["volumeClaimTemplates"]
     assert claim["spec"]["resources"]["requests"] == {"storage": "1Ti"}
     assert manifests["Job", "-syncer"]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 1100
-    assert manifests["Job", "-learners"]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 210
-    assert len(manifests) == 7
+    assert manifests["Job", "-learner-3"]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 210
+    assert len(manifests) == 7 + 2 * 4
+    own = manifests["StatefulSet", "-learners"]
+    made = f"{own['spec']['volumeClaimTemplates'][0]['metadata']['name']}-{own['metadata']['name']}-3"
+    for pod in (manifests["Job", "-learner-3"]["spec"]["template"], manifests["Pod", "-reader-3"]):
+        assert pod["spec"]["volumes"][-1]["persistentVolumeClaim"] == {"claimName": made}
+    assert own["spec"]["replicas"] == 4
     for one in manifests.values():
         kubernetes_validate.validate(one, "1.33", strict=True)
+    manifests = write_manifests(tmp_path, "--learners", 4, "--ranks", 8, *merging, "--claim", "shared", "train.py")
     learners = manifests["Job", "-learners"]["spec"]
     assert (learners["completionMode"], learners["parallelism"], learners["backoffLimitPerIndex"]) == ("Indexed", 4, 3)
     (learner,) = learners["template"]["spec"]["containers"]
@@ -204,18 +212,22 @@ def test_the_pods_of_the_manifests_train_to_the_budget(host, process, tmp_path: 
     manifests = write_manifests(tmp_path, "--learners", 2, "--config", tmp_path / "run.toml", SCRIPT, "a:9", tmp_path)
     start = partial(start_pod, process, node_of(manifests, "127.0.0.1", host, tmp_path), tmp_path, manifests)
     out = tmp_path / "volume"
-    learner = start("-learners")
+    learner = start("-learner-0")
     learner.wait_line("waiting for the syncer")
     syncer = start("-syncer")
     evicted = training(out, "learner-0")
     learner.send_signal(signal.SIGTERM)
     assert learner.wait() == 143  # so Kubernetes replaces the pod
     assert gone(evicted["pid"], 0) and syncer.running
+    saved = tmp_path / f"{evicted['incarnation']}.json"  # The script has written it into its working directory.
+    assert (tmp_path / "own-learner-0/learners/learner-0/saved" / saved.name).read_text() == saved.read_text()
+    saved.unlink()
 
     (tmp_path / "hurry").touch()
-    assert start("-learners").wait() == 0
+    assert start("-learner-0").wait() == 0
+    assert saved.exists()
     syncer.wait_line("in case learner-1 should still start", stream="stdout")
-    late = start("-learners", 1)
+    late = start("-learner-1")
     assert late.wait() == 0 and "the script is not started" in late.tail()
     syncer.send_signal(signal.SIGTERM)
     assert syncer.wait() == 0, syncer.tail()
@@ -230,17 +242,17 @@ def test_stop_completes_all_pods_and_a_later_error_does_not_count_against_a_job(
     script, out = Path(shutil.copy(SCRIPT, tmp_path)), tmp_path / "volume"
     manifests = write_manifests(tmp_path, "--learners", 1, "--preset", "auto", script, "a:9", tmp_path)
     start = partial(start_pod, process, node_of(manifests, "127.0.0.1", host, tmp_path), tmp_path, manifests)
-    syncer, learner = start("-syncer"), start("-learners")
+    syncer, learner = start("-syncer"), start("-learner-0")
     life = training(out, "learner-0")
     assert (run_diloco("stop", out).returncode, syncer.wait(), learner.wait()) == (0, 0, 0), syncer.tail()
     assert_delivered(out, life)
 
     script.write_text("raise OSError")
-    syncer, learner = start("-syncer"), start("-learners")
+    syncer, learner = start("-syncer"), start("-learner-0")
     learner.wait_line("so this pod is replaced in")
     learner.send_signal(signal.SIGTERM)
     ignored = {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [learner.wait()]}}
-    assert ignored in manifests["Job", "-learners"]["spec"]["podFailurePolicy"]["rules"]
+    assert ignored in manifests["Job", "-learner-0"]["spec"]["podFailurePolicy"]["rules"]
 
 
 _LOOP = """

@@ -95,13 +95,6 @@ def test_a_run_without_a_place_for_ledgers_that_continues_with_other_settings_an
     assert "[settings-changed]" in said and "[nothing-merged]" in said
 
 
-def test_pods_whose_volume_is_among_the_manifests(launch, tmp_path):
-    words = "--kubernetes", "image:1", "--max-tokens", 1000
-    assert "[volume-not-kept]" not in launch(*words)
-    (tmp_path / "run/keys/name").unlink()  # Earlier releases wrote none.
-    assert "[volume-not-kept]" in launch(*words)
-
-
 def test_pods_with_a_proxy_on_loopback(launch, nobody, tmp_path):
     first = "--kubernetes", "image:1", "--max-tokens", 1000, "--listen", nobody, "--out", "first", "train.py"
     assert run_diloco("launch", *first, cwd=tmp_path).returncode == 0

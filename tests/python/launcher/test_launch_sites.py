@@ -261,7 +261,7 @@ def test_pods_of_two_clusters_give_a_learner_two_nodes_and_each_shard_one(host, 
     says(pods[0], "allow-list")
 
     (secret,) = (one for one in json.loads((a / "My run/kubernetes.json").read_text())["items"] if "stringData" in one)
-    for mounted in a.glob("*/mounted"):
+    for mounted in a.glob(".pod*/mounted"):
         mount_secret(secret, mounted, 0o440)
     until(lambda: events(a / "volume", "join"), lambda: "\n".join(pod.tail() for pod in pods))
     pods.append(start_pod(process, node, b, lyon, "-launcher"))

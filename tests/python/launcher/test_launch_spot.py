@@ -16,7 +16,6 @@ from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import taken_at
 from diloco._launcher.node.processes import parents
 from diloco._launcher.sites.private import secrets_of
-from diloco.integrations._unchanged.hugging_face.hooks import limit_passing_checkpoints
 
 pytestmark = pytest.mark.timeout(600)
 MARKS, SAMPLES = SUPPORT / "marking_script.py", 4000
@@ -266,14 +265,3 @@ def test_only_real_edits_of_a_copied_model_folder_count(tmp_path):
     (copy / "config.json").write_text("mine")
     os.utime(copy / "config.json", (0, 0))
     assert not is_free(copy)
-
-
-@pytest.mark.parametrize(
-    ("volume", "best", "wanted"), [("run", False, ("steps", None)), ("", False, ("no", None)), ("", True, ("steps", 1))]
-)
-def test_a_pod_without_a_volume_does_not_collect_checkpoints(monkeypatch, tmp_path, volume, best, wanted):
-    arguments = pytest.importorskip("transformers").TrainingArguments
-    args = arguments(tmp_path, use_cpu=True, eval_strategy="steps", load_best_model_at_end=best)
-    monkeypatch.setenv("DILOCO_RUN_DIR", volume)
-    limit_passing_checkpoints(args)
-    assert (args.save_strategy, args.save_total_limit) == wanted

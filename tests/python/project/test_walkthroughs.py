@@ -210,7 +210,7 @@ def test_pods_without_a_volume_leave_the_folder_on_the_syncers(home, host, proce
         walk.run(walk.take("diloco launch").replace("/app/", ""))
         manifests = read_manifests(home / "run1")
         node = node_of(manifests, "127.0.0.1", host, home)
-        jobs = [("-syncer", 0), ("-learners", 0), ("-learners", 1)]
+        jobs = [("-syncer", 0), ("-learner-0", 0), ("-learner-1", 0)]
         pods = [start_pod(process, node, home, manifests, *job) for job in jobs]
         merged(walk, home / "volume", "learner-0"), merged(walk, home / "volume", "learner-1")
         for _ in ("status", "stop"):

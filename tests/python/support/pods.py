@@ -50,15 +50,15 @@ def node_of(manifests: dict[tuple[str, str], Any], address: str, host, tmp_path:
 
 
 def start_pod(process, node: Host, home: Path, manifests: dict[tuple[str, str], Any], job: str, index=0) -> Process:
-    """The run's volume is `home/volume`."""
+    """The run's volume is `home/volume`, and a learner's own is `home/own-learner-N`. The pod works in `home`."""
     service = {"SERVICE_HOST": "10.0.0.9", "SERVICE_PORT": "29410", "SERVICE_PORT_SHARD_0": "29410"}
     service |= {"PORT": "tcp://10.0.0.9:29410", "PORT_29410_TCP_ADDR": "10.0.0.9", "PORT_29410_TCP_PORT": "29410"}
     of_services = {f"DILOCO_{name}{key}": value for name in ("", "SYNCER_") for key, value in service.items()}
-    pod, root = manifests["Job", job]["spec"]["template"]["spec"], Path(tempfile.mkdtemp(dir=home))
+    pod, root = manifests["Job", job]["spec"]["template"]["spec"], Path(tempfile.mkdtemp(prefix=".pod", dir=home))
     (container,) = pod["containers"]
 
     def here(text: str) -> str:
-        return re.sub("/diloco/(?=secrets|mounted|run)", f"{root}/", text).replace("$$", "$")
+        return re.sub("/diloco/(?=secrets|mounted|run|own)", f"{root}/", text).replace("$$", "$")
 
     mounts = {one["name"]: Path(here(one["mountPath"])) for one in container["volumeMounts"]}
     mode = pod["volumes"][0]["secret"]["defaultMode"] | (0o440 if "fsGroup" in pod.get("securityContext", {}) else 0)
@@ -66,9 +66,12 @@ def start_pod(process, node: Host, home: Path, manifests: dict[tuple[str, str], 
     mount_secret(secrets[pod["volumes"][0]["secret"]["secretName"]], mounts["secrets"], mode)
     if "private" in mounts:
         mounts["private"].mkdir()
-    if "run" in mounts:
-        (home / "volume").mkdir(exist_ok=True)
-        mounts["run"].symlink_to(home / "volume")
+    for mount in mounts.keys() & {"run", "own"}:
+        name = "volume" if mount == "run" else f"own{job}"
+        if not (home / name).exists():  # A pod's copy of its working directory leaves out hidden folders and mounts.
+            (home / f".{name}").mkdir()
+            (home / name).symlink_to(f".{name}")
+        mounts[mount].symlink_to(home / name)
     env = {one["name"]: here(one.get("value", str(index))).replace("$(INDEX)", str(index)) for one in container["env"]}
     argv = [sys.executable if word == "python" else here(word) for word in container["command"]]
     return process(Process, argv, name=job, env=env | of_services, place=node, cwd=home)

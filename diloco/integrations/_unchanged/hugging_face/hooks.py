@@ -60,7 +60,6 @@ class HuggingFaceHooks:
         joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callback_handler.callbacks)
         joins = script.begin_training("call of train()", joins=joins)
         self._keep_apart(args)
-        limit_passing_checkpoints(args)
         if not joins:
             return train(trainer, *arguments, **options)
         if args.world_size != ranks_of_learner():
@@ -92,19 +91,6 @@ class HuggingFaceHooks:
         if not leads_site():
             framework.move_logs(args, str(self._script.folder / "logs"))
         keep_apart(args, pushes=self._script.is_first)
-
-
-def limit_passing_checkpoints(args: Any) -> None:
-    """Turns checkpoints off in a pod without a volume, where they would only fill the node's disk."""
-    if config.variable("DILOCO_RUN_DIR") or args.save_strategy == "no":
-        return
-    if args.load_best_model_at_end or args.push_to_hub:
-        args.save_total_limit, outcome = 1, "keeps only its best and its last checkpoint"
-    else:
-        args.save_strategy, outcome = type(args.save_strategy)("no"), "writes no checkpoints"
-    log_warning(
-        "files-not-kept", "this pod has no volume, so its Trainer %s. Launch with --claim to keep them", outcome
-    )
 
 
 def _refuse_common_server(args: Any) -> None:

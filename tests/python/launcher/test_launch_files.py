@@ -1,0 +1,120 @@
+"""A launch replaces no file of the user's and no finished model, and a pod keeps what its script saves."""
+
+import json
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from launch import run_diloco
+from safetensors.torch import load_file
+
+from diloco._launcher.node.working_files import mirrored_in
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.earlier import EarlierModels, keep_foreign_records
+from diloco._launcher.state.ownership import check_files
+
+RELEASED = Path(__file__).parents[2] / "released"
+OPTIONS = LaunchOptions(["train.py"], "run", 1, 1, 1, 0, None, 60)
+ADDS = """
+import sys, torch, diloco
+model = torch.nn.ParameterList([torch.zeros(4)])
+learner = diloco.Learner(model)
+model[0].data += int(sys.argv[1])
+learner.step(tokens=1)
+learner.close(finish=True)
+open("diloco-run/result.json", "w").write('{"accuracy": 1}')
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(name, text):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(f"{name}.new").write_text(text)
+    os.replace(f"{name}.new", name)
+
+
+def files(folder="run"):
+    found = (one for one in Path(folder).rglob("*") if one.is_file() and not one.name.startswith("."))
+    return {str(one.relative_to(folder)): one.read_text() for one in found}
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "report.html", "events-1.jsonl", "state/timeline.csv", "job.sh"])
+def test_a_directory_with_files_of_the_user_is_refused(name):
+    write(f"run/{name}", "mine")
+    done = run_diloco("launch", "--out", "run", "-m", "train")
+    assert done.returncode == 2 and name in done.stderr and "[start-refused]" in done.stderr
+    assert files() == {name: "mine"}
+
+
+@pytest.mark.parametrize("name", ["d5b3c54/run", "7e497f7/a", "7e497f7/b", "592b424/loop", "480c00fa/run"])
+def test_the_files_of_every_release_count_as_a_runs(name):
+    before = sorted(shutil.copytree(RELEASED / name, Path("run")).iterdir())
+    check_files(OPTIONS)
+    keep_foreign_records(Path("run"), pytest.fail)
+    assert sorted(Path("run").iterdir()) == before
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_a_second_experiment_needs_an_out_and_a_further_stage_keeps_the_model():
+    def launch(*words):
+        return run_diloco("launch", "--learners", 1, "--preset", "finetune", *words)
+
+    def weight(name):
+        return load_file(f"diloco-run/{name}.safetensors")["0"][0].item()
+
+    write("train.py", ADDS)
+    assert launch("train.py", 1).returncode == 0 and weight("model") == 1
+    assert json.loads(Path("diloco-run/earlier-result-1.json").read_text()) == {"accuracy": 1}
+    refused = launch("train.py", 2)
+    assert refused.returncode == 2 and "--out diloco-run" in refused.stderr and weight("model") == 1
+    stage = launch("--out", "diloco-run", "train.py", 2)
+    assert stage.returncode == 0 and "arguments have changed" in stage.stdout, stage.stdout + stage.stderr
+    assert (weight("earlier-1"), weight("model")) == (1, 3)
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_only_the_model_of_a_stopped_launch_of_the_same_command_is_replaced(has_links, monkeypatch):
+    def launch(text, is_finished, options=OPTIONS):
+        models = EarlierModels(options, print)
+        for content in (f"nearly {text}", text):
+            models.before_write()
+            write("run/model.safetensors", content), write("run/model/weights", content)
+            models.after_write()
+        models.conclude(is_finished=is_finished)
+        return [text for name, text in sorted(files().items()) if name.startswith("earlier")]
+
+    def refuse(*_):
+        raise PermissionError
+
+    if not has_links:
+        monkeypatch.setattr(os, "link", refuse)
+    write("run/model/.diloco-files", "")
+    assert launch("a", False) == launch("b", True) == launch("b", False) == []
+    assert launch("c", False) == launch("d", False) == ["b", "b"]
+    assert launch("e", False, replace(OPTIONS, program=["other.py"]))[2:] == ["d", "d"]
+    write("run/model.safetensors", "mine")
+    assert launch("f", False, replace(OPTIONS, program=["other.py"]))[4] == "mine"
+
+
+def test_the_next_pod_finds_what_a_script_has_saved_and_not_what_it_has_removed(tmp_path, monkeypatch):
+    def pod(name, *saves):
+        write(tmp_path / name / "train.py", "of the image")
+        monkeypatch.chdir(tmp_path / name)
+        with mirrored_in(tmp_path / "volume"):
+            found = files(".")
+            shutil.rmtree("out", ignore_errors=True)
+            for file in saves:
+                write(file, name)
+        return found
+
+    pod("first", "out/checkpoint-1/weights", "best.pt", ".cache/download")
+    found = pod("second", "out/checkpoint-2/weights")
+    assert found == {"train.py": "of the image", "out/checkpoint-1/weights": "first", "best.pt": "first"}
+    assert files(tmp_path / "volume") == {"out/checkpoint-2/weights": "second", "best.pt": "first"}
+    assert not (tmp_path / "volume/out/checkpoint-1").exists()
