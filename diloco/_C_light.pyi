@@ -163,6 +163,13 @@ def store_kept(
     trained: dict[str, int],
     data: str,
 ) -> None: ...
+def store_kept_shard(
+    directory: str,
+    index: int,
+    count: int,
+    tensor_of: Callable[[str], NDArray[np.float32]],
+    versions: Sequence[Sequence[int]],
+) -> None: ...
 def stored_settings(directory: str) -> dict[str, str]: ...
 def chosen_settings(settings: dict[str, str], fitted: set[str]) -> dict[str, str]: ...
 

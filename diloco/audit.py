@@ -69,6 +69,7 @@ FIELDS: dict[str, dict[str, object]] = {
     "leave": {"learner": str, "incarnation": str, "why": str},
     "init": {"fragment": int, "version": VERSION},
     "recover": {"fragment": int, "version": VERSION, "from_version": VERSION, "merged_to": [(str, int)]},
+    "returned": {"fragment": int, "version": VERSION, "merged_to": [(str, int)]},
     "snapshot": {"versions": [VERSION]},
     "open": {"pulled": [str]},
     "refuse": {"text": str},
@@ -567,9 +568,10 @@ def book_merges(
     unknown: set[str] = set()
     for event in events:
         counts["refused"] += event["event"] == "refuse"
-        for incarnation, end in event.get("merged_to", ()) if event["event"] == "recover" else ():
+        is_ahead = event["event"] == "returned" and version_of(event) > newest.get(event["fragment"], (0, 0))
+        for incarnation, end in event.get("merged_to", ()) if is_ahead or event["event"] == "recover" else ():
             if account := accounts.get(incarnation):
-                fate = history.fate({"fragment": event["fragment"], "version": event["from_version"]})
+                fate = history.fate(event if is_ahead else event | {"version": event["from_version"]})
                 counts["unlogged"] += account.take_unlogged(event["fragment"], end, fate, "recovered weights")
         if event["event"] != "merge":
             continue

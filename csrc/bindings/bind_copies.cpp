@@ -36,6 +36,13 @@ void store_kept(const std::string& directory, const std::string& outline, const 
   store_inherited(directory, run, values_from(tensor_of));
 }
 
+void store_kept_shard(const std::string& directory, std::uint32_t index, std::uint32_t count, const py::function& tensor_of,
+                      const std::vector<std::pair<std::uint64_t, std::uint64_t>>& kept) {
+  std::vector<Version> versions;
+  for (const auto& [epoch, steps] : kept) versions.push_back({epoch, steps});
+  store_lost_shard(directory, {index, count}, versions, values_from(tensor_of));
+}
+
 // Returns the digest that a syncer has for these weights of a fragment, if its images are in f32.
 Digest kept_digest(const std::string& outline, FragmentId fragment, const py::function& tensor_of, std::uint64_t chunk_bytes) {
   const RunModel model = model_in(outline);
@@ -58,6 +65,8 @@ Digest kept_digest(const std::string& outline, FragmentId fragment, const py::fu
 void bind_copies(py::module_& m) {
   m.def("store_kept", &store_kept, py::arg("directory"), py::arg("outline"), py::arg("tensor_of"), py::arg("versions"), py::arg("settings"),
         py::arg("clock"), py::arg("trained"), py::arg("data"));
+  m.def("store_kept_shard", &store_kept_shard, py::arg("directory"), py::arg("index"), py::arg("count"), py::arg("tensor_of"),
+        py::arg("versions"));
   m.def("kept_digest", &kept_digest, py::arg("outline"), py::arg("fragment"), py::arg("tensor_of"), py::arg("chunk_bytes"));
   m.def("chosen_settings", &chosen_settings, py::arg("settings"), py::arg("fitted"));
   m.def("stored_settings", [](const std::string& directory) { return stored_settings(directory, {}); }, py::arg("directory"));

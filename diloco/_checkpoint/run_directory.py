@@ -83,6 +83,11 @@ class RunDirectory:
         return self.path / "hosted"
 
     @property
+    def last_copy(self) -> RunDirectory:
+        """Where a first site's learners keep the global weights when they close, if its `record_file` exists."""
+        return RunDirectory(self.path / "state" / "last-copy")
+
+    @property
     def ledgers(self) -> Path:
         return self.path / "ledgers"
 

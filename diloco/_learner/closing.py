@@ -25,7 +25,7 @@ from diloco._learner.parts.goodput import describe
 from diloco._learner.parts.session import Session
 from diloco._learner.parts.transfers import Delivery, StalledError
 from diloco._learner.recovery.checkpointer import Checkpointer
-from diloco._learner.recovery.keeper import SiteCopyKeeper
+from diloco._learner.recovery.keeper import LastCopyKeeper, SiteCopyKeeper
 from diloco._model.island import Island
 
 EXIT_FLUSH_S = 1.0
@@ -45,7 +45,7 @@ class Closing:
         self._waited_s = 0.0  # in the native learner, while finishing
         self.at_close = ExitStack()  # what recover() leaves to do
         self.checkpointer: Checkpointer | None = None  # of a launched learner that has called recover()
-        self.keeper: SiteCopyKeeper | None = None  # at a joined site
+        self.keeper: SiteCopyKeeper | LastCopyKeeper | None = None  # in a run of several sites
         exit.close_learner_at_exit(self)
 
     def close(self, flush_s: float, finish: bool) -> None:

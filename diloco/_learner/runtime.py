@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._base.config import launched
+from diloco._base.config import launched, variable
 from diloco._base.errors import logger, name_list
 from diloco._base.light import light
 from diloco._base.patience import RECOVERY_S
@@ -26,7 +26,7 @@ from diloco._learner.late_load import LateLoads
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.placement import DevicePlacement, RingOptions
 from diloco._learner.recovery.donor import Donor
-from diloco._learner.recovery.keeper import SiteCopyKeeper
+from diloco._learner.recovery.keeper import LastCopyKeeper, SiteCopyKeeper
 from diloco._learner.recovery.load import Replay, load, wait_for_weights
 from diloco._learner.recovery.positions import continue_loaders
 from diloco._learner.recovery.recover import check_serialisable, recover
@@ -95,8 +95,11 @@ class Runtime:
         self.context, self.session, self.replica, self.donor = context, session, replica, donor
         self.loads = LateLoads(session, replica)
         self.closing = Closing(context, self.loads)
-        if donor and (run := of_this_learner()) and run.is_of_a_joined_site:
-            self.closing.keeper = SiteCopyKeeper(session, replica, donor, run)
+        if donor and (run := of_this_learner()):
+            if run.is_of_a_joined_site:
+                self.closing.keeper = SiteCopyKeeper(session, replica, donor, run)
+            elif variable("DILOCO_SITE") and "," in session.syncer:  # Other sites may come to host shards.
+                self.closing.keeper = LastCopyKeeper(session, replica, run)
         self.completed_sync = self.is_mid_step = self.may_lack_weights = False
         self.starting_over, self.expects_steps = StartingOver(session), True
         self._script, self._constants = ScriptReporter(session, replica.state), constants

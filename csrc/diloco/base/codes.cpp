@@ -347,8 +347,8 @@ std::span<const CodeInfo> codes_table() {
        "Wait, and check the syncer's machine. Pressing Ctrl-C twice or a second SIGTERM gives the newest weights up."},
       {"no-snapshot", kOther, "The launcher could not take a snapshot, and tries again later.",
        "Check the room on the disk. `diloco snapshot run1 FOLDER` can write one elsewhere."},
-      {"state-moved", kOther, "A shard has been restarted on another disk, because that of `--out` is full.",
-       "Make room, stop the run, and launch it again."},
+      {"state-moved", kOther, "A shard has stored its weights on another disk, because that of `--out` is full.",
+       "Make room. At the first site, also stop the run and launch it again."},
       {"does-not-fit", kOther, "The run is expected to need more memory or disk than this site has.",
        "Stop it, and launch it with more of that or with fewer learners. [Size a run](../guides/sizing.md#memory-and-disk) has the "
        "figures."},

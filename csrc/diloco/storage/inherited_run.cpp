@@ -9,9 +9,29 @@
 #include "diloco/core/retired_rows.h"
 #include "diloco/outer/outer.h"
 #include "diloco/rule/scope.h"
+#include "diloco/storage/shard_folders.h"
 #include "diloco/storage/state_directory.h"
 
 namespace diloco {
+namespace {
+
+std::shared_ptr<const FragmentState> kept_fragment(const RunModel& model, FragmentId p, Version version, const Settings& settings,
+                                                   const ValuesOf& values_of) {
+  const Fragment& fragment = model.plan.fragments[p];
+  auto weights = std::make_shared<FragmentState>();
+  weights->version = version;
+  weights->theta = Buffer::make(fragment.numel * sizeof(float));
+  float* next = weights->theta->f32();
+  for (const std::uint32_t tensor : fragment.tensors) {
+    const TensorSpec& spec = model.layout.tensors[tensor];
+    const auto rows = fragment.rows_of(tensor);
+    next = std::ranges::copy(values_of(spec).subspan(first_element(spec, rows), numel_of(spec, rows)), next).out;
+  }
+  if (const auto floats = outer_state_floats(outer_options(settings))) weights->outer_state = Buffer::make(floats * weights->theta->size());
+  return weights;
+}
+
+}  // namespace
 
 std::string outline_of(const Welcome& run) {
   RunModel model{run.layout, with_shards(run.plan, 1), {}};
@@ -40,19 +60,29 @@ void store_inherited(const std::string& directory, const InheritedRun& run, cons
   StateDirectory state(directory, settings, disk);
   state.set_data(run.data);
   for (FragmentId p = 0; p < model->plan.size(); ++p) {
-    const Fragment& fragment = model->plan.fragments[p];
-    auto weights = std::make_shared<FragmentState>();
-    weights->version = run.versions.at(p);
-    weights->theta = Buffer::make(fragment.numel * sizeof(float));
-    float* next = weights->theta->f32();
-    for (const std::uint32_t tensor : fragment.tensors) {
-      const TensorSpec& spec = model->layout.tensors[tensor];
-      const auto rows = fragment.rows_of(tensor);
-      next = std::ranges::copy(values_of(spec).subspan(first_element(spec, rows), numel_of(spec, rows)), next).out;
-    }
-    if (const auto floats = outer_state_floats(outer_options(settings)))
-      weights->outer_state = Buffer::make(floats * weights->theta->size());
-    state.save(model, p, {std::move(weights), {}, run.clock, 0, trained});
+    state.save(model, p, {kept_fragment(*model, p, run.versions.at(p), settings, values_of), {}, run.clock, 0, trained});
+  }
+}
+
+void store_lost_shard(const std::string& directory, Shard shard, const std::vector<Version>& versions, const ValuesOf& values_of) {
+  const auto of_first = [](const RunModel& model) {
+    return static_cast<FragmentId>(std::ranges::find(model.plan.fragments, 0U, &Fragment::shard) - model.plan.fragments.begin());
+  };
+  const auto first =
+      read_state(shard_folder(directory, {0, shard.count}), [&](const RunModel& model, FragmentId p) { return p == of_first(model); });
+  if (!first || !first->run || first->run->model.plan.size() != versions.size() || !first->run->fragments.at(of_first(first->run->model))) {
+    throw StorageError("expected that shard 0 has stored the model of the kept weights");
+  }
+  const Settings settings = Settings::from_map(first->manifest.settings);
+  const auto model = std::make_shared<const RunModel>(first->run->model);
+  SavedFragment saved = *first->run->fragments[of_first(*model)];
+
+  Disk disk;
+  StateDirectory state(shard_folder(directory, shard), settings, disk);
+  for (FragmentId p = 0; p < model->plan.size(); ++p) {
+    if (model->plan.fragments[p].shard != shard.index) continue;
+    saved.state = kept_fragment(*model, p, versions[p], settings, values_of);
+    state.save(model, p, saved);
   }
 }
 

@@ -9,6 +9,7 @@
 #include <string>
 #include <vector>
 
+#include "diloco/base/shard.h"
 #include "diloco/core/saved_run.h"
 
 namespace diloco {
@@ -32,6 +33,10 @@ using ValuesOf = std::function<std::span<const float>(const TensorSpec&)>;
 
 // The outer optimizer starts afresh. Throws StorageError.
 void store_inherited(const std::string& directory, const InheritedRun& run, const ValuesOf& values_of);
+
+// Stores kept weights as those of a shard whose host is lost. `versions` are by fragment of the whole model. The outer optimizer starts
+// afresh, and the counts of tokens are those that shard 0 has stored in the same directory. Throws StorageError.
+void store_lost_shard(const std::string& directory, Shard shard, const std::vector<Version>& versions, const ValuesOf& values_of);
 
 // The fewest settings with which a syncer has `all` of these values, and whose preset chooses those that are `fitted` and no others.
 std::map<std::string, std::string> chosen_settings(const std::map<std::string, std::string>& all, const std::set<std::string>& fitted);

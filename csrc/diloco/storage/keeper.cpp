@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <filesystem>
 #include <set>
 #include <utility>
 
@@ -92,6 +93,29 @@ void Keeper::stop() {
   directory_->release();
 }
 
+void Keeper::rescue(const std::vector<std::string>& folders, const Settings& settings) {
+  if (unstored_.empty()) return;
+  for (const std::string& folder : folders) {
+    try {
+      Disk disk;
+      StateDirectory spare(folder, settings, disk);
+      for (FragmentId p = 0; p < model_->plan.size(); ++p) {
+        if (unstored_.contains(p)) {
+          spare.save(model_, p, unstored_.at(p));
+        } else if (!newest_.at(p).none()) {
+          const auto stored = read_state(directory_->path(), [p](const RunModel&, FragmentId one) { return one == p; });
+          spare.save(model_, p, stored.value().run->fragments.at(p).value());
+        }
+      }
+      return told_.log(LogLevel::kWarning, coded("state-moved", fmt::format("storage: the newest weights are in '{}'", folder)));
+    } catch (const std::exception& failed) {
+      std::error_code ignored;
+      std::filesystem::remove_all(folder, ignored);
+      told_.log(LogLevel::kError, coded("storage-failed", fmt::format("storage: {}", failed.what())));
+    }
+  }
+}
+
 void Keeper::await_work(std::unique_lock<std::mutex>& lock, TimePoint rested_at) {
   const auto has_work = [this] { return stopping_ || ordered_ || later_ || !waiting_.empty(); };
   if (changed_.wait_for(lock, std::chrono::duration<double>(std::max(0.0, rested_at - monotonic_now())), has_work)) return;
@@ -172,7 +196,7 @@ void Keeper::run() {
       has_lost |= last_try;
       cut_s = 0.0;
       pause = std::clamp(2 * pause, kFirstPause, kLongestPause);
-      if (!last_try) waiting_.try_emplace(version.fragment, std::move(version));  // unless there is a newer one
+      (last_try ? unstored_ : waiting_).try_emplace(version.fragment, std::move(version));  // unless there is a newer one
     }
     error_ = std::move(error);
   }

@@ -15,6 +15,7 @@
 #include <set>
 #include <string>
 #include <thread>
+#include <vector>
 
 #include "diloco/base/log_level.h"
 #include "diloco/base/settings.h"
@@ -42,8 +43,10 @@ class Keeper {
   void put_data(std::string records);                             // SyncerCore::data_records(), for the next version or the stop
   // Nothing is held back while it is urgent.
   void set_urgent(bool is_urgent);
-  // Writes what is waiting, once; what fails now is lost, and said. Idempotent.
+  // Writes what is waiting, once; what fails now is said, and is lost unless rescue() follows. Idempotent.
   void stop();
+  // After stop(): if that has left versions unstored, writes the whole state into the first of these folders that takes it.
+  void rescue(const std::vector<std::string>& folders, const Settings& settings);
   // `storage` of `diloco status`, as JSON text.
   std::string status_json() const;
   bool failing() const;  // the last write did not succeed
@@ -64,7 +67,7 @@ class Keeper {
 
   mutable std::mutex mutex_;  // guards the rest, but for the thread
   std::condition_variable changed_;
-  std::map<FragmentId, Persist> waiting_, held_;
+  std::map<FragmentId, Persist> waiting_, held_, unstored_;
   std::shared_ptr<const RunModel> model_;  // of the newest version
   std::vector<Version> newest_;            // with that model. The first version of a fragment is not held back.
   std::optional<std::map<std::string, std::string>> ordered_;  // waiting, too

@@ -209,11 +209,12 @@ void describe(CLI::App& app, Arguments& arguments) {
       ->type_name(fmt::format("{}", fmt::join(kLevels, "|")))
       ->transform(CLI::IsMember(kLevels, CLI::ignore_case));
   app.add_flag("--die-with-parent", arguments.die_with_parent, "Shut down, as after SIGTERM, when the parent process exits");
-  // The launcher alone gives these four, so --help leaves them out.
+  // The launcher alone gives these five, so --help leaves them out.
   app.add_flag("--parked", syncer.hosting.parked)->group("");
   app.add_option("--moved-to", syncer.hosting.moved_to)->group("");
   app.add_option("--host-key-file", syncer.hosting.host_key_file)->group("");
   app.add_option("--hosted", syncer.hosting.term)->group("");
+  app.add_option("--spare-dir", syncer.hosting.spare_dirs)->group("");
   app.set_version_flag("--version", fmt::format("diloco {}, protocol {}, libzmq {}", kVersion, kProtocolVersion,
                                                 zmq_version_text()),
                        "Print the versions of the package, the protocol and libzmq");

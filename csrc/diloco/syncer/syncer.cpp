@@ -274,6 +274,9 @@ struct Syncer::Impl {
     file_worker.reset();
     if (keeper) keeper->put_data(core->data_records());
     if (keeper) keeper->stop();
+    std::vector<std::string> spare;
+    for (const std::string& directory : options.hosting.spare_dirs) spare.push_back(shard_folder(directory, options.shard));
+    if (keeper) keeper->rescue(spare, options.settings);
     const std::lock_guard lock(mutex);
     ended = true;
     for (auto& task : posted) task();

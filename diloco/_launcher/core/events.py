@@ -180,6 +180,18 @@ class FetchShard:
 
 
 @dataclass(frozen=True)
+class RestoreShard:
+    """Store the weights of the first site's own copy as those of a shard whose host is lost."""
+
+    term: Term
+
+
+@dataclass(frozen=True)
+class ExportCopy:
+    """Write the first site's own copy as an outdated model, because a lost host has much newer weights."""
+
+
+@dataclass(frozen=True)
 class CopyShard:
     """Copy a parked shard's weights from the first site to this one."""
 
@@ -253,8 +265,8 @@ class Exit:
 
 
 _OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget
-_OfModel = WriteModel | ModelFromCopy | LeaveWithCopy | WriteFolder
-_OfHosts = Assign | Mark | Unmark | Permit | CopyLog | FetchShard | CopyShard | DropShard
+_OfModel = WriteModel | ModelFromCopy | LeaveWithCopy | ExportCopy | WriteFolder
+_OfHosts = Assign | Mark | Unmark | Permit | CopyLog | FetchShard | RestoreShard | CopyShard | DropShard
 Action = _OfState | _OfModel | _OfHosts | Open | Begin | Start | Terminate | Kill | Command | Cancel | Say | Exit
 
 
@@ -284,7 +296,8 @@ class Observation(NamedTuple):
     invited: Sequence[str] = ()
     served: Collection[str] = ()  # the sites that got the stored weights from an earlier launch
     displaced: bool = False  # whether a shard stores its weights outside --out
-    kept: Mapping[str, Steps] = {}  # by timeline, the outer steps of a joined site's copy before this launch
+    # By timeline, the outer steps of a joined site's copy before this launch, or of the first site's while shards move
+    kept: Mapping[str, Steps] = {}
     found: FoundOnDisk = FoundOnDisk()
     snapshot_age_s: float = 0.0  # the age of the newest snapshot, while the launch is starting
     uploaded: int = 0  # bytes so far of an export template that has not arrived completely

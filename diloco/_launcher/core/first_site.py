@@ -7,7 +7,7 @@ from diloco._base.errors import Advised, counted
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.departure import Departure
-from diloco._launcher.core.events import Begin, Command, Forget, Open, Say
+from diloco._launcher.core.events import Begin, Command, ExportCopy, Forget, Open, Say
 from diloco._launcher.core.guests import SILENT_S, Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
@@ -215,7 +215,8 @@ class FirstSite:
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
             limit_s = options.stop_s + grace.WHEN_OVERDUE_S if context.stopping else BUSY_FACTOR * options.stop_s
             view = context.full_answer
-            may_return = not (view and view.has_weights) and bool(self._guests.may_train())
+            vanished = set(map(site_of, self._guests.may_train())) - self._lending.lost_hosts
+            may_return = not (view and view.has_weights) and bool(vanished)
             present = not view or bool(view.connected) or may_return
             return self._others_leave.is_awaited(context.view.connected, limit_s) and present
         have_stopped = context.view.stopped_early and not context.view.connected
@@ -332,6 +333,8 @@ class FirstSite:
             return Phase.CLOSING
         if terms := self._lending.marked:
             context.fail("shard-stranded", f"no model is written, because {_about(terms[0])}")
+            if context.seen.kept:
+                context.do(ExportCopy())
         elif self.is_current:
             self._safe.report(may_have_merged=bool(self._learners.processes or self._shards.newest))
         elif not self.trained and context.seen.stored is not None:

@@ -25,6 +25,7 @@ class Lending:
         self._loans: dict[int, Loan] = {}
         self._failures: Counter[str] = Counter()
         self._barred_until: dict[str, float] = {}
+        self.lost_hosts: set[str] = set()  # for whose shards this site's copy has stood in
         self._links = Links()
         self._candidates: dict[str, Candidate] = {}
         self._solved: object = None  # the last facts for which the shards were where they should be
@@ -57,8 +58,12 @@ class Lending:
         context, view = self._context, self._context.full_answer
         for loan in self._loans.values():
             loan.advance()
+            if loan.is_restored:
+                self.lost_hosts.add(loan.term.site)
             if (offer := context.view.offers.get(loan.term.site)) and not offer.room:
                 loan.recall()
+            if may_move and self._learners(context.view, trained=True).keys() == {loan.term.site}:
+                loan.recall()  # From now on, the loss of that site would leave nobody with the newest weights.
             if loan.fault and context.now >= self._barred_until.get(loan.term.site, 0.0):
                 self._barred_until[loan.term.site] = context.now + _BARRED_S * 2 ** self._failures[loan.term.site]
                 self._failures[loan.term.site] += 1

@@ -6,8 +6,9 @@ import enum
 
 from diloco._base.display import units
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import Cancel, CopyLog, FetchShard, Mark, Permit, Role, Say, Unmark
+from diloco._launcher.core.events import Cancel, CopyLog, FetchShard, Mark, Permit, RestoreShard, Role, Say, Unmark
 from diloco._launcher.core.posts import Report, Stay, Term, Want
+from diloco._launcher.core.process import IN_A_ROW
 from diloco._launcher.core.shards import Shards
 from diloco._launcher.core.view import QUIET_S, ShardView, Steps, lacking
 
@@ -16,6 +17,7 @@ LOST_S = 45.0  # A host counts as lost when some site has not reached it for so 
 _RENEW_S = 10.0  # between two permits, and between two copies of the event log
 _CLOCK_RATES = 1.02  # The clocks of two machines run at rates that differ by less than this.
 _FETCH_AGAIN_S = 10.0
+_LAST_SYNCS = 3  # A learner that ends with the run may lack so many, which the others have caused after it.
 
 
 class Stage(enum.Enum):
@@ -25,6 +27,7 @@ class Stage(enum.Enum):
     RECALLED = enum.auto()  # until the host has stopped it, or its permit has expired
     FETCHING = enum.auto()  # until the host's files are here
     RECOVERING = enum.auto()  # until the weights of a learner are stored here
+    RESTORING = enum.auto()  # until those of this site's own copy are
     HOMING = enum.auto()  # until it answers here
     OVER = enum.auto()
 
@@ -34,6 +37,7 @@ _WANTS = {
     Stage.RECALLED: Want.RETURN,
     Stage.FETCHING: Want.RETURN,
     Stage.RECOVERING: Want.RETURN,
+    Stage.RESTORING: Want.RETURN,
 }
 
 
@@ -54,6 +58,9 @@ class Loan:
         self._log: CopyLog | None = None
         self._fetch_at = self._log_at = 0.0
         self._recovered: Steps | None = None
+        self._failed_fetches = 0
+        self._restore: RestoreShard | None = None
+        self._restore_at, self.is_restored = 0.0, False
 
     @property
     def is_marked(self) -> bool:
@@ -71,7 +78,7 @@ class Loan:
         is_away = self.stage in (Stage.AWAY, Stage.RECALLED, Stage.FETCHING)
         if is_away and self._address and not self.fault:
             return Role(parked=True, term=self.term, moved_to=self._address)
-        return Role(parked=is_away or self.stage is Stage.LEAVING)
+        return Role(parked=is_away or self.stage in (Stage.LEAVING, Stage.RESTORING))
 
     @property
     def is_ready(self) -> bool:
@@ -111,6 +118,8 @@ class Loan:
                 self._await_files()
             case Stage.RECOVERING:
                 self._await_weights()
+            case Stage.RESTORING:
+                self._await_copy()
             case Stage.HOMING if (self._view and not self._view.term) or self._is_given_up:
                 self.stage = Stage.OVER
         if self.stage is not Stage.AWAY:
@@ -121,6 +130,9 @@ class Loan:
         self.recall()
         self._cancel_log()
         self._cancel_fetch()
+        if self._restore and self._restore not in self._context.seen.results:
+            self._context.do(Cancel(self._restore))
+        self._restore = None
 
     @property
     def _view(self) -> ShardView | None:
@@ -154,6 +166,16 @@ class Loan:
         report = self._report
         is_offered = report.stay is Stay.PARKED and bool(report.address) and self._is_heard and self._is_trusted
         return is_offered and self._context.now >= self._fetch_at
+
+    @property
+    def _can_restore(self) -> bool:
+        """Whether this site's own copy is as new as the run, and the host is not about to hand the shard back."""
+        context, report = self._context, self._report
+        copy, newest = context.seen.kept.get(context.view.timeline), {**self._shards.stored, **self._shards.newest}
+        is_current = copy and all(steps - copy.get(index, 0) <= _LAST_SYNCS for index, steps in newest.items())
+        is_coming = self._is_heard and self._is_trusted and (report.address or report.stay is Stay.WAITING)
+        is_due = context.now >= self._restore_at and not context.view.storage_error
+        return bool(is_current) and is_due and not (is_coming and self._failed_fetches <= IN_A_ROW)
 
     def _fault(self) -> str:
         """Returns why the host is of no use, or ""."""
@@ -221,6 +243,7 @@ class Loan:
                 return
             text = f"Warning: shard {self.term.shard} could not be copied from {self.term.site}: {result.text}."
             context.say_once((self.term, "fetch"), f"{text} A learner's weights can stand in.", "shard-taken-back")
+            self._failed_fetches += 1
             self._give_up_fetch()
         elif self._fetch:
             if not self._is_trusted or context.view.asked_s.get(self.term.site, 0.0) >= LOST_S:
@@ -240,7 +263,7 @@ class Loan:
         self.stage, self._fetch_at = Stage.RECOVERING, self._context.now + _FETCH_AGAIN_S
 
     def _await_weights(self) -> None:
-        """Waits until the shard has stored a learner's weights. Without such a learner, only the host has them."""
+        """Waits until the shard has stored a learner's weights. Without one, the host or this site's copy has them."""
         context, view = self._context, self._view
         view = view if view and not view.term and not self._shards.role_of(self.term.shard).parked else None
         has_holder = any(one.connected and one.step for one in context.view.members.values())
@@ -249,14 +272,31 @@ class Loan:
             self._recovered = self._recovered or view.steps
             if context.seen.stored is not None and not lacking(context.seen.stored, self._recovered):
                 self._take_back("is recovered from the learners, without")
-        elif not has_holder and self._can_fetch:
-            self.stage, self._recovered = Stage.FETCHING, None
-            self.stranded.stop()
+        elif not has_holder and (self._can_restore or self._can_fetch):
+            self.stage, self._recovered = Stage.RESTORING if self._can_restore else Stage.FETCHING, None
+            self.stranded.pause()
+
+    def _await_copy(self) -> None:
+        context, shards = self._context, self._shards
+        if not self._restore and shards.role_of(self.term.shard).parked:
+            self._restore = RestoreShard(self.term)
+            context.do(self._restore)
+        elif self._restore and (result := context.seen.results.get(self._restore)):
+            has_weights, self._restore = context.seen.succeeded(self._restore), None
+            if has_weights:
+                shards.forgo(self.term.shard)
+                self.is_restored = True
+                self._take_back("is recovered from this site's copy, without")
+                return
+            text = f"Warning: this site's copy cannot stand in for shard {self.term.shard}: {result.text}."
+            context.say_once((self.term, "restore"), text, "copy-damaged")
+            self.stage, self._restore_at = Stage.RECOVERING, context.now + LOST_S
 
     def _take_back(self, how: str) -> None:
         self._context.do(Unmark(self.term))
         self._context.do(Say(f"Shard {self.term.shard} {how} {self.term.site}."))
         self.stage = Stage.HOMING
+        self.stranded.stop()
 
     def _cancel_log(self) -> None:
         if self._log:

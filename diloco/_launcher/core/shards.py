@@ -19,6 +19,7 @@ class Shards:
         self.count, self._roles = len(names), [Role()] * len(names)
         self.newest: dict[int, int] = {}  # the outer steps of each fragment, as a shard last reported them
         self.stored: Steps = {}
+        self._fragments: dict[int, list[int]] = {}  # those of `newest`, by shard
         self.may_have_lost_rounds = False  # whether a shard has ended that may have had newer weights than `newest`
         self.settled = False  # whether merging has been seen to stand still at `newest`
         self._silent_pod, self._closing = context.timer(), context.timer()
@@ -64,6 +65,16 @@ class Shards:
             self._context.do(Assign(index, role))
             process.start()
 
+    def forgo(self, index: int) -> None:
+        """Gives up those versions of a shard that are newer than the stored ones, since only a lost host had them."""
+        newest = {fragment: self.newest.pop(fragment, 0) for fragment in self._fragments.pop(index, ())}
+        if lost := lacking(self.stored, newest):
+            self._report_loss(lost)
+
+    def _report_loss(self, rounds: int) -> None:
+        text = f"Warning: the syncer continues without {counted(rounds, 'merged round')}."
+        self._context.do(Say(text, "progress-lost"))
+
     def reset_failures(self) -> None:
         for process in self._processes:
             process.reset_failures()
@@ -80,9 +91,8 @@ class Shards:
             floor = {} if trains_on else self.newest
             newest = self.newest | {index: max(steps, floor.get(index, 0)) for index, steps in answer.steps.items()}
             if lost := lacking(newest, self.newest):
-                context.do(
-                    Say(f"Warning: the syncer continues without {counted(lost, 'merged round')}.", "progress-lost")
-                )
+                self._report_loss(lost)
+            self._fragments |= {index: [*one.steps] for index, one in answer.shards.items() if one.steps}
             self.settled &= answer.paused and newest == self.newest
             self.newest, self.may_have_lost_rounds = newest, self.may_have_lost_rounds and not answer.has_weights
             for index, process in enumerate(self._processes):

@@ -76,9 +76,17 @@ class Tenancy:
                 self._guests[term] = _HostedShard(term, context)
         for term, one in list(self._guests.items()):
             one.advance(wants.get(term, Want.WAIT))
-            if term not in wants and not one.running:
+            if term not in wants and not one.running and self._is_back(term):
                 del self._guests[term]
                 context.do(DropShard(term))
+
+    def _is_back(self, term: Term) -> bool:
+        """Whether the run has the shard's weights without this site. A first site that has lost its state has not."""
+        view = self._context.answer
+        if not view or view.storage_error:
+            return False
+        has_moved_on = view.roster and any(other.shard == term.shard for other in view.roster.wants)
+        return bool(has_moved_on) or (term.shard not in view.silent and view.has_model)
 
 
 class _HostedShard:

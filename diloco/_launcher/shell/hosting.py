@@ -22,6 +22,7 @@ from diloco._launcher.shell.tasks import Task, cancellable
 from diloco._launcher.sites.charter import Charter
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.private import secrets_of, write_private
+from diloco._launcher.state import spare_folders
 from diloco._launcher.state.moving import HOSTED_LOG, copy_shard
 
 
@@ -34,6 +35,8 @@ class HostedShards:
         self._home, self._secrets = options.directory.hosted, secrets_of(options.keys)
         self._charter, self._timeline = Charter({}, "", ""), ""
         self._terms: dict[str, Term] = {}  # by the name of its process
+        self._processes: dict[Term, tuple[Child, Role]] = {}
+        self._endpoint_files: dict[Term, Path] = {}
         self._places: dict[Term, int] = {}  # in `hosts_at`
 
     def add_to(self, seen: Observation) -> Observation:
@@ -59,19 +62,40 @@ class HostedShards:
 
     def drop(self, term: Term) -> None:
         self._terms = {name: one for name, one in self._terms.items() if one != term}
-        self._places.pop(term, None)
+        for table in (self._places, self._processes, self._endpoint_files):
+            table.pop(term, None)
+        spare_folders.drop(term)
         shutil.rmtree(self._home / str(term), ignore_errors=True)
         with suppress(OSError):
             self._home.rmdir()
 
+    def close(self) -> None:
+        for term, file in self._endpoint_files.items():
+            file.unlink(missing_ok=True)
+            spare_folders.drop(term, only_empty=True)
+
     def child(self, role: Role) -> Child:
-        """Returns a shard's next process. This site's key is the shard's own, so it never gets the syncer's."""
+        """Returns a shard's next process, which gets its command from prepare()."""
         assert role.term
-        term, options, name = role.term, self._options, f"syncer-{role.term.shard}"
+        term, name = role.term, f"syncer-{role.term.shard}"
         self._terms[name] = term
         self._places.setdefault(term, min(set(range(len(self._places) + 1)) - set(self._places.values())))
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("DILOCO_")}
+        variables |= {"DILOCO_LAUNCHED": "1", "DILOCO_TIMELINE": self._timeline, "DILOCO_SITE": self._charter.site}
+        self._processes[term] = Child(name, [], variables, self._options.log(name), signal.SIGINT), role
+        return self._processes[term][0]
+
+    def prepare(self, name: str) -> None:
+        """Points a shard's next process to its newest weights. Its key is this site's, and never the syncer's."""
+        if not (term := self._terms.get(name)):
+            return
+        child, role = self._processes[term]
+        state = spare_folders.newest(term, self._home / str(term))
+        spare = spare_folders.make(term, state)
+        endpoint_file = self._endpoint_files[term] = [state, *spare][-1] / "endpoint"  # A full disk would not take it.
+        endpoint_file.unlink(missing_ok=True)
         command = [str(SYNCER_PROGRAM), "--shard", f"{term.shard}/{len(self._addresses)}", "--bind", self._bind(term)]
-        command += ["--state-dir", str(self._home / str(term)), "--endpoint-file", str(self._endpoint_file(term))]
+        command += ["--state-dir", str(state), "--endpoint-file", str(endpoint_file)]
         command += ["--key-file", str(self._secrets / "learner.secret")]
         command += ["--allow-list", str(self._secrets / "hosted.allowed")]
         command += ["--merge-threads", str(self._placement.cores.of_shard), *as_flags(self._charter.settings)]
@@ -79,20 +103,11 @@ class HostedShards:
             command.append("--parked")
         else:
             command += ["--hosted", str(term), "--event-log", str(self._folder(term) / HOSTED_LOG)]
-        variables = {name: value for name, value in os.environ.items() if not name.startswith("DILOCO_")}
-        variables |= {"DILOCO_LAUNCHED": "1", "DILOCO_TIMELINE": self._timeline, "DILOCO_SITE": self._charter.site}
-        return Child(name, command, variables, options.log(name), signal.SIGINT)
-
-    def prepare(self, name: str) -> None:
-        """Forgets where a shard's last process listened, before the next one is started."""
-        if name in self._terms:
-            self._endpoint_file(self._terms[name]).unlink(missing_ok=True)
+            command += [f"--spare-dir={folder}" for folder in spare if folder != state]
+        child.command = command
 
     def _folder(self, term: Term) -> Path:
         return self._home / str(term) / f"shard-{term.shard}-of-{len(self._addresses)}"
-
-    def _endpoint_file(self, term: Term) -> Path:
-        return Path(self._options.out, f".endpoint-{term.shard}")
 
     def _place(self, addresses: list[str], term: Term) -> tuple[str, int]:
         return endpoints(addresses[self._places[term] % len(addresses)])[0]
@@ -106,7 +121,7 @@ class HostedShards:
     def _address_of(self, term: Term) -> str:
         """Returns the address at which the other sites reach the shard, or "" while it does not listen."""
         host, port = self._place(self._options.hosts_at, term)
-        with suppress(OSError, ValueError):
-            bound = urlsplit(self._endpoint_file(term).read_text().strip()).port
+        with suppress(OSError, ValueError, KeyError):
+            bound = urlsplit(self._endpoint_files[term].read_text().strip()).port
             return f"{host}:{port or bound}"
         return ""

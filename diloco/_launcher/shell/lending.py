@@ -12,12 +12,12 @@ from diloco._launcher.core.events import Observation
 from diloco._launcher.core.posts import Term
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.shards import event_log, host_key_file
-from diloco._launcher.shell.tasks import Task, cancellable
+from diloco._launcher.shell.tasks import Task, cancellable, in_thread
 from diloco._launcher.sites.admission import hosts_in
 from diloco._launcher.sites.charter import Charter
 from diloco._launcher.sites.keys import read_public
 from diloco._launcher.sites.private import secrets_of, write_private
-from diloco._launcher.state import moving
+from diloco._launcher.state import lost_shard, moving
 
 
 class LentShards:
@@ -28,7 +28,7 @@ class LentShards:
         self._hosts: Mapping[str, str] = {}
         self._charter = ""
 
-    def add_to(self, seen: Observation) -> Observation:
+    def add_to(self, seen: Observation, timeline: str, *, shards_move: bool) -> Observation:
         options = self._options
         with suppress(OSError):
             allowed = (options.keys / "allowed").read_text()
@@ -38,7 +38,15 @@ class LentShards:
             # A parked shard asks its host for the status with the syncer's key.
             allowed += f"\n{read_public(options.keys / 'syncer.public')} @operator\n" if hosts else ""
             self._hosts, self._charter = hosts, Charter(options.given_settings, allowed, options.site).text()
-        return seen._replace(hosts=sorted(self._hosts), charter=self._charter)
+            if hosts:
+                lost_shard.ask_for_copy(options, timeline)
+        kept = lost_shard.copied_steps(options) if shards_move else {}
+        return seen._replace(hosts=sorted(self._hosts), charter=self._charter, kept=kept)
+
+    def close(self) -> None:
+        """Drops this site's own copy of the weights, if its shards have them all."""
+        if not any(map(moving.is_marked, self._folders)):
+            lost_shard.drop_copy(self._options)
 
     def marked(self) -> list[Term]:
         return list(filter(None, map(moving.marked, self._folders)))
@@ -61,6 +69,15 @@ class LentShards:
         with suppress(OSError):  # The weights matter more than the log.
             yield from self.copy_log(term, address)
         yield from cancellable(partial(moving.copy_shard, address, self._keys(term), self._folders[term.shard]))
+        self._log_return(term)
+
+    def restore(self, term: Term) -> Task:
+        yield from in_thread(partial(lost_shard.restore_shard, self._options, term.shard))
+        self._log_return(term)
+
+    def _log_return(self, term: Term) -> None:
+        with suppress(OSError, ValueError, LookupError):  # Only the audit needs it.
+            moving.log_return(self._folders[term.shard], event_log(self._options, term.shard))
 
     def _keys(self, term: Term) -> tuple[str, str]:
         own = Path(secrets_of(self._options.keys), "operator.secret")

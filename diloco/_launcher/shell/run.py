@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from pathlib import Path
 
 from diloco._base.display.command import CommandError
@@ -33,7 +33,7 @@ from diloco._launcher.shell.waits import DeadlineCheck, Waits
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.sites.private import secrets_of
-from diloco._launcher.state import presence, results, room, site_copy
+from diloco._launcher.state import lost_shard, presence, results, room, site_copy
 from diloco._launcher.state.earlier import EarlierModels, keep_foreign_records
 from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.model_folder import write_folder
@@ -104,7 +104,7 @@ class _Shell:
             words = ["diloco._launcher.state.fetch", options.out, client.address, str(key_file)]
             self._hosted = HostedShards(options, self._placement, client)
             self._children[events.FETCH] = module_child(events.FETCH, words, options)
-        with closing(self._waits), closing(self._tasks):
+        with closing(self._waits), closing(self._tasks), closing(self._hosted) if self._hosted else nullcontext():
             while True:
                 before, seen = self._machine.phase, self._observe()._replace(found=found)
                 for action in self._machine.handle(seen, time.monotonic() - self._began):
@@ -243,6 +243,10 @@ class _Shell:
                 tasks.start(action, syncer.lent.copy_log(term, address))
             case events.FetchShard(term, address):
                 tasks.start(action, syncer.lent.fetch(term, address))
+            case events.RestoreShard(term):
+                tasks.start(action, syncer.lent.restore(term))
+            case events.ExportCopy():
+                self._about_the_copy = lost_shard.export_copy(self._options, self._options.outdated_model)
 
     def _open(self, syncer: LaunchedSyncer) -> Task:
         yield from syncer.open()

@@ -24,7 +24,7 @@ from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.client import NEAR_S, SyncerClient
 from diloco._launcher.sites.private import secrets_of
-from diloco._launcher.state.moving import marked
+from diloco._launcher.state.moving import is_marked
 from diloco._launcher.state.timeline_files import enter_timeline
 from diloco._launcher.state.writes import last_write
 
@@ -54,7 +54,7 @@ def syncer_command(
 
     Without a `role`, it is parked if another site has its newest weights.
     """
-    role = role or Role(parked=bool(marked(options.state_folders[index])))
+    role = role or Role(parked=is_marked(options.state_folders[index]))
     with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", options.merge_device]
     command = with_torch if options.merge_device and not role.parked else [str(SYNCER_PROGRAM)]
     command += ["--merge-threads", str(placement.cores.of_shard)]

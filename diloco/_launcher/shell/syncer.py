@@ -40,7 +40,7 @@ from diloco._launcher.state.going_back import (
 )
 from diloco._launcher.state.model import stored_weights, write_model
 from diloco._launcher.state.model_folder import expect_extra_files
-from diloco._launcher.state.moving import marked
+from diloco._launcher.state.moving import is_marked, marked
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._launcher.state.roles import take_over_state, with_run_settings
@@ -77,7 +77,8 @@ class LaunchedSyncer:
     def add_to(self, seen: Observation, phase: Phase, *, shards_move: bool) -> Observation:
         """Completes an observation with what only the first site can see, such as the stored weights."""
         if self._can_lend:
-            seen = self.lent.add_to(seen)._replace(marked=self.lent.marked() if phase is Phase.STARTING else ())
+            seen = self.lent.add_to(seen, self.shards.timeline.name, shards_move=shards_move)
+            seen = seen._replace(marked=self.lent.marked() if phase is Phase.STARTING else ())
         if self._options.listen:
             with suppress(OSError):
                 sites = invited_sites((self._placement.allow_list or self._options.keys / "allowed").parent)
@@ -119,14 +120,17 @@ class LaunchedSyncer:
             if not placement.in_pod:
                 provide_keys(self._options, self._say)
                 placement = replace(placement, allow_list=allow_list_of(placement.keys))
+            for folder in self._options.state_folders:
+                marked(folder)  # A damaged mark is refused before any host hears from this launch.
             self._about_the_state += clear_untrained(self._options, self._undo)
             expect_extra_files(self._options, in_pod=self._placement.in_pod)
             self.shards = ShardProcesses(self._options, placement)
             yield from self.shards.start()
             if self._options.listen and not self._placement.in_pod:
                 record_address(self._options.keys, self.shards.public_address)
-        self._running.callback(self.shards.stop)
         self.lent = LentShards(self._options)
+        self._running.callback(self.lent.close)
+        self._running.callback(self.shards.stop)
         self._can_lend = bool(self._options.listen) and self._options.shards > 1 and not self._placement.in_pod
         self._awaits_weights = self.shards.timeline.awaits_weights
         if not self._options.model.exists():  # the run has gone back, or that model is of other weights
@@ -149,7 +153,7 @@ class LaunchedSyncer:
     def prepare(self, name: str) -> None:
         """Moves a shard that cannot write its state to another disk, before its process is started."""
         names = self._options.shard_names
-        if name not in names or marked(self._options.state_folders[names.index(name)]):
+        if name not in names or is_marked(self._options.state_folders[names.index(name)]):
             return
         if place := self._places.move_shard(names.index(name)):
             self.shards.move(names.index(name), place)

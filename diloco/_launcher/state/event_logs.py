@@ -54,15 +54,21 @@ class EventLog:
 
     def _take(self, line: bytes) -> None:
         event = parse_event(line)
+        if event and event["event"] == "returned":  # Its host may not have logged the last merges.
+            known = {incarnation for incarnation, _ in self._merged_to}
+            for incarnation, end in (row for row in event["merged_to"] if row[0] in known):
+                self._count((incarnation, event["fragment"]), 0, end)
         if event is None or event["event"] not in _IN_HEAD:
             return
         self._head[event["event"]] = line
         self.rounds += event["event"] == "merge"
         for member in event.get("members", ()):  # what a killed syncer had not published is merged again
-            key = member["incarnation"], event["fragment"]
-            before = max(member["from"], self._merged_to.get(key, 0))
-            self._merged_to[key] = max(before, member["to"])
-            self.merged_tokens += self._merged_to[key] - before
+            self._count((member["incarnation"], event["fragment"]), member["from"], member["to"])
+
+    def _count(self, key: tuple[str, int], start: int, end: int) -> None:
+        before = max(start, self._merged_to.get(key, 0))
+        self._merged_to[key] = max(before, end)
+        self.merged_tokens += self._merged_to[key] - before
 
 
 def _compress(piece: Path) -> None:

@@ -24,6 +24,7 @@ from diloco._launcher.core.view import lacking
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.aside import Aside, entries_of
 from diloco._launcher.state.model_folder import folders_in
+from diloco._launcher.state.moving import is_marked
 
 _OF_A_STATE = ("manifest", "fragment-", "shard-", "learners", "lock", "timeline")
 
@@ -69,6 +70,7 @@ def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
         trained = any(light.stored_state(options.state)[0].values())
     except OSError:
         trained = not begun.exists()
+    trained = trained or any(map(is_marked, options.state_folders))
     if trained or directory.origin_file.exists() or rescue_links(options) or any(options.state.rglob("set-aside-*")):
         return False
     shutil.rmtree(directory.endings, ignore_errors=True)

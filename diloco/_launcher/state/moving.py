@@ -7,11 +7,18 @@ that the weights beside it are outdated.
 from __future__ import annotations
 
 import json
+import os
 import re
+import struct
+import zlib
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
+from diloco._base.display.command import CommandError
+from diloco._base.errors import coded
+from diloco._base.light import light
+from diloco._base.safetensors import read_head
 from diloco._checkpoint.atomic import replace_text, sync
 from diloco._checkpoint.client import Request
 from diloco._checkpoint.sources import AtSyncer, connect_for_files, copy_missing, weights_in
@@ -21,6 +28,7 @@ from diloco._launcher.state.presence import read_record, write_record
 HOSTED_LOG = "events.jsonl"  # in the host's folder of the shard
 _MARK, _COPIED = "hosted.json", "hosted-log.json"
 _FRAGMENT = re.compile(r"fragment-[\w.-]+\.safetensors", re.ASCII)
+_VERSION = re.compile(r"fragment-(\d+)-(\d+)\.(\d+)-\d+\.safetensors", re.ASCII)
 _MOST_LOG_BYTES = 256 << 20  # in one copy
 
 
@@ -49,10 +57,39 @@ def unmark(folder: Path) -> None:
     sync(folder)
 
 
+def is_marked(folder: Path) -> bool:
+    return (folder / _MARK).exists()
+
+
 def marked(folder: Path) -> Term | None:
-    with suppress(ValueError):
-        return Term.parse(str(read_record(folder / _MARK).get("term")))
-    return None
+    """Raises CommandError if the mark is damaged. Without its term, the host would not be asked for the weights."""
+    try:
+        return Term.parse(str(read_record(folder / _MARK).get("term"))) if is_marked(folder) else None
+    except ValueError:
+        text = (
+            f"{folder / _MARK} is damaged, and another site has the newest weights of that shard, in hosted/TERM of "
+            'its --out. Write {"term": "TERM"} into the file, with the name of that folder, and launch again'
+        )
+        raise CommandError(coded("start-refused", text), 1) from None
+
+
+def log_return(folder: Path, log: Path) -> None:
+    """Logs which tokens a returned shard's weights contain, since its host may not have logged the last merges."""
+    named = filter(None, map(_VERSION.fullmatch, light.stored_objects(folder)[1]))
+    files = {(int(one[1]), int(one[2]), int(one[3])): one[0] for one in named}
+    newest = {fragment: ([epoch, steps], name) for (fragment, epoch, steps), name in sorted(files.items())}
+    lines = b""
+    for fragment, (version, name) in newest.items():
+        head, start = read_head(folder / name)
+        begin, end = head["merged_to"]["data_offsets"]
+        with (folder / name).open("rb") as file:
+            rows = struct.iter_unpack("<QQ", os.pread(file.fileno(), end - begin, start + begin))
+        merged_to = [[f"{incarnation:016x}", token] for incarnation, token in rows]
+        event = {"event": "returned", "fragment": fragment, "version": version, "merged_to": merged_to}
+        line = json.dumps(event, separators=(",", ":")).encode()[:-1]
+        lines += b'%s,"crc":"%08x"}\n' % (line, zlib.crc32(line))
+    with log.open("ab") as file:
+        file.write(lines)
 
 
 def read_new_events(address: str, keys: tuple[str, str], folder: Path) -> bytes:

@@ -50,7 +50,11 @@ def copies_in(site: RunDirectory) -> list[Checkpoint]:
 
 def kept_steps(site: RunDirectory) -> dict[str, Steps]:
     """Returns the outer steps of the best copy, by its timeline."""
-    best = (copy.metadata for copy in copies_in(site)[:1])
+    return steps_of(copies_in(site))
+
+
+def steps_of(ranked: list[Checkpoint]) -> dict[str, Steps]:
+    best = (copy.metadata for copy in ranked[:1])
     return {one["timeline"]: {index: steps for index, (_, steps) in enumerate(one["versions"])} for one in best}
 
 

@@ -131,6 +131,22 @@ class SiteCopyKeeper:
             self._writes = False
 
 
+class LastCopyKeeper:
+    """At the first site, keeps the global weights when the learner closes, if other sites may host shards."""
+
+    is_alone = False
+
+    def __init__(self, session: Session, replica: Replica, run: RunDirectory) -> None:
+        self._weights, self._record_file = _Weights(session, replica, run.last_copy), run.last_copy.record_file
+
+    def after_step(self, checkpointer: Checkpointer | None) -> None:
+        """Does nothing, because a running learner can give the weights itself."""
+
+    def close(self) -> None:
+        if self._record_file.exists() and (job := self._weights.copied(again=True)):
+            job()
+
+
 def _await(event: threading.Event, setter: threading.Thread) -> None:
     while setter.is_alive() and not event.wait(_LOOK_S):
         pass

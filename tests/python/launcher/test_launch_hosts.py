@@ -11,14 +11,20 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+import torch
 from launch import output_of, run_diloco
 from launched import SCRIPT, events, logs, syncer_pids, training, until
+from safetensors.torch import load_file
 
 import diloco
 from diloco import audit
 from diloco._base.light import light
 from diloco._launcher.core.loan import PERMIT_S
 from diloco._launcher.core.posts import Term
+from diloco._launcher.core.view import lacking
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state import spare_folders
+from diloco._launcher.state.moving import marked
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 
@@ -34,6 +40,7 @@ class Sites:
 
     def __init__(self, program, folder):
         self._program, self.folder, self.out, self.launchers = program, folder, folder / "first", {}
+        self.script = SCRIPT
 
     def launch(self, site, *more):
         role = ["--shards", 3, "--preset", "auto", "--setting", "num_fragments=4", "--max-tokens", "1e8"]
@@ -42,7 +49,7 @@ class Sites:
 
     def launch_with(self, site, *words):
         words = [*words, "--listen", "127.0.0.1:0", "--learners", 1, "--out", self.folder / site]
-        self.launchers[site] = self._program("launch", *words, SCRIPT, "127.0.0.1:9", self.folder, module="diloco")
+        self.launchers[site] = self._program("launch", *words, self.script, "127.0.0.1:9", self.folder, module="diloco")
 
     def begin(self, *hosts):
         self.launch("first")
@@ -265,3 +272,79 @@ def test_a_shard_that_returns_to_a_full_disk_waits_for_room_and_loses_nothing(si
     assert "Shard 1 is back from lyon" in said and "[restarted]" not in said and "[progress-lost]" not in said
     stored = {p: n for folder in sites.out.glob("state/shard-*") for p, n in light.stored_state(folder)[0].items()}
     assert all(stored[p] >= n for p, n in enumerate(reached))
+
+
+LEAVES_ITS_WEIGHTS = """
+import os, sys, time, torch, diloco
+from safetensors.torch import save_file
+model = torch.nn.ParameterDict({f"w{i}": torch.nn.Parameter(torch.zeros(64, 64)) for i in range(4)})
+learner, folder = diloco.Learner(model), sys.argv[2]
+while not learner.finished:
+    for one in model.values():
+        one.data += 0.01 * torch.randn(64, 64)
+    learner.step(tokens=10**7 if os.path.exists(f"{folder}/hurry") else 1)
+    time.sleep(0.02)
+learner.close(finish=True)
+save_file(model.state_dict(), f"{folder}/{os.environ['DILOCO_SITE']}.safetensors")
+time.sleep(1)
+"""
+
+
+@pytest.mark.netns  # mount needs root
+@pytest.mark.parametrize("fault", ["full disk", "lost"])
+def test_a_host_that_fails_at_the_end_does_not_cost_the_model(sites, cleanup, tmp_path, monkeypatch, fault):
+    monkeypatch.setenv("TMPDIR", str(tmp_path)), monkeypatch.setenv("HOME", str(tmp_path))
+    sites.script = tmp_path / "train.py"
+    sites.script.write_text(LEAVES_ITS_WEIGHTS)
+    (lyon := tmp_path / "lyon").mkdir()
+    output_of("mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", lyon)
+    cleanup.callback(output_of, "umount", "-l", lyon)
+    sites.begin("lyon")
+    sites.await_hosts("lyon")
+    first = sites.launchers["first"]
+    (tmp_path / "hurry").touch()
+    if fault == "lost":
+        until((tmp_path / "first.safetensors").exists, sites.story)
+        sites.kill("lyon")
+        for mark in sites.marks():
+            cleanup.callback(spare_folders.drop, marked(mark.parent))
+    while fault == "full disk" and not any("is back from" in line for line in first.stdout_lines):
+        with suppress(OSError), (lyon / "ballast").open("ab", buffering=0) as file:
+            while file.write(bytes(1 << 16)):
+                pass
+        assert first.running, sites.story()
+    (lyon / "ballast").unlink(missing_ok=True)
+    assert first.wait(200) == 0, sites.story()
+    assert ("recovered from this site's copy" in first.tail(99)) == (fault == "lost")
+    assert "[progress-lost]" not in first.tail(99) and "of the new tokens" not in first.tail(99), first.tail(99)
+    model, last = load_file(sites.out / "model.safetensors"), load_file(tmp_path / "first.safetensors")
+    torch.testing.assert_close(model, last, rtol=0, atol=0.02)
+    assert not (sites.marks() or (sites.out / "state/last-copy").exists())
+    sites.audited()
+
+
+def test_a_shard_that_cannot_store_its_last_weights_leaves_them_in_a_spare_folder(syncer, learner, tmp_path):
+    state, full, spare = tmp_path / "state", tmp_path / "file/below", tmp_path / "spare"
+    full.parent.touch()
+    running = syncer(options=["--state-dir", str(state), f"--spare-dir={full}", f"--spare-dir={spare}"])
+    training = learner(running, "a", steps=10**6)
+    until(lambda: running.status()["rounds_merged"] > 8)
+    state.rename(tmp_path / "old"), state.touch()  # No file can be written there any more.
+    failed_at = running.status()["rounds_merged"]
+    until(lambda: running.status()["rounds_merged"] > failed_at + 2 * len(running.status()["fragments"]))
+    training.kill()
+    newest = {one["index"]: one["version"][1] for one in running.status()["fragments"]}
+    running.send_signal(signal.SIGTERM)
+    assert running.wait() == 0 and "[state-moved]" in running.tail()
+    assert not lacking(light.stored_state(spare)[0], newest)
+
+
+def test_a_damaged_mark_is_refused_and_its_advice_mends_it(tmp_path):
+    options = LaunchOptions([], str(tmp_path), 1, 1, 2, 0, None, 60)
+    (folder := options.state_folders[1]).mkdir(parents=True)
+    (folder / "hosted.json").write_text('{"term": "ly')
+    (tmp_path / ".lock").touch()
+    done = run_diloco("launch", "--listen", "127.0.0.1:0", "--shards", 2, "--out", tmp_path, "-m", "train")
+    assert done.returncode == 1 and "hosted.json is damaged" in done.stderr and not syncer_pids(tmp_path)
+    (folder / "hosted.json").write_text(re.search(r"\{.*\}", done.stderr)[0].replace("TERM", "lyon.1.c423db3d"))
+    assert marked(folder) == Term("lyon", 1, "c423db3d")

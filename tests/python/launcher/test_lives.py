@@ -23,6 +23,7 @@ from diloco._launcher.core.events import (
     Observation,
     Open,
     Outcome,
+    RestoreShard,
     Say,
     Silence,
     TakeOver,
@@ -40,7 +41,7 @@ from diloco._launcher.core.snapshots import SnapshotSchedule
 from diloco._launcher.core.view import LearnerView, View
 from diloco._launcher.options import LaunchOptions
 
-BATCH, SLOW_BATCH, HOSTS_BATCH, SOAK_BATCHES = 2000, 200, 300, 50
+BATCH, SLOW_BATCH, HOSTS_BATCH, LAST_BATCH, SOAK_BATCHES = 2000, 200, 300, 80, 50
 FIRST_SEED = int(os.environ.get("LIVES_SEED", 0))
 PHASES = [phase for phase in Phase if phase is not Phase.ENDED]
 PLANS = st.builds(
@@ -197,6 +198,39 @@ def test_the_rules_hold_in_random_lives_with_hosts(batch):
         fetched += any(isinstance(line[-1], FetchShard) for line in world.story)
         recovered += bool(said(world, "shard-taken-back"))
     assert fetched > HOSTS_BATCH / 2 and recovered > HOSTS_BATCH / 20
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
+def test_the_rules_hold_in_random_lives_with_faults_in_their_last_minute(batch):
+    for number in range(batch * LAST_BATCH, (batch + 1) * LAST_BATCH):
+        draw, plan = Random(number).choice, life_with_hosts(number).plan
+        ticks, faults = World(plan, []).last_minute(), [*FAULTS, *[*HOST_FAULTS, "host_dies", "link_is_cut"] * 6]
+        events = [Event(draw([0, 1, 1, 2]), None, draw(ticks[-draw([15, 60]) :]), draw(faults), draw(range(4)))]
+        events += [events[0]._replace(ticks=draw(ticks), fault=draw(faults))] * (number % 2)
+        try:
+            World(plan, events).live()
+        except AssertionError as error:
+            error.add_note(f"{plan}\n{events}")
+            raise
+
+
+@pytest.mark.parametrize("script", ["asks", "counts"])
+@pytest.mark.parametrize("fault", ["host_loses_its_disk", "host_disk_fills"])
+def test_no_single_host_costs_a_run_its_model_at_any_moment_of_its_end(fault, script):
+    plan, restored = Plan(1, 1, 2, script, 0, False, None, True, hosts=1), 0
+    for tick in World(plan, []).last_minute()[-25:]:
+        (world := World(plan, [Event(1, None, tick, fault, 3)])).launch_all()
+        assert world.first.exit.status == 0 and world.first.model, (tick, world.first.exit)
+        assert moments(world, Exit)[0] < world.merged_at + 3 * 60
+        restored += bool(moments(world, RestoreShard))
+    assert bool(restored) == (fault == "host_loses_its_disk")
+
+
+def test_a_host_keeps_its_files_while_a_first_site_that_has_lost_its_state_lacks_the_weights():
+    world = life_of_three_sites((0, 40, "everything_dies", 0), (0, 40, "first_site_loses_its_state", 0))
+    world.launch_all()
+    assert all(site.hosting.files for site in world.sites[1:])
 
 
 def life_of_three_sites(*events):

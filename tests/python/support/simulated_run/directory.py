@@ -24,7 +24,7 @@ class Directory:
         self.world.ledger.saved_tokens = 0
         self.was_lost = bool(self.remembered and self.world.invited)
         syncer.stored, syncer.rescued, self.timeline, self.went_back = {}, {}, "", False
-        syncer.marked = {}
+        syncer.marked, syncer.last_copy = {}, {}
         first.model, first.folder, first.served, self.world.goes_back = None, None, (), False
         self.forget(timeline=False)
 
@@ -37,7 +37,7 @@ class Directory:
 
     def go_back(self):
         syncer, first = self.syncer, self.world.first
-        syncer.stored, syncer.rescued, syncer.marked = dict(self.snapshot), {}, {}
+        syncer.stored, syncer.rescued, syncer.marked, syncer.last_copy = dict(self.snapshot), {}, {}, {}
         self.world.ledger.go_back_to(syncer.stored)
         first.model = first.folder = None
         self.timeline, self.went_back, self.world.goes_back, self.was_lost = "", True, False, False

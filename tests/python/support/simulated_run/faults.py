@@ -237,3 +237,8 @@ def host_loses_its_disk(site, size):
     host_dies(site, size)
     site.world.lost_terms |= site.hosting.files.keys()
     site.hosting.files = {}
+
+
+@host_fault
+def host_disk_fills(site, size):
+    site.world.begin(("full disk", (site if site.joins else site.world.sites[1]).name), 3 * _SECONDS[size])

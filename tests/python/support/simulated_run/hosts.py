@@ -4,6 +4,7 @@ from diloco._launcher.core import events
 from diloco._launcher.core.events import Ending, Outcome, Role
 
 from . import rules
+from .ledger import samples_in
 from .syncer import Shard
 
 DONE, FAILED = Ending(Outcome.FINISHED), Ending(Outcome.FAILED, "no answer")
@@ -30,9 +31,18 @@ class Guest(Shard):
     def may_merge(self):
         return self.permitted_until is not None and self.world.now < self.permitted_until
 
-    def store(self):
-        if self.unstored:
+    @property
+    def storage_error(self):
+        return "no space left" * (self.unstored and self.world.has(("full disk", self.site.name)))
+
+    def store(self, at_exit=False):
+        """At its exit, a shard whose disk is full stores its weights on another."""
+        if self.unstored and (at_exit or not self.storage_error):
             self.site.hosting.files[self.term] = self.steps
+
+    def stop(self):
+        super().stop()
+        self.store(at_exit=True)
 
     def tick(self, learners):
         if self.may_merge:
@@ -55,7 +65,7 @@ class Hosting:
                 guest.stop()
                 self.site.end(name, Outcome.FINISHED)
             elif guest.permitted_until is not None and not guest.may_merge:
-                guest.store()
+                guest.store(at_exit=True)
                 self.site.end(name, Outcome.FAILED)
         for index, role in list(self.syncer.parked.items()) if not self.site.joins else ():
             if role is None:  # It was told to end.
@@ -97,7 +107,9 @@ class Hosting:
                 if guest and guest.term == term and not world.loses(("orders", site.name)):
                     guest.permitted_until = until
                     syncer.permitted.add(term)
-            case events.CopyLog() | events.FetchShard() | events.CopyShard():
+            case events.ExportCopy():
+                site.outdated_model = dict(syncer.last_copy)
+            case events.CopyLog() | events.FetchShard() | events.CopyShard() | events.RestoreShard():
                 assert action not in site.pending
                 site.pending[action] = world.now + (1 if isinstance(action, events.CopyLog) else world.plan.copy_s)
             case events.DropShard(term):
@@ -121,4 +133,13 @@ class Hosting:
             assert index not in syncer.shards
             syncer.stored[index] = guest.on_disk
             syncer.renewed.add(action.term)
+        elif isinstance(action, events.RestoreShard):
+            if self.world.has("full disk") or index not in syncer.last_copy:
+                return FAILED
+            assert index not in syncer.shards
+            rules.a_copy_stands_in_only_for_the_last_syncs(self.site, index)
+            syncer.stored[index] = self.site.answered[index] = kept = syncer.last_copy[index]
+            syncer.renewed.add(action.term)
+            destroyed = self.world.ledger.destroyed
+            destroyed.update(syncer.received[index] - {*samples_in(kept), *destroyed})
         return DONE

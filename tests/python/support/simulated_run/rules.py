@@ -55,6 +55,10 @@ def a_mark_stays_until_the_weights_are_back(syncer, term):
     )
 
 
+def a_copy_stands_in_only_for_the_last_syncs(site, index):
+    check(site.answered.get(index, 0) - site.syncer.last_copy[index] <= 3, "an old copy has replaced a shard")
+
+
 def outdated_files_are_not_copied(syncer, index):
     check(index not in syncer.marked, "a host has copied outdated weights")
 

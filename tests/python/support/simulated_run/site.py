@@ -93,7 +93,7 @@ class Site:
         )
         self.done, self.shard_deaths, self.unreachable_s = set(), Counter(), Counter()
         self.hosting.roles, self.heard_at = {}, self.world.now  # by all shards, or at the first SIGTERM
-        self.has_given_up = False
+        self.has_given_up, self.outdated_model = False, None
         self.longest_cut_s = Counter()  # of those that last beyond the training
         self.pods = set(self.options.names if self.in_pod else ())
         self.world.progress_at = self.world.now
@@ -153,6 +153,8 @@ class Site:
                 self.unfinished_script = how is not Outcome.FINISHED
             if self.joins and (not view or learner.stage == "leaving") and not learner.hangs:
                 self._keep(Copy(learner.timeline, dict(learner.held)))
+            if not self.joins and learner.stage == "leaving" and learner.connected and not learner.hangs:
+                self._keep_last(learner)
             if learner.ranks.finished:
                 self.reports[name] = None if learner.ranks.saw_the_budget else learner.task
             if how:
@@ -171,6 +173,11 @@ class Site:
         rival = self.copy.weights if self.copy and self.copy.timeline == copy.timeline else {}
         if is_whole and copy.timeline == self.lineage.timeline and sum(copy.weights.values()) > sum(rival.values()):
             self.copy = copy
+
+    def _keep_last(self, learner):
+        has_room = self.world.plan.hosts and not self.world.has("full disk")
+        if has_room and len(learner.held) == self.syncer.count:
+            self.syncer.last_copy = max(self.syncer.last_copy, dict(learner.held), key=lambda one: sum(one.values()))
 
     def _accepts(self, view):
         if not self.joins:
@@ -217,7 +224,7 @@ class Site:
                 return self._prepare(action, world.directory.go_back)
             case events.RestoreRescued():
                 return self._prepare(action, world.directory.restore_rescued)
-            case events.CopyLog() | events.FetchShard() | events.CopyShard():
+            case events.CopyLog() | events.FetchShard() | events.CopyShard() | events.RestoreShard():
                 return self.hosting.complete(action)
             case events.WriteFolder():
                 if world.loses(("folders", self.name)) or (world.has("full disk") and not self.joins):
@@ -260,6 +267,7 @@ class Site:
             self.answered |= answer.steps
             self.heard_of |= set() if answer.silent else {*answer.asked_s, *map(site_of, answer.trained)}
             self.final = self.final if answer.silent else self.syncer.weights if answer.final else None
+        last_copy = self.syncer.last_copy
         seen = Observation(
             ended=self.ended,
             answer=answer,
@@ -270,7 +278,7 @@ class Site:
             stop_asked=self.stop_asked,
             invited=self.world.invited,
             served=self.served,
-            kept=self.kept,
+            kept={self.syncer.timeline: last_copy} if last_copy and not self.joins else self.kept,
             found=self.found,
             new_model=self.new_model,
             activity={name: one.busy_at for name, one in self.learners.items()} | {FETCH: self.fetched_at},

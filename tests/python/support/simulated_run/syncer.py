@@ -95,7 +95,7 @@ class Syncer:
         self.marked, self.renewed = {}, set()  # terms by shard, and those whose weights the first site has stored
         self.permitted = set()  # terms
         self.received = defaultdict(set)  # samples by shard
-        self.stored, self.rescued = {}, {}
+        self.stored, self.rescued, self.last_copy = {}, {}, {}
         self.budget, self.timeline, self.trained = 0, "", frozenset()
         self.awaits_weights, self.merge_s = False, 0
         self.view = None  # what the shards that are awake would answer
@@ -189,6 +189,7 @@ class Syncer:
                 learners,
                 frozenset(site for site, at in one.asked_at.items() if now - at < QUIET_S),
                 {name: 1.0 for name in learners if one.members[name].merged},
+                storage_error=one.storage_error if one.term else "",
                 term=str(one.term or ""),
                 clock_s=now,
                 permit_s=(one.permitted_until or now) - now,

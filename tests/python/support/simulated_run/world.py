@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import Open
+from diloco._launcher.core.events import Open, WriteModel
 from diloco._launcher.core.opening import START_TRAINED_S
 
 from .directory import Directory
@@ -39,10 +39,10 @@ class Plan(NamedTuple):
 
 
 class Event(NamedTuple):
-    """It happens `ticks` after the site's launcher has entered the phase."""
+    """It happens `ticks` after the site's launcher has entered the phase, or without one, after the life's start."""
 
     site: int
-    phase: Phase
+    phase: Phase | None
     ticks: int
     fault: str
     size: int
@@ -61,7 +61,7 @@ class World:
         self.first, self.directory, self.ledger = self.sites[0], Directory(self), Ledger(self)
         if plan.continued:
             self.syncer.stored = dict.fromkeys(range(plan.shards), 2)
-        self._waiting, self._armed, self._ticks = list(events), [], 0
+        self._waiting, self._armed, self._ticks, self._times = list(events), [], 0, []
 
     def note(self, site, *what):
         self.story.append((self.now, site.name or "first", site.machine and site.machine.phase, *what))
@@ -126,6 +126,12 @@ class World:
                 site.delete_pods()
             self.happened.append(("a site takes over", None))
 
+    def last_minute(self):
+        """Lives without faults, and returns the ticks of the minute before the first site has written its model."""
+        self.launch_all()
+        (written_at, *_) = (now for now, site, *_, what in self.story if isinstance(what, WriteModel))
+        return [tick for tick, now in enumerate(self._times) if written_at - 60 <= now <= written_at]
+
     def launch_all(self):
         """Time passes faster while nothing happens."""
         pause_s = 1.0
@@ -134,6 +140,7 @@ class World:
             site.delete_pods()
         while not all(site.idle and not site.wanted for site in self.sites):
             told, self.now, self._ticks = len(self.story), self.now + pause_s, self._ticks + 1
+            self._times.append(self.now)
             self._tick()
             self._count_outages(pause_s)
             pause_s = (
@@ -175,7 +182,7 @@ class World:
                 FAULTS["host_dies"](site, 0)
         for event in list(self._waiting):
             site = self.sites[event.site % len(self.sites)]
-            if site.machine and site.machine.phase is event.phase:
+            if event.phase is None or (site.machine and site.machine.phase is event.phase):
                 self._waiting.remove(event)
                 self._armed.append((self._ticks + event.ticks, site, event))
         for at, site, event in self._armed:
