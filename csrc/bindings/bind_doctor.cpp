@@ -3,7 +3,6 @@
 
 #include "bindings.h"
 #include "diloco/base/run_settings.h"
-#include "diloco/syncer/link_target.h"
 #include "diloco/syncer/memory_limit.h"
 #include "diloco/rule/rule.h"
 #include "diloco/core/memory_budget.h"
@@ -11,6 +10,7 @@
 #include "diloco/client/link_probe.h"
 #include "diloco/transport/allow_list.h"
 #include "diloco/transport/endpoint.h"
+#include "diloco/transport/link_target.h"
 
 namespace diloco::bindings {
 namespace {

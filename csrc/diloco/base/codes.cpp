@@ -217,8 +217,6 @@ std::span<const CodeInfo> codes_table() {
        "Its launcher restarts it. One that you start by hand needs the variable that the message names."},
       {"key-trouble", kOther, "The syncer has rejected a connection for its keys, or cannot use the changed allow-list.",
        "No action is needed for a revoked site. Otherwise check the [keys](by-hand.md#keys) and the allow-list."},
-      {"allow-list-link", kOther, "The allow-list is a symbolic link, which the syncer follows only once.",
-       "Edit the file that the link led to when the syncer started."},
       {"port-in-use", kOther, "Another program listens on the syncer's port.", "Choose another port, or port 0 to have a free one chosen."},
       {"loopback-name", kOther, "The syncer's host name leads to an address that other machines cannot reach.",
        "Give an IP address of the machine in place of its name. The syncer then needs [keys](by-hand.md#keys)."},

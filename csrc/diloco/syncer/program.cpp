@@ -25,9 +25,9 @@
 #include "diloco/base/version.h"
 #include "diloco/client/status_query.h"
 #include "diloco/syncer/descriptors.h"
-#include "diloco/syncer/link_target.h"
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/syncer.h"
+#include "diloco/transport/link_target.h"
 #include "diloco/watch/dashboard.h"
 #include "diloco/wire/header.h"
 

@@ -34,12 +34,12 @@
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/extra_files.h"
 #include "diloco/syncer/line_sum.h"
-#include "diloco/syncer/link_target.h"
 #include "diloco/syncer/memory_limit.h"
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/workers.h"
 #include "diloco/storage/keeper.h"
 #include "diloco/storage/shard_folders.h"
+#include "diloco/transport/link_target.h"
 #include "diloco/wire/figure_messages.h"
 
 namespace diloco {
@@ -117,12 +117,7 @@ struct Syncer::Impl {
     limits.chunk_bytes = settings.chunk_bytes;
     limits.max_peers = most_connections();
     limits.max_unsent_bytes = settings.transfer_window_bytes() + kControlBytes;
-    const auto keys = read_server_keys(link_target(options.key_file), link_target(options.allow_list));
-    if (keys && keys->allow_list != options.allow_list) {
-      log(LogLevel::kWarning, "allow-list-link",
-          fmt::format("allow-list '{}' is a symbolic link, which is followed once: changes are noticed in '{}'",
-                      options.allow_list, keys->allow_list));
-    }
+    const auto keys = read_server_keys(link_target(options.key_file), options.allow_list);
     transport = given_transport ? std::move(given_transport) : make_zmq_server(limits, keys);
     endpoint = bind_naming_torchrun(*transport, bind);
 

@@ -7,6 +7,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/transport/keys.h"
+#include "diloco/transport/link_target.h"
 
 namespace diloco {
 
@@ -35,13 +36,13 @@ std::string AllowList::refresh() {
 
 AllowList::Stamp AllowList::stamp() const {
   struct stat info {};
-  if (::lstat(path_.c_str(), &info) != 0) return {};
+  if (::stat(path_.c_str(), &info) != 0) return {};
   return {info.st_ino, info.st_size, info.st_ctim.tv_sec, info.st_ctim.tv_nsec};
 }
 
 void AllowList::read() {
   const Stamp before = stamp();  // a change while it is read is seen by the next refresh()
-  std::istringstream text(read_guarded_file(path_, false));
+  std::istringstream text(read_guarded_file(link_target(path_), false));
   std::unordered_map<std::string, std::string> ids;
   std::string line;
   for (int number = 1; std::getline(text, line); ++number) {

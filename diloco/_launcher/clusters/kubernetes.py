@@ -321,7 +321,7 @@ def _volumes(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
         pod["spec"] |= {"restartPolicy": "Always", "schedulingGates": [{"name": "diloco/only-makes-the-claim"}]}
         pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "1m", "memory": "1Mi"}}
         claim = {"metadata": {"name": volume}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": size}}
-        spec = {"serviceName": name, "selector": {"matchLabels": {"app": app}}, "template": pod}
+        spec: Manifest = {"serviceName": name, "selector": {"matchLabels": {"app": app}}, "template": pod}
         if volume == "own":
             spec |= {"replicas": count, "podManagementPolicy": "Parallel"}
         items += [_object("StatefulSet", name, spec=spec | {"volumeClaimTemplates": [claim]})] * bool(count)

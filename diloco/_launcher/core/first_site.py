@@ -35,7 +35,7 @@ class FirstSite:
         self._safe, self._lending = Safekeeping(context, self._shards), Lending(context, self._shards)
         self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
         self._opening, self._snapshots = Opening(context), SnapshotSchedule(context)
-        self._begun = self._started = self._has_recalled = False
+        self._begun = self._started = self._has_recalled = self._owes_pause = False
         self._since_open, self._held, self._unheard = context.timer(), context.timer(), context.timer()
         self._others_leave, self._last_rounds, self._away_at_end = Departure(context), context.timer(), context.timer()
         self._rounds_at_end: int | None = None
@@ -112,11 +112,22 @@ class FirstSite:
             context.stop("the syncer is lost")
         if terms := self._lending.stranded(_EXPLAIN_AFTER_S):
             context.say_once(("stranded", terms[0]), f"The run waits, because {_about(terms[0])}.", "shard-stranded")
+        self._keep_paused(goes_on)
         if why := self._outage.verdict(runs=shards.running, ends=not goes_on and phase is not Phase.STARTING):
             self._has_given_up = True
             context.fail("syncer-lost", f"{why}, so it was ended. The same command continues from its stored weights")
             context.stop("the syncer is given up")
         self._snapshots.advance(trains=goes_on, shards_move=self._lending.is_moving)
+
+    def _keep_paused(self, trains: bool) -> None:
+        """Pauses a shard again that has restarted during a user's pause, which may be keeping bad updates out."""
+        context = self._context
+        has_ended = any(name in context.seen.ended for name in self._options.shard_names)
+        is_paused_again = bool(context.full_answer and context.full_answer.paused)
+        was_paused = (has_ended and context.view.paused) or (self._owes_pause and not is_paused_again)
+        self._owes_pause = trains and was_paused
+        if self._owes_pause and context.answer and not context.answer.paused:
+            context.do(Command("pause"))
 
     def dismiss_learners(self) -> None:
         """Makes the learners leave during a stop, unless they may hold newer weights than the syncer."""

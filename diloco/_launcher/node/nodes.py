@@ -32,7 +32,7 @@ class Nodes(NamedTuple):
 
         A store that torchrun starts listens on all interfaces, but it shares one that already has its port.
         """
-        from torch.distributed import TCPStore
+        from torch._C._distributed_c10d import TCPStore
 
         self._choose_interfaces()
         host, port, store = self.hosts[0] if self.rank else self._address_for_peers(), self.port, None

@@ -61,7 +61,7 @@ def allow_list_of(keys: Path) -> Path:
 
 
 def mirrored(mounted: Path, copy: Path | None = None) -> Path:
-    """Keeps a private copy of a file current. In a Secret the kubelet swaps a link, which the syncer would miss."""
+    """Keeps a private copy of a file current. The syncer refuses a list that others could change."""
     copy = copy or Path(tempfile.mkdtemp(prefix="diloco-keys-"), mounted.name)
     write_private(copy, mounted.read_text())
 

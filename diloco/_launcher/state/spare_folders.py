@@ -11,7 +11,7 @@ from pathlib import Path
 from diloco._base.light import light
 from diloco._launcher.core.posts import Term
 
-MEMORY = Path("/dev/shm")  # It has room when a machine's only disk has none.
+_MEMORY = "/dev/shm"  # It has room when a machine's only disk has none.
 
 
 def make(term: Term, own: Path) -> list[Path]:
@@ -43,7 +43,8 @@ def drop(term: Term, *, only_empty: bool = False) -> None:
 
 
 def _homes() -> list[Path]:
-    return list(dict.fromkeys(map(Path, [os.path.expanduser("~"), os.environ.get("TMPDIR") or "/tmp", MEMORY])))
+    homes = os.path.expanduser("~"), os.environ.get("TMPDIR") or "/tmp", _MEMORY
+    return list(dict.fromkeys(map(Path, homes)))
 
 
 def _prefix(term: Term) -> str:

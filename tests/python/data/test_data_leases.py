@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from itertools import chain, islice, repeat
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -133,6 +134,16 @@ def test_the_lease_of_a_lost_learner_is_read_before_the_next_epoch(syncer, reade
     cable.close()
     run.wait_for("leave")
     assert set(other.train(255)) == set(range(1000))
+
+
+def test_leases_go_on_while_a_shard_other_than_the_first_is_away(syncer, reader, tap, caplog) -> None:
+    first, second = (syncer(options=["--shard", f"{index}/2"], num_fragments=2) for index in range(2))
+    cable = tap(second)
+    one = reader(SimpleNamespace(endpoint=f"{first.endpoint},{cable.endpoint}"), "one")
+    seen = one.train(5)
+    cable.close()
+    one.becomes("away")
+    assert len(set(seen + one.train(200))) == 820 and "it has no lease on data" not in caplog.text
 
 
 def test_a_learner_that_is_cut_off_reads_other_samples_than_the_rest(syncer, reader, tap, caplog) -> None:

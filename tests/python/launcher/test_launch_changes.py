@@ -88,7 +88,7 @@ optimizer.close(finish=True)
 def test_an_added_learner_gets_the_stored_state_of_one_that_is_still_starting(tmp_path):
     (tmp_path / "train.py").write_text(NEWCOMER_FIRST)
     for learners in (1, 2):
-        done = run_diloco("launch", "--learners", learners, "train.py", learners, cwd=tmp_path)
+        done = run_diloco("launch", "--out", "run", "--learners", learners, "train.py", learners, cwd=tmp_path)
         assert done.returncode == 0, done.stdout + done.stderr
     old, new = (torch.load(tmp_path / f"learner-{index}.pt") for index in range(2))
     assert new[0] == 1 and new[1][0]["exp_avg"].all()

@@ -10,7 +10,7 @@ import pytest
 from launch import run_diloco
 
 from diloco._launcher.clusters import local
-from diloco._launcher.core.events import Ending, Exit, Kill, Observation, Open, Outcome, Rescue, Say, Terminate
+from diloco._launcher.core.events import Command, Ending, Exit, Kill, Observation, Open, Outcome, Rescue, Say, Terminate
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.posts import Roster
 from diloco._launcher.core.view import LearnerView, View
@@ -114,3 +114,11 @@ def test_an_offer_to_a_first_site_that_cannot_lend_is_declined(nobody, tmp_path)
     seen = HostedShards(options, local.placement(options), SyncerClient(nobody, None)).add_to(Observation(answer=view))
     (said,) = (one for one in Machine(options, in_pod=False).handle(seen, 0) if isinstance(one, Say))
     assert said.code == "may-not-host" and "--may-host" not in said.text
+
+
+def test_a_users_pause_outlasts_a_restart_of_the_syncer():
+    machine = Machine(LaunchOptions([], "run", 0, 1, 1, 0, None, 60, listen="a:1"), in_pod=False)
+    paused, resumed = Observation(answer=TRAINED), Observation(answer=TRAINED._replace(paused=False))
+    seen = [paused, paused._replace(results={Open(): Ending(Outcome.FINISHED)}), paused]
+    seen += [Observation({"syncer": Ending(Outcome.KILLED)}), Observation(), resumed, resumed, paused, resumed]
+    assert [now for now, one in enumerate(seen) if Command("pause") in machine.handle(one, now)] == [5, 6]

@@ -4,6 +4,7 @@ import math
 
 import pytest
 import torch
+from launched import until
 from light import FIRST, start_light
 from raw_learner import ANCHOR, RawLearner, hello_body
 from zmtp import RawPeer, pack
@@ -15,10 +16,21 @@ from diloco.sim import LearnerSpec, VirtualCluster
 LAYOUT = [{"name": "w", "shape": [2], "dtype": 0, "aliases": []}]
 
 
-def test_an_allow_list_that_is_a_link(syncer, tmp_path):
-    keys = Keys(tmp_path)
-    keys.allow_list.symlink_to(keys.allow_list.rename(tmp_path / "elsewhere"))
-    assert "elsewhere" in syncer(keys=keys).wait_line("[allow-list-link]")
+def test_a_key_is_revoked_by_pointing_the_allow_lists_link_elsewhere(syncer, tmp_path):
+    def is_refused():
+        try:
+            diloco.status(running.endpoint, **keys.files("a"))
+        except ConnectionError as error:
+            return error.code == "key-not-admitted"
+
+    keys = Keys(tmp_path, "a")
+    keys.allow_list.symlink_to(keys.allow_list.rename(tmp_path / "before"))
+    running = syncer(keys=keys)
+    assert not is_refused()
+    (tmp_path / "after").write_text((tmp_path / "before").read_text().splitlines()[0])
+    (tmp_path / "link").symlink_to("after")
+    (tmp_path / "link").replace(keys.allow_list)
+    until(is_refused)
 
 
 def test_an_event_log_without_room(capfd):
