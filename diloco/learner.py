@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._base.arguments import path, seconds, token_count
-from diloco._base.patience import RECOVERY_S, WHILE_PROGRESSING_S
+from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._learner.eager import eager
 from diloco._learner.joining import join
 from diloco._learner.options import LearnerOptions, Selection, select, takes_options
@@ -147,7 +147,7 @@ class Learner:
         shared: Mapping[str, Stateful] | None = None,
         own: Mapping[str, Stateful] | None = None,
         snapshot: str | os.PathLike[str] | None = None,
-        patience_s: float = RECOVERY_S,
+        patience_s: float | None = None,
     ) -> Recovery:
         """Continues the data, and restores the optimizer state from a snapshot or from a running learner, the donor.
 
@@ -171,7 +171,8 @@ class Learner:
                 began from it, and later if there is no donor. A warning names its learners that have not joined after
                 `patience_s`.
             patience_s: How long to wait for a syncer or a donor that makes no progress. A donor gets at least four of
-                its steps. A launched learner waits until it has the weights, and by default ten minutes for a donor.
+                its steps. The default is 30 s, which a launched learner extends to ten minutes for a donor. A launched
+                learner always waits until it has the weights.
 
         Raises:
             RuntimeError: A step has been made already.
@@ -184,7 +185,7 @@ class Learner:
         if runtime.session.closed or runtime.session.progress.steps > 0:
             raise RuntimeError("recover: expected an open learner before its first step, and no state loaded into it")
         runtime.replica.weights.check_open("recover()")
-        patience_s = seconds("patience_s", patience_s, zero=False)
+        patience_s = None if patience_s is None else seconds("patience_s", patience_s, zero=False)
         folder = None if snapshot is None else Path(path("snapshot", snapshot))
         if optimizer is not None:
             runtime.attach(optimizer)

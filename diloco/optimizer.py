@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from diloco._base.arguments import token_count
 from diloco._base.config import launched
 from diloco._base.errors import counted, log_warning, name_list, refused
-from diloco._base.patience import RECOVERY_S
 from diloco._learner.eager import eager
 from diloco._learner.options import Selection, takes_options
 from diloco._learner.recovery.positions import Loader
@@ -371,7 +370,7 @@ class DiLoCoOptimizer(Optimizer):
         shared: Mapping[str, Stateful] | None = None,
         own: Mapping[str, Stateful] | None = None,
         snapshot: str | os.PathLike[str] | None = None,
-        patience_s: float = RECOVERY_S,
+        patience_s: float | None = None,
     ) -> Recovery:
         """Continues after any restart, with the optimizer state, the step count, the data and the schedulers.
 

@@ -7,8 +7,6 @@ import operator
 import os
 from typing import Any
 
-from diloco._base.patience import Default
-
 _LONGEST_S = 2e6  # about 23 days; an infinite wait becomes this, which still fits 32 bits as milliseconds
 
 
@@ -23,7 +21,7 @@ def seconds(name: str, value: Any, *, zero: bool = True) -> float:
         raise TypeError(expected) from None
     if math.isnan(duration) or duration < 0 or (duration == 0 and not zero):
         raise ValueError(expected)
-    return min(value if isinstance(value, Default) else duration, _LONGEST_S)
+    return min(duration, _LONGEST_S)
 
 
 def whole_number(name: str, value: Any, least: int, most: int) -> int:

@@ -6,6 +6,8 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
+from diloco._base.rank_reports import report
+
 _T = TypeVar("_T")
 
 logger = logging.getLogger("diloco")
@@ -55,7 +57,8 @@ def with_code(code: str, error: Exception) -> Exception:
 
 
 def refused(code: str, text: str) -> Exception:
-    """Returns the ValueError with which a learner refuses to go on."""
+    """Returns the ValueError with which a learner refuses to go on, and tells a launcher not to restart it."""
+    report("refused")
     return with_code(code, ValueError(coded(code, text)))
 
 

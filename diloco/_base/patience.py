@@ -6,6 +6,7 @@ import math
 
 # It stands for a time limit that nobody has set, and passes unchanged through orders and between ranks.
 WHILE_PROGRESSING_S = 999_999
+RECOVERY_S = 30.0  # for a syncer or a donor that makes no progress
 PAUSE_S = 600.0  # for which a script may evaluate or write a checkpoint between two steps
 PACES = 4  # A learner acts at its steps, and needs up to three to answer or to leave.
 
@@ -32,10 +33,3 @@ class Patience:
             self._progress, self._since = progress, now
         self._pace_s = max(self._longest_s, pace_s)
         return now - self._since < self.limit_s
-
-
-class Default(float):
-    """The default of a time limit. Unlike the same number from a user, it may be exceeded."""
-
-
-RECOVERY_S = Default(30.0)

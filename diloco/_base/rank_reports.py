@@ -19,9 +19,11 @@ _semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the
 
 # "waits" says that a transfer which the rank waits for is making progress, and "halts" that it gives up a step.
 # "left" says that all ranks have left the training loop, and "undelivered" that no syncer took the last work.
+# "refused" says that the script would spoil the model, which a restart would not change.
 Word = Literal[
-    "trains", "finished", "left", "undelivered", "spent", "stopped", "halts", "closes", "closed", "pulse", "waits"
-]
+    "trains", "finished", "left", "undelivered", "spent", "stopped", "halts", "closes", "closed", "pulse", "waits",
+    "refused",
+]  # fmt: skip
 
 
 def report(word: Word, learner: object = None) -> None:

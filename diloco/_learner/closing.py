@@ -53,6 +53,8 @@ class Closing:
             flush_s, finish = self._leave_within_s, True
         with exit.closing(), ExitStack() as afterwards:  # It runs in reverse order.
             if not self._session.closed:
+                if self._session.syncer and "[refused-loss]" in self._session.native.refusal():
+                    report("refused")
                 report("closes", self._session)
                 afterwards.callback(report, "closed", self._session)
                 if self.keeper:

@@ -387,7 +387,11 @@ class Runtime:
         self.loads.expect_load()
 
     def recover(
-        self, shared: Mapping[str, Stateful], own: Mapping[str, Stateful], snapshot: Path | None, patience_s: float
+        self,
+        shared: Mapping[str, Stateful],
+        own: Mapping[str, Stateful],
+        snapshot: Path | None,
+        patience_s: float | None,
     ) -> Recovery:
         """Carries out `Learner.recover()`. All ranks of an island call it together."""
         context, session, closing, timing = self.context, self.session, self.closing, self.context.timing

@@ -16,7 +16,7 @@ def first_step(
     data: Sequence[ShareLoader],
     framework: Mapping[str, FrameworkState],
     resumed_at: int,
-    patience_s: float,
+    patience_s: float | None,
 ) -> int:
     """Recovers the learner, and returns the step at which training goes on.
 

@@ -102,7 +102,7 @@ class JoinedTrainer:
         schedule: Callable[[DiLoCoOptimizer], Any] | None,
         share: Share,
         recover: bool | None,
-        patience_s: float,
+        patience_s: float | None,
     ) -> None:
         """Hooks into the Trainer.
 

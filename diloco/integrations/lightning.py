@@ -18,7 +18,6 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._base.config import launched
 from diloco._base.errors import Advised
-from diloco._base.patience import RECOVERY_S
 from diloco._learner.parts.loss import is_loss
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader, expect_read_ahead
@@ -81,7 +80,7 @@ class DiLoCoCallback(Callback):
         schedule: Callable[[DiLoCoOptimizer], LRScheduler] | None = None,
         finish_s: float | None = None,
         recover: bool | None = None,
-        patience_s: float = RECOVERY_S,
+        patience_s: float | None = None,
         **options: Any,
     ) -> None:
         self._options = options if syncer is None else {"syncer": syncer, **options}

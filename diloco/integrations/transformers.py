@@ -18,7 +18,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._base.errors import Advised, log_warning
-from diloco._base.patience import RECOVERY_S
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import checked_limit, finish
@@ -57,7 +56,7 @@ def join(
     schedule: Callable[[DiLoCoOptimizer], LRScheduler] | None = None,
     finish_s: float | None = None,
     recover: bool | None = None,
-    patience_s: float = RECOVERY_S,
+    patience_s: float | None = None,
     evaluate_global: bool = False,
     **options: Any,
 ) -> DiLoCoCallback:

@@ -215,6 +215,7 @@ class Learners:
     def _ended(self, process: Supervised, outcome: Outcome, trained: bool) -> None:
         """Decides what follows the end of a learner's process: nothing, a restart, or a failure of the launch."""
         context, name = self._context, process.name
+        is_refused, outcome = outcome is Outcome.REFUSED, Outcome.FAILED if outcome is Outcome.REFUSED else outcome
         finished, own_fault = name in self.finished, outcome in (Outcome.FAILED, Outcome.HUNG)
         if outcome in (Outcome.FINISHED, Outcome.STOPPED):
             process.state = (
@@ -241,6 +242,8 @@ class Learners:
             process.state = ProcessState.FAILED
             context.fail("failed-before-training", f"{name} failed before the first round", name)
             context.stop(f"{name} failed")
+        elif is_refused:
+            process.give_up("was refused, and is not restarted because the same script would be refused again")
         else:
             # Without a budget, a script that always fails after its loop, before it has closed its learner, would be
             # restarted and train again for ever.

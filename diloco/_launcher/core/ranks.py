@@ -17,7 +17,7 @@ class RankTracker:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = self._have_left = self._undelivered = False
-        self.signalled = self._is_stopped = self._halted = False
+        self.signalled = self._is_stopped = self._halted = self._is_refused = False
         self._learners: dict[tuple[int, int], str] = {}  # the last reported state, by process and Learner object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
         self._closing: set[tuple[int, int]] = set()
@@ -42,6 +42,8 @@ class RankTracker:
             self.first_failure = self.first_failure or ((who, detail) if detail else None)
         elif word == "halts":
             self._halted = True
+        elif word == "refused":
+            self._is_refused = True
         elif word == "spent":
             self.saw_the_budget = True
         elif word == "undelivered":
@@ -89,4 +91,6 @@ class RankTracker:
         if succeeded:
             return Outcome.STOPPED if "stopped" in self._learners.values() else Outcome.FINISHED
         has_raised = self.first_failure and self.first_failure[1] > 0 and not self.signalled
+        if has_raised and self._is_refused:
+            return Outcome.REFUSED
         return Outcome.FAILED if has_raised else Outcome.KILLED

@@ -25,6 +25,7 @@ STATUS_OF = {
     Outcome.HUNG: 71,
     Outcome.WENT_BACK: 74,
     Outcome.LOST_THE_RUN: 75,
+    Outcome.REFUSED: 76,
 }
 NEVER_AGAIN, ALWAYS_AGAIN = 72, 73
 _BYTES = 256

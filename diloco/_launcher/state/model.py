@@ -56,7 +56,7 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
     if why:
         faults.append(f"the model is in {file} on {socket.gethostname()}, and not in --out: {why}. {again}")
     size = units.size(file.stat().st_size)
-    text = f"The trained parameters are in {file} ({size}), with the buffers and without frozen parameters."
+    text = f"The trained parameters are in {file} ({size}), with the buffers and without large frozen tensors."
     return [*weights.damage, text], faults
 
 

@@ -15,7 +15,7 @@ from diloco._base.config import launched, variable
 from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import counted
 from diloco._base.interruptible import interruptible
-from diloco._base.patience import PACES, PAUSE_S, Default, Patience
+from diloco._base.patience import PACES, PAUSE_S, RECOVERY_S, Patience
 from diloco._base.rank_reports import report
 from diloco._base.shard_status import addresses
 from diloco._checkpoint.client import Client, Request
@@ -44,7 +44,7 @@ class Donated(NamedTuple):
 
 
 def load_from_donors(
-    session: Session, state: State, patience_s: float, adopt: Callable[[], object], need: Need
+    session: Session, state: State, patience_s: float | None, adopt: Callable[[], object], need: Need
 ) -> Donated:
     """Loads as much as donors give. All ranks call it together.
 
@@ -114,9 +114,9 @@ class Donations:
     """
 
     def __init__(
-        self, session: Session, state: State, patience_s: float, adopt: Callable[[], object], need: Need
+        self, session: Session, state: State, patience_s: float | None, adopt: Callable[[], object], need: Need
     ) -> None:
-        self._session, self._state, self._patience_s, self._adopt = session, state, patience_s, adopt
+        self._session, self._state, self._patience_s, self._adopt = session, state, patience_s or RECOVERY_S, adopt
         names = {parameter.name for parameter in self._state.parameters} | self._state.foreign
         self._missing = names if self._state.optimizer and need is not Need.SCHEDULE else set()
         self._failed: dict[int, tuple[int, int]] = {}  # by donor's incarnation, the _session_id() in which it was tried
@@ -124,7 +124,7 @@ class Donations:
         self._first_session = self._session_id()
         # A launched learner waits longer for a silent donor. The launcher would end one that hangs, so one that stays
         # connected is only evaluating or writing a checkpoint.
-        self._is_patient = launched() and isinstance(patience_s, Default)
+        self._is_patient = launched() and patience_s is None
         self._all_will_step = self._is_patient and state.donors_will_step
         self._awaits_starting = self._all_will_step and need is Need.ANY_STATE
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diloco._base.config import launched
+from diloco._base.patience import RECOVERY_S
 from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._checkpoint.snapshot import learner_checkpoint, read_index, verify
@@ -60,10 +61,11 @@ class _Survey(NamedTuple):
     momentum_cleared: bool = False
 
 
-def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> Recovered:
+def recover(learner: LearnerContext, named: Path | None, given_s: float | None) -> Recovered:
     """Restores the learner's state. All ranks call it together. `named` is the script's `snapshot=`."""
     session, ranks, state = learner.session, learner.session.ranks, learner.replica.state
     _check_stages(session, state)
+    patience_s = given_s or RECOVERY_S
     wait_for_weights(learner, patience_s)
     run = of_this_learner()
     survey = _Survey(*ranks.of_leader(lambda: _survey(session, run, named, patience_s)))
@@ -77,7 +79,7 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
         resumed_at=state.resumed_at,
         donors_are_far=bool(stored) and ranks.of_leader(lambda: all_are_far(session, patience_s)),
     )
-    plan, donated, stored_offset = _load(learner, situation, patience_s)
+    plan, donated, stored_offset = _load(learner, situation, given_s)
     source, replay, at_close = plan.optimizer, None, ExitStack()
     if isinstance(source, StoredLearner) and source.is_snapshot and source.is_current:
         checkpoint = learner_checkpoint(Path(source.path), source.learner)
@@ -111,7 +113,9 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
     return Recovered(result, replay, at_close, checkpointer, _warning(state, plan, donated, fresh_step))
 
 
-def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> tuple[RestorePlan, Donated, int | None]:
+def _load(
+    learner: LearnerContext, situation: Situation, patience_s: float | None
+) -> tuple[RestorePlan, Donated, int | None]:
     """Loads the best sources, and plans again without each one that fails.
 
     Returns the plan that has worked, what donors have given, and the `step_offset` of a stored schedule.

@@ -105,3 +105,41 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
                 diloco.ProgressLR(optimizer)
             step(optimizer)
     assert ("[schedule-restarts]" in caplog.text) == (knows in STARTS_OVER)
+
+
+REFUSED = """
+import os, sys, time, torch, diloco
+model = torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.Tanh(), torch.nn.Linear(32, 16))
+inner = torch.optim.AdamW(model.parameters(), lr=1e-3)
+optimizer = diloco.DiLoCoOptimizer(inner, model)
+name = optimizer.learner.learner_id
+torch.manual_seed(diloco.shard_seed(name, 0))
+with open("starts", "a") as starts:
+    print(name, file=starts)
+while not os.path.exists("end"):
+    is_faulty = name == "learner-2" and os.path.exists("fault")
+    inputs = torch.randn(8, 16)
+    optimizer.zero_grad()
+    (model(inputs) - inputs.roll(1, 1)).square().mean().backward()
+    optimizer.add_tokens(8)
+    inner.step() if is_faulty and sys.argv[1] == "refused-parameters" else optimizer.step()
+    optimizer.report_loss(9.0 if is_faulty and sys.argv[1] == "refused-loss" else 1.0)
+    time.sleep(0.02)
+optimizer.close(finish=True)
+"""
+
+
+@pytest.mark.parametrize("code", ["refused-parameters", "refused-loss"])
+def test_a_learner_that_would_spoil_the_model_is_not_restarted_and_fails_the_launch(code, program, tmp_path):
+    (tmp_path / "train.py").write_text(REFUSED)
+    out, names = tmp_path / "run", [f"learner-{number}" for number in range(3)]
+    launcher = program("launch", *SMALL, "--learners", 3, "--out", out, "train.py", code, module="diloco", cwd=tmp_path)
+    for name in names:
+        training(out, name)
+    (tmp_path / "fault").touch()
+    launcher.wait_line("learner-2 was refused, and is not restarted", stream="stdout", timeout_s=120)
+    (tmp_path / "end").touch()
+    assert launcher.wait() == 1, launcher.tail() + logs(out)
+    assert f"[{code}]" in (out / "logs/learner-2.log").read_text()
+    assert sorted((tmp_path / "starts").read_text().split()) == names
+    assert (out / "model.safetensors").exists()

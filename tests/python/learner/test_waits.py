@@ -11,10 +11,11 @@ from recovering import Trainer, assert_equal, meanwhile
 
 import diloco
 from diloco._base.display import waiting
-from diloco._base.patience import WHILE_PROGRESSING_S, Default, Patience
+from diloco._base.patience import WHILE_PROGRESSING_S, Patience
 from diloco._checkpoint.manifest import Object
 from diloco._learner import joining
 from diloco._learner.parts import transfers
+from diloco._learner.recovery import from_donor
 from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.load import Replay
 from diloco.integrations._handle import LearnerHandle
@@ -128,7 +129,8 @@ def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch
     cleanup.callback((new := Trainer(run, "b")).opt.close)
     if unchanged:
         LearnerHandle(new.opt).follow_run()
-    assert meanwhile(lambda: new.recover(patience_s=Default(3)), evaluate_and_go_on).source == "donor"
+    monkeypatch.setattr(from_donor, "RECOVERY_S", 3)
+    assert meanwhile(new.recover, evaluate_and_go_on).source == "donor"
     assert_equal(new.moments(), donor.moments())
     assert "[state-arriving]" in caplog.text
 
@@ -172,13 +174,14 @@ def test_a_learner_without_state_waits_for_one_that_is_starting(stopped_run, mon
 
 
 @pytest.mark.parametrize("replayed", [0, 3])
-def test_a_script_may_wait_for_another_before_its_first_step(stopped_run, cleanup, replayed):
+def test_a_script_may_wait_for_another_before_its_first_step(stopped_run, cleanup, monkeypatch, replayed):
     cleanup.callback((first := Trainer(stopped_run, "b")).opt.close)
     first.recover()
     runtime_of(first.opt.learner)._replay(Replay({"steps": 9, "tokens": 144}, [16] * replayed))
     until(lambda: stopped_run.status()["trained"].get("b", 0) == 16 * replayed)
     cleanup.callback((second := Trainer(stopped_run, "c")).opt.close)
-    assert second.recover(patience_s=Default(1)).source == "fresh"
+    monkeypatch.setattr(from_donor, "RECOVERY_S", 1)
+    assert second.recover().source == "fresh"
 
 
 def test_learners_without_state_do_not_wait_for_each_other(stopped_run, cleanup):
