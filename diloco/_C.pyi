@@ -12,6 +12,7 @@ PROTOCOL_VERSION: Final[int]
 TORCH_VERSION: Final[str]
 
 def parse_endpoint(text: str) -> str: ...
+def digests_agree(ours: list[int], theirs: list[int]) -> bool: ...
 
 class FragmentExplained:
     @property

@@ -43,12 +43,6 @@ def digests_of(dataset: Any, given: str | None, options: dict[str, Any]) -> list
         return []
 
 
-def digests_differ(ours: list[int], theirs: list[int]) -> bool:
-    """Returns whether half of the samples differ in a field that is not random, as `digests_agree()` in the syncer."""
-    pairs = [a != b and bool(a and b) for a, b in zip(ours, theirs, strict=False)]
-    return any(2 * sum(pairs[at : at + _SAMPLES]) >= _SAMPLES for at in range(0, len(pairs), _SAMPLES))
-
-
 def name_of_file(file: Any, identity: str | None, of_dataset: list[int], options: dict[str, Any]) -> str:
     """Names a file of a stream by its first samples, without the dataset's random fields. "" if they tell nothing."""
     try:

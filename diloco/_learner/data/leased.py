@@ -11,11 +11,11 @@ from typing import Any, Generic, TypeVar
 
 from diloco._base.errors import Advised, coded, with_code
 from diloco._learner.data.cutter import Cutter
-from diloco._learner.data.identity import digests_differ
 from diloco._learner.data.lease import Lease
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.source import Data, DataRecord, Source
 from diloco._learner.data.spans import Spans
+from diloco._model.native import _C
 
 _L = TypeVar("_L", bound=Lease)
 _PREVIEWS = 4  # Scripts and frameworks look at a first batch before there is a learner to lease it.
@@ -145,7 +145,8 @@ class Leased(Source, Generic[_L]):
         """Raises ValueError if the ranks have divided the dataset already. Each would keep only a part of its part."""
         ranks, first = self._session.ranks, self.described
         own = self._describe() if ranks.rank else first
-        if any(ranks.gather(own["samples"] != first["samples"] or digests_differ(own["digests"], first["digests"]))):
+        agree = own["samples"] == first["samples"] and _C.digests_agree(own["digests"], first["digests"])
+        if not all(ranks.gather(agree)):
             raise ValueError(
                 "expected the same dataset on all ranks, because the loader divides it among them, and got other "
                 "samples on each. Do not select samples by rank, and shuffle with one seed on all ranks"

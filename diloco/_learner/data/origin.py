@@ -10,8 +10,8 @@ import re
 from typing import Any, NamedTuple
 
 from diloco._base.patience import RECOVERY_S
-from diloco._learner.data.identity import digests_differ
 from diloco._learner.parts.session import Session
+from diloco._model.native import _C
 
 
 class Origin(NamedTuple):
@@ -43,5 +43,5 @@ def is_first_dataset(session: Session, described: dict[str, Any]) -> bool:
     """Returns whether the run has begun with this dataset. The samples of its origin lie in no other."""
     for first in session.status(RECOVERY_S).get("data", [])[:1]:
         is_alike = (first["size"], first["order"]) == (described["samples"], described["order"])
-        return is_alike and not digests_differ(first["digests"], described["digests"])
+        return is_alike and _C.digests_agree(first["digests"], described["digests"])
     return True
