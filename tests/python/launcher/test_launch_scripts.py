@@ -123,7 +123,7 @@ while not os.path.exists("end"):
     (model(inputs) - inputs.roll(1, 1)).square().mean().backward()
     optimizer.add_tokens(8)
     inner.step() if is_faulty and sys.argv[1] == "refused-parameters" else optimizer.step()
-    optimizer.report_loss(9.0 if is_faulty and sys.argv[1] == "refused-loss" else 1.0)
+    optimizer.report_loss(inputs.std() * (9 if is_faulty and sys.argv[1] == "refused-loss" else 1))
     time.sleep(0.02)
 optimizer.close(finish=True)
 """
