@@ -274,7 +274,7 @@ def test_global_weights_are_a_file_of_transformers(
         opt.step()
         assert opt.stats()["contributions_merged"] == 1
     assert "weights were loaded into a model that is in a run" not in caplog.text
-    assert set(received) == set(merged) == own - {"transformer.wpe.weight"}
+    assert set(received) == own - {"transformer.wpe.weight"} and set(merged) == own  # The run has small frozen ones.
     for source in ("learner", "syncer"):
         file = tmp_path / source / "model.safetensors"
         assert names_and_bytes(file) == (own - {"lm_head.weight"}, 4 * UNIQUE)
