@@ -238,7 +238,7 @@ inline Lease any_lease(Random& random) {
           any_uint(random) >> 32, any_uint(random) >> 32, any_spans(random), any_spans(random), any_spans(random),
           SampleDigests(below(random, 20), any_uint(random)), any_uint(random) >> 8, std::uint64_t{below(random, 3)} << 32,
           std::vector<Batch>(below(random, 3), {any_uint(random), below(random, 2) * any_uint(random), any_spans(random), any_marks(random)}),
-          below(random, 8) == 0, below(random, 2), below(random, 2), any_text(random, 2), below(random, 2) == 1};
+          below(random, 8) == 0, below(random, 2), below(random, 2), any_text(random, 2)};
 }
 
 inline LeaseGrant any_lease_grant(Random& random) {
