@@ -97,6 +97,11 @@ class RunDirectory:
         return self.path / "learners"
 
     @property
+    def saved(self) -> Path:
+        """The folder with a copy of what each learner's pod has saved below its working directory."""
+        return self.path / "saved-by-pods"
+
+    @property
     def script_results(self) -> Path:
         """The folder in which unchanged scripts take turns, and note what they have saved."""
         return self.path / ".scripts"

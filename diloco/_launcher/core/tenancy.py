@@ -49,6 +49,7 @@ class Tenancy:
 
     def advance(self) -> None:
         context, view, site = self._context, self._context.answer, self._context.options.site
+        self._ending.stop()
         if view and view.roster:
             self._wants = {term: want for term, want in view.roster.wants.items() if term.site == site}
             if self._room and site not in view.roster.hosts:

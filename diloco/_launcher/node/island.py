@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import tempfile
+import threading
 import time
 from contextlib import closing, nullcontext, suppress
 from functools import partial
@@ -210,6 +211,7 @@ def main() -> int:
         at = failed_at or time.time()
         reports.write(hosts.rank, EndingReport(finished, done, outcome or "", at, lost_state, ranks.gave_up_step))
 
+    lost_files = threading.Event()
     rewrite = client.tunnel.with_real_addresses if own.get("--proxy") else None
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, relayed_output(rewrite):
         listener = Listener(scratch, report)
@@ -224,10 +226,9 @@ def main() -> int:
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
             program = _joining_its_trainer(program, joined) if "--trainer" in own else program
-            program = _with_own_directory(program)
-            saved = Path(os.environ["DILOCO_LEARNER_DIR"], f"saved-{hosts.rank}" if hosts.rank else "saved")
-            with mirrored_in(saved) if in_pod else nullcontext():
-                code = _torchrun(int(size), program, scratch, hosts, listener.pipe)
+            saved = _run_directory().saved / (f"{name}.{hosts.rank}" if hosts.rank else name)
+            with mirrored_in(saved, lost_files.set) if in_pod else nullcontext():
+                code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
         ranks = listener.ranks
         outcome = watchdog.verdict or ranks.outcome(succeeded=code == 0)
         if ranks.were_cut_short:
@@ -242,7 +243,7 @@ def main() -> int:
     report(ranks, outcome)
     code = STATUS_OF.get(outcome, code)
     if outcome not in (Outcome.FAILED, Outcome.KILLED, Outcome.HUNG):
-        return code
+        return NEVER_AGAIN if lost_files.is_set() and code == 0 else code
     return NEVER_AGAIN if ranks.finished else _status_of_pod(code, name, watchdog) if in_pod else code
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -18,10 +18,10 @@ Stamps = dict[Path, tuple[int, int]]  # the time and the size of each file, by i
 
 
 @contextmanager
-def mirrored_in(store: Path) -> Iterator[None]:
+def mirrored_in(store: Path, on_loss: Callable[[], None]) -> Iterator[None]:
     """Brings back the files of earlier pods, and copies new ones to `store` every minute and at the end of the block.
 
-    Raises OSError if the first or the last of these copies fails.
+    It calls `on_loss` if the last copy fails, and raises OSError if it cannot bring the files back.
     """
     here, ended = Path.cwd(), threading.Event()
     of_image = _stamps(here)
@@ -32,15 +32,21 @@ def mirrored_in(store: Path) -> Iterator[None]:
         _copy([name for name, stamp in saved.items() if stored.get(name) != stamp], here, store)
         for name in stored.keys() - saved.keys():  # such as a checkpoint that the script has replaced by a newer one
             (store / name).unlink()
-            with suppress(OSError):
-                os.removedirs((store / name).parent)
+            with suppress(OSError):  # The folder has other files.
+                for folder in name.parents[:-1]:
+                    (store / folder).rmdir()
+
+    def is_mirrored() -> bool:
+        try:
+            mirror()
+        except OSError as error:
+            log_warning("files-not-kept", "the script's files could not be copied to %s: %s", store, error)
+            return False
+        return True
 
     def follow() -> None:
         while not ended.wait(_EVERY_S):
-            try:
-                mirror()
-            except OSError as error:
-                log_warning("files-not-kept", "the script's files could not be copied to %s: %s", store, error)
+            is_mirrored()
 
     _copy([name for name, stamp in _stamps(store).items() if stamp > of_image.get(name, (0, 0))], store, here)
     (thread := threading.Thread(target=follow, name="diloco-files", daemon=True)).start()
@@ -49,7 +55,8 @@ def mirrored_in(store: Path) -> Iterator[None]:
     finally:
         ended.set()
         thread.join()
-        mirror()
+        if not is_mirrored():
+            on_loss()
 
 
 def _stamps(root: Path) -> Stamps:
@@ -59,7 +66,7 @@ def _stamps(root: Path) -> Stamps:
         folders[:] = [one for one in folders if one[0] != "." and one != "__pycache__"]
         folders[:] = [one for one in folders if not os.path.ismount(os.path.join(parent, one))]
         for file in (Path(parent, name) for name in names):
-            with suppress(FileNotFoundError):
+            with suppress(OSError):
                 if file.is_file():
                     found[file.relative_to(root)] = (stat := file.stat()).st_mtime_ns, stat.st_size
     return found

@@ -101,7 +101,7 @@ def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator
     aside.move(directory.snapshots, taken[earlier:])
     aside.move(directory.learners, {file.parent for file in directory.learners.glob("*learner-*/*")})
     aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *rescue_links(options)])
-    aside.move(directory.path, folders_in(directory.path))
+    aside.move(directory.path, [*folders_in(directory.path), directory.saved])
     copy_extra_files(wanted.folder, directory.learner_states)
     if directory.script_results.exists():
         undo.callback(replace_text, directory.returns_file, earlier_returns := directory.returns())

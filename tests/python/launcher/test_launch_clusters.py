@@ -220,7 +220,7 @@ def test_the_pods_of_the_manifests_train_to_the_budget(host, process, tmp_path: 
     assert learner.wait() == 143  # so Kubernetes replaces the pod
     assert gone(evicted["pid"], 0) and syncer.running
     saved = tmp_path / f"{evicted['incarnation']}.json"  # The script has written it into its working directory.
-    assert (tmp_path / "own-learner-0/learners/learner-0/saved" / saved.name).read_text() == saved.read_text()
+    assert (tmp_path / "own-learner-0/saved-by-pods/learner-0" / saved.name).read_text() == saved.read_text()
     saved.unlink()
 
     (tmp_path / "hurry").touch()

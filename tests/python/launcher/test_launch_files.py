@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -106,7 +107,7 @@ def test_the_next_pod_finds_what_a_script_has_saved_and_not_what_it_has_removed(
     def pod(name, *saves):
         write(tmp_path / name / "train.py", "of the image")
         monkeypatch.chdir(tmp_path / name)
-        with mirrored_in(tmp_path / "volume"):
+        with mirrored_in(tmp_path / "volume", pytest.fail):
             found = files(".")
             shutil.rmtree("out", ignore_errors=True)
             for file in saves:
@@ -118,3 +119,10 @@ def test_the_next_pod_finds_what_a_script_has_saved_and_not_what_it_has_removed(
     assert found == {"train.py": "of the image", "out/checkpoint-1/weights": "first", "best.pt": "first"}
     assert files(tmp_path / "volume") == {"out/checkpoint-2/weights": "second", "best.pt": "first"}
     assert not (tmp_path / "volume/out/checkpoint-1").exists()
+
+
+def test_a_pod_that_cannot_keep_its_files_says_so(tmp_path, caplog):
+    write(".volume", "no folder")
+    with mirrored_in(tmp_path / ".volume/saved", partial((lost := []).append, True)):
+        write("best.pt", "weights")
+    assert lost and "could not be copied" in caplog.text
