@@ -154,7 +154,7 @@ from diloco._launcher.shell import run
 handle = run.Machine.handle
 run.Machine.handle = lambda machine, seen, now: handle(machine, seen, 1000 * now)
 never = ShardHost("127.0.0.1", [sys.executable, "-c", "import signal; signal.pause()"])
-options = LaunchOptions([], sys.argv[1], 1, 1, 1, 0, None, 60)
+options = LaunchOptions(["train.py"], sys.argv[1], 1, 1, 1, 0, None, 60)
 run.run(options, Placement([], options.keys, interface="127.0.0.1", shard_hosts={0: never}))
 """
 
