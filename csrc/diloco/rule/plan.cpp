@@ -24,7 +24,10 @@ void follow_schedule(const RunFacts& run, RuleState& state) {
   constexpr double kRounding = 1.0 + 1e-6;  // of a rate in 32 bits
   if (run.announced_stride > 0.0 && run.announced_stride != state.announced_stride) {
     state.peak_stride = state.announced_stride = run.announced_stride;
+    state.reached_stride = 0.0;
   }
+  if (run.stride > kRounding * state.reached_stride && state.reached_stride > 0.0) state.warmed_at = run.clock;
+  state.reached_stride = std::max(state.reached_stride, run.stride);
   // Learners may report their stride only once in a round.
   if (run.stride > kRounding * state.peak_stride && state.peak_stride > 0.0) {
     state.rises_until = run.clock + static_cast<Clock>(std::min(2.0 * state.round_steps, 0x1p32));

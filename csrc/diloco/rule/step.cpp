@@ -69,10 +69,11 @@ double follow(double factor, double agreement) {
 }
 
 // One process would have made the learners' steps one after the other, so the inner and the outer step together stop at their sum.
-// The first steps of pretraining always agree, and adding them up harms the model for good, so the trust region warms up.
+// The first steps of pretraining always agree, and adding them up harms the model for good, so the trust region warms up. It begins
+// to do so when the script's own warm-up is over.
 // A long inner momentum agrees with the last steps by itself, and shows an overshoot only when it is too late.
 double highest_factor(const Settings& settings, const RunFacts& run, const RuleState& state, const RoundFacts& round, double learners) {
-  const double age = round.is_first ? 1.0 : static_cast<double>(run.clock);
+  const double age = round.is_first ? 1.0 : std::max(1.0, static_cast<double>(run.clock) - static_cast<double>(state.warmed_at));
   const double trusted = kOuterRadii * room(settings, run, state) * std::min(1.0, age / kWarmUpSteps);
   const double factor = std::min(learners, trusted) / (round.rate_scale * kLeadingGain);
   return std::max(1.0, round.momentum_lags ? std::min(factor, kLaggingFactor) : factor);

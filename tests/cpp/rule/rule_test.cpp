@@ -5,6 +5,7 @@
 #include <cmath>
 #include <map>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "diloco/rule/agreement.h"
@@ -132,6 +133,20 @@ TEST(RuleStep, TheFirstStepsOfPretrainingAreNotAddedUpHoweverWellTheyAgree) {
   EXPECT_NEAR(leading(32), 2.8, 1e-6);
 }
 
+TEST(RuleStep, TheTrustRegionGrowsOnlyAfterTheScriptsWarmUp) {
+  RuleState state;
+  const auto leading = [&](Clock clock, double share_of_peak) {
+    RunFacts run = learners_with_room(4, 0.7, clock);
+    run.announced_stride = std::exchange(run.stride, share_of_peak * run.stride);
+    return of_leading(settled(run, state, 0.9));
+  };
+  EXPECT_NEAR(leading(1, 0.1), 0.8, 1e-6);
+  EXPECT_NEAR(leading(32, 0.8), 0.8, 1e-6);
+  EXPECT_NEAR(leading(40, 1.0), 0.8, 1e-6);
+  EXPECT_NEAR(leading(56, 0.9), 1.4, 1e-6);
+  EXPECT_NEAR(leading(72, 0.8), 2.8, 1e-6);
+}
+
 TEST(RuleStep, OnlyMuchRoomLengthensTheFirstRoundHoweverLongItIs) {
   const auto leading = [](double room, Clock clock) {
     const RunFacts run = learners_with_room(8, room, clock);
@@ -229,6 +244,15 @@ TEST(StoredRule, TheFirstFormOpens) {
   EXPECT_EQ(stored.revision, 41U);
   EXPECT_EQ(stored.state.inner, (InnerScale{2.8, 4.0, 0.125}));
   EXPECT_EQ(stored.state.factors, (std::map<FragmentId, float>{{3, 0.25F}}));
+}
+
+TEST(StoredRule, TheFormWithAWarmUpOpens) {
+  const StoredState stored = decode(R"({"announced_stride":0.0002,"factors":{},"halved":true,"inner":[2.8,4.0,0.125],"learners":8,)"
+                                    R"("narrow_down":true,"narrow_up":false,"orthogonal":false,"peak_speed":0.0,"peak_stride":0.0002,)"
+                                    R"("reached_stride":0.0001,"revision":41,"rises_until":0,"round_steps":8.0,"warmed_at":17})")
+                                 .value_or(StoredState{});
+  EXPECT_EQ(stored.state.reached_stride, 0.0001);
+  EXPECT_EQ(stored.state.warmed_at, 17U);
 }
 
 TEST(StoredRule, TheStrongestFactorsOfVeryManyFragmentsFit) {

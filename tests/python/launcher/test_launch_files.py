@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from diloco._launcher.node.working_files import mirrored_in
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.earlier import EarlierModels, keep_foreign_records
-from diloco._launcher.state.ownership import check_files
+from diloco._launcher.state.ownership import check_command, check_files
 
 RELEASED = Path(__file__).parents[2] / "released"
 OPTIONS = LaunchOptions(["train.py"], "run", 1, 1, 1, 0, None, 60)
@@ -101,6 +101,17 @@ def test_only_the_model_of_a_stopped_launch_of_the_same_command_is_replaced(has_
     assert launch("e", False, replace(OPTIONS, program=["other.py"]))[2:] == ["d", "d"]
     write("run/model.safetensors", "mine")
     assert launch("f", False, replace(OPTIONS, program=["other.py"]))[4] == "mine"
+
+
+def test_stored_records_still_name_their_command_and_its_interim_model():
+    shutil.copytree(RELEASED / "records-2", "run")
+    write("run/kubernetes.json", "{}")
+    other = replace(OPTIONS, program=["other.py"])
+    assert not check_command(OPTIONS, is_meant=False) and "have changed" in check_command(other, is_meant=True)
+    EarlierModels(OPTIONS, print).before_write()
+    assert not Path("run/earlier-1.safetensors").exists()
+    EarlierModels(other, print).before_write()
+    assert Path("run/earlier-1.safetensors").exists()
 
 
 def test_the_next_pod_finds_what_a_script_has_saved_and_not_what_it_has_removed(tmp_path, monkeypatch):

@@ -13,7 +13,8 @@ from launched import launch_example
 @pytest.mark.parametrize("name", ["ddp", "fsdp2"])
 @pytest.mark.usefixtures("warm_starts")
 def test_islands(name: str, sized: Callable[[str, int, int], int], tmp_path: Path) -> None:
-    for log in launch_example(f"{name}_island", sized("steps", 60, 200), tmp_path, ranks=2):
+    in_f32 = "--setting", "wire_dtype=f32"  # In int4, so small a model is hardly more than rank 0's reports.
+    for log in launch_example(f"{name}_island", sized("steps", 60, 200), tmp_path, *in_f32, ranks=2):
         # Of a DDP island rank 0 sends the model, of an FSDP2 island each rank its half.
         found = re.findall(r"rank ([01]) of 2 sent ([0-9.]+) MiB", log)
         sent = {rank: float(mib) for rank, mib in found}

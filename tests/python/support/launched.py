@@ -98,13 +98,13 @@ def has_merged_all(out: Path) -> bool:
     return "merged 100% of the new tokens" in report_of(out)
 
 
-def launch_example(name: str, steps: int, directory: Path, ranks: int = 1) -> list[str]:
+def launch_example(name: str, steps: int, directory: Path, *options: str, ranks: int = 1) -> list[str]:
     """A copy of it, alone in a directory. Five rounds must merge both learners, their losses must fall by a tenth, and
     all their work must be in the model. Nothing may draw a warning. Returns their logs."""
     script = shutil.copy(Path(__file__).parents[3] / "examples" / f"{name}.py", directory)
     out = directory / "run"
     together = ["--setting", "min_quorum=2", "--setting", "mode=lockstep"]  # or one may end before the other starts
-    done = run_diloco("launch", "--ranks", ranks, *SMALL, *together, "--out", out, script, "--steps", steps)
+    done = run_diloco("launch", "--ranks", ranks, *SMALL, *together, *options, "--out", out, script, "--steps", steps)
     assert done.returncode == 0, done.stdout + done.stderr + logs(out)
     assert "with 0 learner restarts" in done.stdout and has_merged_all(out), done.stdout + logs(out)
     assert sum(len(merge["members"]) == 2 for merge in events(out, "merge")) >= 5
