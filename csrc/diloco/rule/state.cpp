@@ -36,22 +36,23 @@ bool is_valid(const RuleState& state) {
 
 std::string encode(const StoredState& stored) {
   const RuleState& state = stored.state;
-  return json{{"revision", stored.revision},
-              {"learners", state.learners},
-              {"orthogonal", state.orthogonal},
-              {"peak_stride", state.peak_stride},
-              {"announced_stride", state.announced_stride},
-              {"peak_speed", state.peak_speed},
-              {"rises_until", state.rises_until},
-              {"reached_stride", state.reached_stride},
-              {"warmed_at", state.warmed_at},
-              {"halved", state.halved},
-              {"narrow_up", state.narrow_up},
-              {"narrow_down", state.narrow_down},
-              {"round_steps", state.round_steps},
-              {"inner", {state.inner.rate, state.inner.momentum_power, state.inner.variance_power}},
-              {"factors", factors_json(state.factors)}}
-      .dump();
+  json out{{"revision", stored.revision},
+           {"learners", state.learners},
+           {"orthogonal", state.orthogonal},
+           {"peak_stride", state.peak_stride},
+           {"announced_stride", state.announced_stride},
+           {"peak_speed", state.peak_speed},
+           {"rises_until", state.rises_until},
+           {"halved", state.halved},
+           {"narrow_up", state.narrow_up},
+           {"narrow_down", state.narrow_down},
+           {"round_steps", state.round_steps},
+           {"inner", {state.inner.rate, state.inner.momentum_power, state.inner.variance_power, state.inner.room}},
+           {"factors", factors_json(state.factors)}};
+  // The text crosses slow links whenever it changes, so it lacks what only a warm-up needs.
+  if (state.reached_stride != state.peak_stride) out["reached_stride"] = state.reached_stride;
+  if (state.warmed_at != 0) out["warmed_at"] = state.warmed_at;
+  return out.dump();
 }
 
 std::optional<StoredState> decode(const std::string& text) {
@@ -65,13 +66,13 @@ std::optional<StoredState> decode(const std::string& text) {
                     .announced_stride = from.at("announced_stride"),
                     .peak_speed = from.at("peak_speed"),
                     .rises_until = from.at("rises_until"),
-                    .reached_stride = from.value("reached_stride", 0.0),
+                    .reached_stride = from.value("reached_stride", from.at("peak_stride")),
                     .warmed_at = from.value("warmed_at", Clock{0}),
                     .halved = from.at("halved"),
                     .narrow_up = from.at("narrow_up"),
                     .narrow_down = from.at("narrow_down"),
                     .round_steps = from.at("round_steps"),
-                    .inner = {inner.at(0), inner.at(1), inner.at(2)},
+                    .inner = {inner.at(0), inner.at(1), inner.at(2), inner.size() > 3 ? inner.at(3).get<double>() : 1.0},
                     .factors = {}};
     for (const auto& [fragment, factor] : from.at("factors").items()) state.factors[json::parse(fragment).get<FragmentId>()] = factor;
     if (!is_valid(state)) return std::nullopt;

@@ -203,7 +203,7 @@ TEST(Presets, SetEverythingThatIsNotGivenInAnyOrder) {
 }
 
 TEST(Presets, AreValidAndSayWhatTheyAre) {
-  EXPECT_EQ(presets().size(), 7u);
+  EXPECT_EQ(presets().size(), 6u);
   for (const auto& preset : presets()) {
     Settings settings;
     settings.set("preset", preset.name);

@@ -75,7 +75,7 @@ TEST(RulePlan, EachDirectionNarrowsAloneAndNoiseDoesNotUndoIt) {
 }
 
 TEST(RulePlan, TheInnerRateRisesOnlyWhereThereIsRoom) {
-  EXPECT_EQ(planned(learners_with_room(16, 50.0)).inner, (InnerScale{4.0, 16.0, 1.0 / 16}));
+  EXPECT_EQ(planned(learners_with_room(16, 70.0)).inner, (InnerScale{4.0, 16.0, 1.0 / 16, 64.0}));
   EXPECT_EQ(planned(learners_with_room(16, 2.05)).inner.rate, 2.0);
   EXPECT_EQ(planned(learners_with_room(16, 0.5, 999)).inner, (InnerScale{1.0, 4.0, 1.0 / 16}));
   EXPECT_EQ(planned(learners_with_room(64, 50.0)).inner, planned(learners_with_room(16, 50.0)).inner);
@@ -247,10 +247,11 @@ TEST(StoredRule, TheFirstFormOpens) {
 }
 
 TEST(StoredRule, TheFormWithAWarmUpOpens) {
-  const StoredState stored = decode(R"({"announced_stride":0.0002,"factors":{},"halved":true,"inner":[2.8,4.0,0.125],"learners":8,)"
+  const StoredState stored = decode(R"({"announced_stride":0.0002,"factors":{},"halved":true,"inner":[2.8,4.0,0.125,8.0],"learners":8,)"
                                     R"("narrow_down":true,"narrow_up":false,"orthogonal":false,"peak_speed":0.0,"peak_stride":0.0002,)"
                                     R"("reached_stride":0.0001,"revision":41,"rises_until":0,"round_steps":8.0,"warmed_at":17})")
                                  .value_or(StoredState{});
+  EXPECT_EQ(stored.state.inner.room, 8.0);
   EXPECT_EQ(stored.state.reached_stride, 0.0001);
   EXPECT_EQ(stored.state.warmed_at, 17U);
 }

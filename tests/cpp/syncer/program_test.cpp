@@ -10,6 +10,7 @@
 
 #include "child.h"
 #include "diloco/base/errors.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/base/settings.h"
 #include "diloco/client/status_query.h"
 
@@ -43,8 +44,8 @@ TEST(SyncerProgram, HelpExplainsEverySettingWithUnitAndDefault) {
     if (!info.unit.empty()) {
       EXPECT_NE(help.find(option + " " + info.unit), std::string::npos) << option;
     }
-    EXPECT_NE(help.find("[default " + (info.default_value.empty() ? "none" : info.default_value)), std::string::npos)
-        << option;
+    const std::string value = settings_of_run({}).get(info.name);
+    EXPECT_NE(help.find("[default " + (value.empty() ? "none" : value)), std::string::npos) << option;
   }
   for (const char* option : {"--bind", "--insecure", "--event-log", "--endpoint-file", "--merge-threads", "--shutdown-s",
                              "--config", "--log-level", "--version"}) {

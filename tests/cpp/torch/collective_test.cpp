@@ -19,7 +19,7 @@ using testing::FakeRoom;
 using SettingTexts = std::map<std::string, std::string>;
 
 const SettingTexts kPlain = {{"sync_every", "4"},  {"num_fragments", "1"}, {"overlap_steps", "2"}, {"merge", "mean"},
-                             {"wire_dtype", "f32"}, {"weights", "equal"},   {"adopt", "overwrite"}};
+                             {"wire_dtype", "f32"}, {"weights", "equal"},   {"adopt", "overwrite"}, {"preset", "none"}};
 
 SettingTexts with(SettingTexts base, const SettingTexts& more) {
   for (const auto& [name, value] : more) base[name] = value;
