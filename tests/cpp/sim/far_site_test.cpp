@@ -131,7 +131,7 @@ TEST(FarSite, ThreeSitesJoinThroughOneFullLink) {
   options.learners.back().link = Link{1e-4, 0.0, 1e3 * rate, 1e3 * rate};
   options.learners.insert(options.learners.begin(), 2, options.learners.front());
   for (std::size_t i = 0; i < 3; ++i) {
-    options.learners[i].id = "site-" + std::to_string(i);
+    options.learners[i].id = "site-" + std::to_string(i) + ".learner-0";
     options.learners[i].link = Link{1e-3, 0.0, rate, rate};
   }
   Cluster cluster(joining_at(2.0, options));
