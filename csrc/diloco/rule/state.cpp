@@ -47,9 +47,10 @@ std::string encode(const StoredState& stored) {
            {"narrow_up", state.narrow_up},
            {"narrow_down", state.narrow_down},
            {"round_steps", state.round_steps},
-           {"inner", {state.inner.rate, state.inner.momentum_power, state.inner.variance_power, state.inner.room}},
+           {"inner", {state.inner.rate, state.inner.momentum_power, state.inner.variance_power}},
            {"factors", factors_json(state.factors)}};
-  // The text crosses slow links whenever it changes, so it lacks what only a warm-up needs.
+  // The text crosses slow links whenever it changes, so it leaves out these values if they are the usual ones.
+  if (state.inner.room != 1.0) out["room"] = state.inner.room;
   if (state.reached_stride != state.peak_stride) out["reached_stride"] = state.reached_stride;
   if (state.warmed_at != 0) out["warmed_at"] = state.warmed_at;
   return out.dump();
@@ -72,7 +73,7 @@ std::optional<StoredState> decode(const std::string& text) {
                     .narrow_up = from.at("narrow_up"),
                     .narrow_down = from.at("narrow_down"),
                     .round_steps = from.at("round_steps"),
-                    .inner = {inner.at(0), inner.at(1), inner.at(2), inner.size() > 3 ? inner.at(3).get<double>() : 1.0},
+                    .inner = {inner.at(0), inner.at(1), inner.at(2), from.value("room", 1.0)},
                     .factors = {}};
     for (const auto& [fragment, factor] : from.at("factors").items()) state.factors[json::parse(fragment).get<FragmentId>()] = factor;
     if (!is_valid(state)) return std::nullopt;

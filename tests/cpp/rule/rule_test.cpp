@@ -247,9 +247,9 @@ TEST(StoredRule, TheFirstFormOpens) {
 }
 
 TEST(StoredRule, TheFormWithAWarmUpOpens) {
-  const StoredState stored = decode(R"({"announced_stride":0.0002,"factors":{},"halved":true,"inner":[2.8,4.0,0.125,8.0],"learners":8,)"
+  const StoredState stored = decode(R"({"announced_stride":0.0002,"factors":{},"halved":true,"inner":[2.8,4.0,0.125],"learners":8,)"
                                     R"("narrow_down":true,"narrow_up":false,"orthogonal":false,"peak_speed":0.0,"peak_stride":0.0002,)"
-                                    R"("reached_stride":0.0001,"revision":41,"rises_until":0,"round_steps":8.0,"warmed_at":17})")
+                                    R"("reached_stride":0.0001,"revision":41,"rises_until":0,"room":8.0,"round_steps":8.0,"warmed_at":17})")
                                  .value_or(StoredState{});
   EXPECT_EQ(stored.state.inner.room, 8.0);
   EXPECT_EQ(stored.state.reached_stride, 0.0001);

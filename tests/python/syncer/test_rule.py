@@ -127,7 +127,10 @@ def says_why_not(cluster):
 
 
 def test_an_announced_warm_up_is_scaled_from_its_beginning():
-    assert total_gain(run(14, inner=by_scheduler)) == pytest.approx(4)
+    cluster, room = run(14, inner=by_scheduler), 0.2 / (1e-4 * WIDTH)
+    assert rate_scale(cluster) == 2 and total_gain(cluster) == pytest.approx(4 * room / 32)  # as in a first step
+    cluster.run_until(60)
+    assert total_gain(cluster) == pytest.approx(4)
 
 
 def test_a_warm_up_by_hand_is_scaled_once_it_has_ended():
