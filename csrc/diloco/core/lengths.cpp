@@ -104,7 +104,8 @@ double Lengths::excess(FragmentId p, Incarnation learner) const {
   const Track& own = fragments_.at(p).by_learner.at(learner);
   const Length& length = own.latest;
   // The first steps at a wrong rate must not pass for a warm-up, and so excuse the next ones.
-  const double norm = length.norm(), usual = length.stride > credible_stride(p, own) ? median_norm(own.accepted, length) : own.usual(length);
+  const double usual = length.stride > credible_stride(p, own) ? median_norm(own.accepted, length) : own.usual(length);
+  const double norm = length.norm();
   if (norm <= kOutlier * usual) return 0.0;
 
   const std::vector<const Track*> peers = peers_of(p, own);

@@ -25,7 +25,7 @@ struct RuleState {
 
   // Their schedule
   double peak_stride = 0.0, announced_stride = 0.0, peak_speed = 0.0;
-  Clock rises_until = 0;  // Until then, the rate is taken to be in a warm-up whose end nobody has announced.
+  Clock rises_until = 0;        // Until then, the rate is taken to be in a warm-up whose end nobody has announced.
   double reached_stride = 0.0;  // the longest of this schedule so far
   Clock warmed_at = 0;          // when that has last risen
 

@@ -18,8 +18,8 @@ namespace diloco {
 
 struct HostingOptions {
   bool parked = false;
-  std::string moved_to, host_key_file;  // of a parked shard: the host's address, and its .public file
-  std::string term;                     // of a hosted shard: the name of this stay, which a permit must repeat
+  std::string moved_to, host_key_file;       // of a parked shard: the host's address, and its .public file
+  std::string term;                          // of a hosted shard: the name of this stay, which a permit must repeat
   std::vector<std::string> spare_dirs = {};  // of a hosted shard: state directories for its last weights, if its own disk is full
 
   bool is_active() const { return parked || !term.empty(); }

@@ -23,9 +23,9 @@ struct DataRecord {
   std::string name;
   DatasetKey key;
   SampleDigests digests;
-  bool leased = false;                  // It is the dataset that is leased under its name at present.
-  bool local = false;                   // The first site has leased it.
-  bool trained = false;                 // A batch has been reported, although it may not be merged.
+  bool leased = false;   // It is the dataset that is leased under its name at present.
+  bool local = false;    // The first site has leased it.
+  bool trained = false;  // A batch has been reported, although it may not be merged.
   ReadRecord read;
   std::map<std::uint64_t, Mark> files;              // These are begun and not finished.
   std::map<std::uint64_t, std::string> file_names;  // by position, of the epoch that is open and of the one before

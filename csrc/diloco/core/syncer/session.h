@@ -57,16 +57,16 @@ struct Session {
   PeerId control = 0;  // 0 once the session has ended
   Account* account = nullptr;
   std::uint64_t lane_token = 0;
-  std::uint32_t ranks = 1;                       // processes of the learner
-  bool gives_state = false;  // as in HELLO
-  Source source = Source::kBare;                 // likewise
-  std::vector<Incarnation> contributors;         // likewise
-  bool whole = false;                            // every lane is there: the learner can contribute and be sent to
-  std::vector<std::uint32_t> tensors;            // by tensor of HELLO's layout: its index in the run's
-  std::vector<TensorSpec> beyond;                // what it has added next, and the run does not have; by name
-  bool beyond_adopted = false;                   // it has a version of that: an earlier life of the syncer had it
-  std::vector<Version> welcomed_at;              // as in its WELCOME
-  InnerScale inner_scale;                        // likewise, or as in the last heartbeat that it was sent
+  std::uint32_t ranks = 1;                // processes of the learner
+  bool gives_state = false;               // as in HELLO
+  Source source = Source::kBare;          // likewise
+  std::vector<Incarnation> contributors;  // likewise
+  bool whole = false;                     // every lane is there: the learner can contribute and be sent to
+  std::vector<std::uint32_t> tensors;     // by tensor of HELLO's layout: its index in the run's
+  std::vector<TensorSpec> beyond;         // what it has added next, and the run does not have; by name
+  bool beyond_adopted = false;            // it has a version of that: an earlier life of the syncer had it
+  std::vector<Version> welcomed_at;       // as in its WELCOME
+  InnerScale inner_scale;                 // likewise, or as in the last heartbeat that it was sent
   // Of its contributions, where they have blocks, by fragment and whether they are narrow.
   std::map<std::pair<FragmentId, bool>, std::shared_ptr<const PartedLayout>> parted;
 
