@@ -39,6 +39,7 @@ void store_kept(const std::string& directory, const std::string& outline, const 
 void store_kept_shard(const std::string& directory, std::uint32_t index, std::uint32_t count, const py::function& tensor_of,
                       const std::vector<std::pair<std::uint64_t, std::uint64_t>>& kept) {
   std::vector<Version> versions;
+  versions.reserve(kept.size());
   for (const auto& [epoch, steps] : kept) versions.push_back({epoch, steps});
   store_lost_shard(directory, {index, count}, versions, values_from(tensor_of));
 }
