@@ -9,7 +9,6 @@
 
 #include "bindings.h"
 #include "diloco/client/lease_line.h"
-#include "diloco/core/syncer/data_record.h"
 
 namespace diloco::bindings {
 namespace {
@@ -70,7 +69,7 @@ Lease lease_in(const py::dict& given) {
 }
 
 void bind_leases(py::module_& m) {
-  m.def("digests_agree", &syncer_core::digests_agree, py::arg("ours"), py::arg("theirs"));
+  m.def("digests_agree", &digests_agree, py::arg("ours"), py::arg("theirs"));
   py::class_<LeaseGrant>(m, "LeaseGrant")
       .def_readonly("refusal", &LeaseGrant::why)
       .def_readonly("granted", &LeaseGrant::granted)

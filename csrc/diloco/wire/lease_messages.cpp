@@ -111,4 +111,15 @@ std::optional<LeaseGrant> decode_lease_grant(Bytes bytes, std::string* why) {
   return decode_fields<LeaseGrant>(bytes, why, "LEASE_REPLY", kLeaseGrantFields);
 }
 
+bool digests_agree(const SampleDigests& a, const SampleDigests& b) {
+  if (a.empty() || b.empty()) return true;
+  if (a.size() != b.size()) return false;
+  for (std::size_t field = 0; field + kDigestedSamples <= a.size(); field += kDigestedSamples) {
+    std::size_t differing = 0;
+    for (std::size_t at = field; at < field + kDigestedSamples; ++at) differing += a[at] != 0 && b[at] != 0 && a[at] != b[at] ? 1 : 0;
+    if (2 * differing >= kDigestedSamples) return false;
+  }
+  return true;
+}
+
 }  // namespace diloco

@@ -22,6 +22,8 @@ enum class DatasetKind : std::uint8_t { kIndexed = 0, kFiles, kSequence };
 
 // It has a digest of each of kDigestedSamples samples, field after field. A digest of 0 is unknown.
 using SampleDigests = std::vector<std::uint64_t>;
+// A random field has zeros, and a rare augmentation changes few samples. So a field differs only if half of its samples do.
+bool digests_agree(const SampleDigests& a, const SampleDigests& b);
 constexpr std::size_t kDigestedSamples = 8, kMostDigestedFields = 8;
 
 // A fixed share has its count in the upper half of a number, and its index in the lower.

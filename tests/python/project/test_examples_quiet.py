@@ -28,8 +28,6 @@ def test_an_example_is_quiet(program, tmp_path, name, sites):
 
     out, victim = tmp_path / "run", ["learner-1", "lyon.learner-0"][sites - 1]
     run = [
-        "--preset",
-        "pretrain",
         "--max-tokens",
         10**6 if name == "pretrain_gpt2" else 10**10,
         "--setting",

@@ -318,7 +318,7 @@ def test_a_syncer_that_is_ready() -> None:
     assert found(report, "reach").values["loopback"] is True
     assert "only processes of this machine get there" in found(report, "reach").text
     budget = found(report, "memory")
-    plan = diloco.explain(small_model(), preset="none", min_quorum=2)
+    plan = diloco.explain(small_model(), min_quorum=2)
     largest = max(f.up_bytes for f in plan.fragments)
     assert budget.values["least_bytes"] == 2 * largest
     assert budget.values["comfortable_bytes"] == 6 * sum(f.up_bytes for f in plan.fragments) + 2 * largest

@@ -281,7 +281,7 @@ def test_the_late_and_the_absent_are_explained() -> None:
         {"event": "start", "t": 9.0},
         {"event": "late", "t": 9.1, "learner": "d", "fragment": 2, "round": 1},
     )
-    told = rounds.explain(events, rounds.find(events, "1.7"), preset="none")
+    told = rounds.explain(events, rounds.find(events, "1.7"))
     assert [one["versions_behind"] for one in told["members"]] == [0]
     others = {one["learner"]: one for one in told["others"]}
     assert others["b"]["late_s"] == pytest.approx(0.25)

@@ -78,17 +78,6 @@ DataRecord DataRecord::from_json(const nlohmann::json& row) {
   return record;
 }
 
-bool digests_agree(const SampleDigests& a, const SampleDigests& b) {
-  if (a.empty() || b.empty()) return true;
-  if (a.size() != b.size()) return false;
-  for (std::size_t field = 0; field + kDigestedSamples <= a.size(); field += kDigestedSamples) {
-    std::size_t differing = 0;
-    for (std::size_t at = field; at < field + kDigestedSamples; ++at) differing += a[at] != 0 && b[at] != 0 && a[at] != b[at] ? 1 : 0;
-    if (2 * differing >= kDigestedSamples) return false;
-  }
-  return true;
-}
-
 bool DataRecord::is_of(const Lease& request) const {
   return name == request.name && key == request.dataset && digests_agree(digests, request.digests);
 }

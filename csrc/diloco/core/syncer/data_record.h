@@ -16,9 +16,6 @@
 
 namespace diloco::syncer_core {
 
-// A random field has zeros, and a rare augmentation changes few samples. So a field differs only if half of its samples do.
-bool digests_agree(const SampleDigests& a, const SampleDigests& b);
-
 struct DataRecord {
   std::string name;
   DatasetKey key;
