@@ -81,10 +81,12 @@ double Lengths::Track::usual(const Length& like) const {
   return std::clamp(norm_as(accepted.front(), like), median, 2.0 * median);
 }
 
-// A learner that has just lost its company is held to it. Any other that is alone may have changed on purpose, and nobody can follow
-// it to show that. So it is believed if its rate explains the change or could do so, and if the change returns after a rejection.
+// A learner that has just lost its company is held to it, unless that may have left in a warm-up. Any other that is alone may have changed
+// on purpose, and nobody can follow it to show that. So it is believed if its rate explains the change or could do so, and if the change
+// returns after a rejection.
 bool Lengths::Track::compares_with(const Track& gone) const {
-  if (had_company && gone.absent <= kRemembered) return true;
+  const bool was_warm = gone.accepted.size() >= kFresh && gone.latest.rate <= gone.accepted.back().rate;
+  if (had_company && was_warm && gone.absent <= kRemembered) return true;
   if (rejected_to && latest.from >= *rejected_to) return false;
   if (latest.rate == 0.0 && !accepted_rate) return false;
   return latest.rate <= 2.0 * std::max(accepted_rate.value_or(0.0), gone.latest.rate);

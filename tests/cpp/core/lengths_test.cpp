@@ -66,6 +66,25 @@ TEST(Lengths, OnlyWorkFromAfterARejectionConfirmsAJump) {
   EXPECT_DOUBLE_EQ(excess_of(lengths, 1, length_of(100.0, kRate, 510)), 0.0);
 }
 
+TEST(Lengths, ASurvivorIsNotHeldToAPeerThatLeftInItsWarmUp) {
+  const auto excess_after = [](const std::vector<double>& rates) {
+    bool has_left = false;
+    Lengths lengths([&has_left](Incarnation learner) { return learner == kAlone || !has_left; });
+    for (const double rate : rates) {
+      for (const Incarnation learner : {kGone, kAlone}) {
+        lengths.note(0, learner, length_of(rate / kRate, rate));
+        lengths.accept(0, learner);
+      }
+      lengths.end_round(0);
+    }
+    has_left = true;
+    return excess_of(lengths, 0, length_of(100.0, 100 * kRate));
+  };
+  EXPECT_DOUBLE_EQ(excess_after({kRate}), 0.0);
+  EXPECT_DOUBLE_EQ(excess_after({kRate / 4, kRate / 2, kRate}), 0.0);
+  EXPECT_DOUBLE_EQ(excess_after({kRate, kRate, kRate}), 100.0);
+}
+
 TEST(Lengths, AWarmUpIsUsualWhileTheIntervalsGrow) {
   Lengths lengths([](Incarnation) { return true; });
   lengths.note(0, kGone, length_of(1.0));  // a peer that is still at the start of its warm-up

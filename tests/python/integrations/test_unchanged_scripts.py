@@ -316,7 +316,7 @@ def test_a_repeat_of_the_script_keeps_its_best_checkpoint(place, kind, words, st
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_a_first_learner_that_has_never_trained_numbers_its_checkpoint_by_the_run(place, kind):
     (launched := place("launched")).launch(kind, {"marks": True}, "", KILLED="learner-0", KILL_AT=1, LATE="learner-0")
-    assert "[epochs-missed]" in launched.end() and launched.marks() == [str(EPOCHS - 1)]
+    assert "[epochs-missed]" in launched.end() and launched.marks() == list(map(str, range(EPOCHS)))
     assert launched.first_log().count("[epochs-missed]") == 1 and "[no-donor]" not in launched.first_log()
     assert re.findall(r"(?:step=|checkpoint-)(\d+)", str([one.name for one in launched.folder.rglob("*")])) == ["120"]
     if kind == "trainer":

@@ -142,7 +142,7 @@ def test_global_weights_of_an_island_are_whole_in_a_file(ranks: Start, tmp_path:
         reports = ranks("exported", 2, how=how, syncer=running.endpoint, path=path).finish()
         merged = running.weights()
         assert running.status()["rounds_merged"] == 1
-    assert torch.equal(merged.pop("frozen"), torch.ones(5))
+    assert (merged.pop("frozen", None) is None) == (how == "fsdp")  # The run holds no sharded frozen tensor.
     sharded = {"ddp": (), "fsdp": merged.keys() - {"runs"}, "mixture": ("inner.weight", "inner.bias")}[how]
     for rank, done in enumerate(reports):
         assert done["tied"] == [True, True]

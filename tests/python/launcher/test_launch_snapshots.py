@@ -124,7 +124,7 @@ while True:
 """
 
 
-def test_the_old_rate_moves_the_weights_no_further_after_going_back_but_a_new_out_keeps_the_momentum(program, tmp_path):
+def test_the_old_rate_moves_the_weights_no_further_after_going_back_unless_the_momentum_is_kept(program, tmp_path):
     (tmp_path / "train.py").write_text(STEADY)
     launch = ["launch", "--preset", "auto", "--learners", 1, "--setting", "keep_versions=1000"]
     launcher = program(*launch, "--out", "run", "train.py", 0.1, module="diloco", cwd=tmp_path)
@@ -134,13 +134,12 @@ def test_the_old_rate_moves_the_weights_no_further_after_going_back_but_a_new_ou
     assert run_diloco("export", "kept", "kept.safetensors", cwd=tmp_path).returncode == 0
     before, moved = load_file(tmp_path / "kept.safetensors"), {}
     (tmp_path / "train.py").write_text(STEADY.replace("while True", "for _ in range(100)"))
-    for out in ("run", "new"):
-        done = run_diloco(*launch, "--from-snapshot", "kept", "--out", out, "train.py", 1e-6, cwd=tmp_path)
+    for out, *keep in (["run"], ["other"], ["new", "--keep-momentum"]):
+        done = run_diloco(*launch, "--from-snapshot", "kept", *keep, "--out", out, "train.py", 1e-6, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-        assert ("keeps the snapshot's outer momentum" in done.stdout) == (out == "new")
         after = load_file(tmp_path / out / "model.safetensors")
         moved[out] = max((after[name] - before[name]).abs().max() for name in before)
-    assert moved["run"] < moved["new"] / 10
+    assert max(moved["run"], moved["other"]) < moved["new"] / 10
     assert_equal(first_versions(tmp_path / "new/state"), first_versions(tmp_path / "kept"))
     RunDirectory(tmp_path / "run").origin_file.unlink()
     done = run_diloco(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import re
 import shutil
@@ -53,7 +54,8 @@ def syncer_pids(out: Path) -> list[int]:
 
 def events(out: Path, kind: str) -> list[dict[str, Any]]:
     """Of all shards. A line that is being written is left out."""
-    lines = [line for log in sorted(out.glob("events*.jsonl")) for line in log.read_text().split("\n")[:-1]]
+    logs = sorted(glob.glob("events*.jsonl", root_dir=out))  # A launcher first makes `out` and removes it again.
+    lines = [line for log in logs for line in (out / log).read_text().split("\n")[:-1]]
     return [event for event in map(json.loads, lines) if event["event"] == kind]
 
 
