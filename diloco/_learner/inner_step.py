@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._model.optim.scaling import NEUTRAL, Scale, Scaler, Update, scalable
+from diloco._model.optim.kinds import scalable
+from diloco._model.optim.scaling import NEUTRAL, Scale, Scaler, Update
 from diloco._model.optim.traits import Traits
 
 _IDLE_STEPS = 32  # A GradScaler skips fewer updates in a row.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._model.nested_optimizers import all_optimizers, groups_with_modes, tensors_of
+from diloco._model.dtensor import local
+from diloco._model.optim.kinds import kind_of
 
 
 class Scale(NamedTuple):
@@ -42,67 +43,9 @@ class Scale(NamedTuple):
 NEUTRAL = Scale()
 # A variance over a thousand steps has hardly any noise left, and a longer one would only follow the gradients later.
 LONGEST_BETA2 = 0.999
-
-
-class OptimizerKind(NamedTuple):
-    """What an optimizer's settings mean.
-
-    Attributes:
-        momentum: The setting that decides how long the momentum remembers: "momentum", "beta1" or "beta2".
-        corrects: The moments that it divides by `1 - beta ** step`, where 0 is the mean and 1 the variance. A variance
-            without that correction is not lengthened, because the first steps would grow with its length.
-        sums: Whether the momentum is a sum, so that the speed is the rate over `1 - momentum`.
-    """
-
-    momentum: str = "beta1"
-    corrects: tuple[int, ...] = ()
-    sums: bool = False
-
-
-ADAM, _SGD = OptimizerKind(corrects=(0, 1)), OptimizerKind("momentum", sums=True)
-LION = OptimizerKind("beta2")  # Its beta1 only mixes in the newest gradient, whose noise would then decide the sign.
-# The key is the package and the class that define step(), so a subclass counts only if it inherits that method.
-KINDS = {
-    "torch.Adam": ADAM,
-    "torch.RAdam": ADAM,
-    "torch.SparseAdam": ADAM,
-    "torch.NAdam": OptimizerKind(corrects=(1,)),
-    "torch.Adamax": OptimizerKind(corrects=(0,)),
-    "torch.SGD": _SGD,
-    "torch.RMSprop": _SGD,
-    "torch.Muon": OptimizerKind("momentum"),
-    "apex.FusedAdam": ADAM,
-    "lion_pytorch.Lion": LION,
-}
-_OF_BITSANDBYTES = {"adam": ADAM, "lion": LION}
 # The keys of the mean and of the variance in a parameter's state. bitsandbytes keeps 8-bit values relative to absmax.
 _MOMENTS = (("exp_avg", "state1", "absmax1"), ("exp_avg_sq", "max_exp_avg_sq", "state2", "absmax2"))
 _uncompiled: Callable[[Callable[..., Any]], Callable[..., Any]] = torch._disable_dynamo  # type: ignore[attr-defined]
-
-
-def scalable(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
-    """Returns the optimizers that make the updates of these ones, or none if any of that is not understood."""
-    leaves = []
-    for optimizer in optimizers:
-        family = [one for _, one in all_optimizers(getattr(optimizer, "stands_for", optimizer))]
-        own = [one for one in family if len(all_optimizers(one)) == 1]
-        # A wrapper with more weights than the optimizers inside it updates the rest by a rule of its own.
-        if not own or _weights([family[0]]) > _weights(own) or any(map(groups_with_modes, family)):
-            return []
-        leaves += own
-    return list(dict.fromkeys(leaves)) if all(map(_kind_of, leaves)) else []
-
-
-def _weights(optimizers: list[Optimizer]) -> int:
-    return sum(tensor.numel() for one in optimizers for tensor in tensors_of(one) if tensor.requires_grad)
-
-
-def _kind_of(optimizer: Optimizer) -> OptimizerKind | None:
-    module, method = (str(getattr(type(optimizer).step, key, "")) for key in ("__module__", "__qualname__"))
-    name = f"{module.partition('.')[0]}.{method.removesuffix('.step')}"
-    if name == "bitsandbytes.Optimizer8bit":
-        return _OF_BITSANDBYTES.get(getattr(optimizer, "optimizer_name", ""))
-    return KINDS.get(name)
 
 
 def _scaled_beta2(beta: Any, power: float) -> Any:
@@ -122,6 +65,25 @@ def _correction(beta: Any, moment: int, power: float, steps: Tensor) -> Tensor:
     beta = torch.as_tensor(beta, dtype=torch.float64).reshape(())
     scaled = _scaled_beta2(beta, power) if moment == 1 else beta**power
     return -torch.expm1(steps.clamp_min(1) * scaled.log().to(steps))
+
+
+def _follows(optimizer: Optimizer, group: Mapping[str, Any], moment: int) -> bool:
+    """Returns whether that moment is bias-corrected, and has a scaled beta.
+
+    A variance in 16 bits stops growing once a step adds less than its resolution. With a longer beta2 it would
+    stop further below the true one, and the steps would be too long by up to the root of that factor.
+    """
+    if moment == 1 and any(parameter.element_size() < 4 for parameter in group["params"]):
+        return False
+    kind = kind_of(optimizer, group)
+    return kind is not None and moment in kind.corrects and bool(group.get("bias_correction", True))
+
+
+def _multiply(values: Tensor, factor: Tensor) -> None:
+    """Torchao keeps a moment as codes, and a scale for each block of them."""
+    scales = getattr(local(values), "scale", values)
+    if scales.is_floating_point() or scales.is_complex():
+        scales.mul_(factor)
 
 
 class Update(NamedTuple):
@@ -160,9 +122,7 @@ class Scaler:
     source: weakref.WeakMethod[Callable[[], Update]]
 
     def __init__(self, optimizer: Optimizer) -> None:
-        kind = _kind_of(optimizer)
-        assert kind is not None
-        self._kind = kind
+        self._sets_its_rate = False  # in its own step(), where it would build on a scaled one
         # It is the same object in every step, or torch.compile would compile each step anew.
         its_class: type = type(optimizer)
         self._stand_in = stand_in = object.__new__(_stand_in_class(its_class))
@@ -182,6 +142,8 @@ class Scaler:
 
     @_uncompiled
     def __call__(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if isinstance(optimizer, StandIn):  # A subclass calls its parent's step(), which runs the hooks again.
+            return None
         self._lent = []
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
             return None  # The graph would keep this scale for ever.
@@ -210,49 +172,49 @@ class Scaler:
     @_uncompiled
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         """Passes on what the update has noted in the stand-in and its groups, such as a count of steps."""
+        if isinstance(optimizer, StandIn):
+            return
         for original, copy, lent in self._lent:
-            original.update({key: value for key, value in copy.items() if key not in lent or lent[key] is not value})
+            noted = {key: value for key, value in copy.items() if key not in lent or lent[key] is not value}
+            if "params" in copy and "lr" in noted and lent["lr"]:
+                noted["lr"], self._sets_its_rate = noted["lr"] * (original["lr"] / lent["lr"]), True
+            original.update(noted)
         self._lent = []
         self._stand_in.__dict__ = vars(optimizer)  # Later hooks find it among their arguments.
 
     def _lend(self, optimizer: Optimizer, update: Update) -> None:
-        groups = [group | self._scaled(group, update) for group in optimizer.param_groups]
+        groups = [group | self._scaled(optimizer, group, update) for group in optimizer.param_groups]
         self._stand_in.__dict__ = attributes = vars(optimizer) | {"param_groups": groups}
         pairs = zip([vars(optimizer), *optimizer.param_groups], [attributes, *groups], strict=True)
         self._lent = [(original, copy, dict(copy)) for original, copy in pairs]
 
-    def _scaled(self, group: Mapping[str, Any], update: Update) -> dict[str, Any]:
+    def _scaled(self, optimizer: Optimizer, group: Mapping[str, Any], update: Update) -> dict[str, Any]:
         """Returns new values. Those that are tensors stay on their device."""
-        scale = update.scale
+        scale, kind = update.scale, kind_of(optimizer, group)
+        if kind is None:
+            return {}
         rate = group["lr"] * scale.rate_of(update.excess.get(id(group), 1.0))
-        if self._kind.momentum == "beta2":
-            return {"lr": rate, "betas": (group["betas"][0], group["betas"][1] ** scale.momentum_power)}
-        if self._kind.momentum == "beta1":
+        if kind.momentum is None:
+            return {"lr": rate}
+        if kind.momentum == "beta2":
             first, second, *rest = group["betas"]
-            second = _scaled_beta2(second, scale.variance_power) if self._follows(group, 1) else second
+            return {"lr": rate, "betas": (first, second**scale.momentum_power, *rest)}
+        if kind.momentum == "beta1":
+            first, second, *rest = group["betas"]
+            second = _scaled_beta2(second, scale.variance_power) if _follows(optimizer, group, 1) else second
             return {"lr": rate, "betas": (first**scale.momentum_power, second, *rest)}
-        if self._kind.sums:
+        if kind.sums:
             rate = rate * _shortening(group["momentum"], scale.momentum_power)
         return {"lr": rate, "momentum": group["momentum"] ** scale.momentum_power}
 
-    def _follows(self, group: Mapping[str, Any], moment: int) -> bool:
-        """Returns whether that moment is bias-corrected, and has a scaled beta.
-
-        A variance in 16 bits stops growing once a step adds less than its resolution. With a longer beta2 it would
-        stop further below the true one, and the steps would be too long by up to the root of that factor.
-        """
-        if moment == 1 and any(parameter.element_size() < 4 for parameter in group["params"]):
-            return False
-        return moment in self._kind.corrects and bool(group.get("bias_correction", True))
-
     def _next_update(self, optimizer: Optimizer) -> Update:
         """Describes this update, and makes the state fit its scale."""
-        source = self.source()
+        source = None if self._sets_its_rate else self.source()
         update = source() if source else Update()
         for moment, power in enumerate((update.scale.momentum_power, update.scale.variance_power)):
             if power == self._powers[moment]:
                 continue
-            if self._kind.sums and moment == 0:
+            if moment == 0:
                 self._convert_sums(optimizer, power)
             self._convert(optimizer, moment, power, update.steps)
         return update
@@ -265,6 +227,8 @@ class Scaler:
         are too short, which does no harm.
         """
         for group in optimizer.param_groups:
+            if not ((kind := kind_of(optimizer, group)) and kind.sums):
+                continue
             factor = _shortening(group["momentum"], self._powers[0]) / _shortening(group["momentum"], power)
             for parameter in group["params"]:
                 if (values := optimizer.state.get(parameter, {}).get("momentum_buffer")) is not None:
@@ -285,7 +249,7 @@ class Scaler:
         self._powers[moment] = power
         self._lowest[moment], self._highest[moment] = min(lowest, power), max(highest, power)
         group_of = {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
-        follows = {id(group): self._follows(group, moment) for group in optimizer.param_groups}
+        follows = {id(group): _follows(optimizer, group, moment) for group in optimizer.param_groups}
         for parameter, state in optimizer.state.items():
             group = group_of.get(parameter, optimizer.param_groups[0])  # ZeRO shows one group at a time.
             count = state.get("step", group.get("step"))
@@ -297,5 +261,5 @@ class Scaler:
             )
             factor = torch.where(steps > own_steps, if_loaded, new) / old
             for values in map(state.get, _MOMENTS[moment]):
-                if values is not None and (values.is_floating_point() or values.is_complex()):
-                    values.mul_(factor)
+                if values is not None:
+                    _multiply(values, factor)

@@ -4,22 +4,17 @@ from __future__ import annotations
 
 import gc
 import math
-import re
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._model.nested_optimizers import all_optimizers, tensors_of
+from diloco._model.optim.kinds import normalises, orthogonalises
 from diloco._model.optim.scaling import StandIn
-
-_ORTHOGONAL = re.compile("muon|dion|scion|gluon|polargrad|shampoo|soap", re.IGNORECASE)
-_NORMALISED = re.compile("adam|ademamix|adabelief|adagrad|adan|adopt|lion|rmsprop|soap|yogi", re.IGNORECASE)
-_GROUP_KEYS = ("use_muon", "ns_steps")
 
 
 class Traits:
@@ -27,7 +22,7 @@ class Traits:
 
     def __init__(self, tensors: Sequence[Tensor], optimizer: Optimizer | None = None) -> None:
         ones = _search(tensors) if optimizer is None else [one for _, one in all_optimizers(optimizer)]
-        self.orthogonal = any(_orthogonalises(one, group) for one in ones for group in one.param_groups)
+        self.orthogonal = any(orthogonalises(one, group) for one in ones for group in one.param_groups)
         self._ones = [weakref.ref(one) for one in ones]
         self.count_weights()
 
@@ -105,15 +100,6 @@ def _classes_from(base: type[object]) -> list[type]:
     return [base, *(found for kind in base.__subclasses__() for found in _classes_from(kind))]
 
 
-@cache
-def _is_named(classes: tuple[type, ...], names: re.Pattern[str]) -> bool:
-    return any(names.search(one.__name__) for one in classes)
-
-
-def _orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
-    return _is_named(type(optimizer).__mro__, _ORTHOGONAL) or any(group.get(key) for key in _GROUP_KEYS)
-
-
 def _momentum_of(group: Mapping[str, Any]) -> float:
     betas = group.get("betas")
     momentum = betas[0] if isinstance(betas, Sequence) and betas else group.get("momentum", group.get("beta1"))
@@ -132,10 +118,8 @@ def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], of_group: object)
     rate = _number(of_group)
     if not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor
         return 0.0
-    if group.get("adjust_lr_fn") == "match_rms_adamw" or (
-        _is_named(type(optimizer).__mro__, _NORMALISED) and not group.get("use_muon")
-    ):
+    if group.get("adjust_lr_fn") == "match_rms_adamw" or normalises(optimizer, group):
         return rate
-    if _orthogonalises(optimizer, group):  # the elements of an orthogonal matrix shrink with its longer side
+    if orthogonalises(optimizer, group):  # the elements of an orthogonal matrix shrink with its longer side
         return rate / math.sqrt(max([1, *(side for tensor in group["params"] for side in tensor.shape)]))
     return 0.0

@@ -15,7 +15,8 @@ from toys import assert_same, loss_of, small_model, train_step
 import diloco
 from diloco._learner.inner_step import InnerStep
 from diloco._model.optim import scaling
-from diloco._model.optim.scaling import NEUTRAL, Scale, scalable
+from diloco._model.optim.kinds import scalable
+from diloco._model.optim.scaling import NEUTRAL, Scale
 
 RATE, SHORT = 0.01, BETAS[0]
 FAST = RATE * SCALE.rate
@@ -51,6 +52,11 @@ def settings_of(optimizer):
     return copy.deepcopy(optimizer.state_dict()["param_groups"])
 
 
+class OwnStep(optim.AdamW):
+    def step(self):
+        super().step()
+
+
 def muon(parameters, **options):
     return optim.Muon([one for one in parameters if one.dim() == 2], **options)
 
@@ -71,6 +77,8 @@ BY_HAND = {
     "dampened": (optim.SGD, {"momentum": 0.9, "dampening": 0.5}, OF_SGD),
     "rmsprop": (optim.RMSprop, {"momentum": 0.9}, OF_SGD),
     "muon": (muon, {"momentum": 0.9}, {"lr": FAST, "momentum": SHORT}),
+    "adafactor": (optim.Adafactor, {}, {"lr": FAST}),
+    "own step": (OwnStep, {}, {"lr": FAST, "betas": (SHORT, 0.999)}),
 }
 
 
@@ -114,13 +122,12 @@ def test_a_momentum_that_is_a_sum_keeps_its_speed_at_the_step_at_which_it_change
     assert found[-16:] == pytest.approx([1 / (1 - momentum)] * 16, rel=0.01)
 
 
-def test_the_momentum_of_lion_is_its_second_beta(monkeypatch):
+def test_the_momentum_of_lion_is_its_second_beta():
     class Lion(optim.Optimizer):
         def step(self):
             seen.append({key: self.param_groups[0][key] for key in ("lr", "betas")})
 
     seen = []
-    monkeypatch.setitem(scaling.KINDS, f"{__name__}.{Lion.__qualname__}", scaling.KINDS["lion_pytorch.Lion"])
     Scaled(partial(Lion, defaults={"lr": RATE, "betas": (0.9, 0.99)})).train(1)
     assert seen == [{"lr": FAST, "betas": (0.9, 0.99**SCALE.momentum_power)}]
 
@@ -210,7 +217,7 @@ def test_a_rate_that_is_set_within_the_step_is_scaled(how):
     assert_same(scaled.model, trained(ADAMW_BY_HAND, 1))
 
 
-def test_what_an_update_notes_reaches_the_optimizer_and_only_that_is_finalised(monkeypatch):
+def test_what_an_update_notes_reaches_the_optimizer_and_only_that_is_finalised():
     """Apex counts steps in its groups, and DeepSpeed frees native state in __del__."""
     finalised = []
 
@@ -221,8 +228,6 @@ def test_what_an_update_notes_reaches_the_optimizer_and_only_that_is_finalised(m
         def __del__(self):
             finalised.append(type(self))
 
-    name = f"{__name__}.{Counting.__qualname__}"
-    monkeypatch.setitem(scaling.KINDS, name, scaling.KINDS["torch.SGD"])
     (scaled := Scaled(partial(Counting, lr=RATE))).train(3)
     assert (scaled.optimizer.count, scaled.optimizer.param_groups[0]["step"], scaled.inner_step.applied) == (
         3,
@@ -296,17 +301,11 @@ class Wrapper(optim.Optimizer):
         self.base.step()
 
 
-class OwnStep(optim.AdamW):
-    def step(self):
-        super().step()
-
-
 @pytest.mark.parametrize(
     "make",
     [
         optim.LBFGS,
-        optim.Adafactor,
-        OwnStep,
+        partial(type("DAdaptAdam", (optim.Optimizer,), {}), defaults={"lr": 1.0, "betas": (0.9, 0.99), "d": 1e-6}),
         partial(Wrapper, inner=optim.Adagrad),
         partial(Wrapper, left_out=1),
         partial(type("ScheduleFree", (Wrapper,), {"train": None}), train_mode=True),
@@ -315,7 +314,55 @@ class OwnStep(optim.AdamW):
 def test_an_optimizer_that_is_not_understood_is_left_alone(make):
     scaled = Scaled(make)
     assert scaled.reports[-1][-2:] == (False, 1.0) and not scaled.optimizer._optimizer_step_pre_hooks
-    assert scalable([scaled.optimizer, ADAMW(small_model().parameters())]) == []
+
+
+def test_a_list_is_scaled_if_the_optimizers_that_are_understood_train_most_weights():
+    large, small = ([torch.nn.Parameter(torch.zeros(size))] for size in (9, 8))
+    assert scalable([adamw := ADAMW(large), optim.Adagrad(small)]) == [adamw]
+    assert scalable([ADAMW(small), optim.Adagrad(large)]) == []
+
+
+def test_each_group_of_a_scripts_own_muon_is_scaled_by_the_settings_that_it_has():
+    class MuonWithAuxAdam(optim.Optimizer):
+        def step(self):
+            seen.extend({key: group[key] for key in group.keys() - {"params"}} for group in self.param_groups)
+
+    def make(parameters):
+        *hidden, head = parameters
+        of_muon, of_adam = {"use_muon": True, "momentum": 0.9}, {"use_muon": False, "betas": (0.9, 0.95)}
+        return MuonWithAuxAdam([{"params": hidden, **of_muon}, {"params": [head], **of_adam}], {"lr": RATE})
+
+    seen = []
+    Scaled(make, SCALE._replace(room=100.0)).train(1)
+    assert seen == [
+        {"lr": FAST, "use_muon": True, "momentum": SHORT},
+        {"lr": FAST, "use_muon": False, "betas": (SHORT, 0.95)},
+    ]
+
+
+@pytest.mark.parametrize("rate_after", [lambda rate: rate / 2, lambda _: RATE / 3], ids=["relative", "absolute"])
+def test_an_optimizer_that_sets_its_rate_in_its_step_keeps_its_own_schedule(rate_after):
+    class Scheduled(optim.SGD):
+        def step(self):
+            self.param_groups[0]["lr"] = rate_after(self.param_groups[0]["lr"])
+            super().step()
+
+    scaled, plain = (Scaled(partial(Scheduled, lr=RATE), scale) for scale in (SCALE, NEUTRAL))
+    scaled.train(40), plain.train(40)
+    assert settings_of(scaled.optimizer)[0]["lr"] == pytest.approx(settings_of(plain.optimizer)[0]["lr"], abs=0)
+    assert scaled.inner_step.applied == NEUTRAL
+
+
+@pytest.mark.parametrize("name", ["AdamW8bit", "AdamW4bit", "AdamWFp8"])
+def test_the_quantised_moments_of_torchao_follow_a_change_of_the_scale(name):
+    kind = getattr(pytest.importorskip("torchao.optim"), name)
+    weight = torch.nn.Parameter(torch.zeros(64, 64))
+    scaled = Scaled(lambda _: kind([weight], lr=RATE, betas=(0.9, 0.99), weight_decay=0))
+    scaled.model = torch.nn.ParameterList([weight])
+    scales = [NEUTRAL] * 2 + [SCALE] * 10 + [NEUTRAL] * 3
+    with torch.compiler.set_stance("force_eager"):
+        assert moves(scaled, scales) == pytest.approx([1.0] * len(scales), rel=1e-3)
+    assert hasattr(scaled.optimizer.state[weight]["exp_avg_sq"], "codes")
 
 
 def test_an_optimizer_that_no_longer_steps_is_reported_as_not_scaled():
