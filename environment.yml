@@ -19,4 +19,5 @@ dependencies:
   - nlohmann_json=3
   - tomlplusplus=3
   - xxhash=0.8
+  - zstd=1.5
   - zeromq=4.3

@@ -12,7 +12,9 @@ class VirtualCluster:
         self,
         settings: dict[str, str],
         layout: list[tuple[str, list[int], str, list[str]]],
-        learners: list[tuple[str, float, float, int, float, float, list[tuple[float, float]], tuple[float, float]]],
+        learners: list[
+            tuple[str, float, float, int, float, float, list[tuple[float, float]], tuple[float, float, float]]
+        ],
         seed: int,
         delay_s: float,
         bytes_per_s: float,
@@ -21,6 +23,7 @@ class VirtualCluster:
         learning_rate: float,
         with_training: bool,
         keeps_state: bool,
+        framing: bool,
         shards: int = 1,
     ) -> None: ...
     def run_until(

@@ -16,7 +16,7 @@ inside python -m pip install -q torch==2.13.0
 inside python -m pip install -q "git+file://$root"
 
 for file in "$work"/env/lib/python3.11/site-packages/diloco/{bin/diloco-syncer,_C*.so}; do
-  wrong=$(ldd "$file" | grep -E 'lib(zmq|fmt|sodium|xxhash|stdc\+\+)' | grep -v "$work" || true)
+  wrong=$(ldd "$file" | grep -E 'lib(zmq|fmt|sodium|xxhash|zstd|stdc\+\+)' | grep -v "$work" || true)
   if [ -n "$wrong" ]; then printf 'conda: %s uses libraries of the system:\n%s\n' "$file" "$wrong"; exit 1; fi
 done
 cp "$root/examples/ddp_island.py" train.py

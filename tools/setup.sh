@@ -16,7 +16,7 @@ say() { printf 'setup: %s\n' "$*"; }
 stop() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 
 system_packages() {
-  local wanted=(g++ cmake ninja-build ccache libzmq3-dev libfmt-dev nlohmann-json3-dev libxxhash-dev
+  local wanted=(g++ cmake ninja-build ccache libzmq3-dev libfmt-dev nlohmann-json3-dev libxxhash-dev libzstd-dev
                 libcli11-dev libtomlplusplus-dev libevent-dev libgtest-dev iproute2 iptables libfaketime)
   # Only root can run the test on Slurm, and only that test needs these.
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(slurmctld slurmd slurm-client munge); fi

@@ -13,6 +13,11 @@ def bf16_bytes(model: nn.Module) -> int:
     return 2 * sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
 
 
+def _share(record: dict[str, Any]) -> float:
+    """Returns about what entropy coding has left of the bytes."""
+    return float(2 ** (-record.get("coarseness", 0) / 10))
+
+
 def less_traffic(
     model: nn.Module, settings: dict[str, Any], merges: list[dict[str, Any]], learners: int, steps: float
 ) -> float:
@@ -20,8 +25,7 @@ def less_traffic(
 
     `merges` are the records of the event log, and `steps` is the mean over the learners.
     """
-    narrow = {"wire_dtype": "int2", "downlink_dtype": "int2"}
-    plans = [diloco.explain(model, **settings | codecs).fragments for codecs in ({}, narrow)]
-    up = sum(plans["narrow" in one][merge["fragment"]].up_bytes for merge in merges for one in merge["members"])
-    down = sum(plans["narrow" in merge][merge["fragment"]].down_bytes for merge in merges)
+    plan = diloco.explain(model, **settings).fragments
+    up = sum(plan[merge["fragment"]].up_bytes * _share(one) for merge in merges for one in merge["members"])
+    down = sum(plan[merge["fragment"]].down_bytes * _share(merge) for merge in merges)
     return float(2 * bf16_bytes(model) * steps / (up / learners + down))

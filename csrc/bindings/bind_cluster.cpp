@@ -18,7 +18,7 @@ namespace {
 
 using sim::Cluster;
 using PyTensorSpec = std::tuple<std::string, std::vector<std::int64_t>, std::string, std::vector<std::string>>;
-using PyLink = std::pair<double, double>;  // delay_s, bytes_per_s
+using PyLink = std::tuple<double, double, double>;  // delay_s, and the bytes per second up and down
 using PyLearnerSpec =
     std::tuple<std::string, double, double, std::uint64_t, double, double, std::vector<std::pair<double, double>>, PyLink>;
 using PyMember = std::tuple<std::string, std::uint64_t, std::uint64_t, std::uint64_t, double>;
@@ -126,7 +126,8 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
                                         const std::vector<PyTensorSpec>& layout,
                                         const std::vector<PyLearnerSpec>& learners, std::uint64_t seed, double delay_s,
                                         double bytes_per_s, double merge_s, std::uint64_t payload_memory_bytes,
-                                        double learning_rate, bool with_training, bool keeps_state, std::uint32_t shards) {
+                                        double learning_rate, bool with_training, bool keeps_state, bool framing,
+                                        std::uint32_t shards) {
   sim::ClusterOptions options;
   options.settings = settings_of_run(Settings::from_map(settings));
   options.settings.validate();
@@ -136,11 +137,12 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
   check_layout(options.layout);
   for (const auto& [id, step_s, start_s, tokens, jitter, target, pauses, link] : learners) {
     options.learners.push_back({id, step_s, start_s, tokens, static_cast<float>(target), jitter, 0, {}, {}});
-    options.learners.back().link = sim::Link{link.first, 0.0, link.second, link.second};
+    options.learners.back().link = sim::Link{std::get<0>(link), 0.0, std::get<1>(link), std::get<2>(link)};
     for (const auto& [from_s, to_s] : pauses) options.learners.back().pauses.push_back({from_s, to_s});
   }
   options.seed = seed;
   options.keeps_state = keeps_state;
+  options.framing = framing;
   options.shards = shards;
   options.delay_s = delay_s;
   options.bytes_per_s = bytes_per_s;
@@ -202,7 +204,8 @@ void bind_cluster(py::module_& m) {
   py::class_<PyCluster>(m, "VirtualCluster")
       .def(py::init(&make_cluster), py::arg("settings"), py::arg("layout"), py::arg("learners"), py::arg("seed"),
            py::arg("delay_s"), py::arg("bytes_per_s"), py::arg("merge_s"), py::arg("payload_memory_bytes"),
-           py::arg("learning_rate"), py::arg("with_training"), py::arg("keeps_state"), py::arg("shards") = 1)
+           py::arg("learning_rate"), py::arg("with_training"), py::arg("keeps_state"), py::arg("framing"),
+           py::arg("shards") = 1)
       .def("run_until", &PyCluster::run_until, py::arg("t"), py::arg("begin"), py::arg("step"))
       .def("now", [](PyCluster& self) { return self.get().now(); })
       .def("kill_learner", on_learner(&Cluster::kill_learner), py::arg("learner"))

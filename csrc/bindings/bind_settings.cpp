@@ -65,6 +65,7 @@ void bind_settings(py::module_& m) {
   m.def("settings_from_environment", &settings_from_environment, py::arg("environment"), py::arg("also_allowed"));
   m.def("settings_from_file", &settings_from_file, py::arg("path"));
   m.def("renamed_settings", &renamed_settings, py::arg("some"));
+  m.def("migrated_fitted", &migrated_fitted, py::arg("names"));
   m.def("migrated_settings", &migrated_settings, py::arg("all"));
   m.attr("DEFAULT_PRESET") = kDefaultPreset;
   m.def("parse_count", &parse_count, py::arg("text"));

@@ -74,12 +74,14 @@ std::string update_view(watch::RunView& view, const std::vector<std::pair<std::s
   return view.update(answers, now);
 }
 
-// Whether the preset would take the narrow codec for a direction in which one sync needs so many steps.
-bool is_narrowed(std::uint32_t sync_every, double steps) {
+// The share of int4's bytes that the preset would send up and down, on a link on which one sync in int4 needs so many steps.
+std::pair<double, double> packed_shares(std::uint32_t sync_every, double up_steps, double down_steps) {
   Settings settings;
   settings.fit = true;
+  settings.wire_dtype = settings.downlink_dtype = WireDtype::kInt4;
   settings.sync_every = sync_every;
-  return rule::plan(settings, {.down_steps = steps}, {}).state.narrow_down;
+  const rule::RuleState state = rule::plan(settings, {.up_steps = up_steps, .down_steps = down_steps}, {}).state;
+  return {packed_share(state.coarse_up), packed_share(state.coarse_down)};
 }
 
 // Which links rounds wait for. Each is given as the seconds that one sync takes up and down.
@@ -182,7 +184,7 @@ void bind_light(py::module_& m) {
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("send_figures", &deliver_figures, py::arg("endpoint"), py::arg("incarnation"), py::arg("figures"), py::arg("timeout_s"),
         py::arg("keys"), GilFree());
-  m.def("is_narrowed", &is_narrowed, py::arg("sync_every"), py::arg("steps"));
+  m.def("packed_shares", &packed_shares, py::arg("sync_every"), py::arg("up_steps"), py::arg("down_steps"));
   m.attr("EARLY_STEPS") = rule::kEarlySteps;
   m.def("links_keep_up", &links_keep_up, py::arg("links"), py::arg("step_s"), py::arg("sync_every"), py::arg("min_quorum"),
         py::arg("fitted"));

@@ -19,6 +19,12 @@ SettingTexts renamed_settings(SettingTexts some) {
   return some;
 }
 
+std::set<std::string> migrated_fitted(std::set<std::string> names) {
+  if (names.erase("wire_dtype") > 0) names.insert("wire_bits");
+  if (names.erase("downlink_dtype") > 0) names.insert("downlink_bits");
+  return names;
+}
+
 SettingTexts migrated_settings(SettingTexts all) {
   all = renamed_settings(std::move(all));
   if (preset_in(all) == "auto") all.insert(kPartsOfTheRule.begin(), kPartsOfTheRule.end());

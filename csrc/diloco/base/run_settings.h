@@ -5,6 +5,7 @@
 #pragma once
 
 #include <map>
+#include <set>
 #include <string>
 
 #include "diloco/base/settings.h"
@@ -19,6 +20,8 @@ inline constexpr const char* kDefaultPreset = "auto";
 SettingTexts renamed_settings(SettingTexts some);
 // Does the same for the list of all settings of a run, and adds those that the run is older than, so that it keeps its rule.
 SettingTexts migrated_settings(SettingTexts all);
+// Does the same for the names of the settings that a run has left to the preset's rule.
+std::set<std::string> migrated_fitted(std::set<std::string> names);
 
 // Completes the settings of the user. A new run, whose `stored` settings are empty, gets the default preset. A stored run keeps its
 // preset and its rule, unless the user sets them. `stored` must have been migrated. The result is not validated.

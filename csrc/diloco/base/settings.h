@@ -84,6 +84,7 @@ struct Settings {
   Rounding wire_rounding = Rounding::kNearest;   // of bf16
   bool error_feedback = false;                   // adopt = overwrite, blend: what the wire left out goes with the next one
   WireDtype downlink_dtype = WireDtype::kParam;  // downlink
+  double wire_bits = 4.0, downlink_bits = 4.0;   // of int4, after entropy coding
   std::uint64_t chunk_bytes = 1 << 20;
   std::uint64_t credit_window_bytes = 8 << 20;  // of one lane
   std::uint32_t lanes = 1;                 // bulk connections of a learner, over which the chunks of a transfer are spread

@@ -252,6 +252,10 @@ std::vector<Field> make_fields() {
              "Codec of the new weights. param uses bf16 for bf16 parameters and f32 for all others. With int8, int4, int2, sign1, e3m0 or "
              "topk, up-to-date learners get a delta with error feedback, and others get whole weights, in f32 or over a slow link in 16 "
              "bits. That costs the syncer 4 bytes per parameter."),
+      number("wire_bits", &S::wire_bits, "bits", between(1, 4),
+             "With wire_dtype = int4, about how many bits a value takes. Below 4, values are rounded more coarsely and entropy-coded.")
+          .needs_syncer(kNoWire),
+      number("downlink_bits", &S::downlink_bits, "bits", between(1, 4), "The same for downlink_dtype = int4.").needs_syncer(kNoWire),
       number("chunk_bytes", &S::chunk_bytes, "bytes", between(64, 64 * kMiB), "Size of the pieces fragments are sent in.")
           .needs_syncer(kNoWire),
       number("credit_window_bytes", &S::credit_window_bytes, "bytes", at_least(64),

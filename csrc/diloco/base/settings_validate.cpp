@@ -111,6 +111,10 @@ void check_wire(const Settings& s) {
           s.get("downlink_dtype"));
   require(s.wire_rounding == Rounding::kNearest || s.wire_dtype == WireDtype::kBf16,
           "wire_rounding = stochastic needs wire_dtype = bf16, got {}; leave it out", s.get("wire_dtype"));
+  require(s.wire_bits == 4.0 || s.wire_dtype == WireDtype::kInt4, "wire_bits needs wire_dtype = int4, got {}; leave one of them out",
+          s.get("wire_dtype"));
+  require(s.downlink_bits == 4.0 || s.downlink_dtype == WireDtype::kInt4,
+          "downlink_bits needs downlink_dtype = int4, got {}; leave one of them out", s.get("downlink_dtype"));
   require(!s.error_feedback || s.adopt != Adopt::kRebase,
           "error_feedback = true needs adopt = overwrite or blend; with rebase a learner keeps what was left out anyway. Leave it out");
   require(!s.error_feedback || s.wire_dtype != WireDtype::kF32,

@@ -1,1 +1,1 @@
-diloco_layer(codec SOURCES codec.cpp exponents.cpp parts.cpp DEPENDS base kernels fragment)
+diloco_layer(codec SOURCES codec.cpp entropy.cpp exponents.cpp parts.cpp DEPENDS base kernels fragment LIBS diloco::zstd)

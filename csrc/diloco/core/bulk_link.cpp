@@ -30,9 +30,10 @@ void BulkLink::open(const Settings& settings) {
 }
 
 std::optional<std::uint64_t> BulkLink::queue_contribution(Begin begin, const StagedImage& image, std::uint64_t tag) {
-  begin.narrow = image.narrow;
+  begin.coarseness = image.coarseness;
   Transfer transfer = upload_of(begin, image.bytes->size(), tag);
   transfer.image = {image.bytes, image.chunk_bytes, image.checksums};
+  transfer.packs = image.coarseness > 0;
   return uplink_.push(std::move(transfer));
 }
 

@@ -83,7 +83,7 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
     put_version(&out, report.arrived[p]);
     const FragmentOrder* order = mine && p < orders->fragments.size() ? &orders->fragments[p] : nullptr;
     const auto put = [&](std::int64_t value) { out.push_back(order ? value : mine ? 0 : kNothing); };
-    put(order ? order->stage + 2 * order->narrow : 0);
+    put(order ? order->stage + 2 * order->coarseness : 0);
     put(order ? number(order->adopt) : 0);
     put(order ? static_cast<std::int64_t>(order->formula) : 0);
     put(order ? static_cast<std::int64_t>(order->sent_step) : 0);
@@ -121,7 +121,7 @@ IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64
     plan.ready.push_back(common_version(at));
     plan.arrived.push_back(common_version(at + 2));
     order.stage = (at[4] & 1) != 0;
-    order.narrow = (at[4] & 2) != 0;
+    order.coarseness = static_cast<kernels::Coarseness>(at[4] / 2);
     order.adopt = version_of(at[5]);
     order.formula = static_cast<AdoptFormula>(at[6]);
     order.sent_step = static_cast<std::uint64_t>(at[7]);

@@ -33,7 +33,7 @@ struct FragmentOrder {
   bool dropped = false;          // the local work is given up: counting of its steps begins anew
   bool reset_inner_state = false;
   std::array<std::uint64_t, kCopiesKept> kept{};  // steps of copies to keep; 0 = none
-  bool narrow = false;                            // the copy that is staged
+  kernels::Coarseness coarseness = 0;             // of the copy that is staged
 };
 
 struct IslandOrders {

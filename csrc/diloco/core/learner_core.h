@@ -130,18 +130,14 @@ struct StagedImage {
   std::uint64_t chunk_bytes = 0;         // of the checksums; 0: none were taken
   std::vector<std::uint64_t> checksums;  // one for each chunk
   bool finite = true;
-  bool narrow = false;  // fragment/plan.h
+  kernels::Coarseness coarseness = 0;  // The core sets it before the copy is made.
 };
 using StagedImagePtr = std::shared_ptr<StagedImage>;
-inline StagedImagePtr make_staged_image(std::uint64_t bytes, bool narrow = false) {
-  return std::make_shared<StagedImage>(StagedImage{Buffer::make(bytes), 0, {}, true, narrow});
+inline StagedImagePtr make_staged_image(std::uint64_t bytes) {
+  return std::make_shared<StagedImage>(StagedImage{Buffer::make(bytes), 0, {}, true});
 }
 // Nobody but its pool has it, and no frame its bytes.
 inline bool idle(const StagedImagePtr& image) { return image.use_count() == 1 && image->bytes.use_count() == 1; }
-// Frees the images that were left over when the codec changed.
-inline void drop_other_width(std::vector<StagedImagePtr>& pool, bool narrow) {
-  std::erase_if(pool, [narrow](const StagedImagePtr& image) { return image->narrow != narrow; });
-}
 // out <- encode(anchor - local), payload layout of a contribution of the fragment. With error feedback
 // out <- encode((anchor - local) + residual), left <- what that leaves out; both dense f32 of the fragment.
 struct Stage {
@@ -161,20 +157,14 @@ struct AdoptFragment {  // training thread: local <- formula(next, local, anchor
   ConstBufferPtr sent;         // rebase: contribution payload that was merged, or null
   bool reset_inner_state = false;
   bool half = false;           // the version is one (fragment/plan.h)
-  bool narrow = false, sent_narrow = false;  // `image` is, and `sent` is
 
   void take(PayloadKind kind, ConstBufferPtr bytes) {
     image = kind == PayloadKind::kOwn ? nullptr : std::move(bytes);
     change = is_change(kind);
     half = is_half(kind);
-    narrow = is_narrow(kind);
-  }
-  void take_sent(const StagedImage& copy) {
-    sent = copy.bytes;
-    sent_narrow = copy.narrow;
   }
   bool rounds() const { return change && half; }
-  PayloadKind layout() const { return change ? change_kind(narrow) : half ? PayloadKind::kHalfImage : PayloadKind::kImage; }
+  PayloadKind layout() const { return change ? PayloadKind::kChange : half ? PayloadKind::kHalfImage : PayloadKind::kImage; }
 };
 struct PrepareAdoption {  // this will probably be asked for at the next boundary; nothing changes yet
   AdoptFragment adoption;
@@ -202,7 +192,6 @@ struct Cut {
     std::uint64_t step = 0;  // after which it was staged
     std::uint64_t to = 0;
     ConstBufferPtr payload;
-    bool narrow = false;
   };
   struct Work {
     Version adopted;

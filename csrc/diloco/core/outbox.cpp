@@ -2,7 +2,22 @@
 
 #include <algorithm>
 
+#include "diloco/codec/entropy.h"
+
 namespace diloco {
+namespace {
+
+// Replaces the chunk's bytes by packed ones, if those are fewer.
+void pack(const Image& image, std::uint64_t chunk_bytes, OutFrame& chunk) {
+  const bool is_ready = !image.packed.empty() && image.chunk_bytes == chunk_bytes;
+  const ConstBufferPtr packed = is_ready ? image.packed.at(chunk.header.offset / chunk_bytes) : pack_chunk(chunk.slice.bytes());
+  if (!packed) return;
+  chunk.slice = {packed, 0, packed->size()};
+  chunk.header.codec = kPackedChunk;
+  chunk.checksum_known = false;
+}
+
+}  // namespace
 
 void Outbox::reset(std::uint64_t granted, std::uint64_t window) {
   waiting_.clear();
@@ -79,7 +94,8 @@ Outbox::Batch Outbox::take(const Header& header, std::uint64_t chunk_bytes, std:
         sending_->read(offset_, {copy->data(), size});
         chunk.slice = {std::move(copy), 0, size};
       }
-      credit_.spend(size);
+      if (sending_->packs) pack(sending_->image, chunk_bytes, chunk);
+      credit_.spend(chunk.slice.size);
       offset_ += size;
       batch.frames.push_back(std::move(chunk));
     }

@@ -28,6 +28,7 @@ struct Transfer {
   std::uint64_t total = 0;                   // without bytes: `read` makes them chunk by chunk
   std::function<void(std::uint64_t offset, std::span<std::byte> out)> read;
   std::uint64_t tag = 0;                     // the owner's
+  bool packs = false;                        // Its chunks are entropy-coded. Credit counts them as they are sent.
 };
 
 class Outbox {

@@ -36,10 +36,9 @@ struct PartFragment : HeldVersions {
   auto find_copy(std::uint64_t step, const Version& base) {
     return std::find_if(copies.begin(), copies.end(), [&](const PartCopy& copy) { return copy.step == step && copy.base == base; });
   }
-  StagedImagePtr idle_image(std::uint64_t bytes, bool narrow) {
-    drop_other_width(pool, narrow);
+  StagedImagePtr idle_image(std::uint64_t bytes) {
     const auto again = std::find_if(pool.begin(), pool.end(), idle);
-    return again != pool.end() ? *again : pool.emplace_back(make_staged_image(bytes, narrow));
+    return again != pool.end() ? *again : pool.emplace_back(make_staged_image(bytes));
   }
   void keep(PartCopy copy) {
     if (const auto same = find_copy(copy.step, copy.base); same != copies.end()) copies.erase(same);
@@ -257,7 +256,8 @@ class PartCore::Impl {
         }
       }
       if (!order.stage) continue;
-      const StagedImagePtr image = fragment.idle_image(model.payload(p, contribution_kind(order.narrow)).bytes, order.narrow);
+      const StagedImagePtr image = fragment.idle_image(model.payload(p, PayloadKind::kContribution).bytes);
+      image->coarseness = order.coarseness;
       fragment.staging = PartCopy{made, made - fragment.from_steps, fragment.adopted, image};
       actions.push_back(Stage{p, fragment.staging->image, nullptr, nullptr, rounding_seed(settings, orders.incarnation, p, made)});
     }
@@ -272,7 +272,7 @@ class PartCore::Impl {
     for (const PartFragment& fragment : fragments) {
       Cut::Work& work = cut.fragments.emplace_back(Cut::Work{fragment.adopted, 0, {}});
       for (const PartCopy& copy : fragment.copies) {
-        if (copy.step > fragment.from_steps) work.sent.push_back({copy.step, 0, copy.image->bytes, copy.image->narrow});
+        if (copy.step > fragment.from_steps) work.sent.push_back({copy.step, 0, copy.image->bytes});
       }
     }
     actions.push_back(std::move(cut));
@@ -315,7 +315,7 @@ class PartCore::Impl {
         throw std::logic_error(fmt::format("part {}: version {} of fragment {} contains the copy of step {}, which is no "
                                            "longer here", options.part, to_string(order.adopt), p, order.sent_step));
       }
-      if (order.formula == AdoptFormula::kRebase) action.take_sent(*copy->image);
+      if (order.formula == AdoptFormula::kRebase) action.sent = copy->image->bytes;
     }
     if (order.prepare) return actions.push_back(PrepareAdoption{std::move(action)});
     if (!order.back) {

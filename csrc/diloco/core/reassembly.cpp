@@ -6,6 +6,7 @@
 
 #include <fmt/format.h>
 
+#include "diloco/codec/entropy.h"
 #include "diloco/kernels/kernels.h"
 
 namespace diloco {
@@ -69,7 +70,7 @@ std::string Reassembly::enter(const Header& header) {
 Reassembly::Outcome Reassembly::chunk(const Header& header, std::span<const std::byte> payload) {
   Lane& lane = lanes_.at(header.lane);
   if (lane.transfer == 0) return {"CHUNK without BEGIN", {}, {}};
-  if (header.codec != 0) return {fmt::format("CHUNK claims codec {}; expected 0", header.codec), {}, {}};
+  if (header.codec > kPackedChunk) return {fmt::format("CHUNK claims codec {}; expected 0 or 1", header.codec), {}, {}};
   if (header.transfer != lane.transfer) {
     return {fmt::format("CHUNK of transfer {} inside transfer {}", header.transfer, lane.transfer), {}, {}};
   }
@@ -83,6 +84,12 @@ Reassembly::Outcome Reassembly::chunk(const Header& header, std::span<const std:
     return {fmt::format("CHUNK of {} bytes runs over the end: {} of {} are in", payload.size(), lane.at, open.total), {}, {}};
   }
   const std::uint64_t whole = std::min(chunk_bytes_, open.total - lane.at);
+  if (header.codec == kPackedChunk) {
+    thread_local std::vector<std::byte> unpacked;  // A syncer has too many sessions for a buffer in each.
+    unpacked.resize(whole);
+    if (whole == 0 || !unpack_chunk(payload, unpacked)) return {fmt::format("packed CHUNK does not hold {} bytes", whole), {}, {}};
+    payload = unpacked;
+  }
   if (lanes_.size() > 1 && payload.size() != whole) {
     return {fmt::format("CHUNK of {} bytes at byte {}; with {} lanes it has {}", payload.size(), lane.at, lanes_.size(), whole),
             {}, {}};

@@ -31,7 +31,7 @@ class Reassembly {
     BufferPtr bytes;                  // with complete; null if it was skipped
   };
 
-  // Forgets everything. With several lanes every chunk but a transfer's last has `chunk_bytes`; with one lane any size.
+  // Forgets everything. With several lanes, or if it is packed, every chunk but a transfer's last has `chunk_bytes`; else any size.
   void reset(std::uint32_t lanes = 1, std::uint64_t chunk_bytes = 0);
 
   // This BEGIN is the same transfer's as one that came on another lane: for follow(), not for begin().

@@ -160,10 +160,8 @@ PayloadLayouts payload_layouts(const Layout& layout, const Plan& plan, const Set
   if (part.empty()) return payload_layouts(layout, plan, settings);
   PayloadLayouts payloads = payload_layouts(layout_of_part(layout, part), plan_of_part(plan, part), settings);
   for (FragmentId p = 0; p < plan.size(); ++p) {
-    for (const bool narrow : {false, true}) {
-      const PartMap cut(layout, payload_layout(layout, plan, p, change_kind(narrow), settings), part);
-      for (const bool half : {false, true}) payloads[p][static_cast<std::size_t>(change_kind(narrow, half))] = {{}, 0, cut.bytes()};
-    }
+    const PartMap cut(layout, payload_layout(layout, plan, p, PayloadKind::kChange, settings), part);
+    for (const auto kind : {PayloadKind::kChange, PayloadKind::kHalfChange}) payloads[p][static_cast<std::size_t>(kind)] = {{}, 0, cut.bytes()};
   }
   return payloads;
 }

@@ -1,4 +1,5 @@
 #include <algorithm>
+#include <cmath>
 
 #include "diloco/base/errors.h"
 #include "diloco/fragment/buffers.h"
@@ -7,6 +8,8 @@
 
 namespace diloco {
 namespace {
+
+constexpr double kCoarsenessThatHalves = 10.0;
 
 Codec of_wire_dtype(WireDtype dtype, const TensorSpec& tensor) {
   switch (dtype) {
@@ -26,7 +29,6 @@ Codec of_wire_dtype(WireDtype dtype, const TensorSpec& tensor) {
 Codec segment_codec(PayloadKind kind, const TensorSpec& tensor, const Settings& settings) {
   if (tensor.buffer) return Codec::kF32;
   switch (kind) {
-    case PayloadKind::kNarrowContribution:
     case PayloadKind::kContribution:
       return tensor.shape.size() < 2 ? Codec::kF32 : of_wire_dtype(settings.wire_dtype, tensor);
     case PayloadKind::kOwn:
@@ -34,8 +36,6 @@ Codec segment_codec(PayloadKind kind, const TensorSpec& tensor, const Settings& 
     case PayloadKind::kImage:
       return settings.sends_changes() ? Codec::kF32 : of_wire_dtype(settings.downlink_dtype, tensor);
     case PayloadKind::kHalfImage: return tensor.shape.size() < 2 ? Codec::kF32 : Codec::kBf16;
-    case PayloadKind::kNarrowChange:
-    case PayloadKind::kNarrowHalfChange:
     case PayloadKind::kHalfChange:
     case PayloadKind::kChange:
       return tensor.shape.size() < 2 ? Codec::kF32 : of_wire_dtype(settings.downlink_dtype, tensor);
@@ -65,6 +65,16 @@ std::uint64_t codec_bytes(Codec codec, std::uint64_t n) {
   return 0;
 }
 
+double packed_share(kernels::Coarseness coarseness) { return std::exp2(-coarseness / kCoarsenessThatHalves); }
+
+kernels::Coarseness coarseness_for_share(double share) {
+  return static_cast<kernels::Coarseness>(std::clamp<double>(std::round(-kCoarsenessThatHalves * std::log2(share)), 0.0, kernels::kMostCoarseness));
+}
+
+std::uint64_t PayloadLayout::packed_bytes(kernels::Coarseness coarseness) const {
+  return bytes - int4_bytes + static_cast<std::uint64_t>(static_cast<double>(int4_bytes) * packed_share(coarseness));
+}
+
 PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId fragment, PayloadKind kind,
                              const Settings& settings) {
   PayloadLayout result;
@@ -76,7 +86,6 @@ PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId 
     segment.buffer = tensor.buffer;
     segment.verbatim = is_verbatim(tensor);
     segment.codec = segment_codec(kind, tensor, settings);
-    if (is_narrow(kind) && segment.codec == Codec::kInt4) segment.codec = kNarrowCodec;
     segment.halved = segment_codec(PayloadKind::kHalfImage, tensor, settings) == Codec::kBf16;
     segment.rows = plan.fragments[fragment].rows_of(index);
     segment.first = first_element(tensor, segment.rows);
@@ -85,6 +94,7 @@ PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId 
     segment.byte_offset = segment_start(result.bytes);
     result.numel += segment.numel;
     result.bytes = segment.byte_offset + codec_bytes(segment.codec, segment.numel);
+    if (segment.codec == Codec::kInt4) result.int4_bytes += result.bytes - segment.byte_offset;
     result.segments.push_back(segment);
   }
   return result;

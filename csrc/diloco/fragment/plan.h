@@ -12,6 +12,7 @@
 #include "diloco/base/types.h"
 #include "diloco/fragment/layout.h"
 #include "diloco/fragment/rows.h"
+#include "diloco/kernels/kernels.h"
 
 namespace diloco {
 
@@ -101,25 +102,26 @@ struct PayloadLayout {
   std::vector<Segment> segments;
   std::uint64_t numel = 0;
   std::uint64_t bytes = 0;
+  std::uint64_t int4_bytes = 0;  // of those
+
+  // About how many bytes it takes on a link.
+  std::uint64_t packed_bytes(kernels::Coarseness coarseness) const;
 };
+// What is left of int4's bytes after entropy coding, for normal values: a coarseness of 10 halves them. Other values take fewer.
+double packed_share(kernels::Coarseness coarseness);
+// The coarseness that leaves the nearest share.
+kernels::Coarseness coarseness_for_share(double share);
+constexpr double kInt4Bits = 4.0;  // what the settings call a share of 1
+inline kernels::Coarseness coarseness_for_bits(double bits) { return coarseness_for_share(bits / kInt4Bits); }
 
 enum class PayloadKind : std::uint8_t {
-  kContribution = 0, kAnchor = 1, kImage = 2, kChange = 3, kHalfImage = 4, kHalfChange = 5, kOwn = 6,
-  kNarrowChange = 7, kNarrowHalfChange = 8, kNarrowContribution = 9
+  kContribution = 0, kAnchor = 1, kImage = 2, kChange = 3, kHalfImage = 4, kHalfChange = 5, kOwn = 6
 };
-constexpr std::size_t kPayloadKinds = 10;
+constexpr std::size_t kPayloadKinds = 7;
 // A half version is exact in 16 bits: who adds its change then rounds the `halved` segments to bf16, and its image has them in bf16.
-// kOwn has no bytes: the version is the weights that the learner started with. A narrow payload has kNarrowCodec where the other has
-// int4. Messages call a narrow contribution kContribution, with a flag, because either answers a request.
-constexpr Codec kNarrowCodec = Codec::kInt2;
-constexpr PayloadKind contribution_kind(bool narrow) { return narrow ? PayloadKind::kNarrowContribution : PayloadKind::kContribution; }
-constexpr PayloadKind change_kind(bool narrow, bool half = false) {
-  if (narrow) return half ? PayloadKind::kNarrowHalfChange : PayloadKind::kNarrowChange;
-  return half ? PayloadKind::kHalfChange : PayloadKind::kChange;
-}
-constexpr bool is_narrow(PayloadKind kind) { return kind >= PayloadKind::kNarrowChange; }
-constexpr bool is_half(PayloadKind kind) { return kind == PayloadKind::kHalfImage || kind == change_kind(is_narrow(kind), true); }
-constexpr bool is_change(PayloadKind kind) { return kind == change_kind(is_narrow(kind), is_half(kind)); }
+// kOwn has no bytes: the version is the weights that the learner started with.
+constexpr bool is_half(PayloadKind kind) { return kind == PayloadKind::kHalfImage || kind == PayloadKind::kHalfChange; }
+constexpr bool is_change(PayloadKind kind) { return kind == PayloadKind::kChange || kind == PayloadKind::kHalfChange; }
 // contribution: settings.wire_dtype, 1-D and 0-d tensors always f32. anchor: all f32. image: settings.downlink_dtype
 // (param: bf16 parameters travel as bf16, everything else as f32), or with a compressed downlink all f32. change, only with
 // that: what takes who holds one image to the next, in settings.downlink_dtype, 1-D and 0-d tensors always f32.

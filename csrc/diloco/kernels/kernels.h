@@ -89,6 +89,12 @@ struct StepOut {
 };
 bool merge_step(const StepIn& in, const StepOut& out, std::uint64_t n);
 
+// How coarsely int4 rounds, so that entropy coding can shorten it. Its format and its decoder are the same for every value. With c > 0, the
+// scale is c / 8 of the group's mean |x|, within max |x| / 7 and max |x|, and is rounded up to three significant bits. A code is rounded
+// away from zero only from c / 128 beyond the half way on, because most values between two levels lie nearer to the smaller one.
+using Coarseness = std::uint8_t;
+constexpr Coarseness kMostCoarseness = 20;
+
 // What is encoded: value_i = (anchor_i - local_i) + residual_i, each operation rounded to f32. `local` null: anchor_i alone;
 // `residual` null: none. `left` (may be null; may be `residual`) <- what the encoded form leaves out: value_i - decoded_i.
 struct Values {
@@ -97,6 +103,7 @@ struct Values {
   const float* residual = nullptr;
   float* left = nullptr;
   Precision precision = Precision::kF32;  // of `local`
+  Coarseness coarseness = 0;
 };
 
 // A tensor in bf16. With a seed rounding is stochastic: up or down with the probabilities that make the mean exact, drawn from

@@ -55,6 +55,18 @@ DILOCO_INLINE float inverse(float scale) { return scale > 0.0f ? 1.0f / scale : 
 // To the nearest whole number, halves to even, of |x| < 2^22: the sum has no room for more.
 DILOCO_INLINE std::int32_t nearest(float x) { return std::bit_cast<std::int32_t>(x + 0x1.8p23f) - 0x4b400000; }
 
+// The scale and a code of int4 with a Coarseness above 0. With few different scales, they cost few bits too.
+DILOCO_INLINE std::uint16_t coarse_scale(float largest, float mean_size, Coarseness coarseness) {
+  const float least = largest / 7.0f, wanted = mean_size * (static_cast<float>(coarseness) / 8.0f);
+  const std::uint16_t bits = scale_bits(wanted < least ? least : wanted < largest ? wanted : largest);
+  const auto rounded = static_cast<std::uint16_t>((bits + 31u) & ~31u);
+  return rounded < 0x7f80u ? rounded : kNanScale;
+}
+DILOCO_INLINE std::int32_t coarse_code(float steps, Coarseness coarseness) {
+  const std::uint32_t bias = std::bit_cast<std::uint32_t>(0.5f - static_cast<float>(coarseness) / 128.0f);
+  return static_cast<std::int32_t>(steps + std::bit_cast<float>(bias | (std::bit_cast<std::uint32_t>(steps) & 0x80000000u)));
+}
+
 // The finaliser of MurmurHash3: every bit of x changes every bit of the result with probability one half.
 DILOCO_INLINE std::uint32_t mixed(std::uint32_t x) {
   x = (x ^ (x >> 16)) * 0x85ebca6bu;

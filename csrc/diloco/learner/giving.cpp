@@ -10,11 +10,10 @@ namespace diloco {
 
 void Learner::Impl::route(Cut& action) {
   if (!options.gives_state) return;
-  cutting = Cutting{std::move(action), {}, {}, adoptions.size()};
+  cutting = Cutting{std::move(action), {}, adoptions.size()};
   if (options.island && options.island->rank.replica) return;  // another rank has the same numbers
   for (FragmentId p = 0; p < cutting->action.fragments.size(); ++p) {
     cutting->pieces.push_back(pieces_of(p, PayloadKind::kContribution));
-    cutting->narrow_pieces.push_back(pieces_of(p, PayloadKind::kNarrowContribution));
   }
 }
 
@@ -39,8 +38,7 @@ void Learner::Impl::record_cut(std::size_t adopted) {
       };
       mover.copy_displacement(piece.slice(), room(0));
       for (const Cut::Sent& sent : now.action.fragments[p].sent) {
-        const Piece& encoded = sent.narrow ? at(now.narrow_pieces[p])[i] : piece;
-        decode(encoded.codec, sent.payload->data() + encoded.byte_offset, piece.numel, room(sent.step));
+        decode(piece.codec, sent.payload->data() + piece.byte_offset, piece.numel, room(sent.step));
       }
     }
   }

@@ -16,7 +16,7 @@ bool HostPasses::encode(const StageInto& into, const Load& load, std::size_t sla
     const Load::Part& run = runs[i];
     const Piece& piece = run.item.piece;
     const Loss loss = loss_of(into, piece, run.first);
-    const kernels::Values difference{run.anchor(), values + run.offset, loss.residual, loss.left, piece.precision};
+    const kernels::Values difference{run.anchor(), values + run.offset, loss.residual, loss.left, piece.precision, loss.coarseness};
     std::byte* out = &into.out[Covering(piece, run.first, run.count).byte_offset];
     if (!encode_checked(piece.codec, difference, loss.at, run.count, loss.seed, out)) finite = false;
   });

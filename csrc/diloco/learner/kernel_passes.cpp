@@ -82,7 +82,7 @@ bool KernelPasses::encode(const StageInto& into, const Load& load, std::size_t s
     const cuda::In local = cuda::in_f32(slabs_.device(slab) + part.offset);
     std::byte* out = as_payload(slabs_.device(payload_) + used);
     if (const auto kind = quantiser_of(piece.codec)) {
-      quantised.push_back({part.count, anchor, local, nullptr, nullptr, out, *kind, piece.precision});
+      quantised.push_back({part.count, anchor, local, nullptr, nullptr, out, *kind, piece.precision, into.loss.coarseness});
     } else {
       const std::uint64_t index = loss_of(into, piece, part.first).at;
       plain.push_back({part.count, anchor, local, {out, piece.codec == Codec::kBf16}, into.loss.seed, index, piece.precision});

@@ -130,7 +130,7 @@ void Learner::Impl::execute(std::vector<LearnerAction> actions) {
 }
 
 void Learner::Impl::route(Stage& action) {
-  const Range pieces_to_stage = pieces_of(action.fragment, contribution_kind(action.out->narrow));
+  const Range pieces_to_stage = pieces_of(action.fragment, PayloadKind::kContribution);
   stages.push_back(Staging{std::move(action), pieces_to_stage, settings().chunk_bytes});
 }
 
@@ -145,7 +145,7 @@ Learner::Impl::Adoption Learner::Impl::adoption_of(AdoptFragment action) {
       adoption.part_of_change.emplace(layout(), change, held, payload(action.fragment, PayloadKind::kImage));
     }
   }
-  if (action.sent) adoption.sent = pieces_of(action.fragment, contribution_kind(action.sent_narrow));
+  if (action.sent) adoption.sent = pieces_of(action.fragment, PayloadKind::kContribution);
   adoption.action = std::move(action);
   return adoption;
 }

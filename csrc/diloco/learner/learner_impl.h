@@ -170,7 +170,7 @@ struct Learner::Impl {
   Adoption adoption_of(AdoptFragment action);
   struct Cutting {
     Cut action;
-    std::vector<Range> pieces, narrow_pieces;  // by fragment
+    std::vector<Range> pieces;  // by fragment
     std::size_t after_adoptions = 0;
   };
   using Outgoing = std::variant<ConnectChannel, DropChannel, SendOn>;

@@ -110,7 +110,8 @@ void Mover::write_windows() {
 bool Mover::encode_run(const StageInto& into, const Piece& piece, const float* local, std::uint64_t first, std::uint64_t count,
                        std::byte* out) {
   const Loss loss = loss_of(into, piece, first);
-  return encode_checked(piece.codec, {origin(piece) + first, local + first, loss.residual, loss.left}, loss.at, count, loss.seed, out);
+  const kernels::Values values{origin(piece) + first, local + first, loss.residual, loss.left, kernels::Precision::kF32, loss.coarseness};
+  return encode_checked(piece.codec, values, loss.at, count, loss.seed, out);
 }
 
 void Mover::write(Window& window) {

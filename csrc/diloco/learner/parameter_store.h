@@ -23,6 +23,7 @@ struct Loss {
   const float* residual = nullptr;
   float* left = nullptr;
   std::uint64_t seed = 0, at = 0;
+  kernels::Coarseness coarseness = 0;
 };
 
 // A tensor of the store, or some of its rows. Arrays that go with it begin at its first element.

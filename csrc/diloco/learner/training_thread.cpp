@@ -19,7 +19,8 @@ void Learner::Impl::stage_all(bool late) {
   into.clear();
   for (const Staging& staging : stages) {
     const Stage& action = staging.action;
-    const Loss loss{action.residual ? action.residual->f32() : nullptr, action.left ? action.left->f32() : nullptr, action.seed};
+    const Loss loss{action.residual ? action.residual->f32() : nullptr, action.left ? action.left->f32() : nullptr, action.seed, 0,
+                    action.out->coarseness};
     StagedImage& image = *action.out;
     into.push_back({at(staging.pieces), {image.bytes->data(), image.bytes->size()}, loss, &image, staging.chunk_bytes});
     if (mover.device()) copying.push_back(action);

@@ -3,6 +3,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/codec/codec.h"
+#include "diloco/codec/entropy.h"
 #include "diloco/merge/merge.h"
 
 namespace diloco {
@@ -15,6 +16,15 @@ void add_checksums(Image* image, const Parallel& parallel) {
   parallel(image->checksums.size(), [&](std::size_t i) {
     const std::uint64_t begin = i * chunk;
     image->checksums[i] = checksum(all.subspan(begin, std::min<std::uint64_t>(chunk, all.size() - begin)));
+  });
+}
+
+void add_packed_chunks(Image* image, const Parallel& parallel) {
+  const std::span<const std::byte> all = image->bytes->bytes();
+  image->packed.resize((all.size() + image->chunk_bytes - 1) / image->chunk_bytes);
+  parallel(image->packed.size(), [&](std::size_t i) {
+    const std::uint64_t begin = i * image->chunk_bytes;
+    image->packed[i] = pack_chunk(all.subspan(begin, std::min<std::uint64_t>(image->chunk_bytes, all.size() - begin)));
   });
 }
 

@@ -32,9 +32,11 @@ struct Image {
   ConstBufferPtr bytes;
   std::uint64_t chunk_bytes = 0;
   std::vector<std::uint64_t> checksums;
+  std::vector<ConstBufferPtr> packed = {};  // Each chunk as codec/entropy.h has packed it, if that is done already.
 };
 // Once for all receivers. No bytes, no chunks. Throws ConfigError if chunk_bytes is 0.
 void add_checksums(Image* image, const Parallel& parallel);
+void add_packed_chunks(Image* image, const Parallel& parallel);
 
 // The syncer's copy of one fragment. Immutable once published.
 struct FragmentState {
@@ -70,7 +72,7 @@ struct MergeMember {
   ConstBufferPtr base_image;
   // Of an island whose ranks have encoded their parts in blocks: the layout of `payload`. Its norms must be known.
   std::shared_ptr<const PartedLayout> parted = nullptr;
-  bool narrow = false;
+  std::shared_ptr<const PayloadLayout> layout = nullptr;  // if it is not the job's; only in replays of 0.5.0 and before
 };
 
 bool has_weight(const MergeMember& member);
@@ -93,12 +95,12 @@ struct MergeJob {
   PayloadLayout change;
   bool as_sent = false;  // the next theta is rounded to its image, so that the syncer holds exactly what learners hold
   std::optional<PayloadLayout> half;  // with a shadow: the next version is a half one, whose image has this layout
-  PayloadLayout narrow_in;            // of the members that are narrow
+  kernels::Coarseness coarseness = 0;  // of the change
   bool stored = false;                // the next version goes to a state directory
   float retraction = 0.0f;            // with Nesterov: so many times the previous outer state are added to theta
   float lookahead = 0.0f;             // with a shadow: it follows the next theta plus so many times this outer step; only in replays of 0.4.0
 
-  const PayloadLayout& layout_of(const MergeMember& member) const { return member.narrow ? narrow_in : in; }
+  const PayloadLayout& layout_of(const MergeMember& member) const { return member.layout ? *member.layout : in; }
 };
 
 // The image is a buffer of its own. Else it is theta itself: the same bytes are not kept twice.

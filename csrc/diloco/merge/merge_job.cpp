@@ -14,8 +14,6 @@ FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentI
   format.image_layout = payload_layout(layout, plan, p, PayloadKind::kImage, settings);
   format.change_layout = payload_layout(layout, plan, p, PayloadKind::kChange, settings);
   format.half_layout = payload_layout(layout, plan, p, PayloadKind::kHalfImage, settings);
-  format.narrow_contribution = payload_layout(layout, plan, p, PayloadKind::kNarrowContribution, settings);
-  format.narrow_change = payload_layout(layout, plan, p, PayloadKind::kNarrowChange, settings);
   format.use_rda = rda_segments(layout, format.contribution, settings);
   format.iso = iso_plan(layout, format.contribution, settings);
   return format;
@@ -32,7 +30,6 @@ MergeJob merge_job(const Settings& settings, const FragmentFormat& format, std::
                    const ConstBufferPtr& image) {
   MergeJob job;
   job.in = format.contribution;
-  job.narrow_in = format.narrow_contribution;
   job.out = format.image_layout;
   job.use_rda = format.use_rda;
   job.iso = format.iso;

@@ -13,12 +13,9 @@ namespace diloco {
 
 // How one fragment's payloads look, and by which rule each of its tensors is merged.
 struct FragmentFormat {
-  PayloadLayout contribution, anchor, image_layout, change_layout, half_layout, narrow_contribution, narrow_change;
+  PayloadLayout contribution, anchor, image_layout, change_layout, half_layout;
   std::vector<bool> use_rda;
   IsoPlan iso;
-
-  const PayloadLayout& contribution_as(bool narrow) const { return narrow ? narrow_contribution : contribution; }
-  const PayloadLayout& change_as(bool narrow) const { return narrow ? narrow_change : change_layout; }
 };
 FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentId fragment, const Settings& settings);
 

@@ -176,7 +176,7 @@ void NextState::follow(std::size_t index, std::uint64_t begin, std::uint64_t cou
     kernels::add_scaled(target, 1.0f, next, count);
     target = next;
   }
-  encode(change.codec, {.anchor = target, .local = shadow}, begin, count, 0, encoded);
+  encode(change.codec, {.anchor = target, .local = shadow, .coarseness = job_.coarseness}, begin, count, 0, encoded);
   decode_onto(shadow, change.codec, encoded, count, next);
   if (job_.half) {
     const Segment& half = job_.half->segments[index];

@@ -37,19 +37,25 @@ void LinkMeter::uploaded(FragmentId fragment, std::uint64_t bytes, TimePoint now
   progress_at_ = now;
 }
 
-void LinkMeter::sent(std::uint64_t bytes, bool last, TimePoint now) {
+void LinkMeter::sent(std::uint64_t bytes, bool last, TimePoint now, std::uint64_t framing) {
   unsent_ = last ? 0 : unsent_ - std::min(unsent_, bytes);
   if (bytes == 0) return;
   sent_ += bytes;
-  unacknowledged_.push_back({sent_, now});
+  unacknowledged_.push_back({sent_, now, framing});
 }
 
 void LinkMeter::acknowledged(std::uint64_t bytes, TimePoint now) {
   bytes = std::min(bytes, bytes_in_flight());
   if (bytes == 0) return;
-  quickest_acknowledgement_s_ = std::min(quickest_acknowledgement_s_, now - unacknowledged_.front().at);
-  // Until the round trip is known, only bytes that queued behind others tell a narrow link from a long one.
-  if (round_trip_s_ || unacknowledged_.front().at < acknowledged_at_) down_.add(bytes, now - downlink_busy_since());
+  const Seconds took = now - unacknowledged_.front().at;
+  quickest_acknowledgement_s_ = std::min(quickest_acknowledgement_s_, took);
+  std::uint64_t framing = 0;
+  for (const Batch& batch : unacknowledged_) framing += batch.end <= acknowledged_ + bytes ? batch.framing : 0;
+  // Until the round trip is known, only bytes that queued behind others, or took far longer than an earlier answer, tell a narrow link
+  // from a long one.
+  if (round_trip_s_ || unacknowledged_.front().at < acknowledged_at_ || took > 4.0 * quickest_acknowledgement_s_) {
+    down_.add(bytes + framing, now - downlink_busy_since());
+  }
   acknowledged_ += bytes;
   acknowledged_at_ = now;
   while (!unacknowledged_.empty() && unacknowledged_.front().end <= acknowledged_) unacknowledged_.pop_front();

@@ -29,15 +29,20 @@ struct Traffic {
 
 class LinkMeter {
  public:
+  // WELCOME is sent, and its answer arrives. That tells the latency of the first download from its length.
+  void welcomed(TimePoint now) { acknowledged_at_ = now; }
+  void answered(TimePoint now) { quickest_acknowledgement_s_ = std::min(quickest_acknowledgement_s_, now - acknowledged_at_); }
+
   // The uplink: a PULL is sent, its BEGIN arrives, chunks arrive, and the upload ends, complete or not.
   void pulled(FragmentId fragment, std::uint64_t bytes, TimePoint now);
   void upload_began(FragmentId fragment, TimePoint now);
   void uploaded(FragmentId fragment, std::uint64_t bytes, TimePoint now);
   void upload_ended(FragmentId fragment) { owed_.erase(fragment); }
 
-  // The downlink: bytes enter the outbox, leave it, and are acknowledged. `last`: the outbox is empty now.
+  // The downlink: bytes enter the outbox, leave it, and are acknowledged. `last`: the outbox is empty now. `framing`: the
+  // headers of packed chunks. Those chunks may be far shorter than expected, and the link would then seem slow for the headers' time.
   void queued(std::uint64_t bytes) { unsent_ += bytes; }
-  void sent(std::uint64_t bytes, bool last, TimePoint now);
+  void sent(std::uint64_t bytes, bool last, TimePoint now, std::uint64_t framing = 0);
   void acknowledged(std::uint64_t bytes, TimePoint now);
   // What is queued now is the model that a learner needs when it joins or returns.
   void mark_joining() { joined_at_byte_ = sent_ + unsent_; }
@@ -45,6 +50,8 @@ class LinkMeter {
   void mark_first_weights() { first_weights_end_ = sent_ + unsent_; }
 
   LinkCost cost() const { return {up_.per_byte(), down_.per_byte()}; }
+  bool is_timed() const { return up_.is_timed() || down_.is_timed(); }
+  bool is_uploading() const { return !owed_.empty() && !asked_while_idle_; }
   bool joining() const { return acknowledged_ < std::min(joined_at_byte_, sent_ + unsent_); }
   std::uint64_t first_weights_left() const {
     return std::max(acknowledged_, std::min(first_weights_end_, sent_ + unsent_)) - acknowledged_;
@@ -65,6 +72,7 @@ class LinkMeter {
   class Rate {
    public:
     void add(std::uint64_t bytes, Seconds took);
+    bool is_timed() const { return bytes_.has_value(); }
     double per_byte() const { return seconds_.value_or(0.0) / bytes_.value_or(1.0); }
 
    private:
@@ -73,6 +81,7 @@ class LinkMeter {
   struct Batch {
     std::uint64_t end = 0;  // sent_ after it
     TimePoint at = 0.0;
+    std::uint64_t framing = 0;
   };
 
   // When the oldest unacknowledged byte began to count against the downlink, as its acknowledgement will show it.

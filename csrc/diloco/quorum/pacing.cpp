@@ -5,8 +5,6 @@
 namespace diloco {
 namespace {
 
-constexpr double kMostStretch = 8.0;  // times sync_every; in int2 that is about the longest interval that the preset is tuned for
-
 // The value that has `rank` smaller ones below it, or the largest; 0 if there is none.
 double ranked(std::vector<double>& values, std::size_t rank) {
   if (values.empty()) return 0.0;
@@ -47,8 +45,7 @@ Pacing::Pacing(std::span<const LearnerSpeed> learners, const Traffic& model, con
 }
 
 LinkCost Pacing::expected(const LinkCost& measured) const {
-  const double up = median_.up > 0.0 ? std::max(median_.up, measured.down) : 0.0;
-  return {measured.up > 0.0 ? measured.up : up, measured.down > 0.0 ? measured.down : median_.down};
+  return {measured.up > 0.0 ? measured.up : std::max(median_.up, measured.down), measured.down > 0.0 ? measured.down : median_.down};
 }
 
 Seconds Pacing::cycle_s(const LinkCost& measured, std::uint64_t backlog) const {

@@ -12,6 +12,8 @@
 
 namespace diloco {
 
+constexpr double kMostStretch = 8.0;  // Rounds wait for a link that needs up to so many times sync_every for one sync.
+
 struct LearnerSpeed {
   LinkCost link;
   Seconds step_s = 0.0;       // 0: not known yet

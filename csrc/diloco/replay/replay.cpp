@@ -20,6 +20,17 @@ namespace diloco {
 
 namespace {
 
+// Logs of 0.5.0 and before call a payload narrow if it has int2 where the settings say int4.
+PayloadLayout in_int2(PayloadLayout layout) {
+  layout.bytes = layout.int4_bytes = 0;
+  for (Segment& segment : layout.segments) {
+    if (segment.codec == Codec::kInt4) segment.codec = Codec::kInt2;
+    segment.byte_offset = segment_start(layout.bytes);
+    layout.bytes = segment.byte_offset + codec_bytes(segment.codec, segment.numel);
+  }
+  return layout;
+}
+
 // The library would convert any number, also one that does not fit.
 template <class T = std::uint64_t>
 T count_of(const nlohmann::json& number) {
@@ -236,7 +247,8 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   job.iso.table_floor = line.json.value("table_floor", job.iso.table_floor);
   job.lookahead = line.json.value("lookahead", 0.0f);
   job.retraction = line.json.value("retraction", 0.0f);
-  if (job.shadow) job.change = fragment.format.change_as(line.json.value("narrow", false));
+  if (line.json.value("narrow", false)) job.change = in_int2(job.change);
+  job.coarseness = std::min(line.json.value("coarseness", kernels::Coarseness{0}), kernels::kMostCoarseness);
   job.share = line.json.value("share", 1.0);
   if (job.shadow && line.json.value("half", false)) job.half = fragment.format.half_layout;
   job.as_sent = line.json.value("as_sent", false);
@@ -250,8 +262,8 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
       fragment.state = nullptr;
       return {Kind::kNotCaptured, payload.trouble, {}};
     }
-    const bool narrow = member.value("narrow", false);
-    const PayloadLayout& in = fragment.format.contribution_as(narrow);
+    const auto narrow = member.value("narrow", false) ? std::make_shared<const PayloadLayout>(in_int2(job.in)) : nullptr;
+    const PayloadLayout& in = narrow ? *narrow : job.in;
     std::shared_ptr<const PartedLayout> parted;
     if (member.value("parted", false)) {
       const std::vector<Part>& parts = parts_.at(member.at("incarnation"));

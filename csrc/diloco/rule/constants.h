@@ -6,8 +6,8 @@ namespace diloco::rule {
 // The interval
 constexpr double kSyncsPerDoubling = 8.0;  // A young run doubles its interval after so many syncs, and has no outer momentum before.
 constexpr double kManyLearners = 8.0;      // From so many learners on, the interval of a long run is halved.
-constexpr double kNarrowBeyond = 2.0;      // A link that needs so many intervals for one sync gets the narrow codec.
-constexpr double kMargin = 1.25;           // A measurement must pass a limit by this factor to undo a choice.
+constexpr double kFewestBits = 1.5;  // for a value. With fewer, the outer step amplifies more rounding error than frequent syncs are worth.
+constexpr double kMargin = 1.25;     // A measurement must pass a limit by this factor to undo a choice.
 
 // The inner step
 constexpr double kMostLearners = 16.0;        // No setting grows beyond this number of learners, the largest that it was tuned for.

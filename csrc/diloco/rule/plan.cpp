@@ -36,29 +36,40 @@ void follow_schedule(const RunFacts& run, RuleState& state) {
   if (state.peak_stride == 0.0) state.peak_speed = std::max(state.peak_speed, run.speed);
 }
 
-void choose_codecs(const Settings& settings, const RunFacts& run, RuleState& state) {
-  const auto is_slow = [&](double steps, bool was) { return steps * (was ? kMargin : 1.0) > kNarrowBeyond * settings.sync_every; };
-  state.narrow_up = is_fitted(settings, "wire_dtype") && !run.has_16_bits && is_slow(run.up_steps, state.narrow_up);
-  state.narrow_down = is_fitted(settings, "downlink_dtype") && is_slow(run.down_steps, state.narrow_down);
+// The finest rounding with which a transfer of so many steps fits into a round.
+kernels::Coarseness fitting(double steps, const RuleState& state, kernels::Coarseness coarsest) {
+  return steps > 0.0 ? std::min(coarsest, coarseness_for_share(state.round_steps / steps)) : 0;
 }
 
-// A run may be short, so its interval grows with its age. It leaves the links and the merger room. Syncs in int4 leave a
+// Each change is logged and sent to all learners, so the noise of a measurement makes none.
+void choose_codecs(const Settings& settings, const RunFacts& run, RuleState& state) {
+  const auto settle = [](kernels::Coarseness& chosen, kernels::Coarseness wanted, kernels::Coarseness coarsest) {
+    const bool has_room = packed_share(wanted) > kMargin * packed_share(chosen);
+    if (wanted > chosen + 1 || has_room || wanted == coarsest || wanted == 0) chosen = wanted;
+  };
+  const kernels::Coarseness down = coarsest_down(settings);
+  settle(state.coarse_up, uplink_coarseness(settings, state, run.up_steps), coarsest_up(settings));
+  settle(state.coarse_down, is_fitted(settings, "downlink_bits") ? fitting(run.down_steps, state, down) : down, down);
+}
+
+// A run may be short, so its interval grows with its age. It leaves the merger room, and slow links stretch it. Syncs in int4 leave a
 // joining learner seven eighths of its link, for the weights and a donor's state.
 std::uint32_t choose_interval(const Settings& settings, const RunFacts& run, RuleState& state) {
   const bool wants_half = static_cast<double>(state.learners) >= kManyLearners || state.orthogonal;
-  const bool has_room = 2.0 * run.busy_steps() * (state.halved ? 1.0 : kMargin) <= settings.sync_every;
+  const bool has_room = 2.0 * run.merge_steps * (state.halved ? 1.0 : kMargin) <= settings.sync_every;
   state.halved = is_fitted(settings, "sync_every") && wants_half && has_room;
   const std::uint32_t longest = sync_every(settings, state);
   if (!is_fitted(settings, "sync_every") || !adapts(settings) || !run.has_optimizer) return longest;
   const Clock by_age = std::bit_floor(static_cast<Clock>(static_cast<double>(run.clock) / kSyncsPerDoubling));
   const Clock for_joiner = std::bit_ceil(static_cast<Clock>(std::ceil(std::min<double>(run.joining_steps, longest))));
-  const double wanted = std::max(static_cast<double>(std::max(by_age, for_joiner)), std::ceil(kMargin * run.busy_steps()));
+  const double wanted = std::max(static_cast<double>(std::max(by_age, for_joiner)), std::ceil(kMargin * run.merge_steps));
   return static_cast<std::uint32_t>(std::min<double>(wanted, longest));
 }
 
 // One step of M learners stands for M steps of the script. Each new value may recompile an optimizer, so the values are coarse.
 InnerScale scale_inner(const Settings& settings, const RunFacts& run, const RuleState& state) {
-  const double learners = std::clamp(static_cast<double>(state.learners), 1.0, kMostLearners), root = std::sqrt(learners);
+  const double learners = std::clamp(static_cast<double>(state.learners) - static_cast<double>(run.idle), 1.0, kMostLearners),
+               root = std::sqrt(learners);
   const double fits = std::clamp(room(settings, run, state), 1.0, InnerScale::kMost);
   const double rate = std::floor(10.0 * std::min(fits, root)) / 10.0;
   return {.rate = rate,
@@ -71,15 +82,31 @@ InnerScale scale_inner(const Settings& settings, const RunFacts& run, const Rule
 
 PlanResult plan(const Settings& settings, const RunFacts& run, RuleState state) {
   count_learners(run, state);
-  choose_codecs(settings, run, state);
   const std::uint32_t interval = choose_interval(settings, run, state);
-  const double steps = std::max({2.0, static_cast<double>(interval), run.busy_steps()});  // An answer needs a step to come back.
+  const double on_links =
+      std::max(run.up_steps * packed_share(coarsest_up(settings)), run.down_steps * packed_share(coarsest_down(settings)));
+  const double steps = std::max({2.0, static_cast<double>(interval), on_links, run.merge_steps});  // An answer needs a step to come back.
   const bool is_new = steps > kMargin * state.round_steps || state.round_steps > kMargin * steps;
   if (is_new || steps == interval) state.round_steps = steps;
+  choose_codecs(settings, run, state);
   follow_schedule(run, state);
   if (!scales_inner(settings)) state.inner = {};
   if (scales_inner(settings) && run.has_optimizer) state.inner = scale_inner(settings, run, state);
   return {interval, std::move(state)};
+}
+
+kernels::Coarseness uplink_coarseness(const Settings& settings, const RuleState& state, double steps) {
+  return is_fitted(settings, "wire_bits") ? fitting(steps, state, coarsest_up(settings)) : coarsest_up(settings);
+}
+
+kernels::Coarseness coarsest_up(const Settings& settings) {
+  if (settings.wire_dtype != WireDtype::kInt4) return 0;
+  return coarseness_for_bits(is_fitted(settings, "wire_bits") ? kFewestBits : settings.wire_bits);
+}
+
+kernels::Coarseness coarsest_down(const Settings& settings) {
+  if (settings.downlink_dtype != WireDtype::kInt4) return 0;
+  return coarseness_for_bits(is_fitted(settings, "downlink_bits") ? kFewestBits : settings.downlink_bits);
 }
 
 std::uint32_t sync_every(const Settings& settings, const RuleState& state) {

@@ -4,7 +4,6 @@
 // change these two. docs/design/rule.md has them as pseudocode, and constants.h has their constants.
 #pragma once
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <map>
@@ -25,18 +24,16 @@ struct RunFacts {
   Clock clock = 0;
   TimePoint now = 0.0;
   std::size_t learners = 0;       // that are connected
+  std::size_t idle = 0;           // of those, the ones that have made no step yet, or whose links are too slow for their work to count
   bool has_optimizer = false;     // Some learner has found a torch optimizer.
   bool orthogonal = false;        // At least half of the learners use Muon or a relative.
   double stride = 0.0;            // the longest of any learner at present
   double announced_stride = 0.0;  // at the top of the schedule, as a scheduler announces it
   double speed = 0.0;             // how far the weights have really moved per step, as a root mean square
   double width = 0.0;             // the mean of the matrices' shorter sides
-  bool has_16_bits = false;       // Such parameters cannot keep what the narrow codec leaves out.
-  // The steps that one sync of the model takes in the codecs of the settings, on the slowest link that rounds wait for, and to merge.
+  // The steps that one sync of the model takes without entropy coding, on the slowest link that rounds wait for, and to merge.
   double up_steps = 0.0, down_steps = 0.0, merge_steps = 0.0;
   double joining_steps = 0.0;  // that the model takes in f32, on the slowest link of a learner that is joining late
-
-  double busy_steps() const { return std::max({up_steps, down_steps, merge_steps}); }
 };
 
 // What a round of one fragment holds.
@@ -77,6 +74,11 @@ PlanResult plan(const Settings& settings, const RunFacts& run, RuleState state);
 // Call it for every round, with the facts of the last plan.
 StepResult step(const Settings& settings, const RunFacts& run, const RoundFacts& round, RuleState state);
 
+// For a learner whose uplink takes so many steps for one sync without entropy coding.
+kernels::Coarseness uplink_coarseness(const Settings& settings, const RuleState& state, double steps);
+// The most that the rule would choose on any link.
+kernels::Coarseness coarsest_up(const Settings& settings);
+kernels::Coarseness coarsest_down(const Settings& settings);
 // The interval of a long run.
 std::uint32_t sync_every(const Settings& settings, const RuleState& state);
 // The present values of the settings that is_fitted(). Those of the outer step are for a complete round whose factor is 1.

@@ -9,8 +9,12 @@ bool measures_run(const Settings& settings) { return settings.fit && settings.mo
 
 bool is_fitted(const Settings& settings, const std::string& name) {
   if (!measures_run(settings) || settings.given.contains(name)) return false;
-  if (name == "wire_dtype") return settings.adopt == Adopt::kRebase || settings.error_feedback;
-  if (name == "downlink_dtype") return true;
+  const auto is_presets_int4 = [&](const char* codec, WireDtype dtype) {
+    return dtype == WireDtype::kInt4 && !settings.given.contains(codec);
+  };
+  if (name == "wire_bits")
+    return is_presets_int4("wire_dtype", settings.wire_dtype) && (settings.adopt == Adopt::kRebase || settings.error_feedback);
+  if (name == "downlink_bits") return is_presets_int4("downlink_dtype", settings.downlink_dtype);
   return has_tuned_step(settings) && (name == "sync_every" || name == "outer_lr" || name == "outer_momentum" || name == "iso_gain");
 }
 

@@ -29,7 +29,7 @@ json factors_json(const std::map<FragmentId, float>& factors) {
 bool is_valid(const RuleState& state) {
   const auto is_positive = [](const auto& entry) { return entry.second > 0.0F && std::isfinite(entry.second); };
   return std::min({state.peak_stride, state.announced_stride, state.peak_speed, state.round_steps}) >= 0.0 && state.inner.is_valid() &&
-         std::ranges::all_of(state.factors, is_positive);
+         std::max(state.coarse_up, state.coarse_down) <= kernels::kMostCoarseness && std::ranges::all_of(state.factors, is_positive);
 }
 
 }  // namespace
@@ -44,14 +44,14 @@ std::string encode(const StoredState& stored) {
            {"peak_speed", state.peak_speed},
            {"rises_until", state.rises_until},
            {"halved", state.halved},
-           {"narrow_up", state.narrow_up},
-           {"narrow_down", state.narrow_down},
            {"round_steps", state.round_steps},
            {"inner", {state.inner.rate, state.inner.momentum_power, state.inner.variance_power}},
            {"factors", factors_json(state.factors)}};
   // The text crosses slow links whenever it changes, so it leaves out these values if they are the usual ones.
   if (state.inner.room != 1.0) out["room"] = state.inner.room;
   if (state.reached_stride != state.peak_stride) out["reached_stride"] = state.reached_stride;
+  if (state.coarse_up != 0) out["coarse_up"] = state.coarse_up;
+  if (state.coarse_down != 0) out["coarse_down"] = state.coarse_down;
   if (state.warmed_at != 0) out["warmed_at"] = state.warmed_at;
   return out.dump();
 }
@@ -70,8 +70,8 @@ std::optional<StoredState> decode(const std::string& text) {
                     .reached_stride = from.value("reached_stride", from.at("peak_stride")),
                     .warmed_at = from.value("warmed_at", Clock{0}),
                     .halved = from.at("halved"),
-                    .narrow_up = from.at("narrow_up"),
-                    .narrow_down = from.at("narrow_down"),
+                    .coarse_up = from.value("coarse_up", kernels::Coarseness{0}),
+                    .coarse_down = from.value("coarse_down", kernels::Coarseness{0}),
                     .round_steps = from.at("round_steps"),
                     .inner = {inner.at(0), inner.at(1), inner.at(2), from.value("room", 1.0)},
                     .factors = {}};

@@ -30,9 +30,9 @@ struct RuleState {
   Clock warmed_at = 0;          // when that has last risen
 
   // The choices in force
-  bool halved = false;  // the interval of a long run
-  bool narrow_up = false, narrow_down = false;
-  double round_steps = 0.0;  // that the momenta are made for
+  bool halved = false;                                 // the interval of a long run
+  kernels::Coarseness coarse_up = 0, coarse_down = 0;  // of the slowest uplink that rounds wait for, and of all downlinks
+  double round_steps = 0.0;                            // that the momenta are made for
   InnerScale inner;
   std::map<FragmentId, float> factors;  // on the outer step. A fragment that is not listed has 1.
 

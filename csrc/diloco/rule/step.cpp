@@ -12,9 +12,6 @@
 namespace diloco::rule {
 namespace {
 
-// Stands for no momentum. A trace stays in the outer state, because the syncer recognises a sparsity mask by that state's zeros.
-constexpr double kNoMomentum = 1e-6;
-
 double momentum_for(const RuleState& state) { return std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps)); }
 
 // The step of the settings, with the values that are open to fitting made for the interval and the optimizer.
@@ -44,16 +41,20 @@ double matrix_gain_for(double learners, const RunFacts& run, const RuleState& st
 }
 
 // A factor below 1 shortens the step down to that of the plain mean. Tables have no factor, so their row ranges stay consistent.
-StepNumbers adapted_step(const RunFacts& run, const RuleState& state, double learners, double rate_scale, double factor) {
-  const double leading = kLeadingGain * std::max(1.0, factor);
-  const double vectors = std::max({1.0, leading, std::min(kVectorGain, learners / rate_scale) * std::min(1.0, factor)});
+// In its first syncs a run moves fast, and a learner covers much of the way by itself in a long round. So such a round gets lower gains.
+StepNumbers adapted_step(const Settings& settings, const RunFacts& run, const RuleState& state, const RoundFacts& round, double learners,
+                         double factor) {
   const bool is_young = static_cast<double>(run.clock) < std::max(kWarmUpSteps, kSyncsPerDoubling * state.round_steps);
+  const double lower = is_young ? std::min(1.0, settings.sync_every / std::max(1.0, round.steps)) : 1.0;
+  const auto lowered = [lower](double gain) { return std::max(std::min(1.0, gain), lower * gain); };
+  const double leading = kLeadingGain * std::max(1.0, factor);
+  const double vectors = std::max({1.0, leading, lowered(std::min(kVectorGain, learners / round.rate_scale) * std::min(1.0, factor))});
   StepNumbers step;
-  step.momentum = is_young ? kNoMomentum : momentum_for(state);
+  step.momentum = is_young ? 0.0 : momentum_for(state);
   step.lr = vectors * (1.0 - step.momentum);
-  step.gain = std::max(leading, factor * matrix_gain_for(learners, run, state)) / vectors;
+  step.gain = std::max(leading, lowered(factor * matrix_gain_for(learners, run, state))) / vectors;
   step.floor = leading / vectors;
-  step.table_gain = kTableGainFactor * isotropic_gain_for(learners) / vectors;
+  step.table_gain = lowered(kTableGainFactor * isotropic_gain_for(learners)) / vectors;
   step.table_floor = kLeadingGain / vectors;
   step.extrapolation = leading;
   return step;
@@ -81,8 +82,8 @@ double highest_factor(const Settings& settings, const RunFacts& run, const RuleS
 
 // Updates grow with the root of their steps, so the usual gains would overshoot after an outage. If only a few learners are back, nobody
 // averages their noise away, and their round counts as longer still.
-double shortening(const Settings& settings, const RunFacts& run, const RuleState& state, const RoundFacts& round) {
-  const double usual = std::max(static_cast<double>(settings.sync_every), run.busy_steps());
+double shortening(const Settings& settings, const RuleState& state, const RoundFacts& round) {
+  const double usual = std::max(static_cast<double>(settings.sync_every), state.round_steps);
   const double noisier = round.share * round.share * static_cast<double>(state.learners) / round.members;
   const double times = round.steps * (round.steps > 2.0 * usual ? std::max(1.0, noisier) : 1.0) / std::max(kOutageSteps, usual);
   return times > 2.0 && has_tuned_step(settings) ? 1.0 / std::sqrt(times) : 1.0;
@@ -92,10 +93,10 @@ double shortening(const Settings& settings, const RunFacts& run, const RuleState
 
 StepResult step(const Settings& settings, const RunFacts& run, const RoundFacts& round, RuleState state) {
   const bool is_adapted = adapts(settings) && run.has_optimizer;
-  if (is_adapted && round.is_alone) return {{.momentum = kNoMomentum, .extrapolation = 1.0}, std::move(state)};
+  if (is_adapted && round.is_alone) return {{.extrapolation = 1.0}, std::move(state)};
 
   StepNumbers outer = fixed_step(settings, state);
-  const double shorter = shortening(settings, run, state, round);
+  const double shorter = shortening(settings, state, round);
   if (is_adapted) {
     const double learners = std::clamp(round.members / round.share, 1.0, std::max(round.members, static_cast<double>(state.learners)));
     double factor = state.factors.try_emplace(round.fragment, round.is_first ? kFirstFactor : 1.0).first->second;
@@ -104,7 +105,7 @@ StepResult step(const Settings& settings, const RunFacts& run, const RoundFacts&
     factor = std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, round, learners));
     state.factors[round.fragment] = static_cast<float>(factor);
     if (factor == 1.0) state.factors.erase(round.fragment);
-    outer = adapted_step(run, state, learners, round.rate_scale, factor);
+    outer = adapted_step(settings, run, state, round, learners, factor);
   }
   outer.share = round.share * shorter;
   // Rounds that share one step also share what the old momentum adds to it.
@@ -121,11 +122,13 @@ std::map<std::string, std::string> fitted_values(const Settings& settings, const
   without_factors.factors.clear();
   const StepNumbers outer = step(settings, run, usual, std::move(without_factors)).outer;
   const auto text = [](double value) { return fmt::to_string(std::round(100.0 * value) / 100.0); };
-  const std::string& narrow = codec_names()[static_cast<std::size_t>(kNarrowCodec)];
+  const auto bits = [](kernels::Coarseness coarseness) {
+    return fmt::to_string(std::round(10.0 * kInt4Bits * packed_share(coarseness)) / 10.0);
+  };
   std::map<std::string, std::string> values = {
       {"sync_every", fmt::to_string(sync_every(settings, state))},
-      {"wire_dtype", state.narrow_up ? narrow : settings.get("wire_dtype")},
-      {"downlink_dtype", state.narrow_down ? narrow : settings.get("downlink_dtype")},
+      {"wire_bits", bits(state.coarse_up)},
+      {"downlink_bits", bits(state.coarse_down)},
       {"outer_lr", text(outer.lr)},
       {"outer_momentum", text(outer.momentum)},
       {"iso_gain", text(outer.gain)},

@@ -93,6 +93,7 @@ struct ClusterOptions {
   std::uint32_t shards = 1;         // of the syncer
   Seconds delay_s = 0.01;           // one way
   double bytes_per_s = 0.0;         // per connection and direction; 0 = unlimited
+  bool framing = true;              // Without it, only the payloads of chunks take time on a link.
   Seconds merge_s = 0.01;
   Seconds persist_s = 0.0;
   bool keeps_state = false;         // every shard stores its versions, and is started again with them

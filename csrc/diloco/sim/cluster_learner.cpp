@@ -307,14 +307,14 @@ bool Cluster::Impl::run(std::size_t i, LearnerAction& action) {
 
 void Cluster::Impl::stage(std::size_t i, const Stage& stage) {
   LearnerNode& node = nodes[i];
-  const PayloadLayout& layout = node.core->payload(stage.fragment, contribution_kind(stage.out->narrow));
+  const PayloadLayout& layout = node.core->payload(stage.fragment, PayloadKind::kContribution);
   for (const auto& segment : layout.segments) {
     const std::uint64_t at = segment.element_offset;
     const std::vector<float> zeros(segment.buffer ? segment.numel : 0);  // a buffer travels as its value (fragment/buffers.h)
     const float* origin = segment.buffer ? zeros.data() : node.anchor[segment.tensor].data() + segment.first;
     const kernels::Values values{origin, node.local[segment.tensor].data() + segment.first,
                                  stage.residual ? stage.residual->f32() + at : nullptr, stage.left ? stage.left->f32() + at : nullptr,
-                                 precision_of(node.core->layout().tensors[segment.tensor].dtype)};
+                                 precision_of(node.core->layout().tensors[segment.tensor].dtype), stage.out->coarseness};
     encode(segment.codec, values, at, segment.numel, stage.seed, stage.out->bytes->data() + segment.byte_offset);
   }
   invariants.staged(i, stage, layout, node.anchor, node.local);
@@ -323,7 +323,7 @@ void Cluster::Impl::stage(std::size_t i, const Stage& stage) {
 void Cluster::Impl::apply(std::size_t i, const AdoptFragment& adopt) {
   LearnerNode& node = nodes[i];
   const PayloadLayout& image = node.core->payload(adopt.fragment, adopt.layout());
-  const PayloadLayout& contribution = node.core->payload(adopt.fragment, contribution_kind(adopt.sent_narrow));
+  const PayloadLayout& contribution = node.core->payload(adopt.fragment, PayloadKind::kContribution);
   invariants.before_adoption(image, node.anchor, node.local);
   std::vector<float> next, sent;
   for (std::size_t s = 0; s < image.segments.size(); ++s) {

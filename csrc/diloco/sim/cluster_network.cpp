@@ -15,6 +15,10 @@ bool carries(const LearnerNode& node, const Connection& connection, bool up) {
   return up ? !node.line.mute && !connection.dead_up : !node.line.deaf && !connection.dead_down;
 }
 
+std::uint64_t bytes_on_link(const OutFrame& frame, const ClusterOptions& options) {
+  return options.framing ? frame.header.payload_bytes + kHeaderBytes : frame.slice.size;
+}
+
 Seconds sending_s(const LearnerNode& node, bool up, std::uint64_t bytes) {
   double rate = up ? node.link.up_bytes_per_s : node.link.down_bytes_per_s;
   if (const double reads = node.line.read_bytes_per_s; !up && reads > 0.0) rate = rate > 0.0 ? std::min(rate, reads) : reads;
@@ -118,7 +122,7 @@ void Cluster::Impl::dispatch(TimePoint when, Event event, std::size_t i, bool up
 
 // The transport's reports of a frame that is still arriving, as seldom as a learner's transport may give them.
 void Cluster::Impl::trickle(TimePoint when, const Event& frame, bool up) {
-  const Seconds takes = sending_s(nodes[frame.node], up, frame.frame.header.payload_bytes + kHeaderBytes);
+  const Seconds takes = sending_s(nodes[frame.node], up, bytes_on_link(frame.frame, options));
   const Seconds every = options.settings.heartbeat_interval_s;
   for (Seconds left = takes - every; left > 0.0; left -= every) {
     push(when - left, {up ? EventKind::kBytesUp : EventKind::kBytesDown, frame.node, frame.shard, frame.life, frame.peer, frame.channel, {}, {}});
@@ -140,7 +144,7 @@ void Cluster::Impl::send_up(PeerId peer, OutFrame frame) {
   const std::size_t i = on.learner;
   if (plant == Plant::kChangedPayload && frame.slice.size > 0) change_payload(frame);
   frame.header.payload_bytes = frame.payload().size();
-  const TimePoint when = arrival(i, true, on, frame.header.payload_bytes + kHeaderBytes);
+  const TimePoint when = arrival(i, true, on, bytes_on_link(frame, options));
   Event event{EventKind::kFrameUp, on.learner, on.shard, syncers[on.shard].life, peer, on.channel, std::move(frame), {}};
   if (nodes[i].cut_off) nodes[i].held.push_back(std::move(event));
   else dispatch(when, std::move(event), i, true, on);
@@ -151,7 +155,7 @@ void Cluster::Impl::send_down(PeerId peer, OutFrame frame) {
   Connection& on = connection(peer);
   const std::size_t i = on.learner;
   frame.header.payload_bytes = frame.payload().size();
-  const TimePoint when = arrival(i, false, on, frame.header.payload_bytes + kHeaderBytes);
+  const TimePoint when = arrival(i, false, on, bytes_on_link(frame, options));
   dispatch(when, {EventKind::kFrameDown, on.learner, on.shard, nodes[i].life, peer, on.channel, std::move(frame), {}}, i, false,
            on);
 }

@@ -92,7 +92,7 @@ std::map<std::string, std::string> chosen_settings(const std::map<std::string, s
   std::map<std::string, std::string> chosen = {{"preset", run.get("preset")}};
   const Settings of_preset = Settings::from_map(chosen);
   for (const auto& [name, value] : run.to_map()) {
-    if (rule::is_fitted(run, name) ? !fitted.contains(name) : value != of_preset.get(name)) chosen[name] = value;
+    if (rule::is_fitted(run, name) ? !migrated_fitted(fitted).contains(name) : value != of_preset.get(name)) chosen[name] = value;
   }
   return chosen;
 }

@@ -384,7 +384,7 @@ struct Syncer::Impl {
         MergeResult result = offload.merge(work->fragment, work->merge, buffers, parallel);
         if (options.restart && offload.needs_restart()) post([this] { ask_for_restart(); });
         if (result.ok) add_checksums(&result.image, parallel);
-        if (result.change.bytes) add_checksums(&result.change, parallel);
+        if (result.change.bytes) (work->merge.coarseness > 0 ? add_packed_chunks : add_checksums)(&result.change, parallel);
         done.result = std::move(result);
         if (!done.result.ok || options.event_log.empty()) return;
         std::vector<ConstBufferPtr> payloads;

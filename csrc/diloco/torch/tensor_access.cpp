@@ -56,7 +56,7 @@ float* dense_f32(const at::Tensor& tensor) {
 
 bool diff_tensor(const at::Tensor& tensor, const float* anchor, Codec codec, const Loss& loss, std::byte* out, Scratch* scratch) {
   const float* local = as_f32(tensor, scratch);
-  return encode_checked(codec, {anchor, local, loss.residual, loss.left, precision_of(tensor)}, loss.at,
+  return encode_checked(codec, {anchor, local, loss.residual, loss.left, precision_of(tensor), loss.coarseness}, loss.at,
                         static_cast<std::uint64_t>(tensor.numel()), loss.seed, out);
 }
 

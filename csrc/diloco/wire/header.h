@@ -62,6 +62,8 @@ constexpr std::uint8_t kMissIdle = 1;       // lockstep: the steps of this windo
 constexpr std::uint64_t kObjectPieceBytes = 256 << 10, kWrittenPieceBytes = 1 << 20;
 const char* message_name(MessageType type);
 
+constexpr std::uint8_t kPackedChunk = 1;  // The CHUNK's payload is entropy-coded (codec/entropy.h).
+
 struct Header {
   MessageType type = MessageType::kHeartbeat;
   std::uint8_t flags = 0;
@@ -75,7 +77,7 @@ struct Header {
   std::uint16_t lane = 0;
   std::uint16_t part = 0;   // of an island: of the rank this message comes from or goes to
   std::uint16_t parts = 1;
-  std::uint8_t codec = 0;
+  std::uint8_t codec = 0;  // kPackedChunk, or 0
   std::uint32_t colour = 0;    // of the snapshot that the syncer holds, or that the learner recorded last; 0 = none
   std::uint64_t transfer = 0;  // id of a transfer within the session and direction; the lane token for kLane
   std::uint64_t offset = 0;    // first byte of a chunk; the granted total for kCredit

@@ -169,7 +169,7 @@ struct Pull {
   // To a part of an island: which copy. Steps its leader's copy was made after; of an anchor, the version.
   std::uint64_t step = 0;
   Version base;
-  bool narrow = false;  // copies of the fragment are to be narrow from now on; one that is staged already will do
+  kernels::Coarseness coarseness = 0;  // of the copies from now on; one that is staged already will do
 };
 
 // Incarnations of one run that are not retired: rows of a merged table, and what the syncer remembers. A row has at most
@@ -191,7 +191,7 @@ struct Begin {
   Clock clock = 0;          // learner's clock at staging; image: clock of the round
   MergedTable merged = {};  // anchor, image, change: merged_to of every incarnation contained in the bytes
   Digest digest = 0;        // anchor, image, change: of version `base`
-  bool narrow = false;      // contribution: its layout is that of PayloadKind::kNarrowContribution
+  kernels::Coarseness coarseness = 0;  // contribution: for the event log only
 };
 
 struct Verdict {

@@ -192,11 +192,11 @@ constexpr auto kPullFields = [](auto& io, auto& m) {
   io.field("held_to", m.held_to);
   io.field_if(m.step > 0, "step", m.step);
   io.field_if(!m.base.none(), "base", m.base);
-  io.field_if(m.narrow, "narrow", m.narrow);
+  io.field_if(m.coarseness > 0, "coarseness", m.coarseness, uint_form(kernels::kMostCoarseness));
 };
 
 constexpr auto kBeginFields = [](auto& io, auto& m) {
-  io.field("kind", m.kind, enum_form(PayloadKind::kNarrowHalfChange));
+  io.field("kind", m.kind, enum_form(PayloadKind::kOwn));
   io.field("fragment", m.fragment);
   io.field("round", m.round);
   io.field("base", m.base);
@@ -209,7 +209,7 @@ constexpr auto kBeginFields = [](auto& io, auto& m) {
   io.field("clock", m.clock);
   io.field("merged", m.merged, form(merged_json, read_merged));
   io.field_if(m.digest != 0, "digest", m.digest);
-  io.field_if(m.narrow, "narrow", m.narrow);
+  io.field_if(m.coarseness > 0, "coarseness", m.coarseness, uint_form(kernels::kMostCoarseness));
 };
 
 constexpr auto kVerdictFields = [](auto& io, auto& m) {

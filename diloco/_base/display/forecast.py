@@ -13,8 +13,8 @@ from diloco._base.shard_status import Status
 
 Bound = Literal["link", "merge", "learner"]
 _SETTLED_AFTER = 4  # steps of a learner; its first ones are slow
-_INT2_OF_INT4 = 34 / 66  # the bytes of 128 elements
-_NARROWER = {"f32": "bf16", "bf16": "int8", "param": "int8", "int8": "int4", "e3m0": "int2", "int4": "int2"}
+_INT4_BITS = 4
+_NARROWER = {"f32": "bf16", "bf16": "int8", "param": "int8", "int8": "int4"}
 
 
 @dataclass(frozen=True)
@@ -31,13 +31,16 @@ class Forecast:
     on_device: bool = False  # the merge
     early_steps: float = 0.0  # the shorter interval of a young run, or 0
 
-    def with_fitted(self, names: Container[str], *, has_16_bits: bool = False) -> Forecast:
-        """Returns the forecast after the preset has chosen these codecs. The times must be those of int4."""
-        times = {"wire_dtype": self.up_s, "downlink_dtype": self.down_s}
-        slow = (name for name, seconds in times.items() if light.is_narrowed(self.asked, seconds / self.step_s))
-        narrow = {name: "int2" for name in slow if name in names and not (has_16_bits and name == "wire_dtype")}
-        up_s, down_s = (seconds * (_INT2_OF_INT4 if name in narrow else 1) for name, seconds in times.items())
-        return replace(self, settings={**self.settings, **narrow}, up_s=up_s, down_s=down_s)
+    def with_fitted(self, names: Container[str]) -> Forecast:
+        """Returns the forecast after the preset has chosen these settings. The times must lack entropy coding."""
+        shares = light.packed_shares(self.asked, self.up_s / self.step_s, self.down_s / self.step_s)
+        settings, times = dict(self.settings), []
+        for way, seconds, share in zip(("wire", "downlink"), (self.up_s, self.down_s), shares, strict=True):
+            if f"{way}_bits" in names:
+                settings[f"{way}_bits"] = f"{_INT4_BITS * share:.2g}"
+            is_packed = settings[f"{way}_dtype"] == "int4"
+            times.append(seconds * float(settings[f"{way}_bits"]) / _INT4_BITS if is_packed else seconds)
+        return replace(self, settings=settings, up_s=times[0], down_s=times[1])
 
     @property
     def asked(self) -> int:
@@ -80,12 +83,18 @@ class Forecast:
             return "More --shards, each with a GPU, lift that bound"
         if self.bound == "merge":
             return "More --merge-threads on free cores, or --merge-device cuda, lift that bound"
-        slow = (("wire_dtype", self.up_s), ("downlink_dtype", self.down_s))
-        codecs = {name: self.settings[name] for name, seconds in slow if seconds > self._training_s}
-        if set(codecs.values()) - _NARROWER.keys():
+        slow = (("wire", self.up_s), ("downlink", self.down_s))
+        halving = [self._halving(way) for way, seconds in slow if seconds > self._training_s]
+        if not all(halving):
             return "A faster link lifts that bound"
-        flags = " ".join(f"--setting {name}={_NARROWER[codec]}" for name, codec in codecs.items())
-        return f"A faster link lifts that bound, and {flags} halves the bytes at some cost in loss"
+        return f"A faster link lifts that bound, and {' '.join(halving)} halves the bytes at some cost in loss"
+
+    def _halving(self, way: str) -> str:
+        """Returns the flag that halves the bytes of one direction, or "" if none is worth it."""
+        codec = self.settings[f"{way}_dtype"]
+        if codec == "int4" and float(self.settings[f"{way}_bits"]) == _INT4_BITS:
+            return f"--setting {way}_bits=2"
+        return f"--setting {way}_dtype={_NARROWER[codec]}" if codec in _NARROWER else ""
 
     def __str__(self) -> str:
         asked = ", on schedule" if round(self.steps) == self.asked else f" instead of every {self.asked}"
@@ -130,5 +139,10 @@ def forecast_of(status: Status, own: Collection[str] = ()) -> Forecast | None:
     forecast = Forecast(status["settings"] | chosen, timings["step_s"], fragments, merge_s, up_s, down_s, 0, on_device)
     if "sync_every" in fitted and (steps := status.get("rule", {}).get("round_steps", 0)) < forecast.asked:
         forecast = replace(forecast, early_steps=steps)
-    in_first_sync = fitted and status["rounds_merged"] < len(status["fragments"])  # which travels in int4
-    return forecast.with_fitted(fitted, has_16_bits=status["has_16_bits"]) if in_first_sync else forecast
+    if "downlink_bits" in fitted and status["rounds_merged"] < len(status["fragments"]):  # Its rate is not settled yet.
+        up_s, down_s = (
+            seconds * _INT4_BITS / float(forecast.settings[name])
+            for seconds, name in ((up_s, "wire_bits"), (down_s, "downlink_bits"))
+        )
+        return replace(forecast, up_s=up_s, down_s=down_s).with_fitted(fitted)
+    return forecast

@@ -37,6 +37,8 @@ class VirtualCluster:
     A module's parameters may be float32, bfloat16 or float16. Those of 16 bits show an adoption at their learner's next
     step, or when `run_until` returns.
 
+    Without `framing`, headers and control messages take no time on a link, as they hardly do beside a large model.
+
     Callbacks may read the cluster but not run it. If one raises, the exception propagates, and the cluster is unusable
     afterwards.
     """
@@ -57,6 +59,7 @@ class VirtualCluster:
         payload_memory_bytes: int = 1 << 30,
         learning_rate: float = 0.05,
         keeps_state: bool = False,
+        framing: bool = True,
         **more_settings: SettingValue,
     ) -> None:
         if (model is None) == (layout is None):
@@ -83,11 +86,10 @@ class VirtualCluster:
         self._records: list[str] = []
         self._in_callback = False
 
-        def link_of(spec: LearnerSpec) -> tuple[float, float]:
-            return (
-                delay_s if spec.delay_s is None else spec.delay_s,
-                bytes_per_s if spec.bytes_per_s is None else spec.bytes_per_s,
-            )
+        def link_of(spec: LearnerSpec) -> tuple[float, float, float]:
+            down = bytes_per_s if spec.bytes_per_s is None else spec.bytes_per_s
+            up = down if spec.up_bytes_per_s is None else spec.up_bytes_per_s
+            return delay_s if spec.delay_s is None else spec.delay_s, up, down
 
         self.cluster = _C_lab.VirtualCluster(
             setting_texts({**(settings or {}), **more_settings}, "VirtualCluster", _ARGUMENTS),
@@ -104,6 +106,7 @@ class VirtualCluster:
             learning_rate,
             step is not None,
             keeps_state,
+            framing,
         )
 
     # ---- time and faults ----

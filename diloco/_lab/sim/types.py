@@ -10,7 +10,8 @@ class LearnerSpec:
     """One learner. `target` is where its data pulls every parameter in a cluster without a model.
 
     `delay_s` (one way) and `bytes_per_s` (in each direction; 0 is unlimited) give it a link of its own. With None it
-    has the cluster's value. `pauses` are (start, end) times between which it makes no steps and stays connected.
+    has the cluster's value. `up_bytes_per_s` gives its uplink another rate. `pauses` are (start, end) times between
+    which it makes no steps and stays connected.
     """
 
     id: str
@@ -22,6 +23,7 @@ class LearnerSpec:
     pauses: tuple[tuple[float, float], ...] = ()
     delay_s: float | None = None
     bytes_per_s: float | None = None
+    up_bytes_per_s: float | None = None
 
 
 @dataclass(frozen=True)

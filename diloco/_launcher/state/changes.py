@@ -29,7 +29,8 @@ def _settings_in(path: Path, event: str) -> dict[str, str]:
                 return {}
             log.seek(log.rfind(b"\n", 0, at) + 1)
             start = json.loads(log.readline())
-            return light.migrated_settings(start["settings"]) | dict.fromkeys(start.get("fitted", ()), _CHOSEN)
+            fitted = light.migrated_fitted(set(start.get("fitted", ())))
+            return light.migrated_settings(start["settings"]) | dict.fromkeys(fitted, _CHOSEN)
     except (OSError, ValueError, KeyError, TypeError):
         return {}
 

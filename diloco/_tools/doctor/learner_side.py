@@ -419,7 +419,7 @@ class _Learner:
         fragments = max(1, len(_C.explain_plan(self.specs, settings)[0].fragments) // len(self.shards))
         up_s, down_s = self.transfer_s.values()
         forecast = Forecast(settings, self.step_time()[0], fragments, merge_s, up_s, down_s, encode_s, on_device)
-        forecast = forecast.with_fitted(self.status["fitted"], has_16_bits=self.status["has_16_bits"])
+        forecast = forecast.with_fitted(self.status["fitted"])
         report_interval(self.report, forecast, caveat)
 
     def step_time(self) -> tuple[float, str]:

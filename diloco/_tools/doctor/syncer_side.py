@@ -269,7 +269,7 @@ class _Syncer:
             up_s=rate and sum(fragment.up_bytes for fragment in fragments) / rate,
             down_s=rate and sum(fragment.down_bytes for fragment in fragments) / rate,
             on_device=bool(self.asked.merge_device),
-        ).with_fitted(self.fitted, has_16_bits=any(dtype.endswith("16") for _, _, dtype, _ in self.specs))
+        ).with_fitted(self.fitted)
         report_interval(self.report, forecast, "" if rate else "Give --link to take the link into account.")
 
     def check_memory(self) -> None:

@@ -94,6 +94,27 @@ TEST(Lanes, DeliverInAnyOrderAndEveryTransferComesWhole) {
   }
 }
 
+TEST(Lanes, PackedChunksTakeLessCreditAndArriveAsTheyWere) {
+  const BufferPtr bytes = Buffer::make(5 * kChunk + 40);
+  std::copy_n(counted(kChunk, 1)->data(), kChunk, bytes->data() + kChunk);  // This chunk cannot be packed.
+  for (const bool damaged : {false, true}) {
+    Wire wire(1);
+    Outbox outbox;
+    outbox.reset(1 << 20);
+    Transfer transfer = transfer_of(0, bytes);
+    transfer.packs = true;
+    outbox.push(std::move(transfer));
+    wire.send(outbox);
+    EXPECT_LT(outbox.bytes_sent(), 3 * kChunk);
+    if (damaged) wire.queues[0].back().slice = wire.queues[0][1].slice;
+    if (damaged) wire.queues[0].back().header.codec = kPackedChunk;
+    Reassembly::Outcome outcome;
+    while (!wire.queues[0].empty()) outcome = wire.deliver(0);
+    EXPECT_EQ(outcome.error, damaged ? "packed CHUNK does not hold 40 bytes" : "");
+    EXPECT_EQ(outcome.bytes && std::ranges::equal(outcome.bytes->bytes(), bytes->bytes()), !damaged);
+  }
+}
+
 TEST(Lanes, ALaterTransferMayBeWholeBeforeAnEarlierOne) {
   Wire wire(2);
   Outbox outbox;

@@ -18,6 +18,7 @@
     const float *anchor, *local, *residual;                                                                     \
     float* left;                                                                                                \
     Precision precision = Precision::kF32;                                                                      \
+    std::uint8_t coarseness = 0;                                                                                \
   };                                                                                                            \
   void encode_bf16(const Values&, std::uint64_t, std::uint64_t, std::uint64_t, std::byte*);                     \
   enum class Quantiser : std::uint8_t { kInt8, kInt4, kInt2, kSign1, kE3m0 };                                   \
@@ -110,6 +111,10 @@ Floats with_odd_values(Floats values) {
       ns::adopt_rebase(in.c.data(), nullptr, x.data(), y.data(), n, precision);                                 \
       ns::quantise(ns::Quantiser::kInt2, {x.data(), y.data(), nullptr, nullptr, precision}, n, codes.data());   \
       out.arrays.insert(out.arrays.end(), {test::bytes_of(x), test::bytes_of(y), codes});                       \
+      Bytes coarse(n + 512);                                                                                    \
+      const ns::Values of_x{x.data(), y.data(), nullptr, nullptr, precision, 13};                               \
+      ns::quantise(ns::Quantiser::kInt4, of_x, n, coarse.data());                                               \
+      out.arrays.push_back(coarse);                                                                             \
     }                                                                                                           \
     const ns::WeightedPayload wides{wide.data(), false, 0.123f}, halves{in.halves.data(), true, -0.9f};         \
     const std::vector<ns::WeightedPayload> groups[] = {{wides, wides, wides, wides, halves, halves, halves, halves, wides}, \

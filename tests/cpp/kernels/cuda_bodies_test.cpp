@@ -146,16 +146,17 @@ constexpr kernels::Quantiser kQuantisers[] = {kernels::Quantiser::kInt8, kernels
                                               kernels::Quantiser::kSign1, kernels::Quantiser::kE3m0};
 
 void expect_quantised(test::TestedLauncher& launcher, kernels::Quantiser kind, const Floats& anchor, const Floats& local,
-                      bool with_residual) {
+                      bool with_residual, kernels::Coarseness coarseness = 0) {
   const std::uint64_t n = anchor.size();
   const Floats residual = test::random_floats(n, 13, 0.01f);
   Floats left = residual, wanted_left = residual;
   Bytes wanted(kernels::quantised_bytes(kind, n)), found(wanted.size(), std::byte{0x5a});
   const kernels::Values values{anchor.data(), local.empty() ? nullptr : local.data(), with_residual ? wanted_left.data() : nullptr,
-                               with_residual ? wanted_left.data() : nullptr};
+                               with_residual ? wanted_left.data() : nullptr, kernels::Precision::kF32, coarseness};
   kernels::quantise(kind, values, n, wanted.data());
   const kernels::cuda::QuantiseRow row{n, anchor.data(), local.empty() ? kernels::cuda::In{} : kernels::cuda::in_f32(local.data()),
-                                       with_residual ? left.data() : nullptr, with_residual ? left.data() : nullptr, found.data(), kind};
+                                       with_residual ? left.data() : nullptr, with_residual ? left.data() : nullptr, found.data(), kind,
+                                       kernels::Precision::kF32, coarseness};
   kernels::cuda::quantise(launcher, {&row, 1});
   EXPECT_EQ(found, wanted) << n << " " << static_cast<int>(kind);
   EXPECT_EQ(comparable(test::bytes_of(left)), comparable(test::bytes_of(wanted_left))) << n << " " << static_cast<int>(kind);
@@ -172,6 +173,7 @@ TEST_P(CudaBodies, QuantisersHaveTheBitsOfTheCpuKernels) {
     for (const std::uint64_t n : {0u, 1u, 7u, 127u, 128u, 129u, 4095u, 4096u, 4097u, 4225u, 10001u}) {
       for (const float scale : {1.0f, 1e-3f, 1e-40f, 1e30f}) {
         expect_quantised(launcher_, kind, test::random_floats(n, 1, scale), test::random_floats(n, 2, scale), true);
+        expect_quantised(launcher_, kind, test::random_floats(n, 1, scale), test::random_floats(n, 2, scale), true, 1 + n % 20);
       }
       expect_quantised(launcher_, kind, test::random_floats(n, 1), {}, false);
       expect_quantised(launcher_, kind, Floats(n), {}, true);

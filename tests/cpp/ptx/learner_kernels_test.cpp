@@ -132,11 +132,12 @@ TEST_P(LearnerKernels, EncodersRoundToEveryPrecisionAndFlagWhatIsNotFinite) {
         EXPECT_EQ(flag == 0, finite);
         return out;
       });
+      const kernels::Coarseness coarseness = precision == Precision::kBf16 ? 12 : 0;
       for (const Quantiser kind : kAllQuantisers) {
         expect_the_hosts_bits([&](Launcher& launcher) {
           Bytes out(kernels::quantised_bytes(kind, kElements));
           std::uint32_t flag = 0;
-          const QuantiseRow row{kElements, anchor.data(), in_f32(values.data()), nullptr, nullptr, out.data(), kind, precision};
+          const QuantiseRow row{kElements, anchor.data(), in_f32(values.data()), nullptr, nullptr, out.data(), kind, precision, coarseness};
           quantise(launcher, {&row, 1}, &flag);
           EXPECT_EQ(flag == 0, finite);
           return out;

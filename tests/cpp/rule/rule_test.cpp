@@ -43,10 +43,10 @@ double of_vectors(const StepNumbers& step) { return step.lr / (1.0 - step.moment
 double of_matrices(const StepNumbers& step) { return of_vectors(step) * step.gain; }
 double of_leading(const StepNumbers& step) { return of_vectors(step) * step.floor; }
 
-TEST(RulePlan, TheIntervalGrowsWithTheRunAndLeavesLinksRoom) {
+TEST(RulePlan, TheIntervalGrowsWithTheRunAndLeavesTheMergerRoom) {
   const auto interval = [](std::size_t learners, Clock clock, double busy = 0.0) {
     RunFacts run = learners_with_room(learners, 1.0, clock);
-    run.up_steps = busy;
+    run.merge_steps = busy;
     return plan(auto_with(), run, {}).interval;
   };
   EXPECT_EQ((std::vector{interval(4, 0), interval(4, 16), interval(4, 63), interval(4, kEarlySteps - 1), interval(4, kEarlySteps)}),
@@ -65,13 +65,46 @@ TEST(RulePlan, EarlySyncsLeaveAJoinerItsLink) {
   EXPECT_EQ((std::vector{interval(0.0), interval(1.5), interval(4.5), interval(1e30)}), (std::vector<std::uint32_t>{2, 2, 8, 16}));
 }
 
-TEST(RulePlan, EachDirectionNarrowsAloneAndNoiseDoesNotUndoIt) {
-  RuleState state = planned({.learners = 2, .up_steps = 33.0, .down_steps = 31.0});
-  EXPECT_TRUE(state.narrow_up && !state.narrow_down);
-  EXPECT_TRUE(planned({.learners = 2, .up_steps = 28.0}, state).narrow_up);
-  EXPECT_FALSE(planned({.learners = 2, .up_steps = 25.0}, state).narrow_up);
-  state = planned({.learners = 2, .has_16_bits = true, .up_steps = 99.0, .down_steps = 99.0});
-  EXPECT_TRUE(!state.narrow_up && state.narrow_down);
+TEST(RulePlan, EachDirectionGetsTheBitsThatFitItsRoundsAndNoiseChangesNothing) {
+  const auto bits = [](double up_steps, double down_steps, const RuleState& before = {}) {
+    const RuleState state = planned({.learners = 2, .up_steps = up_steps, .down_steps = down_steps}, before);
+    return std::vector{4.0 * packed_share(state.coarse_up), 4.0 * packed_share(state.coarse_down), state.round_steps};
+  };
+  EXPECT_EQ(bits(16.0, 3.0), (std::vector{4.0, 4.0, 16.0}));
+  EXPECT_EQ(bits(32.0, 16.0), (std::vector{2.0, 4.0, 16.0}));
+  const double least = packed_share(coarseness_for_bits(1.5));
+  EXPECT_EQ(bits(100.0, 100.0), (std::vector{4.0 * least, 4.0 * least, 100.0 * least}));
+  EXPECT_EQ(bits(100.0, 10.0), (std::vector{4.0 * least, 4.0, 100.0 * least}));
+  EXPECT_EQ(bits(34.0, 16.0, planned({.learners = 2, .up_steps = 32.0})), bits(32.0, 16.0));
+}
+
+TEST(RulePlan, EachUplinkHasARateOfItsOwnUnlessTheUserHasSetOne) {
+  const RuleState state = planned({.learners = 2, .up_steps = 40.0});
+  EXPECT_EQ(uplink_coarseness(auto_with(), state, 64.0), coarseness_for_bits(1.5));
+  EXPECT_EQ(uplink_coarseness(auto_with(), state, 32.0), coarseness_for_bits(2.0));
+  EXPECT_EQ(uplink_coarseness(auto_with(), state, 0.0), 0);
+  EXPECT_EQ(uplink_coarseness(auto_with({{"wire_bits", "3"}}), state, 64.0), coarseness_for_bits(3.0));
+  EXPECT_EQ(uplink_coarseness(auto_with({{"wire_dtype", "int4"}}), state, 64.0), 0);
+}
+
+TEST(RulePlan, LearnersWhoseWorkDoesNotCountDoNotScaleTheInnerStep) {
+  RunFacts run = learners_with_room(8, 50.0);
+  run.idle = 4;
+  EXPECT_EQ(planned(run).inner, planned(learners_with_room(4, 50.0)).inner);
+  run.idle = 7;
+  EXPECT_EQ(planned(run).inner, InnerScale{});
+}
+
+TEST(RuleStep, ALongRoundOfAYoungRunHasLowerGains) {
+  const auto gain = [](Clock clock, double steps) {
+    RunFacts run = learners_with_room(8, 0.5, clock);
+    run.down_steps = 160.0;
+    const RuleState state = planned(run);
+    return of_matrices(step(auto_with(), run, {.members = 8.0, .steps = steps, .agreement = {}}, state).outer);
+  };
+  EXPECT_DOUBLE_EQ(gain(100, 64.0), gain(100, 16.0) / 4);
+  EXPECT_DOUBLE_EQ(gain(100, 120.0), 1.0);
+  EXPECT_NEAR(gain(1000, 64.0), gain(100, 16.0), 1e-9);
 }
 
 TEST(RulePlan, TheInnerRateRisesOnlyWhereThereIsRoom) {
@@ -163,12 +196,12 @@ TEST(RuleStep, OnlyMuchRoomLengthensTheFirstRoundHoweverLongItIs) {
 TEST(RuleStep, TheMomentumWaitsForEightSyncsOnSlowLinks) {
   const auto momentum = [](Clock clock, double up_steps) {
     RunFacts run = learners_with_room(4, 1.0, clock);
-    run.up_steps = up_steps;
+    run.up_steps = up_steps / packed_share(coarsest_up(auto_with()));
     RuleState state;
     return settled(run, state, 0.0).momentum;
   };
   EXPECT_LT(std::max(momentum(31, 0.0), momentum(191, 24.0)), 1e-3);
-  EXPECT_EQ((std::vector{momentum(32, 0.0), momentum(192, 24.0)}), (std::vector{0.75, 0.5}));
+  EXPECT_EQ((std::vector{momentum(32, 0.0), momentum(193, 24.0)}), (std::vector{0.75, 0.5}));
 }
 
 TEST(RuleStep, NoiseLeadsBackToTheUsualStepButDoesNotUndoADamping) {

@@ -24,15 +24,15 @@ void note_adapted(const nlohmann::json& merge, std::set<std::string>& missing) {
 }
 
 TEST(RandomDraws, MoveEveryChoiceOfThePreset) {
-  std::set<std::string> missing = {"sync_every = 8",    "outer_momentum = 0.75", "iso_gain = 1.5",
-                                   "wire_dtype = int2", "downlink_dtype = int2", "the user's own rate",
-                                   "a narrow merge",    "a damped gain",         "a lengthened step"};
+  std::set<std::string> missing = {"sync_every = 8", "outer_momentum = 0.75", "iso_gain = 1.5",
+                                   "wire_bits = 2",  "downlink_bits = 2",     "the user's own rate",
+                                   "a coarse merge", "a damped gain",         "a lengthened step"};
   for (std::uint64_t seed = 1; seed < 1000 && !missing.empty(); ++seed) {
     const Scenario scenario = random_scenario(seed, false);
     if (!cluster_options(scenario).settings.fit) continue;
     for (const std::string& line : run_scenario(scenario, 10'000, true).lines) {
       if (line.find(R"("event":"fit")") != std::string::npos) note_fit(nlohmann::json::parse(line), missing);
-      if (line.find(R"("narrow":true)") != std::string::npos) missing.erase("a narrow merge");
+      if (line.find(R"("coarseness":)") != std::string::npos) missing.erase("a coarse merge");
       if (line.find(R"("event":"merge")") != std::string::npos) note_adapted(nlohmann::json::parse(line), missing);
     }
   }

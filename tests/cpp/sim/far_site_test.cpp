@@ -1,4 +1,5 @@
 // The preset auto with one learner beside the syncer, and one behind 96 Mbit/s with a round trip of 300 ms. Bytes are scaled down.
+#include "diloco/sim/random.h"
 #include "sim/clusters.h"
 
 namespace diloco::sim {
@@ -23,8 +24,13 @@ ClusterOptions two_sites(double parameters, Seconds step_s) {
   options.training.begin = [](std::size_t, Tensors& tensors) {
     for (auto& tensor : tensors) std::ranges::fill(tensor, 1.0F);
   };
-  options.training.step = [](std::size_t, Tensors& tensors) {
-    for (auto& tensor : tensors) tensor[0] += 1e-3F;
+  std::vector<float> noise(2 * 8192);  // Updates that are mostly zeros would take next to nothing on the link.
+  for (std::size_t i = 0; i < noise.size(); ++i) noise[i] = 1e-3F * static_cast<float>(unit(mix(i)) - 0.5);
+  options.training.step = [noise, draws = std::uint64_t{0}](std::size_t, Tensors& tensors) mutable {
+    for (auto& tensor : tensors) {
+      const float* moves = &noise[mix(++draws) % 8192];
+      for (std::size_t i = 0; i < tensor.size(); ++i) tensor[i] += moves[i];
+    }
     return 100;
   };
   return options;
@@ -39,8 +45,8 @@ FarRun far_run(double parameters, Seconds step_s, TimePoint settled, Seconds mea
   options.hooks.change_learner = [&](std::size_t i, LearnerCoreOptions& learner) { far = i == 0 ? learner.incarnation : far; };
   options.hooks.tamper = [&](bool up, std::uint32_t, Header& header, std::string& body) {
     if (!up || header.incarnation != far) return;
-    if (header.type == MessageType::kBegin) uploaded += kHeaderBytes + body.size() + header.total;
-    if (header.type == MessageType::kChunk) uploaded += kHeaderBytes;
+    if (header.type == MessageType::kBegin) uploaded += kHeaderBytes + body.size();
+    if (header.type == MessageType::kChunk) uploaded += kHeaderBytes + header.payload_bytes;
   };
   Cluster cluster(options);
   cluster.run_until(settled);

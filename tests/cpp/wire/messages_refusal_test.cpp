@@ -53,7 +53,7 @@ TEST(WireRefusal, EveryMissingKeyIsNamed) {
       if (name == "HELLO.gives_state" || name == "HELLO.digests" || name == "BEGIN.digest") continue;
       if (name == "HELLO.source" || name == "HELLO.timeline" || name == "HELLO.contributors" || name == "HELLO.largest_step") continue;
       if (name == "HELLO.ranks" || name == "PULL.step" || name == "PULL.base" || name == "BEGIN.step" || key == "script") continue;
-      if (key == "narrow" || name == "HEARTBEAT.orthogonal" || name == "HEARTBEAT.stride" || name == "HEARTBEAT.batches") continue;
+      if (key == "coarseness" || name == "HEARTBEAT.orthogonal" || name == "HEARTBEAT.stride" || name == "HEARTBEAT.batches") continue;
       if (key == "inner_scale" || key == "rule_state" || key == "scalable" || key == "rate_scale") continue;
       json without = whole;
       without.erase(key);

@@ -181,13 +181,13 @@ inline Arm any_arm(Random& random) {
 inline Pull any_pull(Random& random) {
   return {static_cast<PayloadKind>(below(random, 2)), static_cast<FragmentId>(random()), any_uint(random),
           any_uint(random), any_uint(random), any_uint(random), below(random, 2) ? any_uint(random) : 0,
-          below(random, 2) ? any_version(random) : Version{}, below(random, 2) == 1};
+          below(random, 2) ? any_version(random) : Version{}, static_cast<kernels::Coarseness>(below(random, 3))};
 }
 
 inline Begin any_begin(Random& random) {
   Begin m;
-  m.kind = static_cast<PayloadKind>(below(random, kPayloadKinds - 1));  // the last one is in no message
-  m.narrow = below(random, 2) == 1;
+  m.kind = static_cast<PayloadKind>(below(random, kPayloadKinds));
+  m.coarseness = static_cast<kernels::Coarseness>(below(random, 3));
   m.fragment = static_cast<FragmentId>(random());
   m.round = any_uint(random);
   m.base = any_version(random);

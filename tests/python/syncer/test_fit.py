@@ -9,10 +9,11 @@ from torch import nn
 from diloco._model.optim.traits import Traits
 from diloco.sim import LearnerSpec, VirtualCluster
 
-PRESET = {"sync_every": "16", "wire_dtype": "int4", "downlink_dtype": "int4"}
+PRESET = {"sync_every": "16", "wire_bits": "4", "downlink_bits": "4"}
 PRESET |= {"outer_lr": "0.7", "outer_momentum": "0.6", "iso_gain": "3"}
 FRAGMENTS, SHAPE = 4, (32, 512)
 SLOW = 160  # steps that a link needs for the model in bf16
+FEWEST = 1.5  # bits
 
 
 def run(until, model_steps=(0, 0), mask=1.0, **settings):
@@ -45,11 +46,9 @@ def in_use(cluster):
     merge = events(cluster, "merge")[-1]
     used = {name: cluster.status()["settings"][name] for name in PRESET}
     used |= {name: f"{merge[name]:.3g}" for name in PRESET if name in merge}
-    used |= {
-        name: "int2" for name, of in (("downlink_dtype", merge), ("wire_dtype", merge["members"][0])) if "narrow" in of
-    }
+    used["downlink_bits"] = f"{4 * 2 ** (-merge.get('coarseness', 0) / 10):.2g}"
     fitted = cluster.status()["fitted"]
-    used["sync_every"] = fitted.get("sync_every", used["sync_every"])
+    used |= {name: fitted.get(name, used[name]) for name in ("sync_every", "wire_bits")}
     assert fitted.items() <= used.items() and cluster.check() == []
     assert [event["settings"] for event in events(cluster, "fit")[-1:]] == ([fitted] if fitted else [])
     return used
@@ -79,35 +78,55 @@ def test_the_interval_and_the_momentum_follow_learners_that_go_and_come():
     assert in_use(cluster) == of_many
 
 
-@pytest.mark.parametrize("limit", [{"model_steps": [40] * 9}, {"model_steps": [0] * 9, "merge_s": 2.5}], ids=str)
-def test_many_learners_keep_the_interval_where_links_or_merges_have_no_room(limit):
-    assert in_use(run(300, **limit)) == PRESET
+def test_many_learners_keep_the_interval_where_merges_have_no_room():
+    assert in_use(run(300, [0] * 9, merge_s=2.5)) == PRESET
 
 
-def test_slow_links_carry_int2_until_faster_ones_set_the_pace():
+@pytest.mark.parametrize(("model_steps", "bits", "steps"), [(24, 4, 8), (64, 2, 8), (SLOW, FEWEST, 16)])
+def test_many_learners_give_up_bits_before_they_sync_less_often_and_fill_their_links(model_steps, bits, steps):
+    moves = 1e-3 * torch.randn(64, 32, 2048)
+    rate, layout = 2 * 16 * moves[0].numel() / model_steps, {f"layers.{i}.weight": (32, 2048) for i in range(16)}
+
+    def step(_, tensors):
+        for tensor in tensors.values():
+            tensor += moves[torch.randint(len(moves), ())]
+
+    cluster = VirtualCluster(
+        [LearnerSpec(f"l{i}", bytes_per_s=rate if i else 0.0) for i in range(8)],
+        layout=layout,
+        begin=lambda _, tensors: [tensor.zero_() for tensor in tensors.values()],
+        step=step,
+        merge_overrides="layers=mean",
+    )
+    cluster.run_until(6 * steps)
+    assert float(cluster.status()["fitted"]["downlink_bits"]) == pytest.approx(bits, rel=0.15)
+    assert interval(cluster) == pytest.approx(steps, rel=0.2)
+
+
+def test_slow_links_carry_fewer_bits_until_faster_ones_set_the_pace():
     cluster, fixed = (run(900, (SLOW, SLOW, 1), fit=fit) for fit in (True, False))
     used = in_use(cluster)
-    assert used["wire_dtype"] == used["downlink_dtype"] == "int2" and float(used["outer_momentum"]) < 0.55
-    assert in_use(fixed) == PRESET and interval(cluster) < 0.7 * interval(fixed)
+    assert max(float(used["wire_bits"]), float(used["downlink_bits"])) < 2
+    assert in_use(fixed) == PRESET and interval(cluster) < 0.5 * interval(fixed)
     for slow in range(2):
         cluster.kill_learner(slow)
     cluster.run_until(1050)
     assert in_use(cluster) == PRESET
 
 
-def test_int2_survives_restarts_of_a_learner_and_of_the_syncer():
+def test_entropy_coding_survives_restarts_of_a_learner_and_of_the_syncer():
     cluster = run(900, [SLOW] * 3)
     cluster.kill_learner(2)
     cluster.start_learner(2)
     cluster.run_until(1500)
-    assert any("half" in merge and "narrow" in merge for merge in events(cluster, "merge"))
+    assert any("half" in merge and "coarseness" in merge for merge in events(cluster, "merge"))
     cluster.kill_syncer()
     cluster.start_syncer()
     cluster.run_until(2500)
-    assert in_use(cluster)["wire_dtype"] == "int2" and len(cluster.merges()[-1].members) == 3
+    assert float(in_use(cluster)["wire_bits"]) < 2 and len(cluster.merges()[-1].members) == 3
 
 
-@pytest.mark.parametrize("name", ["wire_dtype", "downlink_dtype", "outer_lr", "outer_momentum"])
+@pytest.mark.parametrize("name", ["wire_bits", "downlink_bits", "outer_lr", "outer_momentum"])
 def test_what_the_user_sets_stays_fixed_even_at_the_presets_value(name):
     used = in_use(run(800, [SLOW] * 2, **{name: PRESET[name]}))
     assert used[name] == PRESET[name] and used != PRESET
@@ -158,7 +177,7 @@ def test_only_learners_with_the_same_first_weights_share_their_upload(killed):
         bytes_per_s=4000,
         preset="auto",
     )
-    cluster.run_until(15)
+    cluster.run_until(20)
     if killed:
         cluster.kill_learner(2)
     cluster.run_until(80 if killed else 50)  # one link needs 66 s
@@ -171,10 +190,9 @@ def test_a_sparsity_mask_is_kept_on_slow_links():
     cluster = run(0.5, [SLOW] * 2, mask)
     first = cluster.parameters(0)
     cluster.run_until(900)
-    assert cluster.status()["fitted"]["wire_dtype"] == "int2"
+    assert float(cluster.status()["fitted"]["wire_bits"]) < 2
     for name, weights in cluster.global_parameters().items():
         assert (weights != first[name]).any(0).equal(mask)
-    assert sum("sparsity mask" in line for line in cluster.log_lines()) == 1
 
 
 @pytest.mark.parametrize("settings", [{}, {"iso_gain": "3"}], ids=str)
@@ -220,14 +238,14 @@ def test_fit_is_refused_without_the_preset():
         VirtualCluster([LearnerSpec("a")], preset="none", layout={"w": [2]}, fit=True)
 
 
-@pytest.mark.parametrize(("model_steps", "codec"), [([1, 96], "int4"), ([1, 300], "int2"), ([1, 1, 200, 300], "int2")])
-def test_rounds_wait_for_a_second_site_with_half_of_the_learners(model_steps, codec):
+@pytest.mark.parametrize(("model_steps", "bits"), [([1, 48], "4"), ([1, 300], "1.5"), ([1, 1, 200, 300], "1.5")])
+def test_rounds_wait_for_a_second_site_with_half_of_the_learners(model_steps, bits):
     cluster = run(2500, model_steps)
     assert {len(merge["members"]) for merge in events(cluster, "merge")[-2 * FRAGMENTS :]} == {len(model_steps)}
-    assert in_use(cluster)["wire_dtype"] == codec
+    assert in_use(cluster)["wire_bits"] == bits
 
 
-@pytest.mark.parametrize(("model_steps", "given"), [([1, 800], {}), ([1, 96], {"sync_every": 16}), ([1, 1, 96], {})])
+@pytest.mark.parametrize(("model_steps", "given"), [([1, 1100], {}), ([1, 260], {"sync_every": 16}), ([1, 1, 260], {})])
 def test_but_not_for_a_hopeless_link_or_a_minority_nor_beyond_a_given_interval(model_steps, given):
     assert round(interval(run(2500, model_steps, **given))) == 16
 

@@ -22,10 +22,9 @@ def merges(log):
     return [event for event in map(json.loads, log.read_text().split("\n")[:-1]) if event["event"] == "merge"]
 
 
-def narrow_rounds(log, members):
-    return sum(
-        "narrow" in merge and sum("narrow" in one for one in merge["members"]) == members for merge in merges(log)
-    )
+def coarse_rounds(log, members):
+    coarse = (merge for merge in merges(log) if "coarseness" in merge)
+    return sum(sum("coarseness" in one for one in merge["members"]) == members for merge in coarse)
 
 
 def assert_replays(log, capture):
@@ -35,7 +34,7 @@ def assert_replays(log, capture):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("dimensions", [(0, 1), (None, 0)], ids=str)
-def test_islands_change_to_int2_and_end_with_the_same_bits(ranks, tmp_path, dimensions):
+def test_islands_change_to_fewer_bits_and_end_with_the_same_bits(ranks, tmp_path, dimensions):
     log, capture, hurry = tmp_path / "log", tmp_path / "capture", tmp_path / "hurry"
     settings = {"preset": "auto", "sync_every": 3, "num_fragments": 4, "max_tokens": 10**6, "min_quorum": 2}
     settings["max_tokens_per_step"] = 2 * 10**6  # In a hurry, one step spends the budget.
@@ -46,13 +45,13 @@ def test_islands_change_to_int2_and_end_with_the_same_bits(ranks, tmp_path, dime
         jobs = [ranks("rejoining", 2, syncer=address, name=str(d), dimension=d, hurry=str(hurry)) for d in dimensions]
         for job in jobs:
             job.wait("joined")
-        until(lambda: narrow_rounds(log, members=2) >= 8, lambda: str(syncer.status()["fitted"]))
+        until(lambda: coarse_rounds(log, members=2) >= 8, lambda: str(syncer.status()["fitted"]))
         hurry.touch()
         assert {one["weights"] for job in jobs for one in job.finish()} == {fingerprint(syncer.weights())}
     assert_replays(log, capture)
 
 
-def test_a_learner_alone_loses_nothing_to_int2_also_through_a_snapshot(tmp_path):
+def test_a_learner_alone_loses_nothing_to_few_bits_also_through_a_snapshot(tmp_path):
     """With a plain mean its weights stay those of training alone."""
     plain = {"preset": "auto", "merge": "mean", "outer_optimizer": "sgd", "outer_lr": 1, "outer_momentum": 0}
     plain |= {"downlink_dtype": "f32", "sync_every": 3, "max_carry_steps": 10**6, "chunk_bytes": 1024}
@@ -74,7 +73,7 @@ def test_a_learner_alone_loses_nothing_to_int2_also_through_a_snapshot(tmp_path)
         ThreadPoolExecutor() as beside,
     ):
         optimizer = join(address)
-        step_until(lambda: sum("narrow" in merge["members"][0] for merge in merges(log)) >= 2)
+        step_until(lambda: sum("coarseness" in merge["members"][0] for merge in merges(log)) >= 2)
         taken = beside.submit(diloco.snapshot, syncer.endpoint, tmp_path / "snapshot")
         step_until(taken.done)
         taken.result()
@@ -115,7 +114,7 @@ def test_an_order_fixes_a_value_beyond_a_restart_and_so_does_a_learner(tmp_path)
         before = syncer.status()["fitted"]
         with diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint, wire_dtype="int4"):
             assert diloco.ctl(syncer.endpoint, outer_lr=0.7) == "outer_lr = 0.7 (was the preset's choice until now)"
-        assert before.keys() - syncer.status()["fitted"] == {"outer_lr", "wire_dtype"}
+        assert before.keys() - syncer.status()["fitted"] == {"outer_lr", "wire_bits"}
     with diloco.Syncer(preset="auto", state_dir=tmp_path, shutdown_s=0.1) as syncer:
         assert before.keys() - syncer.status()["fitted"] == {"outer_lr"}
 

@@ -300,7 +300,7 @@ def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_
     members = [len(one["members"]) for one in merges]
     assert [one["share"] for one in merges] == [count / 4 for count in members]
     assert sum(members) >= 4 and len(members) > 1 and max(members) > early
-    assert [one["retraction"] for one in merges] == pytest.approx(
+    assert [one.get("retraction", 0) for one in merges] == pytest.approx(
         [(1 - one["share"]) * one["outer_lr"] * momentum**2 for one in merges], abs=1e-8
     )
     assert run_diloco("replay", log, "--capture", capture).returncode == 0

@@ -2,12 +2,12 @@
 
 import json
 import re
+from dataclasses import replace
 
 import pytest
 import torch
 from launch import run_diloco
 
-import diloco
 from diloco._base.display.forecast import Forecast, forecast_of
 from diloco._launcher.shell.notices import Notices
 from diloco._model.native import _C
@@ -24,7 +24,7 @@ PRETRAIN = _C.complete_settings({"preset": "auto"})
         ({"encode_s": 9}, 16, "learner", "DILOCO_STAGING_THREADS"),
         ({"merge_s": 19}, 38, "merge", "--merge-device cuda"),
         ({"merge_s": 19, "on_device": True}, 38, "merge", "--shards"),
-        ({"merge_s": 19, "down_s": 30}, 60, "link", "and --setting downlink_dtype=int2 "),
+        ({"merge_s": 19, "down_s": 30}, 60, "link", "and --setting downlink_bits=2 "),
         ({"merge_s": 7, "fragments": 1}, 18, "merge", "num_fragments"),
     ],
 )
@@ -36,10 +36,15 @@ def test_the_slowest_stage_sets_the_interval(times, steps, bound, flag):
 
 def simulated(link_steps, **settings):
     """The first forecast of a run whose link carries the model in so many steps, and the interval that it then has."""
-    layout = {f"w{i}": (32, 512) for i in range(16)}
+
+    def step(_, tensors):
+        for tensor in tensors.values():
+            tensor += moves[torch.randint(len(moves), ())]
+
+    layout, moves = {f"w{i}": (32, 512) for i in range(16)}, 1e-3 * torch.randn(64, 32, 512)
     rate = 16 * 128 * 66 / link_steps
     learners = [LearnerSpec(name, 1.0) for name in "ab"]
-    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=rate, preset="auto", **settings)
+    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=rate, step=step, preset="auto", **settings)
     while (forecast := forecast_of(cluster.status())) is None:
         assert len(cluster.merges()) < 16
         cluster.run_until(cluster.now + 1)
@@ -58,7 +63,7 @@ def test_a_run_has_the_interval_of_its_first_forecast_and_the_advice_lifts_it():
 
 def test_the_first_forecast_expects_the_codec_that_the_preset_will_choose():
     forecast, measured = simulated(48)
-    assert forecast.steps == pytest.approx(measured, rel=0.25) and measured < 30 and "int2" not in forecast.remedy
+    assert forecast.steps == pytest.approx(measured, rel=0.25) and measured < 30 and "--setting" not in forecast.remedy
 
 
 def test_the_launcher_restates_the_interval_only_after_a_lasting_change():
@@ -84,7 +89,9 @@ def test_a_young_run_states_the_interval_that_it_has(steps, begins):
     assert next(Notices().interval(status, 0)).startswith(begins)
 
 
-@pytest.mark.parametrize(("given", "group_bytes"), [([], 34), (["--setting", "wire_dtype=int4"], 66)], ids=str)
+@pytest.mark.parametrize(
+    ("given", "group_bytes"), [([], 66 * 1.5 / 4), (["--setting", "wire_dtype=int4"], 66)], ids=str
+)
 def test_doctor_states_the_interval_for_a_model_a_step_and_a_link(tmp_path, given, group_bytes):
     torch.save({f"w{i}": torch.zeros(128, 128) for i in range(16)}, tmp_path / "model.pt")
     words = ["--bind", "127.0.0.1:0", "--preset", "auto", "--model", tmp_path / "model.pt", "--step-s", 10]
@@ -100,23 +107,12 @@ def test_a_link_is_given_in_bits():
             bytes_per_s(text)
 
 
-def test_only_a_slow_direction_that_is_open_to_fitting_goes_to_int2():
-    int4 = Forecast({"sync_every": "16"}, step_s=2.0, fragments=16, merge_s=0.0, up_s=63.0, down_s=66.0)
-    fitted = int4.with_fitted({"wire_dtype", "downlink_dtype"})
-    assert (fitted.up_s, fitted.down_s, fitted.settings) == (63, 34, {"sync_every": "16", "downlink_dtype": "int2"})
-    assert int4.with_fitted({"wire_dtype"}) == int4
-
-
-def test_the_uplink_of_16_bit_parameters_stays_in_int4():
-    int4 = Forecast({"sync_every": "16"}, step_s=2.0, fragments=16, merge_s=0.0, up_s=66.0, down_s=66.0)
-    for dtype, up_s in ((torch.float32, 34), (torch.bfloat16, 66)):
-        with (
-            diloco.Syncer(preset="auto") as syncer,
-            diloco.Learner(torch.nn.Linear(2, 2, dtype=dtype), syncer.endpoint),
-        ):
-            status = syncer.status()
-        fitted = int4.with_fitted(status["fitted"], has_16_bits=status["has_16_bits"])
-        assert (fitted.up_s, fitted.down_s) == (up_s, 34)
+def test_only_a_slow_direction_that_is_open_to_fitting_gets_fewer_bits():
+    int4 = Forecast(PRETRAIN, step_s=2.0, fragments=16, merge_s=0.0, up_s=30.0, down_s=64.0)
+    fitted = int4.with_fitted({"wire_bits", "downlink_bits"})
+    assert (fitted.up_s, fitted.down_s, fitted.settings) == (30, 32, PRETRAIN | {"downlink_bits": "2"})
+    assert int4.with_fitted({"wire_bits"}) == int4
+    assert replace(int4, settings=PRETRAIN | {"wire_bits": "1"}).with_fitted(()).up_s == 7.5
 
 
 @pytest.mark.parametrize("link_s", [11, 60], ids=["rounds wait for it", "rounds do not"])
@@ -128,17 +124,3 @@ def test_the_first_forecast_of_a_joining_site_has_its_own_link(link_s):
         assert cluster.now < 2000
         cluster.run_until(cluster.now + 2)
     assert float(re.search(r"([\d.]+) s on the link", lines[0])[1]) == pytest.approx(link_s, rel=0.2)
-
-
-@pytest.mark.parametrize(
-    ("settings", "advises"), [({"fit": False}, True), ({"fit": False, "wire_dtype": "int2"}, False), ({}, False)]
-)
-def test_slow_sync_advises_a_smaller_codec_only_if_there_is_one(settings, advises):
-    layout, rate = {f"w{i}": (32, 512) for i in range(4)}, 4 * 128 * 66 / 100
-    cluster = VirtualCluster(
-        [LearnerSpec("a")], layout=layout, bytes_per_s=rate, preset="auto", num_fragments=4, **settings
-    )
-    while not (lines := [line for line in cluster.log_lines() if "[slow-sync]" in line]):
-        assert cluster.now < 4000
-        cluster.run_until(cluster.now + 50)
-    assert ("wire_dtype" in lines[0]) == advises

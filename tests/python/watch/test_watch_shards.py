@@ -23,7 +23,6 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "uptime_s": (90.0, 30.0, 30.0),
     "time": (5.0, 6.0, 6.0),
     "paused": (False, True, True),
-    "has_16_bits": (False, True, True),
     "ended": (True, False, False),
     "stale": ("", "b", "b"),
     "run_tokens": (700, 800, 800),

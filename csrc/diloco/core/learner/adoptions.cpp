@@ -44,7 +44,7 @@ void Adoptions::record_snapshot(std::uint32_t wanted) {
     Cut::Work& work = cut.fragments.emplace_back(Cut::Work{fragment.adopted, fragment.ledger.from(), {}});
     for (const SentImage& sent : fragment.ledger.sent()) {
       const StagedImage& copy = *sent.staged.image;
-      if (sent.staged.from == fragment.ledger.from()) work.sent.push_back({sent.steps_at_to, sent.staged.to, copy.bytes, copy.narrow});
+      if (sent.staged.from == fragment.ledger.from()) work.sent.push_back({sent.steps_at_to, sent.staged.to, copy.bytes});
     }
   }
   emit(std::move(cut));
@@ -163,7 +163,7 @@ AdoptFragment Adoptions::action_of(FragmentId p, const ReadyImage& image, const 
   action.formula = how.formula;
   action.blend_alpha = static_cast<float>(settings().blend_alpha);
   action.reset_inner_state = how.reset;
-  if (how.merged && how.formula == AdoptFormula::kRebase) action.take_sent(*how.merged->staged.image);
+  if (how.merged && how.formula == AdoptFormula::kRebase) action.sent = how.merged->staged.image->bytes;
   return action;
 }
 

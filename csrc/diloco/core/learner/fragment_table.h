@@ -39,9 +39,9 @@ struct LearnerFragment : HeldVersions {
   std::uint64_t staged_step = 0;               // step at which staging was last ordered
   std::optional<std::uint64_t> prepared_step;  // at which its next adoption was announced
   bool armed = false;
-  bool narrow = false;             // The last request asked for the codec for slow links.
-  std::uint64_t idle_at = 0;       // in lockstep, the step at which it last answered that it had no tokens
-  std::optional<Clock> expecting;  // in lockstep, the clock of the round whose version is due overlap_steps later
+  kernels::Coarseness coarseness = 0;  // as the last request has asked
+  std::uint64_t idle_at = 0;           // in lockstep, the step at which it last answered that it had no tokens
+  std::optional<Clock> expecting;      // in lockstep, the clock of the round whose version is due overlap_steps later
   // If it is set, the fragment must return to its anchor for this reason.
   std::optional<DiscardReason> readopt;
 };

@@ -21,7 +21,7 @@ IslandOrders IslandLead::orders(bool plan_known) {
     LearnerFragment& fragment = fragments_[p];
     FragmentOrder& order = out.fragments[p];
     order.stage = !fragment.staging && staging_.wants_staging(p);
-    order.narrow = fragment.narrow;
+    order.coarseness = fragment.coarseness;
     // Back first, whatever has arrived: a version may not be at all ranks yet, and what stays poisoned in one fragment is
     // in all of them after the next step.
     if (!fragment.readopt && adoptions_.wants_adoption(p)) {
@@ -72,7 +72,7 @@ void IslandLead::on_island_planned(const IslandPlanned& event) {
   adoptions_.record_snapshot(planned_->orders.colour);
   for (FragmentId p = 0; p < planned_->orders.fragments.size(); ++p) {
     if (!planned_->orders.fragments[p].stage) continue;
-    staging_.stage(p, planned_->orders.fragments[p].narrow);
+    staging_.stage(p, planned_->orders.fragments[p].coarseness);
     fragments_[p].staged_step = steps();
     // The other ranks have a new copy now; an older one of this rank must not be sent.
     if (!fragments_[p].staging) fragments_[p].staged.reset();

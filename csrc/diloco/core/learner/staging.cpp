@@ -42,12 +42,13 @@ bool Staging::wants_staging(FragmentId p) const {
   return !fragment.readopt && (lockstep || !about_to_adopt || fragment.pull);
 }
 
-void Staging::stage(FragmentId p, bool narrow) {
+void Staging::stage(FragmentId p, kernels::Coarseness coarseness) {
   LearnerFragment& fragment = fragments_[p];
   if (tokens() <= fragment.ledger.from() || !wants_staging(p)) return;
   pools_.resize(fragments_.size());
-  StagedImagePtr out = staging_image(p, narrow);
+  StagedImagePtr out = staging_image(p);
   if (!out) return;
+  out->coarseness = coarseness;
   const std::uint64_t feedback = feedback_bytes(p);
   const BufferPtr left = feedback > 0 ? idle_buffer(pools_[p].residuals, feedback) : nullptr;
   fragment.staging = Staged{out, left, fragment.ledger.from(), tokens(), steps() - fragment.ledger.from_steps(), clock(), fragment.adopted};
@@ -91,9 +92,8 @@ std::uint64_t Staging::residual_bytes() const {
 
 // Returns a buffer for a new copy, or null if staging_bytes leaves no room. It reuses a buffer that nobody else holds. An armed fragment
 // needs two, and more only while sent copies are kept.
-StagedImagePtr Staging::staging_image(FragmentId p, bool narrow) {
-  drop_other_width(pools_[p].images, narrow);
-  const std::uint64_t bytes = model_.payload(p, contribution_kind(narrow)).bytes;
+StagedImagePtr Staging::staging_image(FragmentId p) {
+  const std::uint64_t bytes = model_.payload(p, PayloadKind::kContribution).bytes;
   const std::uint64_t needed = bytes + feedback_bytes(p);
   const StagedImagePtr current = fragments_[p].staged ? fragments_[p].staged->image : nullptr;
   for (const auto& image : pools_[p].images) {
@@ -103,7 +103,7 @@ StagedImagePtr Staging::staging_image(FragmentId p, bool narrow) {
   const auto fits = [&] { return options().staging_bytes == 0 || image_bytes() + residual_bytes() + needed <= options().staging_bytes; };
   if (!fits()) release_idle(p);
   if (!fits()) return nullptr;  // it is staged at a later boundary
-  return pools_[p].images.emplace_back(make_staged_image(bytes, narrow));
+  return pools_[p].images.emplace_back(make_staged_image(bytes));
 }
 
 // Frees the idle buffers of all other fragments that are neither armed nor requested.

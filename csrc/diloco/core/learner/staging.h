@@ -22,10 +22,9 @@ class Staging : LearnerComponent {
   bool stages_ahead(FragmentId p) const;
   // Whether the fragment should be staged now, and nothing prevents that.
   bool wants_staging(FragmentId p) const;
-  // Emits a Stage action if the fragment wants staging, has unmerged tokens, and fits into staging_bytes. With `narrow`, the copy uses the
-  // codec for slow links.
-  void stage(FragmentId p) { stage(p, fragments_[p].narrow); }
-  void stage(FragmentId p, bool narrow);
+  // Emits a Stage action if the fragment wants staging, has unmerged tokens, and fits into staging_bytes.
+  void stage(FragmentId p) { stage(p, fragments_[p].coarseness); }
+  void stage(FragmentId p, kernels::Coarseness coarseness);
   // The shell has finished all Stage actions. Sends each copy that the syncer is waiting for.
   void on_copies_done();
   // The size of the fragment's error-feedback residual, or 0 if it keeps none.
@@ -40,7 +39,7 @@ class Staging : LearnerComponent {
     std::vector<StagedImagePtr> images;
     std::vector<BufferPtr> residuals;  // error feedback
   };
-  StagedImagePtr staging_image(FragmentId p, bool narrow);
+  StagedImagePtr staging_image(FragmentId p);
   void release_idle(FragmentId but);
   static BufferPtr idle_buffer(std::vector<BufferPtr>& pool, std::uint64_t bytes);
   void warn_if_not_finite(FragmentId p, bool finite);

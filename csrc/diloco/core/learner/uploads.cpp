@@ -22,7 +22,7 @@ void LearnerUploads::on_pull(ShardLink& link, const Header& header, const Pull& 
   });
   if (pull.held_to == 0) fragments_.discard(fragment.ledger.shrink_limbo(DiscardReason::kOverwritten));
   fragment.pull = pull;
-  fragment.narrow = pull.narrow;
+  fragment.coarseness = pull.coarseness;
   answer(pull.fragment);
   fragments_.miss_if_in_limbo(pull.fragment);
 }

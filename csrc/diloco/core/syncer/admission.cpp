@@ -133,6 +133,7 @@ void Admission::on_lane(const FrameEvent& frame) {
   Session& session = *found;
   lane->peers[header.lane] = peer;
   lane->watch.heard(header.lane, now());
+  found->link.answered(now());
   sessions_.bind(peer, session);
   if (header.part > 0) {
     lane->liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s);
@@ -283,6 +284,8 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
   session.contributors = hello.contributors;
   fitter_.recall(hello.rule_state);
   session.gives_state = hello.gives_state;
+  session.link.welcomed(now());
+  session.coarseness = coarseness_for_bits(settings().wire_bits);
   session.lanes.resize(hello.parts);
   if (hello.parts > 1) session.tensors = indices_in(*fragments_.layout(), hello.layout);
   for (BulkLane& lane : session.lanes) {
@@ -393,10 +396,7 @@ void Admission::bind_part(Session& session, BulkLane& lane, const Part& part) {
 void Admission::lay_out_blocks(Session& session, const std::vector<Part>& parts, const std::vector<std::vector<bool>>& owned) {
   for (FragmentId p = 0; p < session.fragments(); ++p) {
     if (!fragments_.owns(p) || !has_blocks(fragments_[p].contribution)) continue;
-    for (const bool narrow : {false, true}) {
-      session.parted[{p, narrow}] =
-          std::make_shared<PartedLayout>(*fragments_.layout(), fragments_[p].contribution_as(narrow), parts, owned);
-    }
+    session.parted[p] = std::make_shared<PartedLayout>(*fragments_.layout(), fragments_[p].contribution, parts, owned);
   }
   if (session.parted.empty()) return;
   nlohmann::json all = nlohmann::json::array();

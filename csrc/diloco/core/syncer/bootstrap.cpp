@@ -201,17 +201,19 @@ void Bootstrap::elect_anchors() {
   }
 }
 
-// Learners that start with the same weights share their upload, so each is asked only as far as keeps its link busy. Null if all are busy.
+// If the first giver's link is slow, learners that start with the same weights share their upload. So each is asked only as far as keeps
+// its link busy. Null if all are busy.
 Session* Bootstrap::next_of_equals(Session& best) {
   if (!settings().fit || fragments_.layout()->numel() < kTinyModel) return &best;
   Session* first = sessions_.find_live(first_giver_);
   if (!first) first = &best;
-  first_giver_ = first->id;
+  if (std::exchange(first_giver_, first->id) != first->id) giver_heard_at_ = now();
   const auto owed_by = [this](const Session& one) {
     return std::ranges::count_if(fragments_, [&](const FragmentSlot& slot) { return slot.init.from_ == one.id && slot.init.job_ == 0; });
   };
   const std::vector<Digest> weights = first->own_weights();
   if (weights.empty() || owed_by(*first) < 2) return first;
+  if (!giver_is_slow_) return nullptr;
   for (Session& other : sessions_.live()) {
     if (other.whole && owed_by(other) == 0 && other.own_weights() == weights) return &other;
   }
@@ -230,6 +232,10 @@ void Bootstrap::on_anchor(Session& session, const Begin& begin, BufferPtr bytes)
     return violation(session, fmt::format("with the merged table of its anchor of fragment {} the run has {} "
                                           "incarnations, at most {} are allowed",
                                           begin.fragment, all, kMaxIncarnations));
+  }
+  if (session.id == first_giver_) {
+    constexpr double kFastBytesPerS = 1e8, kLatencyS = 1.0;
+    giver_is_slow_ = now() - std::exchange(giver_heard_at_, now()) > kLatencyS + static_cast<double>(slot.anchor.bytes) / kFastBytesPerS;
   }
   decode_first(begin, session.account->learner, std::move(bytes));
   if (first_giver_ != 0) elect_anchors();

@@ -58,6 +58,8 @@ class Bootstrap : Component {
   bool lacks_source_ = false;           // the last election has found nobody for some fragment
   std::optional<std::pair<Incarnation, std::vector<Digest>>> bare_giver_;  // and its own weights, until the run is under way
   SessionId first_giver_ = 0;                                              // whose weights a new run begins with
+  TimePoint giver_heard_at_ = 0.0;                                         // when its last fragment arrived
+  bool giver_is_slow_ = false;
 };
 
 }  // namespace diloco::syncer_core

@@ -37,12 +37,12 @@ bool Collector::eligible(const Session& session, FragmentId p, Clock clock) cons
 bool Collector::pull(Session& session, FragmentId p, std::uint64_t round, Clock clock) {
   if (!memory_.payload_fits(session, p)) return false;  // It is asked again when memory is free.
   session.pulls.open(p, {now(), session.adopted[p], fragments_[p].contribution.bytes});
-  session.link.pulled(p, fragments_[p].contribution_as(fragments_[p].narrow_up).bytes, now());
+  session.link.pulled(p, fragments_[p].contribution.packed_bytes(session.coarseness), now());
   const auto& held = session.account->mailbox[p];
   Pull pull;
   pull.fragment = p;
   pull.round = round;
-  pull.narrow = fragments_[p].narrow_up;
+  pull.coarseness = session.coarseness;
   pull.clock = clock;
   pull.merged_to = session.account->merged_to[p];
   pull.held_to = held ? held->begin.to : 0;

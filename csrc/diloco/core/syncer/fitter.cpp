@@ -11,7 +11,6 @@
 #include <vector>
 
 #include "diloco/base/amounts.h"
-#include "diloco/codec/codec.h"
 #include "diloco/core/syncer/event_line.h"
 #include "diloco/fragment/merge_kinds.h"
 
@@ -71,13 +70,6 @@ void Fitter::follow(std::optional<Clock> clock) {
   if (latest == 0) plan(0);  // The first step needs its scale too.
 }
 
-void Fitter::before_round(FragmentId p) {
-  const rule::RuleState& state = stored_.state;
-  const bool may_narrow = (state.narrow_up || state.narrow_down) && !has_mask(p);
-  fragments_[p].narrow_up = may_narrow && state.narrow_up;
-  fragments_[p].narrow_down = may_narrow && state.narrow_down;
-}
-
 void Fitter::apply_to(MergeJob& job, Round& round) {
   if (!settings().fit) return;
   plan(std::max(run_.clock, round.clock));  // An order may have set a value since the round opened.
@@ -95,8 +87,6 @@ void Fitter::apply_to(MergeJob& job, Round& round) {
   job.iso.floor = static_cast<float>(outer.floor);
   job.iso.table_gain = static_cast<float>(outer.table_gain);
   job.iso.table_floor = static_cast<float>(outer.table_floor);
-  const FragmentSlot& slot = fragments_[round.fragment];
-  if (job.shadow) job.change = slot.change_as(slot.narrow_down);
 
   round.extrapolation = extrapolation_ = outer.extrapolation;
   if (extrapolation_ || settings().trust_radius == 0.0 || std::exchange(said_fixed_, true)) return;
@@ -120,11 +110,6 @@ void Fitter::describe(const Round& round, nlohmann::json& line) const {
   if (round.agreement) line["agreement"] = *round.agreement;
 }
 
-bool Fitter::has_16_bits() const {
-  const auto is_short = [](const TensorSpec& tensor) { return !tensor.buffer && precision_of(tensor.dtype) != kernels::Precision::kF32; };
-  return fragments_.layout() && std::ranges::any_of(fragments_.layout()->tensors, is_short);
-}
-
 std::map<std::string, std::string> Fitter::values() const {
   return settings().fit ? rule::fitted_values(settings(), run_, stored_.state) : std::map<std::string, std::string>();
 }
@@ -135,6 +120,14 @@ void Fitter::plan(Clock clock) {
   auto [interval, state] = rule::plan(settings(), run_, stored_.state);
   keep(std::move(state));
   record_values();
+  fragments_.set_coarseness(stored_.state.coarse_down);
+  const Traffic model = pacer_.traffic_per_sync(0, 0);
+  for (Session& session : sessions_.live()) {
+    // A link that is not timed yet is taken to need two rounds.
+    const double steps =
+        pacer_.awaits_timing(session) ? 2.0 * stored_.state.round_steps : in_steps(model.up_s(pacer_.expected_cost(session)));
+    session.coarseness = rule::uplink_coarseness(settings(), stored_.state, steps);
+  }
   if (interval == fragments_.sync_every()) return;
   fragments_.set_sync_every(interval);
   const Clock due_by = std::max<Clock>(clock, 1) + interval - 1;
@@ -164,7 +157,7 @@ void Fitter::record_values() {
                         {"merge_steps", run_.merge_steps},
                         {"interval", state.round_steps}});
   std::vector<std::string> changes;
-  for (const char* name : {"sync_every", "wire_dtype", "downlink_dtype"}) {
+  for (const char* name : {"sync_every", "wire_bits", "downlink_bits"}) {
     const auto value = recorded_.find(name);
     if (value == recorded_.end() || value->second == (before.contains(name) ? before.at(name) : settings().get(name))) continue;
     changes.push_back(fmt::format("{} = {}", name, value->second));
@@ -181,22 +174,22 @@ void Fitter::measure_model() {
   const Layout& layout = *fragments_.layout();
   if (std::exchange(measured_tensors_, layout.tensors.size()) == layout.tensors.size()) return;
   run_.width = width_of(layout, settings());
-  run_.has_16_bits = has_16_bits();
+}
+
+double Fitter::in_steps(Seconds time) {
+  constexpr Seconds kShortestS = 0.5;  // A shorter time says more about the scheduler than about the link.
+  return pacer_.step_s() > 0.0 && time >= kShortestS ? time / pacer_.step_s() : 0.0;
 }
 
 rule::RunFacts Fitter::measure_run(Clock clock) {
-  constexpr Seconds kShortestS = 0.5;  // A shorter time says more about the scheduler than about the link.
-  const Seconds step = pacer_.step_s();
-  const auto in_steps = [step](Seconds time) { return step > 0.0 && time >= kShortestS ? time / step : 0.0; };
-  rule::RunFacts run{.clock = clock, .now = now(), .width = run_.width, .has_16_bits = run_.has_16_bits};
+  rule::RunFacts run{.clock = clock, .now = now(), .width = run_.width};
   run.merge_steps = in_steps(rate_.merge_s_per_sync());
 
-  Traffic model, whole;
+  const Traffic model = pacer_.traffic_per_sync(0, 0);
+  Traffic whole;
   double elements = 0.0, squares = 0.0;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;
-    model.up += fragments_[p].contribution.bytes;
-    model.down += fragments_[p].change_layout.bytes;
     whole.down += fragments_[p].image_layout.bytes;
     elements += static_cast<double>(fragments_[p].contribution.numel);
     if (speeds_.contains(p)) squares += speeds_[p] * speeds_[p];
@@ -213,13 +206,16 @@ rule::RunFacts Fitter::measure_run(Clock clock) {
     }
     if (session.pace.steps() == 0 && !account.momentum) continue;
     ++run.learners;
+    run.idle += (session.pace.steps() == 0 && clock > 1) || pacer_.lags(session);  // All may be about to make the run's first step.
     orthogonal += account.orthogonal;
     run.has_optimizer = run.has_optimizer || account.momentum.has_value();
     run.stride = std::max(run.stride, std::min(account.stride, 1.0));
     run.announced_stride = std::max(run.announced_stride, std::min(account.peak_stride, 1.0));
     if (session.pace.steps() == 0 || !pacer_.sets_pace(session)) continue;
-    run.up_steps = std::max(run.up_steps, in_steps(model.up_s(session.link.cost())));
-    run.down_steps = std::max(run.down_steps, in_steps(model.down_s(session.link.cost())));
+    LinkCost cost = pacer_.expected_cost(session);
+    if (session.link.cost().down == 0.0) cost.down = cost.up;  // It is the best guess.
+    run.up_steps = std::max(run.up_steps, in_steps(model.up_s(cost)));
+    run.down_steps = std::max(run.down_steps, in_steps(model.down_s(cost)));
   }
   run.orthogonal = orthogonal > 0 && 2 * orthogonal >= run.learners;
   return run;
@@ -284,30 +280,6 @@ std::size_t Fitter::learners_of_last_step(const Round& round) {
   }
   if (!more_comes) return std::exchange(sharing, 0);
   return sharing = std::max(sharing, learners);
-}
-
-// Whether the fragment may have a sparsity mask. The narrow codec cannot encode an exact zero among other values, so it would move the
-// masked weights. A mask shows as zeros scattered through the outer momentum, or through the weights if there is no outer state.
-bool Fitter::has_mask(FragmentId p) {
-  constexpr std::uint64_t kPairs = 512, kOneIn = 20, kStride = 2654435761, kSureAfter = 4;
-  const FragmentState& state = *fragments_[p].state;
-  if (state.outer_steps == 0) return true;  // nothing is known yet
-  for (const Segment& segment : fragments_[p].narrow_contribution.segments) {
-    if (segment.codec != kNarrowCodec || segment.numel < 2) continue;
-    const float* values = (state.outer_state ? state.outer_state : state.theta)->f32() + segment.element_offset;
-    std::uint64_t edges = 0;
-    for (std::uint64_t i = 0; i < kPairs; ++i) {
-      const std::uint64_t at = i * kStride % (segment.numel - 1);
-      edges += (values[at] == 0.0F) != (values[at + 1] == 0.0F);
-    }
-    if (edges * kOneIn < kPairs) continue;
-    if (state.outer_steps >= kSureAfter && !std::exchange(said_mask_, true)) {
-      log(LogLevel::kInfo, fmt::format("fragments with a sparsity mask, as on '{}', stay in int4, because int2 would not keep it",
-                                       fragments_.layout()->tensors[segment.tensor].name));
-    }
-    return true;
-  }
-  return false;
 }
 
 }  // namespace diloco::syncer_core

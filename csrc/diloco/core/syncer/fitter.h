@@ -1,8 +1,9 @@
-// Connects the syncer to rule/rule.h. It gathers the facts, asks the rule, and puts the answers into force: the interval and the codecs
-// in the FragmentTable, the inner scale in the Context, and the outer step in the job. It owns the rule's state, and reads the Pacer and
-// the SyncRate.
+// Connects the syncer to rule/rule.h. It gathers the facts, asks the rule, and puts the answers into force: the interval and the
+// downlink's rate in the FragmentTable, each uplink's rate in its session, the inner scale in the Context, and the outer step in the job.
+// It owns the rule's state, and reads the Pacer and the SyncRate.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <map>
 #include <nlohmann/json_fwd.hpp>
@@ -24,8 +25,6 @@ class Fitter : Component {
 
   // Asks the rule for a new plan if the run's clock has advanced. There is no clock while the run lacks a quorum.
   void follow(std::optional<Clock> clock);
-  // Chooses the codecs of the fragment's next round.
-  void before_round(FragmentId p);
   // Asks the rule for the outer step of a round that has closed, and writes it into the job.
   void apply_to(MergeJob& job, Round& round);
   // Adds to the event of a merge where it differed from the settings, so that it can be replayed.
@@ -33,9 +32,8 @@ class Fitter : Component {
 
   // The gain of the leading directions in the last round, if the rule has adapted its step.
   std::optional<double> extrapolation() const { return extrapolation_; }
-  // The number of learners that the rule plans for. It includes those that may only be restarting.
-  std::size_t learners() const { return stored_.state.learners; }
-  bool has_16_bits() const;
+  // The number of learners that the inner step is scaled for. It includes those that may only be restarting.
+  std::size_t learners() const { return stored_.state.learners - std::min(run_.idle, stored_.state.learners); }
   std::map<std::string, std::string> values() const;
 
  private:
@@ -43,11 +41,11 @@ class Fitter : Component {
   void keep(rule::RuleState state);
   void record_values();
   void measure_model();
+  double in_steps(Seconds time);
   rule::RunFacts measure_run(Clock clock);
   rule::RoundFacts measure_round(const MergeJob& job, const Round& round);
   std::size_t learners_of_last_step(const Round& round);
   bool is_alone(const Round& round, std::size_t sharing) const;
-  bool has_mask(FragmentId p);
 
   Pacer& pacer_;
   const SyncRate& rate_;
@@ -58,7 +56,7 @@ class Fitter : Component {
   std::map<FragmentId, std::size_t> sharing_last_step_;
   std::optional<double> extrapolation_;
   std::map<std::string, std::string> recorded_;
-  bool said_mask_ = false, said_fixed_ = false;
+  bool said_fixed_ = false;
 };
 
 }  // namespace diloco::syncer_core

@@ -45,7 +45,7 @@ struct FragmentSlot : FragmentFormat {
   struct Change {
     Version previous;
     Image bytes;
-    bool narrow = false;
+    kernels::Coarseness coarseness = 0;
   };
   std::optional<Change> change;
   std::map<Version, ConstBufferPtr> retained;  // anchor = syncer: images of earlier versions somebody works from
@@ -60,15 +60,12 @@ struct FragmentSlot : FragmentFormat {
   Version gave_way;               // version of first weights that a holder's have replaced
   bool merged_here = false;       // an outer step was made in this epoch
   FirstWeights init;
-  std::optional<SavedFragment> saved;           // of an earlier life, until this one has weights
-  Seconds merge_s = 0.0;                        // of its last merge, without the wait for earlier merges
-  UsualNorm usual;                              // of what was merged
-  bool narrow_up = false, narrow_down = false;  // as the Fitter has chosen for its next transfers
+  std::optional<SavedFragment> saved;  // of an earlier life, until this one has weights
+  Seconds merge_s = 0.0;               // of its last merge, without the wait for earlier merges
+  UsualNorm usual;                     // of what was merged
 
-  const PayloadLayout& upload(const Begin& begin) const {
-    return begin.kind == PayloadKind::kAnchor ? anchor : contribution_as(begin.narrow);
-  }
-  PayloadKind change_kind() const { return diloco::change_kind(change->narrow, half.bytes != nullptr); }
+  const PayloadLayout& upload(const Begin& begin) const { return begin.kind == PayloadKind::kAnchor ? anchor : contribution; }
+  PayloadKind change_kind() const { return half.bytes ? PayloadKind::kHalfChange : PayloadKind::kChange; }
   PayloadKind image_kind() const { return half.bytes ? PayloadKind::kHalfImage : PayloadKind::kImage; }
   Version version() const { return state ? state->version : Version{}; }
   // Whether a learner's version may still replace these weights. It may not once learners have settled their accounts by them, or
@@ -101,6 +98,8 @@ class FragmentTable : InContext {
   bool too_stale(const Version& base, FragmentId p) const;
   std::uint32_t sync_every() const { return sync_every_; }  // of the schedule, which the Fitter may make shorter than the setting
   void set_sync_every(std::uint32_t steps) { sync_every_ = steps; }
+  kernels::Coarseness coarseness() const { return coarseness_; }  // of the changes, which the Fitter suits to the downlinks
+  void set_coarseness(kernels::Coarseness coarseness) { coarseness_ = coarseness; }
   Clock first_due_clock(FragmentId p) const;
   Clock next_due_clock(FragmentId p, Clock opened_at) const;
   std::uint64_t largest_contribution() const;
@@ -127,6 +126,7 @@ class FragmentTable : InContext {
   bool has_met_learner_ = false;
   std::vector<FragmentSlot> slots_;
   std::uint32_t sync_every_ = settings().sync_every;
+  kernels::Coarseness coarseness_ = coarseness_for_bits(settings().downlink_bits);
 };
 
 }  // namespace diloco::syncer_core

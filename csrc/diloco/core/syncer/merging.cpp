@@ -38,7 +38,6 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
     }
     if (!earliest || rounds_.under_way() >= limit) return;
     if (!memory_.round_fits(p) || pacer_.links_delay(p)) return;
-    fitter_.before_round(p);
     Round& round = rounds_.add(p, settings().mode == Mode::kLockstep ? earliest->due : *clock, now());
     round.quorum = fragments_.quorum_of(p);
     if (earliest->opened_at > 0) rate_.say_pace(static_cast<double>(round.clock - earliest->opened_at), round_s_.value_or(0.0));
@@ -154,7 +153,7 @@ void Merging::on_merge_done(const MergeDone& done) {
                        {"norm", total_norm(member.norms)},
                        {"answer_s", member.arrived - member.asked}});
     if (member.parted) members.back()["parted"] = true;
-    if (member.begin.narrow) members.back()["narrow"] = true;
+    if (member.begin.coarseness > 0) members.back()["coarseness"] = member.begin.coarseness;
     if (member.discount != 1.0) members.back()["discount"] = member.discount;
     if (done.result.sums) members.back()["payload"] = hex(done.result.sums->payloads[i]);
   }
@@ -174,7 +173,7 @@ void Merging::on_merge_done(const MergeDone& done) {
                       {"share", round.share},
                       {"delta_norm", round.result.delta_norm}};
   fitter_.describe(round, line);
-  if (round.narrow) line["narrow"] = true;
+  if (round.coarseness > 0) line["coarseness"] = round.coarseness;
   if (round.as_sent) line["as_sent"] = true;
   if (round.result.half.bytes) line["half"] = true;
   add_sums(line, done.result.sums);
@@ -190,7 +189,7 @@ void Merging::on_persisted(FragmentId p) {
   if (settings().anchor == Anchor::kSyncer) slot.retained[slot.state->version] = slot.image.bytes;
   slot.change.reset();
   const bool follows = round.result.change.bytes && round.result.previous.epoch == epoch();
-  if (follows) slot.change = {round.result.previous, round.result.change, round.narrow};
+  if (follows) slot.change = {round.result.previous, round.result.change, round.coarseness};
   slot.state = round.result.next;
   // The epoch was raised while the version was being stored.
   if (slot.state->version.epoch != epoch()) slot.state = in_epoch(*slot.state, epoch());
@@ -239,8 +238,8 @@ void Merging::close_round(Round& round, const std::string& reason) {
     const double weight = member.discount * member_weight(settings(), member.begin.to - member.begin.from, member.begin.c_steps,
                                                           member.begin.base, slot.state->version);
     const auto base = slot.retained.find(member.begin.base);
-    job.members.push_back({member.learner, member.payload, weight, member.norms, base == slot.retained.end() ? nullptr : base->second,
-                           member.parted, member.begin.narrow});
+    job.members.push_back(
+        {member.learner, member.payload, weight, member.norms, base == slot.retained.end() ? nullptr : base->second, member.parted});
     round.weights.push_back(weight);
     // The learner is not asked again until it has adopted this version.
     ledger_.account(member.incarnation).merged_in[p] = job.next_version;
@@ -257,7 +256,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   round.outer = job.outer;
   round.iso = job.iso;
   round.retraction = job.retraction;
-  round.narrow = slot.narrow_down;
+  round.coarseness = job.coarseness = job.shadow ? fragments_.coarseness() : 0;
   emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job), round.fragment});
 }
 

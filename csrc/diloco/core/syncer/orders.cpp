@@ -86,7 +86,8 @@ std::string Orders::settings_difference(const std::map<std::string, std::string>
 void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
   Settings next = settings();
   for (const auto& [name, value] : wanted) {
-    if (rule::is_fitted(next, name) || name == "iso_floor") next.given.insert(name);
+    const bool fixes_others = name == "iso_floor" || name == "wire_dtype" || name == "downlink_dtype";
+    if (rule::is_fitted(next, name) || fixes_others) next.given.insert(name);
   }
   context().exchange_settings(std::move(next));
 }

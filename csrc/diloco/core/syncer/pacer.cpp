@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "diloco/rule/rule.h"
+
 namespace diloco::syncer_core {
 namespace {
 
@@ -30,6 +32,31 @@ bool Pacer::links_delay(FragmentId p) {
   const TimePoint ready = active() ? std::max(links_ready_at(p), merger_ready_at(p)) : now();
   if (ready > now()) links_busy_until_ = ready;
   return ready > now();
+}
+
+// Whether its link is full on purpose, with whole fragments or a donor's state. It adopts changes meanwhile.
+bool Pacer::is_filling_up(const Session& session) {
+  return (session.catches_up() || session.pace.steps() == 0) && !has_first_download_left(session) && catches_up_first(session);
+}
+
+bool Pacer::awaits_timing(const Session& session) const {
+  const bool is_young = fragments_.sync_every() < settings().sync_every;
+  return is_young && !session.link.is_timed() && !session.link.joining() && !sessions_.stalled(session);
+}
+
+// A young run asks for most of the model at once, which would fill a slow link with old updates for many steps. So until the first
+// transfer has timed a link, its rounds open one at a time. Returns when to stop waiting for that.
+TimePoint Pacer::timed_at(Session& session) {
+  const bool is_busy = rounds_.size() > 0 || session.link.bytes_in_flight() > 0;
+  if (!is_busy || !awaits_timing(session) || (session.pace.steps() == 0 && session.link.latency_s() > 0.0)) return 0.0;
+  if (!session.pacer.untimed_since_) session.pacer.untimed_since_ = now();
+  return *session.pacer.untimed_since_ + timing_s(session);
+}
+
+// How long rounds wait for a link to be timed. Once an upload has begun, that is as long as they would wait for a slow link.
+Seconds Pacer::timing_s(const Session& session) {
+  const Seconds step = pacing().step_s() > 0.0 ? pacing().step_s() : settings().heartbeat_interval_s;
+  return (session.link.is_uploading() ? kMostStretch : 1.0) * settings().sync_every * step;
 }
 
 bool Pacer::has_delayed(TimePoint due_since) const { return active() && due_since <= links_busy_at_ && due_since < now(); }
@@ -132,7 +159,7 @@ bool Pacer::downlink_is_full(const Session& session) {
 // carrying it since its last transfer.
 void Pacer::expect_adoption(Session& session, FragmentId p) {
   if (!active()) return;
-  const LinkCost cost = pacing().expected(session.link.cost());
+  const LinkCost cost = expected_cost(session);
   // Before the first download has been timed, the uplink is the best guess.
   const TimePoint delivered = session.link.downlink_free_at({cost.up, cost.down > 0.0 ? cost.down : cost.up});
   TimePoint delivery = now() + 2.0 * std::max(0.0, delivered - now());
@@ -156,6 +183,7 @@ void Pacer::follow_uploads(Round& round) {
     // Time that all learners have needed, or that the syncer takes to validate an upload, is not held against this one.
     const TimePoint since = session.pulls.has(round.fragment) ? std::max(session.link.progress_at(), *round.quorum_at) : now();
     until = std::max(until, since + patience);
+    if (awaits_timing(session) && session.link.is_uploading()) until = std::max(until, since + timing_s(session));
     if (const auto* pull = session.pulls.find(round.fragment)) {
       until = std::max(until, pull->at + patience + further_steps(session, pull->at, kFurtherStepsToAnswer));
     }
@@ -175,7 +203,7 @@ std::vector<FragmentId> Pacer::next_in_backlog(const Session& session, Seconds s
   TimePoint opens = links_busy_until_.value_or(now());
   std::size_t count = 0;
   for (; count < next.size() && opens <= now() + session.pace.step_s(step); ++count) {
-    const Traffic traffic = traffic_of(next[count]);
+    const Traffic traffic = traffic_of(next[count], session);
     opens += std::max({on_schedule, traffic.up_s(session.link.cost()), traffic.down_s(session.link.cost())});
   }
   next.resize(count);
@@ -202,10 +230,9 @@ double Pacer::share_of(const Round& round, double members_weight) {
   return members_weight > 0.0 ? members_weight / (members_weight + missing) : 1.0;
 }
 
-Traffic Pacer::traffic_of(FragmentId p) const {
+Traffic Pacer::traffic_of(FragmentId p, kernels::Coarseness up, kernels::Coarseness down) const {
   const FragmentSlot& slot = fragments_[p];
-  return {slot.contribution_as(slot.narrow_up).bytes,
-          (settings().sends_changes() ? slot.change_as(slot.narrow_down) : slot.image_layout).bytes};
+  return {slot.contribution.packed_bytes(up), (settings().sends_changes() ? slot.change_layout : slot.image_layout).packed_bytes(down)};
 }
 
 bool Pacer::trains(const Session& session) const {
@@ -228,15 +255,16 @@ Pacing Pacer::pacing_with(const Session* joiner) const {
     if (trains(session)) learners.push_back({session.link.cost(), step, session.link.first_weights_left()});
   }
   if (joiner) learners.push_back({joiner->link.cost()});
-  return {learners, traffic_per_sync(), settings()};
+  return {learners, traffic_per_sync(rule::coarsest_up(settings()), rule::coarsest_down(settings())), settings()};
 }
 
-Traffic Pacer::traffic_per_sync() const {
+Traffic Pacer::traffic_per_sync(kernels::Coarseness up, kernels::Coarseness down) const {
   Traffic all;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;
-    all.up += traffic_of(p).up;
-    all.down += traffic_of(p).down;
+    const Traffic own = traffic_of(p, up, down);
+    all.up += own.up;
+    all.down += own.down;
   }
   return all;
 }
@@ -265,14 +293,13 @@ bool Pacer::sets_pace(const Session& session) {
 // Returns when a round of this fragment should open, so that the workers are free by the time its contributions have arrived. Those would
 // only grow older in a queue of merges.
 TimePoint Pacer::merger_ready_at(FragmentId p) {
-  Seconds round_trip = 0.0;
-  LinkCost slowest;
+  Seconds round_trip = 0.0, upload = 0.0;
   for (const Session& session : sessions_.live()) {
     if (!sets_pace(session)) continue;
     round_trip = std::max(round_trip, session.link.round_trip_s());
-    slowest.up = std::max(slowest.up, session.link.cost().up);
+    upload = std::max(upload, traffic_of(p, session).up_s(session.link.cost()));
   }
-  const Seconds collects_s = round_trip + traffic_of(p).up_s(slowest);
+  const Seconds collects_s = round_trip + upload;
   TimePoint free_at = rate_.merged_at();
   for (const auto& [number, round] : rounds_.all()) {
     if (round.phase == RoundPhase::kPersisting) continue;
@@ -283,25 +310,25 @@ TimePoint Pacer::merger_ready_at(FragmentId p) {
 
 TimePoint Pacer::links_ready_at(FragmentId p) {
   std::vector<OpenRound> open;
-  open.reserve(rounds_.size());
-  for (const auto& [number, round] : rounds_.all()) open.push_back({round.opened, traffic_of(round.fragment)});
   TimePoint at = 0.0;
   for (Session& session : sessions_.live()) {
     if (!session.has(p) || session.waits_for_whole(p)) continue;
-    const bool is_starting = session.pace.steps() == 0;  // It adopts while it waits for the other fragments, or for a donor.
-    if ((session.catches_up() || is_starting) && !has_first_download_left(session) && catches_up_first(session)) {
-      // Its link is full on purpose, so a change may queue behind a whole fragment.
+    if (is_filling_up(session)) {  // A change may queue behind a whole fragment.
       const LinkCost cost = cost_of_catching_up(session);
       const PayloadLayout& whole = catches_up_by_halves(session) ? fragments_[p].half_layout : fragments_[p].image_layout;
       const Seconds slack = pacing().step_s() + Traffic{0, whole.bytes}.down_s(cost);
-      if (is_starting || !sessions_.stalled(session)) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p), slack));
+      const bool is_there = session.pace.steps() == 0 || !sessions_.stalled(session);
+      if (is_there) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p, session), slack));
       if (change_waits(session, p)) at = std::max(at, session.pacer.newest_[p].boundary);
       continue;
     }
+    at = std::max(at, timed_at(session));
     if (!sets_pace(session)) continue;
+    open.clear();
+    for (const auto& [number, round] : rounds_.all()) open.push_back({round.opened, traffic_of(round.fragment, session)});
     // Each stall of TCP makes the link seem slower for a while. Without two round trips in reserve, it would then fall idle.
     const Seconds slack = pacing().step_s() + 2.0 * session.link.round_trip_s();
-    at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), slack));
+    at = std::max(at, room_at(session.link, expected_cost(session), open, traffic_of(p, session), slack));
     // Its uplink is busy with the run's first weights.
     const auto from_it = [&](const FragmentSlot& slot) { return slot.init.is_from(session.id); };
     if (std::ranges::any_of(fragments_, from_it)) at = std::max(at, now() + settings().heartbeat_interval_s);

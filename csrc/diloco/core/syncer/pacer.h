@@ -20,11 +20,14 @@ class Pacer : Component {
   // Drops the cached estimate of the links. Call it before each event.
   void begin_event() { pacing_now_.reset(); }
   Seconds step_s() { return pacing().step_s(); }
-  Traffic traffic_per_sync() const;  // of the fragments of this shard
+  Traffic traffic_per_sync(kernels::Coarseness up, kernels::Coarseness down) const;  // of the fragments of this shard
+  LinkCost expected_cost(const Session& session) { return pacing().expected(session.link.cost()); }
 
   // Rounds wait for a learner that sets the pace. One that lags has a link that is too slow for that.
   bool sets_pace(const Session& session);
   bool lags(const Session& session);
+  // Whether nothing is known of its link yet, in a run that syncs as often as fast links allow.
+  bool awaits_timing(const Session& session) const;
   // Remembers which links are fast enough, so that a borderline one does not change sides in every round. Call it when a round closes.
   void note_who_keeps_up();
 
@@ -58,13 +61,15 @@ class Pacer : Component {
   void expect_whole(Session& session, FragmentId p);  // records that it has had its turn
 
  private:
-  Traffic traffic_of(FragmentId p) const;
+  Traffic traffic_of(FragmentId p, kernels::Coarseness up, kernels::Coarseness down) const;
+  Traffic traffic_of(FragmentId p, const Session& session) const { return traffic_of(p, session.coarseness, fragments_.coarseness()); }
   bool trains(const Session& session) const;
   const Pacing& pacing();
   Pacing pacing_with(const Session* joiner) const;
   LinkCost cost_of_catching_up(const Session& session);
   bool keeps_up(const Session& session);
   bool will_keep_up(const Session& session);
+  bool is_filling_up(const Session& session);
   bool is_arriving(const Session& session);
   bool lacks_weights(const Session& session) const;
   bool missed_change(Version held, FragmentId p) const;
@@ -72,6 +77,8 @@ class Pacer : Component {
   Seconds further_steps(const Session& session, TimePoint since, double steps);
   TimePoint merger_ready_at(FragmentId p);
   TimePoint links_ready_at(FragmentId p);
+  TimePoint timed_at(Session& session);
+  Seconds timing_s(const Session& session);
 
   const SyncRate& rate_;
   std::optional<Pacing> pacing_now_;           // the estimate of the links, for this event

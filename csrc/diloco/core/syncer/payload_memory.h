@@ -15,7 +15,7 @@ class PayloadMemory : Component {
   // The bytes of all contributions that have been requested, wait in a mailbox, or are being validated or merged.
   struct Usage {
     std::uint64_t held = 0;  // This counts those that have arrived at their real size.
-    // This counts each at the size that was reserved for it, even if it came in a narrower codec. Otherwise a late contribution could
+    // This counts each at the size that was reserved for it, even if an island has sent fewer bytes. Otherwise a late contribution could
     // take the difference, and occupy the room that the next quorum needs.
     std::uint64_t reserved = 0;
   };

@@ -104,12 +104,12 @@ bool Publisher::can_send_delta(const Session& session, FragmentId p) const {
   return slot.change && slot.change->previous == session.adopted[p];
 }
 
-// Whether the learner's initial weights equal this version, so that it need not be sent. For a tiny model it returns false, because the
-// transfer measures the link.
+// Whether the learner's initial weights equal this version, so that it need not be sent. A tiny model is sent all the same to
+// measure the link, unless the run is fitted and its first round does that.
 bool Publisher::started_with_it(const Session& session, FragmentId p) const {
   const std::vector<Digest>& first = fragments_[p].own_weights;
   const bool untouched = session.adopted[p].none() && fragments_[p].gave_way.none();
-  return untouched && !first.empty() && first == session.own_weights() && fragments_.layout()->numel() >= kTinyModel;
+  return untouched && !first.empty() && first == session.own_weights() && (settings().fit || fragments_.layout()->numel() >= kTinyModel);
 }
 
 // Returns this epoch's first version if the learner already holds its weights from an earlier epoch, and it is at most one delta behind the
@@ -153,8 +153,12 @@ void Publisher::enqueue(Session& session, FragmentId p) {
   if (!renaming && session.publisher.replaced_.insert(p).second) log_other_weights(session, p);
   const bool change = can_send_delta(session, p), own = renaming || started_with_it(session, p);
   const Image& whole = change ? slot.change->bytes : slot.half.bytes ? slot.half : slot.image;
-  const PayloadLayout& layout = change ? slot.change_as(slot.change->narrow) : slot.half.bytes ? slot.half_layout : slot.image_layout;
+  const PayloadLayout& layout = change ? slot.change_layout : slot.half.bytes ? slot.half_layout : slot.image_layout;
   transfer.tag = p | (change ? kChangeTag : 0) | (own ? kOwnTag : 0);
+  const kernels::Coarseness coarseness = change ? slot.change->coarseness : 0;
+  transfer.packs = coarseness > 0;
+  const double packed =
+      static_cast<double>(layout.packed_bytes(coarseness)) / static_cast<double>(std::max<std::uint64_t>(layout.bytes, 1));
   transfer.begin = slot.begins.at(own ? PayloadKind::kOwn : change ? slot.change_kind() : slot.image_kind());
   for (BulkLane& lane : session.lanes) {
     if (own) {
@@ -169,7 +173,8 @@ void Publisher::enqueue(Session& session, FragmentId p) {
         map->gather(bytes->data(), offset, out);
       };
     }
-    if (!lane.downlink.push(transfer)) session.link.queued(transfer.total);  // Otherwise it has replaced a queued version.
+    const bool replaces = lane.downlink.push(transfer).has_value();
+    if (!replaces) session.link.queued(static_cast<std::uint64_t>(packed * static_cast<double>(transfer.total)));
   }
 }
 
@@ -278,7 +283,8 @@ TimePoint Publisher::turns_end_at() const {
 // Sends chunks until the learner's credit is used up or `at_most` bytes are reached, and returns the bytes sent.
 std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
   if (session.control == 0 || !session.whole || session.publisher.waits_for_turn_) return 0;
-  std::uint64_t bytes = 0;
+  std::uint64_t bytes = 0, framing = 0;
+  bool is_packed = false;
   Header header;
   header.session = session.id;
   header.epoch = epoch();
@@ -291,6 +297,8 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
     auto batch = lane.downlink.take(header, settings().chunk_bytes, static_cast<std::uint32_t>(lane.peers.size()), at_most);
     for (auto& frame : batch.frames) {
       bytes += frame.slice.size;
+      framing += kHeaderBytes + frame.body.size();
+      is_packed = is_packed || frame.header.codec == kPackedChunk;
       const PeerId peer = lane.peers[frame.header.lane];
       frame.header.others_tokens = context().tokens_of_others(session);
       emit(SendTo{peer, std::move(frame)});
@@ -301,7 +309,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
       if ((tag & kOwnTag) == 0) ++(tag & kChangeTag ? changes_sent_ : images_sent_);
     }
   }
-  session.link.sent(bytes, session.downlink_idle(), now());
+  session.link.sent(bytes, session.downlink_idle(), now(), is_packed ? framing : 0);
   return bytes;
 }
 

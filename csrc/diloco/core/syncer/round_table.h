@@ -43,7 +43,7 @@ struct Round {
   IsoPlan iso;
   float retraction = 0.0F;
   std::optional<double> extrapolation, agreement;  // as in rule/rule.h
-  bool narrow = false;                             // Its delta is sent in the codec for slow links.
+  kernels::Coarseness coarseness = 0;              // of its delta
   MergeResult result;
 };
 

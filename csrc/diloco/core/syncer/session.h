@@ -67,8 +67,8 @@ struct Session {
   bool beyond_adopted = false;            // it has a version of that: an earlier life of the syncer had it
   std::vector<Version> welcomed_at;       // as in its WELCOME
   InnerScale inner_scale;                 // likewise, or as in the last heartbeat that it was sent
-  // Of its contributions, where they have blocks, by fragment and whether they are narrow.
-  std::map<std::pair<FragmentId, bool>, std::shared_ptr<const PartedLayout>> parted;
+  // Of its contributions, where they have blocks, by fragment.
+  std::map<FragmentId, std::shared_ptr<const PartedLayout>> parted;
 
   // The learner reports these in HELLO and STEP.
   StepPace pace;
@@ -80,6 +80,7 @@ struct Session {
   Liveness liveness;
   LinkMeter link;
   OpenPulls pulls;
+  kernels::Coarseness coarseness = 0;  // of its contributions, which the Fitter suits to its uplink
 
   PresenceNotes presence;
   BudgetNotes budget;
@@ -129,7 +130,7 @@ struct Session {
     return found == lanes.end() ? nullptr : &*found;
   }
   std::shared_ptr<const PartedLayout> parted_of(const Begin& begin) const {
-    const auto found = parted.find({begin.fragment, begin.narrow});
+    const auto found = parted.find(begin.fragment);
     return begin.kind == PayloadKind::kContribution && found != parted.end() ? found->second : nullptr;
   }
   OpenPulls::Request end_pull(FragmentId fragment) {

@@ -56,9 +56,10 @@ class BootstrapNotes {
 
 class PacerNotes {
   friend class Pacer;
-  bool kept_up_ = false;            // its link, when the last round closed
-  TimePoint whole_again_at_ = 0.0;  // it is sent no other whole fragment before
-  TimePoint half_due_at_ = 0.0;     // it is then sent the next half image, even if its link has no room
+  bool kept_up_ = false;                    // its link, when the last round closed
+  TimePoint whole_again_at_ = 0.0;          // it is sent no other whole fragment before
+  TimePoint half_due_at_ = 0.0;             // it is then sent the next half image, even if its link has no room
+  std::optional<TimePoint> untimed_since_;  // when a round first waited for its link to be timed
   struct Expected {
     TimePoint delivery = 0.0, boundary = 0.0;
   };

@@ -81,7 +81,6 @@ std::string Status::json_text() const {
   const InnerScale& scale = context().inner_scale();
   out["effective"]["inner_scale"] = {
       {"rate", scale.rate}, {"momentum_power", scale.momentum_power}, {"variance_power", scale.variance_power}, {"room", scale.room}};
-  out["has_16_bits"] = fitter_.has_16_bits();
   out["fitted"] = fitter_.values();
   out["rule"] = context().rule_state().empty() ? json::object() : json::parse(context().rule_state());
   out["settings"] = settings().to_map();
@@ -180,7 +179,6 @@ void Status::add_learners(nlohmann::json& out) const {
     count(account);
     for (const auto& held : account.mailbox) in_flight += held ? held->begin.to - held->begin.from : 0;
   }
-  const Traffic traffic = pacer_.traffic_per_sync();
   json learners = json::array();
   for (const auto& [incarnation, account] : ledger_.accounts()) {
     if (ledger_.is_superseded(incarnation)) continue;
@@ -189,6 +187,7 @@ void Status::add_learners(nlohmann::json& out) const {
     const std::uint64_t tokens = processed_by(account, fragments_.owned(account.fragments));
     const LifeSums& sums = by_learner.at(account.learner);
     const LinkCost cost = session ? session->link.cost() : LinkCost{};
+    const Traffic traffic = pacer_.traffic_per_sync(session ? session->coarseness : 0, fragments_.coarseness());
     const bool finite = !account.loss || std::isfinite(*account.loss);
     std::uint64_t pending = 0;
     for (FragmentId p = 0; session && p < account.fragments; ++p) {

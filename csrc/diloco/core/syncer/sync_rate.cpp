@@ -59,14 +59,10 @@ void SyncRate::say_pace(double gap, Seconds round_s) {
   if (std::min(effective, gap) <= 1.5 * settings().sync_every || long_gaps_ <= fragments_.owned() || slow_warned_) return;
   slow_warned_ = true;
   if (slow_merges_ > 0) return;  // the link is not the cause, and time_merge() says what is
-  const WireDtype wire = settings().wire_dtype;
-  bool is_narrow = wire == WireDtype::kInt2 || wire == WireDtype::kSign1 || wire == WireDtype::kTopK;
-  for (const FragmentSlot& slot : fragments_) is_narrow = is_narrow || slot.narrow_up || slot.narrow_down;
-  const char* remedy = is_narrow ? "a faster link or a larger sync_every" : "a faster link, a larger sync_every or a smaller wire_dtype";
   log(pace_level(), "slow-sync",
       fmt::format("each fragment is synced every {:.0f} steps instead of sync_every = {}: a round takes {:.2g} s, a step "
-                  "{:.2g} s; {} would help",
-                  effective, settings().sync_every, round_s, sessions_.xi_step(), remedy));
+                  "{:.2g} s; a faster link would help",
+                  effective, settings().sync_every, round_s, sessions_.xi_step()));
 }
 
 }  // namespace diloco::syncer_core

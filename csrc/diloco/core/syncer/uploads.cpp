@@ -55,7 +55,7 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
 
 bool Uploads::on_chunk(Session& session, BulkLane& lane, const Header& header, Bytes payload) {
   lane.uplink_credit.receive(payload.size());
-  session.link.uploaded(header.fragment, payload.size(), now());
+  session.link.uploaded(header.fragment, payload.size() + (header.codec == kPackedChunk ? kHeaderBytes : 0), now());
   context().up_cap().pass(payload.size(), settings().bandwidth_cap_bytes_per_s, now());
   Reassembly::Outcome outcome = lane.uplink.chunk(header, payload);
   const bool ends = !outcome.error.empty() || outcome.complete;
@@ -225,8 +225,6 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
   if (part > 0 && whole) {
     if (whole->begun[part]) return violation(session, fmt::format("part {} of fragment {} is begun twice", part, p));
     const Begin& first = whole->begin;
-    if (begin.narrow != first.narrow)
-      return violation(session, fmt::format("part {} of fragment {} has another codec than part 0", part, p));
     if (begin.base != first.base || begin.step != first.step || begin.c_steps != first.c_steps ||
         header.incarnation != session.account->incarnation) {
       return violation(session, fmt::format("part {} of fragment {} is of incarnation {:016x}, base {}, step {} ({} of its "

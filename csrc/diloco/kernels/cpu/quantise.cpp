@@ -1,5 +1,6 @@
 #include <algorithm>
 #include <cstring>
+#include <type_traits>
 
 #include "diloco/kernels/kernels.h"
 #include "diloco/kernels/quantised.h"
@@ -46,9 +47,12 @@ struct Nibbles {  // two codes in a byte: element j low, j + 64 high
 
 struct Int4 : Nibbles {
   DILOCO_INLINE static float scale(const float*, std::uint64_t, float largest) { return largest / 7.0f; }
-  DILOCO_INLINE static void pack(const float* x, float inverse, std::uint8_t* __restrict out) {
+  DILOCO_INLINE static void pack(const float* x, float inverse, std::uint8_t* __restrict out, Coarseness coarseness = 0) {
+    const auto code = [&](float value) __attribute__((always_inline)) {
+      return coarseness == 0 ? nearest(value * inverse) : coarse_code(value * inverse, coarseness);
+    };
     std::int32_t pairs[kBytes];  // joined while they are wide, so that half as many are narrowed
-    for (std::uint64_t j = 0; j < kBytes; ++j) pairs[j] = (nearest(x[j] * inverse) & 15) | (nearest(x[j + kBytes] * inverse) << 4);
+    for (std::uint64_t j = 0; j < kBytes; ++j) pairs[j] = (code(x[j]) & 15) | (code(x[j + kBytes]) << 4);
     for (std::uint64_t j = 0; j < kBytes; ++j) out[j] = static_cast<std::uint8_t>(pairs[j]);
   }
   DILOCO_INLINE static void unpack(const std::uint8_t* in, float scale, float* __restrict x) {
@@ -146,13 +150,16 @@ DILOCO_INLINE std::uint16_t measure_group(const Values& values, std::uint64_t at
     load_values(values, at, n, x);
   }
   const std::int32_t largest = largest_bits(x, kGroup);
-  return largest < kInfBits ? scale_bits(Codes::scale(x, n, std::bit_cast<float>(largest))) : kNanScale;
+  if (largest >= kInfBits) return kNanScale;
+  if (std::is_same_v<Codes, Int4> && values.coarseness > 0) return coarse_scale(std::bit_cast<float>(largest), mean_size(x, n), values.coarseness);
+  return scale_bits(Codes::scale(x, n, std::bit_cast<float>(largest)));
 }
 
 template <typename Codes>
-DILOCO_INLINE void pack_group(const float* x, std::uint64_t n, std::uint16_t bits, std::byte* out, float* left) {
+DILOCO_INLINE void pack_group(const float* x, std::uint64_t n, std::uint16_t bits, Coarseness coarseness, std::byte* out, float* left) {
   auto* const codes = reinterpret_cast<std::uint8_t*>(out);
   if (bits == kNanScale) std::memset(codes, 0, Codes::kBytes);
+  else if (std::is_same_v<Codes, Int4> && coarseness > 0) Int4::pack(x, inverse(bf16_value(bits)), codes, coarseness);
   else Codes::pack(x, inverse(bf16_value(bits)), codes);
   if (left == nullptr) return;
   alignas(64) float decoded[kGroup];
@@ -196,7 +203,8 @@ struct QuantiseAll {
       const GroupPlace place = place_of_group<Codes>(before, n);
       store(bits, out + place.scale);
       if (dither) dither_group(values.anchor + before, place.count, bits, x[before / kGroup % 2]);
-      pack_group<Codes>(x[before / kGroup % 2], place.count, bits, out + place.codes, values.left ? values.left + before : nullptr);
+      pack_group<Codes>(x[before / kGroup % 2], place.count, bits, values.coarseness, out + place.codes,
+                        values.left ? values.left + before : nullptr);
     }
   }
 };

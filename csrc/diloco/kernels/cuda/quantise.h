@@ -11,7 +11,9 @@ namespace diloco::kernels::cuda {
 // Codes of one element, and how they share bytes: byte j of a group holds the elements j + k * stride(), k = 0 in its lowest bits.
 struct Codes {
   Quantiser kind = Quantiser::kInt8;
+  Coarseness coarseness = 0;
 
+  DILOCO_INLINE bool is_coarse() const { return kind == Quantiser::kInt4 && coarseness > 0; }
   DILOCO_INLINE std::uint32_t bits() const {
     return kind == Quantiser::kInt8 ? 8 : kind == Quantiser::kInt2 ? 2 : kind == Quantiser::kSign1 ? 1 : 4;
   }
@@ -30,6 +32,7 @@ struct Codes {
   }
 
   DILOCO_INLINE std::uint32_t code(float x, float inverse) const {
+    if (is_coarse()) return static_cast<std::uint32_t>(coarse_code(x * inverse, coarseness)) & mask();
     switch (kind) {
       case Quantiser::kInt8:
       case Quantiser::kInt4: return static_cast<std::uint32_t>(nearest(x * inverse)) & mask();
@@ -76,6 +79,7 @@ struct QuantiseRow {
   std::byte* out = nullptr;
   Quantiser kind = Quantiser::kInt8;
   Precision precision = Precision::kF32;  // of the parameter, which `local` may be an f32 copy of
+  Coarseness coarseness = 0;
 };
 
 struct Quantise {
@@ -96,7 +100,7 @@ struct Quantise {
   DILOCO_INLINE void operator()(Block& block, Shared& shared) const {
     const auto place = table.place(block.index);
     const QuantiseRow& row = table.row[place.row];
-    const Codes codes{row.kind};
+    const Codes codes{row.kind, row.coarseness};
     const std::uint32_t groups = (place.count + kGroup - 1) / kGroup, bytes = codes.group_bytes();
     std::byte* const out = row.out + place.at / kBlock * quantised_bytes(row.kind, kBlock);
     block.parallel([&](unsigned t) {
@@ -174,6 +178,7 @@ struct Quantise {
     }
     if (largest >= kInfBits) return kNanScale;
     const float mean_size = size[0] * (static_cast<float>(kGroup) / static_cast<float>(elements));
+    if (codes.is_coarse()) return coarse_scale(std::bit_cast<float>(largest), mean_size, codes.coarseness);
     return scale_bits(codes.scale(std::bit_cast<float>(largest), mean_size));
   }
 

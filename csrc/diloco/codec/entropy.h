@@ -1,0 +1,16 @@
+// The entropy coding of a chunk, by zstd. It is lossless, and pays for int4 that was rounded coarsely, whose codes are mostly 0 and ±1.
+#pragma once
+
+#include <cstddef>
+#include <span>
+
+#include "diloco/base/types.h"
+
+namespace diloco {
+
+// Returns null unless the result is shorter than `plain`.
+BufferPtr pack_chunk(std::span<const std::byte> plain);
+// Returns false unless `packed` holds exactly as many bytes as `plain` has room for.
+bool unpack_chunk(std::span<const std::byte> packed, std::span<std::byte> plain);
+
+}  // namespace diloco
