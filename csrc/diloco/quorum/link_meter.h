@@ -39,8 +39,8 @@ class LinkMeter {
   void uploaded(FragmentId fragment, std::uint64_t bytes, TimePoint now);
   void upload_ended(FragmentId fragment) { owed_.erase(fragment); }
 
-  // The downlink: bytes enter the outbox, leave it, and are acknowledged. `last`: the outbox is empty now. `framing`: the
-  // headers of packed chunks. Those chunks may be far shorter than expected, and the link would then seem slow for the headers' time.
+  // The downlink: bytes enter the outbox, leave it, and are acknowledged. `last`: the outbox is empty now. `framing`: further
+  // bytes that have taken the link's time, and that no acknowledgement counts.
   void queued(std::uint64_t bytes) { unsent_ += bytes; }
   void sent(std::uint64_t bytes, bool last, TimePoint now, std::uint64_t framing = 0);
   void acknowledged(std::uint64_t bytes, TimePoint now);

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+import os
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from diloco._base.display.command import CommandError
@@ -56,5 +60,30 @@ def record_command(options: LaunchOptions, digest: str) -> None:
 
 
 def digest_of(options: LaunchOptions) -> str:
-    """Returns a digest of the script, its arguments and their configuration files. The arguments may hold a secret."""
-    return task_of(options.program, View())
+    """Returns a digest of the script, its own modules, its arguments and their configuration files.
+
+    The arguments may hold a secret.
+    """
+    script = Path(options.program[0])
+    return task_of([*options.program, *map(str, _modules_beside(script))], View())
+
+
+def _modules_beside(script: Path) -> list[Path]:
+    """Returns the files below the script's folder that it imports, directly or not."""
+    files = [script]
+    for file in files:  # It grows.
+        with suppress(OSError, SyntaxError, ValueError):
+            for node in ast.walk(ast.parse(file.read_bytes())):
+                files += [one for one in _imported_by(node, file, script.parent) if one.is_file() and one not in files]
+    return files[1:]
+
+
+def _imported_by(node: ast.AST, file: Path, top: Path) -> Iterator[Path]:
+    if not isinstance(node, ast.Import | ast.ImportFrom):
+        return
+    package, level = getattr(node, "module", None) or "", getattr(node, "level", 0)
+    for alias in node.names:
+        path = file.parent.joinpath(*[".."] * (level - 1)) if level else top
+        for part in filter(None, f"{package}.{alias.name}".split(".")):
+            path = Path(os.path.normpath(path / part))
+            yield from (path.with_suffix(".py"), path / "__init__.py")

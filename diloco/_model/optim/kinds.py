@@ -27,24 +27,22 @@ class OptimizerKind(NamedTuple):
     sums: bool = False
 
 
-_ADAM, _SGD = OptimizerKind(corrects=(0, 1)), OptimizerKind("momentum", sums=True)
+ADAM, _SGD = OptimizerKind(corrects=(0, 1)), OptimizerKind("momentum", sums=True)
 _LION = OptimizerKind("beta2")  # Its beta1 only mixes in the newest gradient, whose noise would then decide the sign.
 _MUON, _RATE_ONLY = OptimizerKind("momentum"), OptimizerKind(None)
 # The key is a package and the name of a class that the optimizer is or inherits from.
-_KINDS = {
-    "torch.Adam": _ADAM,
-    "torch.RAdam": _ADAM,
-    "torch.SparseAdam": _ADAM,
+KINDS = {
+    "torch.Adam": ADAM,
+    "torch.RAdam": ADAM,
+    "torch.SparseAdam": ADAM,
     "torch.NAdam": OptimizerKind(corrects=(1,)),
     "torch.Adamax": OptimizerKind(corrects=(0,)),
     "torch.SGD": _SGD,
     "torch.RMSprop": _SGD,
     "torch.Adafactor": _RATE_ONLY,
     "transformers.Adafactor": _RATE_ONLY,
-    "torchao._AdamBase": _ADAM,
-    "apex.FusedAdam": _ADAM,
-    "deepspeed.FusedAdam": _ADAM,
-    "deepspeed.DeepSpeedCPUAdam": _ADAM,
+    "torchao._AdamBase": ADAM,
+    "apex.FusedAdam": ADAM,
 }
 _ORTHOGONAL = re.compile("muon|dion|scion|gluon|polargrad|shampoo|soap", re.IGNORECASE)
 _NORMALISED = re.compile("adam|ademamix|adabelief|adagrad|adan|adopt|lion|rmsprop|soap|yogi", re.IGNORECASE)
@@ -77,7 +75,7 @@ def kind_of(optimizer: Optimizer, group: Mapping[str, Any]) -> OptimizerKind | N
     if _is_named(classes, _NAMED_LION):
         return _LION
     is_of_bitsandbytes = getattr(optimizer, "optimizer_name", None) == "adam"
-    return _ADAM if is_of_bitsandbytes else OptimizerKind()
+    return ADAM if is_of_bitsandbytes else OptimizerKind()
 
 
 def scalable(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
@@ -111,7 +109,7 @@ def _is_named(classes: tuple[type, ...], names: re.Pattern[str]) -> bool:
 def _known_kind(classes: tuple[type, ...]) -> OptimizerKind | None:
     """A subclass with a `step()` of its own may lack the bias correction."""
     for at, one in enumerate(classes):
-        if kind := _KINDS.get(f"{one.__module__.partition('.')[0]}.{one.__name__}"):
+        if kind := KINDS.get(f"{one.__module__.partition('.')[0]}.{one.__name__}"):
             steps = (getattr(vars(sub).get("step"), "__qualname__", "") for sub in classes[:at])
             inherits = all(step in ("", f"{one.__name__}.step") for step in steps)
             return kind if inherits else kind._replace(corrects=())

@@ -13,6 +13,7 @@ from diloco._learner.options import Selection
 from diloco._learner.parts.first_inputs import FirstInputs
 from diloco._model.dtensor import like, local
 from diloco._model.optim.inner_state import InnerReset, reset_inner_state
+from diloco._model.optim.kinds import ADAM, KINDS
 from diloco._model.parameters import Parameter
 from diloco._model.state.state import Recovery
 from diloco.integrations._around import around
@@ -21,6 +22,8 @@ from diloco.integrations._zero.rows import Rows
 from diloco.integrations._zero.views import model_view, optimizer_view
 from diloco.learner import Learner
 from diloco.optimizer import DiLoCoOptimizer
+
+KINDS.update(dict.fromkeys(["deepspeed.FusedAdam", "deepspeed.DeepSpeedCPUAdam"], ADAM))
 
 
 class EngineOptimizer(DiLoCoOptimizer):

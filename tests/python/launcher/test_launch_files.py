@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from diloco._launcher.node.working_files import mirrored_in
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.earlier import EarlierModels, keep_foreign_records
-from diloco._launcher.state.ownership import check_command, check_files
+from diloco._launcher.state.ownership import check_command, check_files, digest_of
 
 RELEASED = Path(__file__).parents[2] / "released"
 OPTIONS = LaunchOptions(["train.py"], "run", 1, 1, 1, 0, None, 60)
@@ -77,6 +77,18 @@ def test_a_second_experiment_needs_an_out_and_a_further_stage_keeps_the_model():
     stage = launch("--out", "diloco-run", "train.py", 2)
     assert stage.returncode == 0 and "arguments have changed" in stage.stdout, stage.stdout + stage.stderr
     assert (weight("earlier-1"), weight("model")) == (1, 3)
+
+
+def test_a_change_in_a_module_that_the_script_imports_makes_another_experiment():
+    write("train.py", "import os, hp\nfrom nets import small\nif False:\n    import missing")
+    write("nets/small.py", "from .layers import *\nfrom . import sizes")
+    imported = ["hp.py", "nets/__init__.py", "nets/layers.py", "nets/sizes.py"]
+    for name in [*imported, "plots.py"]:
+        write(name, "import hp")
+    for name in [*imported, "plots.py"]:
+        before = digest_of(OPTIONS)
+        write(name, "not python, but text")
+        assert (digest_of(OPTIONS) != before) == (name in imported), name
 
 
 @pytest.mark.parametrize("has_links", [True, False])

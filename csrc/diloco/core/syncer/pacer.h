@@ -3,6 +3,7 @@
 // time until which a due round waits, and reads the SyncRate.
 #pragma once
 
+#include <algorithm>
 #include <optional>
 #include <vector>
 
@@ -10,6 +11,11 @@
 #include "diloco/quorum/pacing.h"
 
 namespace diloco::syncer_core {
+
+// Whether a packed chunk is far shorter than any rate makes it. Its header must then count when it times a link, or that would seem slow.
+inline bool is_mostly_zeros(const Header& chunk, std::uint64_t bytes, std::uint64_t chunk_bytes) {
+  return chunk.codec == kPackedChunk && 8 * bytes < std::min(chunk_bytes, chunk.total - std::min(chunk.total, chunk.offset));
+}
 
 class Pacer : Component {
  public:

@@ -284,7 +284,7 @@ TimePoint Publisher::turns_end_at() const {
 std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
   if (session.control == 0 || !session.whole || session.publisher.waits_for_turn_) return 0;
   std::uint64_t bytes = 0, framing = 0;
-  bool is_packed = false;
+  bool is_short = false;
   Header header;
   header.session = session.id;
   header.epoch = epoch();
@@ -298,7 +298,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
     for (auto& frame : batch.frames) {
       bytes += frame.slice.size;
       framing += kHeaderBytes + frame.body.size();
-      is_packed = is_packed || frame.header.codec == kPackedChunk;
+      is_short = is_short || is_mostly_zeros(frame.header, frame.slice.size, settings().chunk_bytes);
       const PeerId peer = lane.peers[frame.header.lane];
       frame.header.others_tokens = context().tokens_of_others(session);
       emit(SendTo{peer, std::move(frame)});
@@ -309,7 +309,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
       if ((tag & kOwnTag) == 0) ++(tag & kChangeTag ? changes_sent_ : images_sent_);
     }
   }
-  session.link.sent(bytes, session.downlink_idle(), now(), is_packed ? framing : 0);
+  session.link.sent(bytes, session.downlink_idle(), now(), is_short ? framing : 0);
   return bytes;
 }
 

@@ -55,7 +55,8 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
 
 bool Uploads::on_chunk(Session& session, BulkLane& lane, const Header& header, Bytes payload) {
   lane.uplink_credit.receive(payload.size());
-  session.link.uploaded(header.fragment, payload.size() + (header.codec == kPackedChunk ? kHeaderBytes : 0), now());
+  const std::uint64_t framing = is_mostly_zeros(header, payload.size(), settings().chunk_bytes) ? kHeaderBytes : 0;
+  session.link.uploaded(header.fragment, payload.size() + framing, now());
   context().up_cap().pass(payload.size(), settings().bandwidth_cap_bytes_per_s, now());
   Reassembly::Outcome outcome = lane.uplink.chunk(header, payload);
   const bool ends = !outcome.error.empty() || outcome.complete;
