@@ -223,7 +223,7 @@ MUTATIONS = [
     Mutation(
         "rebase adds the merged work a second time",
         "sign",
-        "  if (how.merged && how.formula == AdoptFormula::kRebase) action.take_sent(*how.merged->staged.image);\n",
+        "  if (how.merged && how.formula == AdoptFormula::kRebase) action.sent = how.merged->staged.image->bytes;\n",
         "",
         ("taken_off",),
     ),
@@ -244,8 +244,8 @@ MUTATIONS = [
     Mutation(
         "a sender counts half of what it sends",
         "credit",
-        "credit_.spend(size);",
-        "credit_.spend(size / 2);",
+        "credit_.spend(chunk.slice.size);",
+        "credit_.spend(chunk.slice.size / 2);",
         ("credit",),
     ),
     Mutation(
@@ -294,8 +294,8 @@ MUTATIONS = [
     Mutation(
         "a compressed change drops the error of the previous one",
         "changes",
-        ".local = shadow}",
-        ".local = job_.previous->theta->f32() + job_.in.segments[index].element_offset + begin}",
+        ".local = shadow,",
+        ".local = job_.previous->theta->f32() + job_.in.segments[index].element_offset + begin,",
         ("merge_value",),
     ),
     Mutation(

@@ -140,7 +140,7 @@ def test_by_default_every_shard_extrapolates_a_bf16_script_through_its_warm_up(r
     run.end()
     merges = events(run.out, "merge")
     assert merges and all("extrapolation" in merge for merge in merges)
-    assert {fit["settings"]["wire_dtype"] for fit in events(run.out, "fit")} == {"int4"}
+    assert {fit["settings"]["wire_bits"] for fit in events(run.out, "fit")} == {"4"}
     assert {one.dtype for one in load_file(run.out / "model/model.safetensors").values()} == {torch.bfloat16}
 
 

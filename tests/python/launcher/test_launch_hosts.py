@@ -51,8 +51,8 @@ class Sites:
         words = [*words, "--listen", "127.0.0.1:0", "--learners", 1, "--out", self.folder / site]
         self.launchers[site] = self._program("launch", *words, self.script, "127.0.0.1:9", self.folder, module="diloco")
 
-    def begin(self, *hosts):
-        self.launch("first")
+    def begin(self, *hosts, options=()):
+        self.launch("first", *options)
         until((self.out / "address").exists, self.story)
         for site in hosts:
             self.invite(site, "--may-host")
@@ -299,7 +299,8 @@ def test_a_host_that_fails_at_the_end_does_not_cost_the_model(sites, cleanup, tm
     (lyon := tmp_path / "lyon").mkdir()
     output_of("mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", lyon)
     cleanup.callback(output_of, "umount", "-l", lyon)
-    sites.begin("lyon")
+    # Otherwise lyon's leap in tokens is refused if it comes before that of the first site.
+    sites.begin("lyon", options=["--setting", "max_tokens_per_step=1e7"])
     sites.await_hosts("lyon")
     first = sites.launchers["first"]
     (tmp_path / "hurry").touch()
