@@ -137,8 +137,7 @@ std::vector<Field> make_fields() {
           .needs_syncer("the syncer measures the run"),
       number("trust_radius", &S::trust_radius, "", between(0, 1e3),
              "With fit, the syncer raises the inner learning rate while that rate times the matrices' width stays below this value. The "
-             "inner and the outer step together may reach four times this value. 0 turns both adaptations and the frequent early syncs "
-             "off, and so does a value of your own for outer_lr, outer_momentum, iso_gain or iso_floor. "
+             "inner and the outer step together may reach four times this value. With 0, neither is lengthened. "
              "A stored run keeps its value unless you set another.")
           .needs_syncer("the syncer measures the run"),
       choice("scale_inner", &S::scale_inner, kSwitch,

@@ -59,7 +59,7 @@ std::uint32_t choose_interval(const Settings& settings, const RunFacts& run, Rul
   const bool has_room = 2.0 * run.merge_steps * (state.halved ? 1.0 : kMargin) <= settings.sync_every;
   state.halved = is_fitted(settings, "sync_every") && wants_half && has_room;
   const std::uint32_t longest = sync_every(settings, state);
-  if (!is_fitted(settings, "sync_every") || !adapts(settings) || !run.has_optimizer) return longest;
+  if (!is_fitted(settings, "sync_every") || !run.has_optimizer) return longest;
   const Clock by_age = std::bit_floor(static_cast<Clock>(static_cast<double>(run.clock) / kSyncsPerDoubling));
   const Clock for_joiner = std::bit_ceil(static_cast<Clock>(std::ceil(std::min<double>(run.joining_steps, longest))));
   const double wanted = std::max(static_cast<double>(std::max(by_age, for_joiner)), std::ceil(kMargin * run.merge_steps));

@@ -43,7 +43,7 @@ struct RoundFacts {
   double share = 1.0;               // the members' part of the weight of a complete round
   double steps = 0.0;               // the fewest that a member has made, leaving out members with hardly any weight
   double rate_scale = 1.0;          // the factor that the members apply to their inner rate
-  bool momentum_lags = false;       // Some member has an inner momentum that is not shortened.
+  bool momentum_lags = false;       // Some member may have an inner momentum that is not shortened.
   bool is_first = false;            // It is the fragment's first round in the run.
   bool is_alone = false;            // The run has one learner, and expects no other.
   bool shares_last_step = false;    // Its members have finished, and others have updates from the same weights to come.

@@ -12,23 +12,18 @@
 namespace diloco::rule {
 namespace {
 
-double momentum_for(const RuleState& state) { return std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps)); }
-
-// The step of the settings, with the values that are open to fitting made for the interval and the optimizer.
-StepNumbers fixed_step(const Settings& settings, const RuleState& state) {
-  const auto to_hundredths = [](double value) { return std::max(1.0, std::round(100.0 * value)) / 100.0; };
-  StepNumbers step;
-  step.lr = settings.outer_lr;
-  step.momentum = settings.outer_momentum;
-  step.gain = settings.iso_gain * (state.orthogonal && is_fitted(settings, "iso_gain") ? kFlatUpdateShare : 1.0);
-  step.table_gain = kTableGainFactor * settings.iso_gain;
-  step.floor = step.table_floor = settings.iso_floor;
-  if (is_fitted(settings, "outer_momentum")) {
-    const bool has_many = static_cast<double>(state.learners) >= kManyLearners;
-    step.momentum = to_hundredths(std::min(momentum_for(state), has_many ? 1.0 : settings.outer_momentum));
+// Puts each of the settings' values that the rule does not choose in the place of the rule's own. A momentum leaves the gains as they are.
+StepNumbers with_set_values(const Settings& settings, StepNumbers step) {
+  if (!is_fitted(settings, "outer_momentum")) {
+    step.lr *= (1.0 - settings.outer_momentum) / (1.0 - std::exchange(step.momentum, settings.outer_momentum));
   }
-  // Nesterov moves by lr * (1 + momentum) times a new update at once. That length decides whether it overshoots, so it is kept.
-  if (is_fitted(settings, "outer_lr")) step.lr = to_hundredths(step.lr * (1.0 + settings.outer_momentum) / (1.0 + step.momentum));
+  if (!is_fitted(settings, "outer_lr")) step.lr = settings.outer_lr;
+  if (!is_fitted(settings, "iso_gain")) {
+    step.gain = settings.iso_gain;
+    step.table_gain = kTableGainFactor * settings.iso_gain;
+  }
+  if (!chooses_floor(settings)) step.floor = step.table_floor = settings.iso_floor;
+  if (adapts(settings)) step.extrapolation = step.floor * step.lr / (1.0 - step.momentum);
   return step;
 }
 
@@ -50,14 +45,13 @@ StepNumbers adapted_step(const Settings& settings, const RunFacts& run, const Ru
   const double leading = kLeadingGain * std::max(1.0, factor);
   const double vectors = std::max({1.0, leading, lowered(std::min(kVectorGain, learners / round.rate_scale) * std::min(1.0, factor))});
   StepNumbers step;
-  step.momentum = is_young ? 0.0 : momentum_for(state);
+  step.momentum = is_young ? 0.0 : std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps));
   step.lr = vectors * (1.0 - step.momentum);
   step.gain = std::max(leading, lowered(factor * matrix_gain_for(learners, run, state))) / vectors;
   step.floor = leading / vectors;
   step.table_gain = lowered(kTableGainFactor * isotropic_gain_for(learners)) / vectors;
   step.table_floor = kLeadingGain / vectors;
-  step.extrapolation = leading;
-  return step;
+  return with_set_values(settings, step);
 }
 
 // A factor rises while the learners clearly continue the last outer steps, and falls while they clearly undo them. In between, one above 1
@@ -86,30 +80,28 @@ double shortening(const Settings& settings, const RuleState& state, const RoundF
   const double usual = std::max(static_cast<double>(settings.sync_every), state.round_steps);
   const double noisier = round.share * round.share * static_cast<double>(state.learners) / round.members;
   const double times = round.steps * (round.steps > 2.0 * usual ? std::max(1.0, noisier) : 1.0) / std::max(kOutageSteps, usual);
-  return times > 2.0 && has_tuned_step(settings) ? 1.0 / std::sqrt(times) : 1.0;
+  return times > 2.0 ? 1.0 / std::sqrt(times) : 1.0;
 }
 
 }  // namespace
 
 StepResult step(const Settings& settings, const RunFacts& run, const RoundFacts& round, RuleState state) {
-  const bool is_adapted = adapts(settings) && run.has_optimizer;
-  if (is_adapted && round.is_alone) return {{.extrapolation = 1.0}, std::move(state)};
+  if (!adapts(settings)) return {with_set_values(settings, {.share = round.share, .extrapolation = {}}), std::move(state)};
+  if (round.is_alone) return {with_set_values(settings, {}), std::move(state)};
 
-  StepNumbers outer = fixed_step(settings, state);
   const double shorter = shortening(settings, state, round);
-  if (is_adapted) {
-    const double learners = std::clamp(round.members / round.share, 1.0, std::max(round.members, static_cast<double>(state.learners)));
-    double factor = state.factors.try_emplace(round.fragment, round.is_first ? kFirstFactor : 1.0).first->second;
-    // The agreement after an outage says nothing about the usual rounds.
-    if (round.agreement && shorter == 1.0) factor = follow(factor, *round.agreement);
-    factor = std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, round, learners));
-    state.factors[round.fragment] = static_cast<float>(factor);
-    if (factor == 1.0) state.factors.erase(round.fragment);
-    outer = adapted_step(settings, run, state, round, learners, factor);
-  }
+  const double learners = std::clamp(round.members / round.share, 1.0, std::max(round.members, static_cast<double>(state.learners)));
+  double factor = state.factors.try_emplace(round.fragment, round.is_first ? kFirstFactor : 1.0).first->second;
+  // The agreement after an outage says nothing about the usual rounds.
+  if (round.agreement && shorter == 1.0) factor = follow(factor, *round.agreement);
+  factor = std::clamp(factor, 1.0 / matrix_gain_for(learners, run, state), highest_factor(settings, run, state, round, learners));
+  state.factors[round.fragment] = static_cast<float>(factor);
+  if (factor == 1.0) state.factors.erase(round.fragment);
+
+  StepNumbers outer = adapted_step(settings, run, state, round, learners, factor);
   outer.share = round.share * shorter;
   // Rounds that share one step also share what the old momentum adds to it.
-  if (round.shares_last_step && adapts(settings)) outer.retraction = (1.0 - outer.share) * outer.lr * outer.momentum * outer.momentum;
+  if (round.shares_last_step) outer.retraction = (1.0 - outer.share) * outer.lr * outer.momentum * outer.momentum;
   return {outer, std::move(state)};
 }
 

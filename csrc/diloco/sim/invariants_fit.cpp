@@ -1,4 +1,4 @@
-// fit: the bounds of the preset's choices in every phase of a run, and that a merge uses what the event log says. It does not judge what
+// fit: the bounds of the preset's choices in every phase of a run, and that a merge uses the values that are set. It does not judge what
 // the core has measured.
 #include <fmt/format.h>
 
@@ -32,7 +32,7 @@ double least_width(const Layout& layout) {
 void ShardInvariants::Impl::on_interval(const nlohmann::json& line) {
   fit.interval = line["sync_every"];
   const std::uint32_t longest = fit.values.contains("sync_every") ? std::stoul(fit.values.at("sync_every")) : 0;
-  if (sync_every() == 0 || sync_every() > longest || (sync_every() < longest && !rule::adapts(settings))) {
+  if (sync_every() == 0 || sync_every() > longest) {
     fail("fit", fmt::format("sync_every is fitted to {}, and the interval becomes {}", longest, sync_every()));
   }
   if (longest != settings.sync_every && longest != settings.sync_every / 2) {
@@ -65,25 +65,17 @@ void ShardInvariants::Impl::check_fit(FragmentId p, const MergeJob& job) {
   if (rule::is_fitted(settings, "outer_momentum") && job.outer.momentum > 0.75F) {
     fail("fit", fmt::format("outer_momentum is fitted to {}", job.outer.momentum));
   }
-  const auto has_optimizer = [this](const auto& member) { return fit.optimizers.contains(member.first->incarnation); };
-  if (rule::adapts(settings) && std::ranges::any_of(fragments[p].closing->members, has_optimizer)) return check_adapted_step(p, job);
-
-  // The log has the values of an adapted step if other learners have an optimizer.
-  const bool is_logged = !rule::adapts(settings) || fit.optimizers.empty();
-  const auto expect_used = [&](const char* name, float used) {
-    if (fit.values.contains(name) && !is_logged) return;
-    const std::string logged = fit.values.contains(name) ? fit.values.at(name) : settings.get(name);
-    if (used != static_cast<float>(std::stod(logged)))
-      fail("fit", fmt::format("a merge uses {} = {}, and the log says {}", name, used, logged));
+  const auto is_chosen = [this](const char* name) { return rule::is_fitted(settings, name); };
+  const auto expect_set = [&](const char* name, bool is_set, float used) {
+    if (is_set && used != static_cast<float>(std::stod(settings.get(name)))) {
+      fail("fit", fmt::format("a merge uses {} = {}, and the settings say {}", name, used, settings.get(name)));
+    }
   };
-  expect_used("outer_lr", job.outer.lr);
-  expect_used("outer_momentum", job.outer.momentum);
-  expect_used("iso_gain", job.iso.gain);
-  expect_used("iso_floor", job.iso.floor);
-  const double length = job.outer.lr * (1.0 + job.outer.momentum), tuned = settings.outer_lr * (1.0 + settings.outer_momentum);
-  if (fit.values.contains("outer_lr") && std::abs(length - tuned) > 0.01) {  // The rate is rounded to hundredths.
-    fail("fit", fmt::format("an outer step is {} times a new update, and the preset was tuned for {}", length, tuned));
-  }
+  expect_set("outer_lr", !is_chosen("outer_lr"), job.outer.lr);
+  expect_set("outer_momentum", !is_chosen("outer_momentum"), job.outer.momentum);
+  expect_set("iso_gain", !is_chosen("iso_gain"), job.iso.gain);
+  expect_set("iso_floor", !rule::chooses_floor(settings), job.iso.floor);
+  if (rule::chooses_gains(settings)) check_adapted_step(p, job);
 }
 
 // All gains are those of the long run, which no single step exceeds.

@@ -41,7 +41,7 @@ bool is_long(const std::vector<std::pair<LifeBooks*, Copy>>& members, const Merg
     if (job.members[i].weight >= 0.05 * heaviest) steps.push_back(members[i].second.steps);
   }
   return std::ranges::all_of(steps, [&](std::uint64_t own) {
-    return own > 2ULL * settings.sync_every && rule::has_tuned_step(settings) && noisier * static_cast<double>(own) > 143.99;
+    return own > 2ULL * settings.sync_every && rule::adapts(settings) && noisier * static_cast<double>(own) > 143.99;
   });
 }
 

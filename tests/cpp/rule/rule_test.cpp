@@ -117,10 +117,14 @@ TEST(RulePlan, TheInnerRateRisesOnlyWhereThereIsRoom) {
 TEST(RulePlan, TheInnerStepIsLeftAloneForOneLearnerAndWhereTheSettingsSaySo) {
   EXPECT_EQ(planned(learners_with_room(1, 50.0)).inner, InnerScale{});
   const RunFacts run = learners_with_room(8, 50.0);
-  for (const auto& [name, value] : std::map<std::string, std::string>{
-           {"scale_inner", "false"}, {"fit", "false"}, {"trust_radius", "0"}, {"outer_lr", "0.7"}, {"iso_floor", "0.35"}}) {
+  for (const auto& [name, value] : std::map<std::string, std::string>{{"scale_inner", "false"}, {"fit", "false"}}) {
     EXPECT_EQ(planned(run, planned(run), auto_with({{name, value}})).inner, InnerScale{}) << name;
   }
+}
+
+TEST(RulePlan, WithoutATrustRegionOnlyTheRateStays) {
+  const RunFacts run = learners_with_room(8, 50.0);
+  EXPECT_EQ(planned(run, {}, auto_with({{"trust_radius", "0"}})).inner, planned(learners_with_room(8, 0.5)).inner);
 }
 
 TEST(RulePlan, AScheduleIsJudgedByItsTop) {

@@ -10,7 +10,6 @@ from diloco._model.optim.traits import Traits
 from diloco.sim import LearnerSpec, VirtualCluster
 
 PRESET = {"sync_every": "16", "wire_bits": "4", "downlink_bits": "4"}
-PRESET |= {"outer_lr": "0.7", "outer_momentum": "0.6", "iso_gain": "3"}
 FRAGMENTS, SHAPE = 4, (32, 512)
 SLOW = 160  # steps that a link needs for the model in bf16
 FEWEST = 1.5  # bits
@@ -42,39 +41,37 @@ def events(cluster, kind):
 
 
 def in_use(cluster):
-    """What the last round was merged with. The status and the event log must say the same."""
-    merge = events(cluster, "merge")[-1]
-    used = {name: cluster.status()["settings"][name] for name in PRESET}
-    used |= {name: f"{merge[name]:.3g}" for name in PRESET if name in merge}
-    used["downlink_bits"] = f"{4 * 2 ** (-merge.get('coarseness', 0) / 10):.2g}"
-    fitted = cluster.status()["fitted"]
-    used |= {name: fitted.get(name, used[name]) for name in ("sync_every", "wire_bits")}
-    assert fitted.items() <= used.items() and cluster.check() == []
-    assert [event["settings"] for event in events(cluster, "fit")[-1:]] == ([fitted] if fitted else [])
+    """The interval and the rates of the last round. The status and the event log must say the same."""
+    merge, status = events(cluster, "merge")[-1], cluster.status()
+    used = {name: status["fitted"].get(name, status["settings"][name]) for name in PRESET}
+    assert used["downlink_bits"] == f"{4 * 2 ** (-merge.get('coarseness', 0) / 10):.2g}" and cluster.check() == []
+    assert [event["settings"] for event in events(cluster, "fit")[-1:]] == [one for one in [status["fitted"]] if one]
     return used
+
+
+def momentum(cluster):
+    return events(cluster, "merge")[-1].get("outer_momentum", 0.6)
 
 
 def interval(cluster):
     return cluster.status()["effective"]["sync_every"]
 
 
-def test_a_few_learners_on_fast_links_train_as_with_the_fixed_preset():
-    fitted, fixed = run(100), run(100, fit=False)
-    assert in_use(fitted) == in_use(fixed) == PRESET and len(events(fitted, "fit")) == 1
-    torch.testing.assert_close(fitted.global_parameters(), fixed.global_parameters(), rtol=0, atol=0)
+def test_a_few_learners_on_fast_links_have_the_presets_interval_and_rates():
+    assert in_use(run(100)) == in_use(run(100, fit=False)) == PRESET
 
 
 def test_the_interval_and_the_momentum_follow_learners_that_go_and_come():
-    of_many = PRESET | {"sync_every": "8", "outer_momentum": "0.75", "outer_lr": "0.64"}
-    cluster = run(70, [0] * 9)
-    assert in_use(cluster) == of_many and round(interval(cluster)) == 8
+    of_many = PRESET | {"sync_every": "8"}
+    cluster = run(150, [0] * 9)
+    assert in_use(cluster) == of_many and round(interval(cluster)) == 8 and momentum(cluster) == 0.75
     for learner in range(3):
         cluster.kill_learner(learner)
-    cluster.run_until(170 + 600)  # For ten minutes they may only be restarting.
-    assert in_use(cluster) == PRESET and round(interval(cluster)) == 16
+    cluster.run_until(250 + 600)  # For ten minutes they may only be restarting.
+    assert in_use(cluster) == PRESET and round(interval(cluster)) == 16 and momentum(cluster) == 0.6
     for learner in range(3):
         cluster.start_learner(learner)
-    cluster.run_until(240 + 600)
+    cluster.run_until(320 + 600)
     assert in_use(cluster) == of_many
 
 
@@ -126,14 +123,14 @@ def test_entropy_coding_survives_restarts_of_a_learner_and_of_the_syncer():
     assert float(in_use(cluster)["wire_bits"]) < 2 and len(cluster.merges()[-1].members) == 3
 
 
-@pytest.mark.parametrize("name", ["wire_bits", "downlink_bits", "outer_lr", "outer_momentum"])
+@pytest.mark.parametrize("name", ["wire_bits", "downlink_bits"])
 def test_what_the_user_sets_stays_fixed_even_at_the_presets_value(name):
-    used = in_use(run(800, [SLOW] * 2, **{name: PRESET[name]}))
-    assert used[name] == PRESET[name] and used != PRESET
+    given, free = (run(800, [SLOW] * 2, **settings) for settings in ({name: "4"}, {}))
+    assert in_use(given)[name] == "4" and float(in_use(free)[name]) < 2 and interval(given) > 2 * interval(free)
 
 
 def test_an_interval_that_the_user_sets_gets_its_outer_step():
-    assert in_use(run(80, sync_every=64)) == PRESET | {"sync_every": "64", "outer_momentum": "0.27", "outer_lr": "0.88"}
+    assert momentum(run(1200, sync_every=64)) == pytest.approx(24 / (24 + 64))
     assert in_use(run(50, [0] * 9, sync_every=16)) == PRESET
 
 
@@ -209,11 +206,11 @@ def test_muon_gets_its_settings_unasked(settings):
         begin=lambda learner, model: optimizers.update({learner: torch.optim.Muon(model.parameters(), lr=0.1)}),
         step=step,
         preset="auto",
-        trust_radius=0,
         **settings,
     )
     cluster.run_until(150)
-    assert in_use(cluster) == PRESET | {"sync_every": "8", "iso_gain": settings.get("iso_gain", "1.5")}
+    assert in_use(cluster) == PRESET | {"sync_every": "8"} and cluster.status()["rule"]["orthogonal"]
+    assert ("iso_gain" in events(cluster, "merge")[-1]) != bool(settings)
 
 
 @pytest.mark.parametrize(
@@ -257,4 +254,5 @@ def test_restarting_learners_changes_no_choice():
         for learner in range(4):
             act(learner)
         cluster.run_until(cluster.now + 40)
-    assert events(cluster, "fit") == chosen and in_use(cluster)["sync_every"] == "8"
+    assert {fit["learners"] for fit in events(cluster, "fit")[len(chosen) :]} <= {9}
+    assert in_use(cluster)["sync_every"] == "8"

@@ -1,6 +1,7 @@
 """The fitted preset in real processes: islands on slow links, replay, orders and stored runs."""
 
 import json
+import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -92,7 +93,7 @@ def test_a_learner_alone_loses_nothing_to_few_bits_also_through_a_snapshot(tmp_p
 def test_muon_beside_adamw_is_found_and_its_merges_replay(tmp_path, wrapped):
     log, capture, model = tmp_path / "log", tmp_path / "capture", torch.nn.Linear(16, 16)
     inner = [torch.optim.AdamW([model.bias]), torch.optim.Muon([model.weight])]
-    with diloco.Syncer(preset="auto", trust_radius=0, event_log=log, capture=capture, shutdown_s=0.1) as syncer:
+    with diloco.Syncer(preset="auto", event_log=log, capture=capture, shutdown_s=0.1) as syncer:
         ours = (
             diloco.DiLoCoOptimizer(inner, model, syncer.endpoint) if wrapped else diloco.Learner(model, syncer.endpoint)
         )
@@ -105,7 +106,7 @@ def test_muon_beside_adamw_is_found_and_its_merges_replay(tmp_path, wrapped):
         until(lambda: step() or sum("iso_gain" in merge for merge in merges(log)) >= 2)
         ours.close()
         assert all("iso_gain" in merge for merge in merges(log))
-        assert "chosen by the preset: " in (shown := run_diloco("status", syncer.endpoint).stdout) and "= 1.5" in shown
+        assert re.search("chosen by the preset: .*sync_every = 8", run_diloco("status", syncer.endpoint).stdout)
     assert_replays(log, capture)
 
 

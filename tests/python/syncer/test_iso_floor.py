@@ -133,30 +133,6 @@ def test_an_fsdp2_island_and_two_shards_move_split_tables_as_one_process_does(tm
         assert (load_file(out / "model.safetensors")[name] - alone).norm() < 0.01 * (alone - first[name]).norm()
 
 
-def test_the_lower_gain_for_muon_leaves_the_tables_alone():
-    def trained(**settings):
-        optimizers, dice = {}, torch.Generator().manual_seed(0)
-
-        def model(_):
-            torch.manual_seed(0)
-            return nn.ParameterDict({"wte": torch.randn(1024, 16), "hidden": torch.randn(16, 16)})
-
-        def step(learner, own):
-            own.wte.data += torch.randn(1024, 16, generator=dice)
-            own.hidden.grad = torch.randn(16, 16, generator=dice)
-            optimizers[learner].step()
-
-        def begin(learner, own):
-            optimizers[learner] = torch.optim.Muon([own.hidden])
-
-        cluster = VirtualCluster([LearnerSpec("a")], model=model, begin=begin, step=step, preset="auto", **settings)
-        cluster.run_until(50)
-        return cluster.global_parameters()
-
-    fitted, fixed = trained(trust_radius=0), trained(iso_gain=3)
-    assert fitted["wte"].equal(fixed["wte"]) and not fitted["hidden"].equal(fixed["hidden"])
-
-
 def floor_of(**options):
     with diloco.Syncer(preset="auto", shutdown_s=0.1, **options) as syncer:
         return float(syncer.status()["settings"]["iso_floor"])

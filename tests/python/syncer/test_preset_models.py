@@ -47,8 +47,9 @@ def test_the_preset_damps_a_matrix_that_is_pruned_midway(learners):
     assert run.global_parameters()["mid.weight"][~KEPT].abs().max() < 0.05 and run.final_loss() < 2.7
 
 
-def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed():
-    run = pruned_midway(trust_radius=0)
+@pytest.mark.parametrize("given", [{"fit": False}, {"iso_gain": 3}], ids=str)
+def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed(given):
+    run = pruned_midway(**given)
     (line,) = run.said("the outer step diverges on 'mid.weight'")
     assert "--setting iso_gain=1)" in line and "merge_overrides" in line
     assert run.named() == set() and run.status()["refused"] == {}
@@ -56,7 +57,7 @@ def test_a_diverging_outer_step_is_named_and_no_learner_is_blamed():
 
 @pytest.mark.parametrize("remedy", [{"iso_gain": 1}, {"merge_overrides": "mid=mean"}], ids=str)
 def test_its_remedies_work(remedy):
-    run = pruned_midway(trust_radius=0, **remedy)
+    run = pruned_midway(fit=False, **remedy)
     assert not run.said("diverges") and run.global_parameters()["mid.weight"][~KEPT].abs().max() < 0.05
 
 
@@ -134,13 +135,13 @@ def test_a_run_that_trains_well_keeps_its_gain(optimizer, rate):
 
 @KINDS
 def test_a_narrow_network_at_a_high_rate_is_damped(kind):
-    assert Regression(2, 400, **kind).loss < 0.002 and Regression(2, 400, trust_radius=0, **kind).loss > 1
+    assert Regression(2, 400, **kind).loss < 0.002 and Regression(2, 400, fit=False, **kind).loss > 1
     run = Regression(2, 400, 0.06, **kind)
     assert run.loss < 0.05 and not run.warnings
 
 
 def test_an_outer_step_that_the_user_has_fixed_is_not_damped_but_gets_a_warning():
-    run = Regression(2, 400, outer_lr=0.7)
+    run = Regression(2, 400, outer_lr=0.7, iso_gain=3)
     (warning,) = run.warnings
     assert run.loss > 1 and "--setting iso_gain=1)" in warning
     assert Regression(2, 400, outer_lr=0.7, iso_gain=1).loss < 0.02
@@ -253,7 +254,7 @@ def test_a_damped_matrix_stays_damped_in_the_long_round_after_an_outage():
 
 
 def test_the_advice_for_an_overshoot_works_with_many_learners():
-    assert "--setting iso_gain=1)" in Regression(8, 200, trust_radius=0).warnings[0]
+    assert "--setting iso_gain=1)" in Regression(8, 200, fit=False).warnings[0]
     assert Regression(8, 200, iso_gain=1).loss < 0.02
 
 
@@ -264,7 +265,7 @@ def test_a_conv1d_weight_is_merged_like_that_of_a_conv2d():
         def step(_, tensors):
             tensors["w"] += torch.randn(shape, generator=dice)
 
-        cluster = VirtualCluster([LearnerSpec("a")], layout={"w": shape}, step=step, preset="auto")
+        cluster = VirtualCluster([LearnerSpec("a")], layout={"w": shape}, step=step, fit=False)
         cluster.run_until(40)
         return cluster.global_parameters()["w"].flatten()
 

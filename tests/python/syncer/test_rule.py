@@ -122,10 +122,6 @@ def by_scheduler(parameters, lr):
     return optimizer
 
 
-def says_why_not(cluster):
-    return sum("adapts neither" in line and "[preset-choice]" in line for line in cluster.log_lines())
-
-
 def test_an_announced_warm_up_is_scaled_from_its_beginning():
     cluster, room = run(14, inner=by_scheduler), 0.2 / (1e-4 * WIDTH)
     assert rate_scale(cluster) == 2 and total_gain(cluster) == pytest.approx(4 * room / 32)  # as in a first step
@@ -216,10 +212,19 @@ def test_a_restart_keeps_the_factors_and_the_inner_scale(keeps_state):
 
 
 @pytest.mark.parametrize("name", ["outer_lr", "outer_momentum", "iso_gain", "iso_floor"])
-def test_an_outer_step_that_the_user_sets_stays_fixed(name):
-    ours, fixed = (run(40, **{name: 0.5}, **more) for more in ({}, {"trust_radius": 0}))
-    torch.testing.assert_close(ours.global_parameters(), fixed.global_parameters(), rtol=0, atol=0)
-    assert (says_why_not(ours), says_why_not(fixed)) == (1, 0)
+def test_a_value_that_the_user_sets_replaces_only_itself(name):
+    def first_step(cluster):
+        merge = next(event for event in map(json.loads, cluster.records()) if event["event"] == "merge")
+        names = "outer_lr", "outer_momentum", "iso_gain", "iso_floor"
+        return {key: merge.get(key, float(cluster.status()["settings"][key])) for key in names}
+
+    usual, own = run(40), run(40, **{name: 0.5})
+    expected = first_step(usual) | {name: 0.5}
+    if name == "outer_momentum":  # The rate keeps the gains as they were.
+        expected["outer_lr"] *= 0.5
+    assert first_step(own) == pytest.approx(expected)
+    assert rate_scale(own) == rate_scale(usual) == 2
+    assert logged(own, "sync_every", "interval") == logged(usual, "sync_every", "interval")
 
 
 @pytest.mark.parametrize(("momentum", "gain"), [(0.9, 1.6), (0.0, 4)])
@@ -275,13 +280,14 @@ def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):
     assert run_diloco("replay", log, "--capture", capture).returncode == 0
 
 
-@pytest.mark.parametrize(("has_optimizer", "momentum", "early"), [(True, 0, 0), (False, 0.11, 0), (False, 0.11, 1)])
-def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_path, has_optimizer, momentum, early):
-    """Only a fixed outer step has a momentum in its first sync. A learner may deliver before its pause."""
+@pytest.mark.parametrize(("momentum", "early"), [(0, 0), (0.3, 0), (0.3, 1)])
+def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_path, momentum, early):
+    """The rule itself has no momentum in a first sync. A learner may deliver before its pause."""
     log, capture = tmp_path / "events.jsonl", tmp_path / "capture"
     models = [nn.ParameterDict({"up": torch.zeros(16, 16)}) for _ in range(4)]
-    optimizers = [torch.optim.Adam(model.parameters(), 0.1) for model in models] if has_optimizer else []
+    optimizers = [torch.optim.Adam(model.parameters(), 0.1) for model in models]
     settings = {"preset": "auto", "num_fragments": 1, "sync_every": 200, "shutdown_s": 0.1}
+    settings |= {"outer_momentum": momentum} if momentum else {}
     with diloco.Syncer(event_log=log, capture=capture, **settings) as syncer:
         learners = [
             diloco.Learner(model, syncer.endpoint, learner_id=f"l{i}", join_timeout_s=100)
@@ -289,7 +295,7 @@ def test_learners_that_finish_one_after_the_other_share_the_last_outer_step(tmp_
         ]
         for i in list(range(4)) * 130:
             models[i].up.grad = 1 + torch.randn(16, 16)
-            optimizers[i].step() if optimizers else models[i].up.data.sub_(models[i].up.grad, alpha=0.1)
+            optimizers[i].step()
             learners[i].step(1)
         for learner in learners:
             learner.close(finish=True)

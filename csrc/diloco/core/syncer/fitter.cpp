@@ -73,11 +73,7 @@ void Fitter::follow(std::optional<Clock> clock) {
 void Fitter::apply_to(MergeJob& job, Round& round) {
   if (!settings().fit) return;
   plan(std::max(run_.clock, round.clock));  // An order may have set a value since the round opened.
-  rule::RunFacts run = run_;
-  // The members may have left by now.
-  run.has_optimizer =
-      std::ranges::any_of(round.members, [this](const auto& one) { return ledger_.account(one.incarnation).momentum.has_value(); });
-  auto [outer, state] = rule::step(settings(), run, measure_round(job, round), stored_.state);
+  auto [outer, state] = rule::step(settings(), run_, measure_round(job, round), stored_.state);
   keep(std::move(state));
   job.share = outer.share;
   job.outer.lr = static_cast<float>(outer.lr);
@@ -87,12 +83,7 @@ void Fitter::apply_to(MergeJob& job, Round& round) {
   job.iso.floor = static_cast<float>(outer.floor);
   job.iso.table_gain = static_cast<float>(outer.table_gain);
   job.iso.table_floor = static_cast<float>(outer.table_floor);
-
   round.extrapolation = extrapolation_ = outer.extrapolation;
-  if (extrapolation_ || settings().trust_radius == 0.0 || std::exchange(said_fixed_, true)) return;
-  log(LogLevel::kInfo, "preset-choice",
-      fmt::format("the preset adapts neither the inner nor the outer step to the learners, because {}",
-                  rule::adapts(settings()) ? "those of a round have found no torch optimizer" : "your own settings fix the outer step"));
 }
 
 void Fitter::describe(const Round& round, nlohmann::json& line) const {
@@ -248,7 +239,7 @@ rule::RoundFacts Fitter::measure_round(const MergeJob& job, const Round& round) 
     const double weight = round.weights[i] / total, steps = static_cast<double>(member.begin.c_steps);
     const Account& account = ledger_.account(member.incarnation);
     const double rate_scale = account.rate_scale;
-    facts.momentum_lags = facts.momentum_lags || (account.momentum > 0.0 && !(account.scalable && rule::scales_inner(settings())));
+    facts.momentum_lags = facts.momentum_lags || (account.momentum != 0.0 && !(account.scalable && rule::scales_inner(settings())));
     squares += weight * weight;
     speed += weight * member.norm / (steps * rate_scale);
     facts.rate_scale += weight * rate_scale;

@@ -56,7 +56,6 @@ class Fitter : Component {
   std::map<FragmentId, std::size_t> sharing_last_step_;
   std::optional<double> extrapolation_;
   std::map<std::string, std::string> recorded_;
-  bool said_fixed_ = false;
 };
 
 }  // namespace diloco::syncer_core

@@ -247,7 +247,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   if (pacer_.active()) job.share = pacer_.share_of(round, std::accumulate(round.weights.begin(), round.weights.end(), 0.0));
   const std::optional<std::size_t> diverging = overshoot_.measure(job, round);
   fitter_.apply_to(job, round);
-  if (diverging) overshoot_.report(job, round, *diverging);
+  if (diverging) overshoot_.report(job, *diverging);
   round.share = job.share;
   round.as_sent = job.as_sent = image_apart(job) && budget_.spent_with(round.members);
   if (!job.as_sent && pacer_.wants_half(p)) job.half = slot.half_layout;

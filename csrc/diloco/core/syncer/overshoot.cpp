@@ -12,6 +12,7 @@
 #include "diloco/fragment/merge_kinds.h"
 #include "diloco/kernels/kernels.h"
 #include "diloco/merge/members.h"
+#include "diloco/rule/scope.h"
 
 namespace diloco::syncer_core {
 namespace {
@@ -79,10 +80,10 @@ std::optional<std::size_t> Overshoot::measure(const MergeJob& job, Round& round)
   return sample.segments[reading->most_undone];
 }
 
-void Overshoot::report(const MergeJob& job, const Round& round, std::size_t segment) {
+void Overshoot::report(const MergeJob& job, std::size_t segment) {
   constexpr Seconds kAgainS = 600.0;
   const std::string& name = fragments_.layout()->tensors[job.in.segments[segment].tensor].name;
-  if (round.extrapolation) {
+  if (rule::chooses_gains(settings())) {
     if (std::exchange(said_damping_, true)) return;
     return log(LogLevel::kInfo, "preset-choice",
                fmt::format("the learners keep undoing the outer steps on '{}', so the preset shortens those steps", name));

@@ -17,7 +17,7 @@ class Overshoot : Component {
   // Sets the round's agreement from the job's members. Returns the segment whose outer steps diverge, if there is one.
   std::optional<std::size_t> measure(const MergeJob& job, Round& round);
   // Call it once the job has the numbers of its outer step.
-  void report(const MergeJob& job, const Round& round, std::size_t segment);
+  void report(const MergeJob& job, std::size_t segment);
 
  private:
   std::map<FragmentId, rule::Agreement> agreements_;
