@@ -11,7 +11,7 @@ constexpr double kMargin = 1.25;     // A measurement must pass a limit by this 
 
 // The inner step
 constexpr double kMostLearners = 16.0;        // No setting grows beyond this number of learners, the largest that it was tuned for.
-constexpr double kMomentumPowerSteps = 32.0;  // The inner momentum's power times the steps of a round is about this.
+constexpr double kMomentumPowerSteps = 32.0;  // The inner momentum's power times the interval on a free link is about this.
 constexpr double kStridePerSpeed = 4.0;       // On noisy gradients, Adam moves a weight by about a quarter of its stride.
 
 // The outer step. A gain is the factor on a constant mean pseudo-gradient, once the momentum has built up.

@@ -67,13 +67,13 @@ std::uint32_t choose_interval(const Settings& settings, const RunFacts& run, Rul
 }
 
 // One step of M learners stands for M steps of the script. Each new value may recompile an optimizer, so the values are coarse.
-InnerScale scale_inner(const Settings& settings, const RunFacts& run, const RuleState& state) {
+InnerScale scale_inner(const Settings& settings, const RunFacts& run, const RuleState& state, double interval) {
   const double learners = std::clamp(static_cast<double>(state.learners) - static_cast<double>(run.idle), 1.0, kMostLearners),
                root = std::sqrt(learners);
   const double fits = std::clamp(room(settings, run, state), 1.0, InnerScale::kMost);
   const double rate = std::floor(10.0 * std::min(fits, root)) / 10.0;
   return {.rate = rate,
-          .momentum_power = std::clamp(std::floor(kMomentumPowerSteps / state.round_steps), root, learners),
+          .momentum_power = std::clamp(std::floor(kMomentumPowerSteps / interval), root, learners),
           .variance_power = 1.0 / learners,
           .room = rate > 1.0 ? std::exp2(std::floor(2.0 * std::log2(fits)) / 2.0) : 1.0};
 }
@@ -91,7 +91,7 @@ PlanResult plan(const Settings& settings, const RunFacts& run, RuleState state) 
   choose_codecs(settings, run, state);
   follow_schedule(run, state);
   if (!scales_inner(settings)) state.inner = {};
-  if (scales_inner(settings) && run.has_optimizer) state.inner = scale_inner(settings, run, state);
+  if (scales_inner(settings) && run.has_optimizer) state.inner = scale_inner(settings, run, state, interval);
   return {interval, std::move(state)};
 }
 

@@ -122,6 +122,13 @@ TEST(RulePlan, TheInnerStepIsLeftAloneForOneLearnerAndWhereTheSettingsSaySo) {
   }
 }
 
+TEST(RulePlan, ASlowLinkDoesNotLengthenTheInnerMomentum) {
+  RunFacts run = learners_with_room(8, 1.0, 20);
+  const InnerScale usual = planned(run).inner;
+  run.down_steps = 64.0;
+  EXPECT_EQ(planned(run).inner, usual);
+}
+
 TEST(RulePlan, WithoutATrustRegionOnlyTheRateStays) {
   const RunFacts run = learners_with_room(8, 50.0);
   EXPECT_EQ(planned(run, {}, auto_with({{"trust_radius", "0"}})).inner, planned(learners_with_room(8, 0.5)).inner);
@@ -240,6 +247,14 @@ TEST(RuleStep, AdaptersAndMuonGetHalfTheGain) {
   run.orthogonal = false;
   run.width = 16.0;
   EXPECT_DOUBLE_EQ(gain(), usual / 2);
+}
+
+TEST(RuleStep, MuonDoesNotLowerTheGainOfTables) {
+  RunFacts run = learners_with_room(4, 1.0);
+  RuleState of_adam, of_muon;
+  const double usual = settled(run, of_adam, 0.0).table_gain;
+  run.orthogonal = true;
+  EXPECT_DOUBLE_EQ(settled(run, of_muon, 0.0).table_gain, usual);
 }
 
 TEST(RuleStep, ALongRoundIsShortenedWhicheverGainsAreSet) {
