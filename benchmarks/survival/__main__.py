@@ -19,7 +19,6 @@ from benchmarks.quality.workloads import WORKLOADS
 from benchmarks.survival.train import LEARNING_RATE, adamw, backward
 from diloco._lab.testing import Process
 from diloco._launcher.state.presence import read_record
-from diloco._learner.recovery import quantised
 
 PATIENCE_S = 7200
 LISTEN = ("--listen", "127.0.0.1:0")
@@ -68,7 +67,7 @@ def take_over(task: str, steps: int, seed: int) -> dict[str, float]:
 
 
 def moments(task: str, steps: int, seed: int) -> dict[str, float]:
-    """One learner alone gets other moments at half of its run. With torch's beta2, it keeps their errors to the end."""
+    """One learner alone gets fresh moments at half of its run. With torch's beta2, it keeps their errors to the end."""
     workload, losses = WORKLOADS[task], {}
     draw = workload.batches(seed, workload.batch)
     batches = [draw() for _ in range(steps)]
@@ -81,14 +80,10 @@ def moments(task: str, steps: int, seed: int) -> dict[str, float]:
 
     at_half = (model := workload.model(seed)), adamw(model, beta2=0.999)
     train(*at_half, range(steps // 2))
-    for name in ("exact", "from afar", "fresh"):
+    for name in ("exact", "fresh"):
         model, optimizer = copy.deepcopy(at_half)
         if name == "fresh":
             optimizer.state.clear()
-        for state in optimizer.state.values() if name == "from afar" else ():
-            state.update(
-                {key: quantised.dequantise(quantised.quantise(key, one), one.numel()) for key, one in state.items()}
-            )
         train(model, optimizer, range(steps // 2, steps))
         losses[name] = workload.held_out_loss(model)
     return losses

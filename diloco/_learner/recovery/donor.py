@@ -19,7 +19,6 @@ import torch
 from diloco._base.errors import log_warning
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.recovery.pool import Pool, byte_count
-from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, quantise, quantised_bytes
 from diloco._learner.recovery.rounded import rounded_entries
 from diloco._model.dist.island_model import Box
 from diloco._model.dist.parallelism import real_box_of
@@ -33,6 +32,11 @@ from diloco._model.state.state import RESETS, Moments, State, states_of
 
 _HEAD_BYTES = 1 << 20  # the room for an answer's header
 _SMALL = (b"index", b"schedule")  # objects of a donation that hold no moments
+
+
+def chunk_budget(largest_fragment: int) -> int:
+    """Returns the most bytes of moments that a donor copies at one step."""
+    return 4 * largest_fragment
 
 
 @dataclass
@@ -132,30 +136,22 @@ class Donor:
         """Returns the answer to a request, which is for "index", for "schedule", or a JSON list of moments."""
         if name == b"schedule":  # asked for last
             self._buffers = None
-            return self._state.schedule() | {"step": step - 1}
+            return self._state.schedule() | {"step": step - 1, "outline": self._state.outline()}
         moments = self._state.moments() if pooled is None else pooled
-        budget = chunk_budget(self._native.largest_fragment(), far=name != b"index")
+        budget = chunk_budget(self._native.largest_fragment())
         if name == b"index":
             items = [
                 (parameter, keys, byte_count([values[key] for key in keys]))
                 for parameter, values in moments.items()
                 for keys in _together(values, budget)
             ]
-            sizes = {parameter: sum(map(quantised_bytes, own, own.values())) for parameter, own in moments.items()}
-            return {
-                "outline": self._state.outline(),
-                "items": items,
-                "quantised_bytes": sizes,
-                "whole": self._split is not None,
-            }
+            return {"outline": self._state.outline(), "items": items, "whole": self._split is not None}
         batch = [
             None if parameter in self._state.foreign else {key: moments[parameter][key] for key in keys}
-            for parameter, keys in json.loads(name.removeprefix(QUANTISED.encode()))
+            for parameter, keys in json.loads(name)
         ]
         if len(batch) > 1 and byte_count(batch) > budget:
             raise ValueError(f"{byte_count(batch)} bytes are asked for at once, at most {budget} may be")
-        if name.startswith(QUANTISED.encode()):
-            batch = [values and {key: quantise(key, value) for key, value in values.items()} for values in batch]
         return [values and values | {RESETS: self._resets} for values in batch]
 
     def _ready_for(self, name: bytes) -> bool:
@@ -257,7 +253,7 @@ def _asked_for(name: bytes) -> set[str] | None:
     if name == b"index":
         return None
     try:
-        return {parameter for parameter, _ in json.loads(name.removeprefix(QUANTISED.encode()))}
+        return {parameter for parameter, _ in json.loads(name)}
     except (ValueError, TypeError, RecursionError):
         return set()
 

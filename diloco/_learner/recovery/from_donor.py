@@ -1,4 +1,7 @@
-"""Receives moments from healthy learners, and then their schedule (Decoupled DiLoCo, App. E.3)."""
+"""Receives moments from healthy learners, and then their schedule (Decoupled DiLoCo, App. E.3).
+
+Moments are several times as large as the model, and fresh ones cost little. So a far donor gives only its schedule.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +16,15 @@ from typing import Any, NamedTuple
 
 from diloco._base.config import launched, variable
 from diloco._base.display.waiting import WaitLine
-from diloco._base.errors import counted
+from diloco._base.errors import counted, logger
 from diloco._base.interruptible import interruptible
 from diloco._base.patience import PACES, PAUSE_S, RECOVERY_S, Patience
 from diloco._base.rank_reports import report
 from diloco._base.shard_status import addresses
 from diloco._checkpoint.client import Client, Request
 from diloco._learner.parts.session import Session
+from diloco._learner.recovery.donor import chunk_budget
 from diloco._learner.recovery.plan import Need
-from diloco._learner.recovery.quantised import QUANTISED, chunk_budget, dequantise
 from diloco._model.island import Island
 from diloco._model.state.serialise import as_tensor, joined, pack, unpack
 from diloco._model.state.state import RESETS, Moments, State
@@ -61,7 +64,10 @@ def load_from_donors(
     state.load_moments(moments)
     if "schedule" not in news:
         return Donated(tuple(donors), len(moments), trouble=news["trouble"])
-    if news["schedule"]["step"] > 0 and need is not Need.SCHEDULE and (shortfall := state.shortfall(moments)):
+    if need is not Need.SCHEDULE and news["is_far"]:
+        news["schedule"]["counters"] = {}  # They would correct the bias of moments that this learner does not have.
+        logger.info("[%s] does not wait for the moments of the far donor '%s'", session.learner_id, news["learner"])
+    elif news["schedule"]["step"] > 0 and need is not Need.SCHEDULE and (shortfall := state.shortfall(moments)):
         session.warn("state-not-restored", shortfall)
     state.load_schedule(news["schedule"])
     return Donated(tuple(donors), len(moments), news["schedule"]["step"])
@@ -84,8 +90,8 @@ def _on_all_ranks(island: Island | None, donations: Donations, adopt: Callable[[
 
 
 def all_are_far(session: Session, patience_s: float) -> bool:
-    """Returns whether there are donors, and none of them is at this learner's site."""
-    if variable("DILOCO_SITE") and session.has_global_weights():
+    """Returns whether there are donors, and none of them would give its moments."""
+    if session.has_global_weights():
         with suppress(ConnectionError), closing(_connect(session, patience_s)) as client:
             offers = _offers(client)
             return bool(offers) and all(_is_far(session, one) for one in offers if not one["unfit"])
@@ -93,8 +99,9 @@ def all_are_far(session: Session, patience_s: float) -> bool:
 
 
 def _is_far(session: Session, donor: dict[str, Any]) -> bool:
-    sites = {name.rpartition(".")[0] for name in (session.learner_id, donor["learner"])}
-    return bool(variable("DILOCO_SITE")) and len(sites) > 1
+    """Returns whether its moments would cross a slow link. They pass the syncer, also within a joined site."""
+    has_joined_site = bool(variable("DILOCO_SITE")) and "." in session.learner_id + donor["learner"]
+    return has_joined_site or donor["slow"]
 
 
 def _connect(session: Session, patience_s: float, while_waiting: Callable[[], None] = lambda: None) -> Client:
@@ -110,7 +117,8 @@ class Donations:
     """Yields what rank 0 receives from donors.
 
     It yields {"learner", "moments"} whenever parameters are complete and verified. The last item is
-    {"learner", "schedule"}, or {"trouble"} if no donor is left. All moments of one parameter come from one donor.
+    {"learner", "schedule", "is_far"}, or {"trouble"} if no donor is left. All moments of one parameter come from one
+    donor.
     """
 
     def __init__(
@@ -128,7 +136,7 @@ class Donations:
         self._all_will_step = self._is_patient and state.donors_will_step
         self._awaits_starting = self._all_will_step and need is Need.ANY_STATE
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
-        self._received = self._expected = 0  # bytes of moments, as they travel
+        self._received = self._expected = 0  # bytes of moments
         self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
         self._clients: list[Client] = []
 
@@ -146,7 +154,7 @@ class Donations:
             name = donor["learner"]
             self._failed[donor["incarnation"]] = self._session_id()
             try:
-                yield from self._receive(donor, self._connected(donor["parts"]))
+                yield from self._receive(donor)
                 return
             except Exception as error:  # The donor is gone or silent, or has sent something invalid.
                 self._disconnect()
@@ -195,7 +203,7 @@ class Donations:
         return stats["epoch"], stats["reconnects"]
 
     def _next_donor(self) -> dict[str, Any] | None:
-        """Returns the usable donor with the most steps, preferring this site, or None if there is none.
+        """Returns the usable donor with the most steps, preferring a near one, or None if there is none.
 
         It waits for a donor that is not usable yet for as long as that donor's step time suggests. After a lost
         connection to the syncer, it also waits for the donors to reconnect.
@@ -218,8 +226,19 @@ class Donations:
             time.sleep(pause_s := min(1.05 * pause_s, _LONGEST_LOOK_S))
         return None
 
-    def _receive(self, donor: dict[str, Any], clients: list[Client]) -> Iterator[dict[str, Any]]:
-        """Reads the donor's index of its state, then the missing moments in batches, and last its schedule."""
+    def _receive(self, donor: dict[str, Any]) -> Iterator[dict[str, Any]]:
+        is_far = _is_far(self._session, donor)
+        if self._missing and not is_far:
+            yield from self._receive_moments(donor, self._connected(donor["parts"]))
+        schedule = self._read(donor, self._connected(1), "schedule")
+        self._state.check_outline(schedule["outline"])
+        if self._state.shared.keys() - schedule["shared"].keys():
+            raise ValueError("it does not give what it said it shares")
+        schedule["step"] = max(0, int(schedule["step"]))
+        yield {"learner": donor["learner"], "schedule": schedule, "is_far": is_far}
+
+    def _receive_moments(self, donor: dict[str, Any], clients: list[Client]) -> Iterator[dict[str, Any]]:
+        """Reads the donor's index of its state, and then the missing moments in batches."""
         indices = [self._read(donor, clients[:1], "index")]
         self._state.check_outline(indices[0]["outline"])
         if indices[0]["outline"].get("pipeline"):  # each stage knows its own parameters
@@ -235,15 +254,12 @@ class Donations:
         left = Counter(name for name, _, _ in items)
         begun: Moments = {}
         resets: dict[str, int | None] = {}
-        far = _is_far(self._session, donor)
-        budget = chunk_budget(self._session.native.largest_fragment(), far=far)
+        budget = chunk_budget(self._session.native.largest_fragment())
         if self._state.economises:  # Both learners hold copies of an answer, which count towards their peak memory.
             budget = min(budget, sum(size for _, _, size in items) // _FEWEST_ANSWERS)
-        quantised = {name: size for index in indices for name, size in index.get("quantised_bytes", {}).items()}
-        sizes = [quantised.get(name, 0) for name in left] if far else [size for _, _, size in items]
-        self._expected = self._received + sum(sizes)
+        self._expected = self._received + sum(size for _, _, size in items)
         for batch in _batches(items, budget):
-            request = QUANTISED * far + json.dumps([(name, keys) for name, keys, _ in batch])
+            request = json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, clients, request, sum(size for _, _, size in batch))
             for (name, keys, _), values in zip(batch, answers, strict=True):
                 # Both moments must be from the same side of a reset. An old first moment divided by a fresh second one
@@ -256,10 +272,6 @@ class Donations:
             self._state.check(complete)
             self._missing -= complete.keys()
             yield {"learner": donor["learner"], "moments": complete, "masters": masters}
-        schedule = self._read(donor, clients[:1], "schedule")
-        if self._state.shared.keys() - schedule["shared"].keys():
-            raise ValueError("it does not give what it said it shares")
-        yield {"learner": donor["learner"], "schedule": schedule | {"step": max(0, int(schedule["step"]))}}
 
     def _read(self, donor: dict[str, Any], clients: list[Client], name: str, size: int = 0) -> Any:
         return joined(self._read_parts(donor, clients, name, size))
@@ -278,8 +290,7 @@ class Donations:
                     raise ValueError(f"it sends more than the {size} bytes that it announced")
             packed = bytes(data)
             data.clear()  # Unpacking makes another copy.
-            part = unpack(packed)
-            parts.append(dequantise(part, size) if name.startswith(QUANTISED) else part)
+            parts.append(unpack(packed))
         return parts
 
 

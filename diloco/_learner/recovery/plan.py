@@ -51,7 +51,7 @@ class Situation(NamedTuple):
     run_is_new: bool = False
     resumed_at: int = 0  # the step of a checkpoint that the script's framework has loaded
     may_have_donors: bool = True
-    donors_are_far: bool = False  # whether all are at other sites
+    donors_are_far: bool = False  # whether the moments of all would cross a slow link
 
     def outranks_script(self, stored: StoredLearner) -> bool:
         """Returns whether a stored state is newer than the one that the script has."""
@@ -70,8 +70,8 @@ def plan_restore(situation: Situation) -> RestorePlan:
     """Returns the best source for each part of the state.
 
     A stored state with no training since comes first. A new run needs nothing. Otherwise donors come before an older
-    stored state, unless they are all at other sites. A checkpoint that the script has loaded is such an older state,
-    and ranks by its step. If a source fails, the caller takes it out of the situation and asks again.
+    stored state, unless they are all far. A checkpoint that the script has loaded is such an older state, and
+    ranks by its step. If a source fails, the caller takes it out of the situation and asks again.
     """
     stored = _ranked(situation)
     optimizers = [one for one in stored if one.has_optimizer]
@@ -91,8 +91,8 @@ def plan_restore(situation: Situation) -> RestorePlan:
     older = max(filter(situation.outranks_script, optimizers), key=lambda one: one.is_named, default=None)
     if not situation.may_have_donors:
         return plan(older or Live.SCRIPT, older or Live.SCRIPT)
-    if situation.donors_are_far and older and (older.is_snapshot or older.learner == situation.learner):
-        return plan(older, Live.DONORS)  # Only the schedule crosses the link between the sites.
+    if situation.donors_are_far and older:
+        return plan(older, Live.DONORS)  # Only the schedule crosses the slow link.
     return plan(Live.DONORS, Live.DONORS)
 
 

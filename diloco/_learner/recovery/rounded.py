@@ -14,11 +14,12 @@ import torch
 from diloco._base import footprint
 from diloco._base.config import LOCKSTEP_VARIABLE, launched, variable
 from diloco._learner.parts.ranks import Ranks
-from diloco._learner.recovery.quantised import AVERAGES
 from diloco._model.dtensor import local
 from diloco._model.parameters import Parameter, has_plain_storage
 from diloco._model.state.serialise import Rounded
 from diloco._model.state.state import Moments
+
+_AVERAGES = ("exp_avg", "momentum_buffer", "exp_avg_sq", "max_exp_avg_sq", "square_avg")
 
 
 def should_economise(ranks: Ranks, parameters: Sequence[Parameter]) -> bool:
@@ -43,5 +44,5 @@ def widened(own: dict[str, Any], rounded: Collection[str]) -> dict[str, Any]:
 
 
 def _may_round(key: str, value: Any) -> bool:
-    is_average = key.rpartition("/")[2] in AVERAGES and isinstance(value, torch.Tensor)
+    is_average = key.rpartition("/")[2] in _AVERAGES and isinstance(value, torch.Tensor)
     return is_average and value.dtype == torch.float32 and has_plain_storage(local(value))

@@ -154,10 +154,10 @@ def test_a_large_island_that_is_killed_continues_from_its_rounded_moments(syncer
     assert got == [torch.tensor(one).bfloat16().tolist() for one in given] != given
 
 
-def test_quantised_moments_pass_between_sharded_islands(syncer, joined):
+def test_a_sharded_island_at_another_site_gets_no_moments(syncer, joined):
     live = syncer(**SETTINGS)
-    given = joined(live, "fsdp", 2).wait("trained")["moments"]
+    assert joined(live, "fsdp", 2).wait("trained")["moments"]
     live.wait_merges("lyon.learner-0", 3, start=0)
-    got = joined(live, "fsdp", 3, name="oslo.learner-0").wait("recovered")["moments"]
-    ratio = torch.cat([torch.tensor(ours) / torch.tensor(theirs) for ours, theirs in zip(got, given, strict=True)])
-    assert 0.707 < ratio.min() < 0.8 and 1.3 < ratio.max() < 1.415
+    job = joined(live, "fsdp", 3, name="oslo.learner-0")
+    got = job.wait("recovered")
+    assert (got["source"], got["moments"]) == ("donor", []) and job.wait("trained")["moments"]

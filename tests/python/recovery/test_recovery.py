@@ -17,7 +17,7 @@ import diloco
 from diloco._checkpoint.client import Client
 from diloco._lab.testing import Keys
 from diloco._learner.recovery import donor as serving
-from diloco._learner.recovery import from_donor, quantised
+from diloco._learner.recovery import from_donor
 
 
 @pytest.fixture
@@ -269,51 +269,58 @@ def test_bad_calls(nobody, caplog):
             learner.recover()
 
 
-def test_a_donor_at_another_site_sends_a_tenth_and_one_at_this_site_is_preferred(live, donor, trainer, monkeypatch):
-    def wide():
-        return nn.Sequential(nn.Linear(6, 301), nn.Linear(301, 301), nn.Linear(301, 2))
-
+@pytest.mark.parametrize(
+    ("giver", "taker"),
+    [("learner-0", "lyon.learner-0"), ("lyon.learner-0", "learner-0"), ("lyon.learner-0", "lyon.learner-1")],
+)
+def test_only_the_schedule_crosses_the_link_to_a_joined_site(live, donor, trainer, monkeypatch, caplog, giver, taker):
     monkeypatch.setenv("DILOCO_SITE", "lyon")
-    far, sent, pack = donor(live, "learner-0", model=wide()), [], serving.pack
-    monkeypatch.setattr(serving, "pack", lambda *what: sent.append(pack(*what)) or sent[-1])
-    near = trainer(live, "lyon.learner-0", model=wide())
-    loader = diloco.data.ShareLoader(range(99), batch_size=1, share=(0, 1))
-    assert meanwhile(lambda: near.recover(data=loader), far.idle).learners == ("learner-0",)
-    assert len(sent) == 3 and sum(map(len, sent)) < 8 * 301 * 301 / 10
-    given, got = (one.opt.state[one.model[1].weight] for one in (far, near))
-    ratio = got["exp_avg_sq"] / given["exp_avg_sq"]
-    assert ratio.min() > 0.707 and ratio.quantile(0.99) < 1.415
-    assert got["step"] == given["step"] and not got["exp_avg"].any()
-
-    near.train_until_merged()
-    for _ in range(near.opt.stats()["steps"] + 20):
-        far.idle()
-    settle(live, (far, near))
-    second = trainer(live, "lyon.learner-1", model=wide())
-    assert meanwhile(second.recover, far.idle, near.idle).learners == ("lyon.learner-0",)
-    assert_equal(second.moments(), near.moments())
-
-
-def test_moments_from_another_site_are_compressed_without_a_loader_too(live, donor, trainer, monkeypatch):
-    monkeypatch.setenv("DILOCO_SITE", "lyon")
-    monkeypatch.setattr(quantised, "_FEWEST", 1)
-    far, near = donor(live, "learner-0"), trainer(live, "lyon.learner-0")
+    a, b = donor(live, giver, Counting), trainer(live, taker, Counting)
     sent, pack = [], serving.pack
     monkeypatch.setattr(serving, "pack", lambda *what: sent.append(pack(*what)) or sent[-1])
-    assert meanwhile(near.recover, far.idle).learners == ("learner-0",)
-    assert not any(one["exp_avg"].any() for one in near.moments().values() if one["exp_avg"].dim() > 1)
-    assert len(sent) == 3  # The moments take one of the donor's steps, between its index and its schedule.
+    found = meanwhile(b.recover, a.idle)
+    assert (found.source, found.learners, len(sent)) == ("donor", (giver,), 1)
+    assert 0 < found.step == b.scheduler.last_epoch
+    assert not any(b.moments().values())
+    assert "count" not in b.opt.param_groups[0] and a.opt.param_groups[0]["count"] > 0
+    assert "[state-not-restored]" not in caplog.text and "[no-donor]" not in caplog.text
+    b.train_until_merged()
 
 
-def test_quantised_moments_hide_no_fault_and_claim_no_memory():
-    values = torch.ones(2000).index_fill(0, torch.tensor(7), torch.nan)
-    assert not quantised.dequantise(quantised.quantise("exp_avg_sq", values), 2000).isfinite().all()
-    with pytest.raises(ValueError, match="expected at most 1999"):
-        quantised.dequantise(quantised.quantise("exp_avg", values), 1999)
+class Counting(torch.optim.Optimizer):
+    """Counts its steps in its groups, as fused optimizers do for their bias correction."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.01})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            group["count"] = group.get("count", 0) + 1
+            for one in (one for one in group["params"] if one.grad is not None):
+                mean = self.state[one].setdefault("mean", torch.zeros_like(one)).lerp_(one.grad, 0.1)
+                one.sub_(mean, alpha=group["lr"] / (1 - 0.9 ** group["count"]))
 
 
-@pytest.mark.parametrize(("name", "per_parameter"), [("learner-0", 33 / 64), ("lyon.learner-1", 8)])
-def test_the_wait_for_a_donor_shows_the_bytes_that_travel(live, donor, trainer, monkeypatch, name, per_parameter):
+def test_a_far_donor_with_another_schedule_is_refused(live, donor, trainer, monkeypatch, caplog):
+    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    a, b = donor(live, "learner-0"), trainer(live, "lyon.learner-0", OPTIMIZERS["sgd"])
+    assert meanwhile(b.recover, a.idle).source == "fresh"
+    assert "it trains with AdamW" in caplog.text
+
+
+def test_a_near_donor_is_preferred_to_one_that_has_trained_longer(live, trainer, monkeypatch):
+    a, b = two_donors(live, trainer)
+    offers = from_donor._offers
+    monkeypatch.setattr(
+        from_donor, "_offers", lambda *x, **k: [one | {"slow": one["learner"] == "a"} for one in offers(*x, **k)]
+    )
+    c = trainer(live, "c")
+    assert meanwhile(c.recover, a.idle, b.idle).learners == ("b",)
+    assert_equal(c.moments(), b.moments())
+
+
+def test_the_wait_for_a_donor_shows_the_bytes_that_travel(live, donor, trainer, monkeypatch):
     def wide():
         return nn.Sequential(*(nn.Linear(*sizes, bias=False) for sizes in ((6, 512), (512, 512), (512, 2))))
 
@@ -322,10 +329,9 @@ def test_the_wait_for_a_donor_shows_the_bytes_that_travel(live, donor, trainer, 
         return read(self, *request)
 
     shown, read = [], from_donor.Donations._read
-    monkeypatch.setenv("DILOCO_SITE", "lyon")
     monkeypatch.setattr(from_donor.Donations, "_read", show_and_read)
     monkeypatch.setattr(from_donor, "WaitLine", lambda *_: SimpleNamespace(show=lambda *sizes: shown.append(sizes)))
-    giver, taker = donor(live, name, model=wide()), trainer(live, "lyon.learner-0", model=wide())
+    giver, taker = donor(live, "a", model=wide()), trainer(live, "b", model=wide())
     meanwhile(lambda: taker.recover(data=diloco.data.ShareLoader(range(99), batch_size=1, share=(0, 1))), giver.idle)
     received, expected = shown[-1]
-    assert expected == per_parameter * 512 * 520 and received == pytest.approx(expected, rel=0.05)
+    assert expected == 8 * 512 * 520 and received == pytest.approx(expected, rel=0.05)

@@ -30,7 +30,7 @@ ALONE, FAR = {"may_have_donors": False}, {"donors_are_far": True}
         ([EXIT, SNAPSHOT, SYNC], {}, (DONORS, DONORS, [SYNC, SNAPSHOT, EXIT])),
         ([EXIT, SNAPSHOT, SYNC], ALONE, (SNAPSHOT, SNAPSHOT, [SYNC, SNAPSHOT, EXIT])),
         ([EXIT, SYNC], FAR, (EXIT, DONORS, [SYNC, EXIT])),
-        ([PEER], FAR, (DONORS, DONORS, [])),
+        ([PEER], FAR, (PEER, DONORS, [])),
         ([PEER, SYNC], ALONE, (PEER, PEER, [SYNC])),
         ([PEER._replace(of_this_launch=True)], ALONE, (SCRIPT, SCRIPT, [])),
         ([PAST, SNAPSHOT], ALONE, (SNAPSHOT, SNAPSHOT, [SNAPSHOT, PAST])),

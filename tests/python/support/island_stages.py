@@ -20,7 +20,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 import diloco
 from diloco._base import footprint
-from diloco._learner.recovery import quantised
 
 
 class Pipeline:
@@ -260,7 +259,6 @@ def warms_up(how, syncer, state_by):
 def at_a_joined_site(how, syncer, out, name="lyon.learner-0", large=False):
     """Trains until it is drained. It says what it has recovered, and the global weights with which it has left."""
     os.environ.update(DILOCO_SITE="lyon", DILOCO_RUN_ID="a", DILOCO_RUN_DIR=f"{out}/timeline-a")
-    quantised._FEWEST = 1
     if large:
         os.environ["DILOCO_LAUNCHED"], footprint.LARGE = "1", 1
     pipeline = Pipeline() if how == "pipeline" else None

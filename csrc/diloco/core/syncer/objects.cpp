@@ -78,7 +78,13 @@ std::string Objects::donors_for(Incarnation caller, bool with_starting) {
   nlohmann::json donors = nlohmann::json::array();
   for (const auto& [id, donor] : sessions_.all()) {
     if (!recipient || &donor == recipient || !(donor.has_state_to_give() || is_expected(donor))) continue;
-    donors.emplace_back(holder_json(donor))["unfit"] = unfit_donor(donor, *recipient);
+    nlohmann::json& offer = donors.emplace_back(holder_json(donor));
+    offer["unfit"] = unfit_donor(donor, *recipient);
+    // Moments pass through the syncer, and take twice as long as the model in f32. Only lockstep needs them exactly.
+    constexpr Seconds kShortS = 5.0;
+    const Seconds model_s =
+        4.0 * static_cast<double>(fragments_.layout()->numel()) * std::max(donor.link.cost().up, recipient->link.cost().down);
+    offer["slow"] = settings().mode == Mode::kDecoupled && model_s > std::max(kShortS, settings().sync_every * donor.pace.step_s());
   }
   return donors.dump();
 }
