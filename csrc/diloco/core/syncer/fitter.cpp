@@ -112,9 +112,7 @@ void Fitter::plan(Clock clock) {
   keep(std::move(state));
   record_values();
   // The deltas must leave room on a slow link for the fragments that its learner has missed.
-  const auto needs_room = [this](const Session& one) {
-    return one.pace.steps() > 0 && one.catches_up() && pacer_.catches_up_by_halves(one);
-  };
+  const auto needs_room = [this](const Session& one) { return one.catches_up() && pacer_.catches_up_by_halves(one); };
   const bool is_tight = std::ranges::any_of(sessions_.live(), needs_room);
   fragments_.set_coarseness(is_tight ? rule::coarsest_down(settings()) : stored_.state.coarse_down);
   const Traffic model = pacer_.traffic_per_sync(0, 0);
