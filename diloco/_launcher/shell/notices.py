@@ -111,6 +111,8 @@ class Notices:
                 if _KINDS.get(code) == "quality":
                     self._keep(source, text)
                 yield f"{source} {level.lower()}: {text}"
+            elif matters and code == "work-dropped":
+                self._keep(source, text)
 
     def _is_news(self, gist: str, now: float) -> bool:
         if news := now - self._warned_at.get(gist, -math.inf) > _AGAIN_S:
@@ -118,7 +120,9 @@ class Notices:
         return news
 
     def _keep(self, source: str, text: str) -> None:
-        _, sources = self._kept.setdefault(_gist(text), (text, []))
+        """Keeps the newest figures of a warning, since they may be totals."""
+        _, sources = self._kept.get(_gist(text), ("", []))
+        self._kept[_gist(text)] = text, sources
         if source not in sources:
             sources.append(source)
 

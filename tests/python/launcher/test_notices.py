@@ -39,6 +39,13 @@ def test_a_warning_of_all_learners_is_summed_up_once_and_routine_is_left_out(pro
     assert list(notices.of_learner("c", lines, 601.0)) == passed
 
 
+def test_the_summary_has_the_last_total_of_dropped_steps():
+    line, notices = "12:00:00 diloco WARNING [syncer] in all, about {} steps are lost [work-dropped]", Notices()
+    lines = [line.format(steps) for steps in (86, 1548)]
+    assert len(list(notices.warnings("syncer", lines, 0.0))) == 1
+    assert "about 1548 steps" in list(notices.summary())[-1]
+
+
 def test_shards_warn_once_for_each_name_and_only_quality_is_summed_up(syncer, process):
     running = syncer(merge_overrides="nothing=mean")
     start_light(process, running.endpoint)
