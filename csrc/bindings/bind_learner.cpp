@@ -310,6 +310,8 @@ void bind_learner(py::module_& m) {
            py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"), py::arg("peak_stride"), py::arg("scalable"),
            py::arg("rate_scale"), GilFree())
       .def("inner_scale", [](PyLearner& self) { return to_tuple(self.get().inner_scale()); }, GilFree())
+      .def("stop_early", [](PyLearner& self) { self.get().stop_early(); }, GilFree())
+      .def("has_stopped_early", [](PyLearner& self) { return self.get().has_stopped_early(); }, GilFree())
       .def("is_fitted", [](PyLearner& self) { return self.get().is_fitted(); }, GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("report_script", [](PyLearner& self, std::map<std::string, std::string> script) { self.get().report_script(std::move(script)); },

@@ -14,8 +14,6 @@ from diloco._base.light import light
 
 Status = dict[str, Any]
 
-EARLY_STOP = "early_stop"  # the metric by which one learner ends the run for all
-
 
 class Answer(NamedTuple):
     address: str
@@ -89,11 +87,6 @@ def joined(answers: Sequence[Answer]) -> Status:
     """Returns the status of the whole run, by the rules of csrc/diloco/watch/joined_status.cpp."""
     rows = [{"index": index, **answer._asdict()} for index, answer in enumerate(answers)]
     return dict(json.loads(light.joined_status(json.dumps(rows))))
-
-
-def has_stopped_early(status: Status) -> bool:
-    """Returns whether a script has ended the run since this syncer started. A later launch may train on."""
-    return bool(status.get("figures", {}).get(EARLY_STOP, {}).get("recent"))
 
 
 def written_off(status: Status) -> int:

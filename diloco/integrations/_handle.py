@@ -83,6 +83,14 @@ class LearnerHandle:
         """Asks the syncer for the run's status. Raises ConnectionError if it does not answer."""
         return self._session.status()
 
+    def stop_early(self) -> None:
+        """Tells all learners that the script has ended the run. It does not wait, and only rank 0's call counts."""
+        self._session.native.stop_early()
+
+    def has_stopped_early(self) -> bool:
+        """Returns whether the syncer has told of any learner's stop_early(). Only rank 0 knows."""
+        return self._session.native.has_stopped_early()
+
     def earlier_tokens(self) -> int:
         """Asks the syncer for the tokens of earlier processes under this learner's id. All ranks call it together."""
         return self.ranks.of_leader(lambda: earlier_tokens(self._session))

@@ -1,5 +1,6 @@
 #include "diloco/client/status_query.h"
 
+#include <algorithm>
 #include <random>
 
 #include <fmt/format.h>
@@ -9,6 +10,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/client/link_probe.h"
 #include "diloco/client/monitor_line.h"
+#include "diloco/codec/entropy.h"
 
 namespace diloco {
 namespace {
@@ -26,16 +28,21 @@ void throw_if_other_protocol(const std::string& endpoint, TimePoint deadline, co
                                                            "same diloco version on both sides", kProtocolVersion, endpoint, protocol)));
 }
 
+std::string text_of_status(const InFrame& reply) {
+  if (reply.header.codec != kPackedChunk) return {reinterpret_cast<const char*>(reply.payload.data()), reply.payload.size()};
+  std::string text(std::min(reply.header.total, max_payload_bytes(MessageType::kStatusReply, 0)), '\0');
+  if (unpack_chunk(reply.payload, std::as_writable_bytes(std::span(text)))) return text;
+  throw TransportError(fmt::format("expected a packed status of {} bytes, got something else", text.size()));
+}
+
 }  // namespace
 
 std::string query_status(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
   const TimePoint deadline = monotonic_now() + timeout;
   MonitorLine line(endpoint, deadline, keys);
-  line.send(Header{.type = MessageType::kStatus});
+  line.send(Header{.type = MessageType::kStatus, .codec = kPackedChunk});
   try {
-    if (const auto reply = line.next({MessageType::kStatusReply}, deadline)) {
-      return {reinterpret_cast<const char*>(reply->payload.data()), reply->payload.size()};
-    }
+    if (const auto reply = line.next({MessageType::kStatusReply}, deadline)) return text_of_status(*reply);
   } catch (const TransportError&) {
     throw_if_other_protocol(line.endpoint(), deadline, keys);
     throw;

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <memory>
+#include <new>
 #include <vector>
 
 namespace diloco {
@@ -36,6 +37,15 @@ BufferPtr pack_chunk(std::span<const std::byte> plain) {
   if (ZSTD_isError(bytes) != 0 || bytes >= plain.size()) return nullptr;
   BufferPtr packed = Buffer::make(bytes);
   std::copy_n(room.data(), bytes, packed->data());
+  return packed;
+}
+
+std::string pack_text(std::string_view text) {
+  constexpr int kLevel = 6;
+  std::string packed(ZSTD_compressBound(text.size()), '\0');
+  const std::size_t bytes = ZSTD_compress(packed.data(), packed.size(), text.data(), text.size(), kLevel);
+  if (ZSTD_isError(bytes) != 0) throw std::bad_alloc();  // With that much room, nothing else can fail.
+  packed.resize(bytes);
   return packed;
 }
 

@@ -3,6 +3,8 @@
 
 #include <cstddef>
 #include <span>
+#include <string>
+#include <string_view>
 
 #include "diloco/base/types.h"
 
@@ -10,6 +12,8 @@ namespace diloco {
 
 // Returns null unless the result is shorter than `plain`.
 BufferPtr pack_chunk(std::span<const std::byte> plain);
+// Packs a text such as a status, whose words repeat. unpack_chunk() restores it.
+std::string pack_text(std::string_view text);
 // Returns false unless `packed` holds exactly as many bytes as `plain` has room for.
 bool unpack_chunk(std::span<const std::byte> packed, std::span<std::byte> plain);
 

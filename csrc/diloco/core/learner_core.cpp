@@ -38,6 +38,7 @@ const PayloadLayout& LearnerCore::payload(FragmentId fragment, PayloadKind kind)
 }
 LearnerStats LearnerCore::stats() const { return impl_->machine.stats(); }
 RunProgress LearnerCore::progress() const { return impl_->tables.context.progress(); }
+bool LearnerCore::has_stopped_early() const { return impl_->tables.context.counters().has_stopped_early; }
 InnerScale LearnerCore::inner_scale() const { return impl_->tables.context.inner_scale(); }
 
 bool LearnerCore::busy() const { return impl_->machine.lead().busy(); }

@@ -82,6 +82,7 @@ struct BatchesReported {  // heartbeats carry it from now on
 struct ScriptReported {  // one heartbeat of each session carries it
   std::map<std::string, std::string> script;
 };
+struct StopEarly {};  // The script ends the run for all learners. Heartbeats carry that from now on.
 struct IslandPlanned {  // leader of an island: what all ranks do now
   std::shared_ptr<const IslandPlan> plan;
 };
@@ -108,7 +109,7 @@ struct CloseEvent {
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
                                   CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported, BatchesReported,
-                                  ScriptReported, OptimizerReported, MovedToDevice>;
+                                  ScriptReported, OptimizerReported, MovedToDevice, StopEarly>;
 
 // ---- actions ----
 struct ConnectChannel {
@@ -279,6 +280,7 @@ class LearnerCore {
   LearnerStats stats() const;
   RunProgress progress() const;  // what the syncer has told of the others, and this learner's own
   InnerScale inner_scale() const;  // as shard 0 has told it last, also while that is away
+  bool has_stopped_early() const;  // whether any shard has told of a learner's StopEarly
 
   bool busy() const;  // leader of an island: something is to be staged or adopted now
   // Leader of an island, after AdoptsDone: what goes into the next exchange. What orders() says is kept as it is until the

@@ -72,7 +72,6 @@ class LaneWatch {
     }
     return std::nullopt;
   }
-  bool heard_since(std::size_t lane, TimePoint since) const { return heard_.at(lane) > since; }
   // Whether the peer's watch needs heartbeats on the lanes now. They share a narrow link with the chunks, so there are four in a limit.
   bool take_turn(TimePoint now, Seconds heartbeat_timeout_s) {
     if (now < turn_at_) return false;

@@ -263,6 +263,14 @@ void Learner::report_script(std::map<std::string, std::string> script) {
 void Learner::report_loss(double loss) { impl_->tell_core("report_loss()", LossReported{loss}); }
 void Learner::report_optimizer(const OptimizerReported& optimizer) { impl_->tell_core("step()", optimizer); }
 
+void Learner::stop_early() { impl_->tell_core("stop_early()", StopEarly{}); }
+
+bool Learner::has_stopped_early() const {
+  impl_->check_process("has_stopped_early()");
+  const std::lock_guard lock(impl_->mutex);
+  return impl_->core && impl_->core->has_stopped_early();
+}
+
 void Learner::ask_ranks_to_finish(Seconds within_s) {
   impl_->check_process("ask_ranks_to_finish()");
   const std::lock_guard lock(impl_->mutex);

@@ -1,7 +1,7 @@
 diloco_layer(syncer
   SOURCES syncer.cpp workers.cpp offload.cpp event_log.cpp line_sum.cpp capture.cpp report.cpp memory_limit.cpp program.cpp
           extra_files.cpp hosting.cpp
-  DEPENDS base merge core storage transport client watch wire
+  DEPENDS base codec merge core storage transport client watch wire
   LIBS fmt::fmt nlohmann_json::nlohmann_json CLI11::CLI11
   PUBLIC_LIBS Threads::Threads)
 

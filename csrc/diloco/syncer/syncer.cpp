@@ -26,6 +26,7 @@
 #include "diloco/base/core_clock.h"
 #include "diloco/base/cores.h"
 #include "diloco/base/errors.h"
+#include "diloco/codec/entropy.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/base/log_line.h"
 #include "diloco/base/run_settings.h"
@@ -361,7 +362,11 @@ struct Syncer::Impl {
   }
 
   void execute(SendTo& action) {
-    if (action.frame.header.type == MessageType::kStatusReply) action.frame.body = gate.completed(status_of(action.frame.body), time_since_boot());
+    if (OutFrame& frame = action.frame; frame.header.type == MessageType::kStatusReply) {
+      frame.body = gate.completed(status_of(frame.body), time_since_boot());
+      frame.header.total = frame.body.size();
+      if (frame.header.codec == kPackedChunk) frame.body = pack_text(frame.body);
+    }
     if (action.frame.header.type == MessageType::kWelcome) transport->set_max_peers(most_connections(core->parts_of_learners()));
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
@@ -385,6 +390,7 @@ struct Syncer::Impl {
         if (options.restart && offload.needs_restart()) post([this] { ask_for_restart(); });
         if (result.ok) add_checksums(&result.image, parallel);
         if (result.change.bytes) (work->merge.coarseness > 0 ? add_packed_chunks : add_checksums)(&result.change, parallel);
+        if (result.half.bytes) add_packed_chunks(&result.half, parallel);
         done.result = std::move(result);
         if (!done.result.ok || options.event_log.empty()) return;
         std::vector<ConstBufferPtr> payloads;

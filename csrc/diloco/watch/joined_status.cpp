@@ -139,6 +139,9 @@ json joined_learner(const std::vector<Sighting>& sightings, double interval_s) {
     fragments += owned;
   }
   out["merged_fraction"] = merged / std::max(1.0, fragments);
+  for (const char* key : {"loss", "loss_finite"}) {
+    if (!connected.empty() && connected.front()->contains(key)) out[key] = connected.front()->at(key);  // Shard 0 hears it most often.
+  }
   combine(out, all_lives, total, {"ledger", "outliers", "suspect"});
   combine(out, all_lives, highest, {"lives"});
   combine(out, this_life, total, {"pending_tokens", "bad_payloads", "finished"});
@@ -209,7 +212,7 @@ json joined_status(const json& answers) {
   if (const Values scales = members(members(each, "effective"), "inner_scale"); !scales.empty()) {
     out["effective"]["inner_scale"] = *scales.front();  // Learners follow that of shard 0.
   }
-  combine(out, each, highest, {"last_refused"});
+  combine(out, each, highest, {"last_refused", "stopped_early"});
   combine(out, each, lowest, {"uptime_s", "ended"});
   combine(out, each, choices, {"fitted"});
   if (out.contains("rule") && !out["rule"].empty()) combine(out["rule"], members(each, "rule"), lowest, {"factors"});

@@ -152,6 +152,8 @@ struct Heartbeat {
   // Syncer -> learner only, each when it has changed.
   std::optional<InnerScale> inner_scale = {};  // of shard 0
   std::optional<std::string> rule_state = {};  // at most kMaxRuleStateBytes of text, which the learner gives back in HELLO
+  // A script has ended the run for all. Its learner tells every shard, and each of those tells every learner.
+  bool stopped_early = false;
   bool operator==(const Heartbeat&) const = default;
 };
 

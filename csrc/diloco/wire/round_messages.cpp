@@ -151,6 +151,7 @@ constexpr auto kHeartbeatFields = [](auto& io, auto& m) {
   io.require(InnerScale{.rate = m.rate_scale}.is_valid(), "rate_scale must be above 0 and at most 1000");
   io.field_if(m.inner_scale.has_value(), "inner_scale", m.inner_scale);
   io.field_if(m.rule_state.has_value(), "rule_state", m.rule_state, text_form(kMaxRuleStateBytes, true));
+  io.field_if(m.stopped_early, "stopped_early", m.stopped_early);
   io.field_if(!m.siblings.empty(), "siblings", m.siblings);
   io.field_if(!m.script.empty(), "script", m.script, form(read_script));
   io.field_if(m.batches != 0, "batches", m.batches);

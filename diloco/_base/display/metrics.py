@@ -8,14 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from diloco._base.shard_status import EARLY_STOP
-
 Metrics = Mapping[str, Mapping[str, Any]]  # by name, the `tokens` and the `value`, as a status has them
 
 
 def metrics_text(metrics: Metrics, most: int = 3) -> str:
     """Formats the first few metrics. Losses come first, as on the page."""
-    names, parts = sorted(metrics.keys() - {EARLY_STOP}, key=lambda name: (not name.endswith("loss"), name)), []
+    names, parts = sorted(metrics, key=lambda name: (not name.endswith("loss"), name)), []
     for name in names[:most]:
         value, tokens = metrics[name]["value"], metrics[name]["tokens"]
         parts.append(f"{name} {'not finite' if value is None else format(value, '.4g')} at {tokens:,} tokens")

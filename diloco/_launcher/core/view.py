@@ -6,13 +6,13 @@ import zlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from diloco._base.shard_status import Status, has_stopped_early
+from diloco._base.shard_status import Status
 from diloco._launcher.core.posts import Offer, Roster
 
 Steps = Mapping[int, int]  # the number of outer steps, by fragment
 NO_LABEL = "none"  # A site that returns confirms this, since the syncer takes no empty label.
 QUIET_S = 12.0  # A site's launcher asks for the status more often than this.
-REUSE_S = 16.0  # It asks the shards after the first only this often, while nothing happens in the run.
+REUSE_S = 16.0  # While nothing happens in a run with hosts, it asks the shards after the first only this often.
 
 
 def lacking(held: Steps, wanted: Steps) -> int:
@@ -160,7 +160,7 @@ def view_of(status: Status) -> View:
         storage_error=storage["error"],
         rounds_wait=storage["rounds_wait"],
         uptime_s=status["uptime_s"],
-        stopped_early=has_stopped_early(status),
+        stopped_early=status["stopped_early"],
         shard_lag=max((status["run_tokens"] - one["run_tokens"] for one in shards if not one["error"]), default=0),
         timeline=sites.get("timeline", ""),
         awaits_weights=sites.get("awaits_weights", False),

@@ -67,9 +67,13 @@ class Watchdog:
 
     def _watch(self, client: SyncerClient) -> None:
         activity, now = Activity(time.monotonic()), 0.0
-        contact, idle_s = Contact(), 0.0
+        contact, idle_s, ask_at = Contact(), 0.0, 0.0
         while not self._ended.wait(self._poll_s):
-            answer, finished = client.status(_REUSE_S), self._listener.ranks.finished
+            if now >= ask_at:  # In a large run, a learner at a joined site asks less often than it looks.
+                answer = client.status(_REUSE_S)
+                pause_s = 0.0 if isinstance(answer, Silence) else client.poller.pause_s
+                ask_at = now + min(pause_s, (self._hang_s or math.inf) / 4)
+            finished = self._listener.ranks.finished
             if isinstance(answer, Silence):
                 why = contact.verdict(answer, self._alone_s, time.monotonic())
                 if why and self._alone_s and not (finished or self.judge.spent):

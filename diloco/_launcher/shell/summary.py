@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from diloco._base.display import units
 from diloco._base.display.metrics import metrics_text
 from diloco._base.errors import coded, counted
-from diloco._base.shard_status import Status, has_stopped_early, written_off
+from diloco._base.shard_status import Status, written_off
 from diloco._launcher.core.events import Exit
 from diloco._launcher.core.process import ProcessState
 from diloco._launcher.core.view import site_of
@@ -31,7 +31,7 @@ class Summary:
 
 
 def ending(status: Status, end: Exit, *, was_stopped: bool) -> str:
-    early = "A script has stopped the run early, at all sites." if has_stopped_early(status) else ""
+    early = "A script has stopped the run early, at all sites." if status.get("stopped_early") else ""
     if end.failures:
         return f"The launch has failed. {early}".strip()
     if early or end.is_over:

@@ -11,8 +11,9 @@ import time
 
 from diloco._base import shard_status
 from diloco._base.shard_status import Answer, Status
+from diloco._launcher.core.posts import Roster
 
-_BYTES_PER_S = 32 << 10  # that all joined sites together may take for their statuses
+_BYTES_PER_S = 48 << 10  # of text, for the statuses of all sites and learners. Packed, it is about a fifth of that.
 
 
 class Poller:
@@ -26,10 +27,15 @@ class Poller:
         self._kept: dict[int, tuple[float, Answer]] = {}  # with the time at which each was asked for
         self._news: object = None
         self.pause_s = 0.0  # that the size of the last answers calls for
+        self._round_s = 0.0  # the same for the answers of all other shards, which get half as many bytes
 
     def ask(self, timeout_s: float, reuse_s: float) -> list[Answer]:
-        """Returns answers that are at most `reuse_s` old. Raises what shard_status.ask() raises."""
+        """Returns answers that are at most `reuse_s` old, or older in a large run whose shards stay where they are.
+
+        Raises what shard_status.ask() raises.
+        """
         now, kept, self._kept = time.monotonic(), self._kept, {}
+        reuse_s = reuse_s and max(reuse_s, self._round_s)
         kept = {index: one for index, one in kept.items() if now < one[0] + reuse_s}
         answers = self._ask(timeout_s, {index: answer for index, (_, answer) in kept.items()})
         news, self._news = self._news, _news_in(answers[0].status)
@@ -41,7 +47,12 @@ class Poller:
                 self._kept[index] = kept.get(index, (now, answer))
         if self._is_distant:
             asked = sum(len(json.dumps(one.status)) for index, one in enumerate(answers) if index not in self._kept)
-            self.pause_s = asked * len(answers[0].status.get("sites", {}).get("asked_s", ())) / _BYTES_PER_S
+            sites = answers[0].status.get("sites", {})
+            askers = len(sites.get("asked_s", ())) + len(answers[0].status.get("learners", ()))
+            self.pause_s = asked * askers / _BYTES_PER_S
+            # A site shows that it reaches a host by asking it.
+            has_hosts = (roster := sites.get("posts", {}).get("@operator")) and Roster.parse(roster).wants
+            self._round_s = 0.0 if has_hosts else 2 * len(self._kept) * self.pause_s
         return answers
 
     def forget(self, shard: int) -> None:

@@ -13,7 +13,7 @@ from diloco.integrations._unchanged.final_state import FinalState
 from diloco.integrations._unchanged.plan import Plan
 from diloco.integrations._unchanged.script import UnchangedScript
 
-_ASK_EVERY_S = 0.2
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 10.0  # between two requests for the status, which may cross a slow link
 
 
 class Finale:
@@ -77,5 +77,7 @@ def _wait_for_the_others(learner: LearnerHandle) -> None:
         report("waits")
         return bool(late) and status["mode"] != "lockstep"  # where they would wait for this one
 
+    pause_s = _FIRST_PAUSE_S
     while learner.ranks.of_leader(they_train):
-        time.sleep(_ASK_EVERY_S)
+        time.sleep(pause_s)
+        pause_s = min(1.2 * pause_s, _LONGEST_PAUSE_S)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -11,11 +9,8 @@ from typing import Any
 from diloco._base import shard_status
 from diloco._base.config import key_files, variable
 from diloco._base.patience import RECOVERY_S
-from diloco._base.shard_status import EARLY_STOP, has_stopped_early
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco.integrations._handle import LearnerHandle
-
-_LOOK_EVERY_S = 2.0
 
 
 def site_directory() -> RunDirectory:
@@ -56,7 +51,7 @@ def last_metrics(learner: LearnerHandle) -> dict[str, float]:
 
 
 class EarlyStop:
-    """Passes one script's decision to stop on to all learners. It travels as a metric, which any site may report.
+    """Passes one script's decision to stop on to all learners. Heartbeats carry it through every shard.
 
     Of a site's connected learners, only the first decides. Each evaluates at a slightly different moment, so the first
     of many to lose its patience would do so sooner than the script alone. The decision holds for the same `plan` until
@@ -68,10 +63,7 @@ class EarlyStop:
 
     def __init__(self, learner: LearnerHandle, plan: str) -> None:
         self._learner = learner
-        self._is_heard = self.is_due = False
-        self._ask_at, self._decides = 0.0, leads_site()
-        if self._learner.ranks.rank == 0:
-            self._ask()
+        self.is_due, self._decides = False, leads_site()
         self.look()
         self._plan, self._file = plan, site_directory().unfinished_script
         self.is_repeat = self._learner.ranks.of_leader(self._is_recorded)
@@ -86,27 +78,16 @@ class EarlyStop:
     def announce(self) -> None:
         self.is_due = True
         if self.is_ours_to_decide():
-            self._learner.optimizer.report(EARLY_STOP, 1.0)
+            self._learner.stop_early()
             with suppress(OSError), self._file.open("r+") as file:
                 file.write(self._plan)
                 file.truncate()
 
     def look(self) -> None:
         """Updates `is_due` without waiting for the syncer. All ranks call it together."""
-        self.is_due = self.is_due or self._learner.ranks.of_leader(self._latest)
+        self.is_due = self.is_due or self._learner.ranks.of_leader(self._learner.has_stopped_early)
 
     def _is_recorded(self) -> bool:
         with suppress(OSError, ValueError):
             return self._file.read_text() == self._plan
         return False
-
-    def _latest(self) -> bool:
-        if time.monotonic() > self._ask_at:
-            self._ask_at = float("inf")
-            threading.Thread(target=self._ask, name="diloco-early-stop").start()
-        return self._is_heard
-
-    def _ask(self) -> None:
-        with suppress(OSError, ValueError):
-            self._is_heard = has_stopped_early(self._learner.status())
-        self._ask_at = time.monotonic() + _LOOK_EVERY_S

@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,7 +17,11 @@ from torch import nn
 from typer.testing import CliRunner
 
 import diloco
+from diloco._base import shard_status
+from diloco._launcher.core.view import QUIET_S, REUSE_S
+from diloco._launcher.sites import polling
 from diloco.cli import app
+from diloco.integrations._handle import LearnerHandle
 
 RUN = {"preset": "none", "sync_every": 4, "num_fragments": 4, "overlap_steps": 1, "heartbeat_interval_s": 0.05}
 
@@ -294,3 +299,50 @@ def test_the_state_directory_of_521c019_goes_on_with_shards(tmp_path):
         with diloco.Learner(tensors, shards.endpoint, run_id=began["run_id"]):
             assert_same(tensors, stored)
     assert {folder.name for folder in (tmp_path / "state").glob("shard-*")} == {"shard-0-of-2", "shard-1-of-2"}
+
+
+@pytest.mark.parametrize("away", [0, 1])
+def test_an_early_stop_reaches_all_learners_while_a_shard_is_away(away):
+    with Shards(2) as shards:
+        a, b = Trainer(shards.endpoint, "a"), Trainer(shards.endpoint, "b")
+        train_until(lambda: min(a.versions() + b.versions()) > 0, a, b)
+        assert not LearnerHandle(b.opt).has_stopped_early() and not shards.status()["stopped_early"]
+        shards.syncers[away].stop()
+        LearnerHandle(a.opt).stop_early()
+        train_until(LearnerHandle(b.opt).has_stopped_early)
+        assert shards.status()["stopped_early"]
+        late = Trainer(shards.endpoint, "c", join_timeout_s=0)
+        train_until(LearnerHandle(late.opt).has_stopped_early)
+        for one in (a, b, late):
+            one.opt.close(flush_s=0)
+
+
+def test_statuses_take_two_percent_of_a_slow_link(monkeypatch):
+    """Sixteen learners at eight sites follow eight shards through 10 Mbit/s. Heartbeats take the rest of 5 %."""
+    with Shards(8, preset="auto", num_fragments=8, heartbeat_interval_s=300, heartbeat_timeout_s=900) as shards:
+        trainers = [Trainer(shards.endpoint, f"site-{number // 2}.learner-{number % 2}") for number in range(16)]
+        train_until(lambda: min(n for one in trainers for n in one.versions()) > 2, *trainers)
+        diloco.ctl(shards.endpoint, "pause")
+        train_until(lambda: not shards.status()["rounds"], *trainers)
+        sent = [shards.syncers[0].status()["bytes"]["out"]]
+        answers = shard_status.ask(shards.endpoint, 10, ("", ""), need_all=True)
+        sent.append(shards.syncers[0].status()["bytes"]["out"])
+        for one in trainers:
+            one.opt.close(flush_s=0)
+    answer_bytes = sent[1] - sent[0] + 1000  # with the handshake of its connection
+    assert 2000 < answer_bytes < len(json.dumps(answers[0].status)) / 3
+    answers[0].status["sites"] = {"asked_s": dict.fromkeys(map(str, range(8)), 0.0)}
+    clock, asked = SimpleNamespace(now=0.0), []
+    monkeypatch.setattr(polling, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(shard_status, "ask", lambda *_, known, **__: asked.append(8 - len(known)) or answers)
+
+    def bytes_per_s(reuse_s, longest_pause_s):
+        poller, clock.now = polling.Poller(shards.endpoint, ("", ""), is_distant=True), 0.0
+        asked.clear()
+        while clock.now < 3600:
+            poller.ask(1.0, reuse_s)
+            clock.now += min(poller.pause_s, longest_pause_s)
+        return sum(asked) * answer_bytes / clock.now
+
+    launcher, watchdog = bytes_per_s(REUSE_S, QUIET_S / 3), bytes_per_s(60.0, 225.0)
+    assert 8 * launcher + 16 * watchdog < 0.02 * 10e6 / 8

@@ -23,6 +23,7 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "uptime_s": (90.0, 30.0, 30.0),
     "time": (5.0, 6.0, 6.0),
     "paused": (False, True, True),
+    "stopped_early": (False, True, True),
     "ended": (True, False, False),
     "stale": ("", "b", "b"),
     "run_tokens": (700, 800, 800),
@@ -69,7 +70,7 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
 }
 OF_A_LEARNER: dict[str, tuple[Any, Any, Any]] = {
     "last_contact_s": (0.2, 0.1, 0.1),
-    "loss": (3.0, 2.0, 2.0),
+    "loss": (3.0, 2.0, 3.0),
     "tokens_per_s": (7.0, 8.0, 8.0),
     "step_s": (0.4, 0.5, 0.5),
     "step": (100, 99, 100),
@@ -176,7 +177,7 @@ def test_the_page_shows_the_same_values(both: Both, shards: list[Status]) -> Non
     _, page = both(shards)
     assert (page["tokens"], page["rounds_merged"], page["sync_interval_s"]) == (800, 40, 10.0)
     assert page["fitted"] == {"wire_dtype": ["int2", "int4"], "outer_lr": ["0.7"]}
-    wanted = {"state": "late", "step": 100, "loss": 2.0, "tokens_per_s": 8.0, "in_rounds": 0.2, "link_use": 0.4}
+    wanted = {"state": "late", "step": 100, "loss": 3.0, "tokens_per_s": 8.0, "in_rounds": 0.2, "link_use": 0.4}
     assert page["learners"][0].items() >= wanted.items()
 
 

@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <cmath>
 #include <set>
 #include <utility>
 
@@ -119,6 +120,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
 
 void Connections::on_heartbeat(ShardLink& link, const Header& header, const Heartbeat& heartbeat) {
   if (heartbeat.inner_scale) context().hear_inner_scale(link.shard, *heartbeat.inner_scale);
+  if (heartbeat.stopped_early) counters().has_stopped_early = true;
   if (heartbeat.rule_state) link.rule_state = *heartbeat.rule_state;
   if (heartbeat.probe) {
     links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat, .transfer = header.transfer}, encode(Heartbeat{}));
@@ -141,6 +143,13 @@ void Connections::on_optimizer(const OptimizerReported& optimizer) {
   if (!urgent) return;
   for (auto& link : links_) {
     if (link.welcomed()) beat(link);
+  }
+}
+
+void Connections::stop_early() {
+  counters().stops_early = true;
+  for (auto& link : links_) {
+    if (link.welcomed() && !context().closing()) beat(link);
   }
 }
 
@@ -348,8 +357,7 @@ void Connections::say_versions(const ShardLink& link, const Welcome& welcome) {
   }
 }
 
-void Connections::beat(ShardLink& link) {
-  link.liveness.said(now());
+Heartbeat Connections::heartbeat_for(const ShardLink& link) const {
   Heartbeat beat;
   beat.lr = counters().lr;
   beat.orthogonal = counters().optimizer.orthogonal;
@@ -360,17 +368,35 @@ void Connections::beat(ShardLink& link) {
   beat.rate_scale = counters().optimizer.rate_scale;
   beat.loss = counters().loss;
   beat.batches = counters().batches;
-  if (!counters().script.empty() && std::exchange(link.script_told_in, link.session) != link.session) beat.script = counters().script;
+  if (link.script_told_in != link.session) beat.script = counters().script;
   beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;
-  links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(beat));
-  if (!link.up()) return;
-  const bool all = link.lane_watch.take_turn(now(), settings().heartbeat_timeout_s);
-  for (std::uint16_t lane = 0; lane < link.lanes; ++lane) {
-    // Middle boxes forget a connection on which nothing passes.
-    const bool idle = !link.lane_watch.heard_since(lane, now() - settings().heartbeat_interval_s);
-    if (all || idle) links_.send(link, bulk_channel(lane), {.type = MessageType::kHeartbeat}, encode(Heartbeat{}));
+  beat.stopped_early = counters().stops_early;
+  return beat;
+}
+
+// Whether the reports of steps can stand for this heartbeat, so that many shards do not fill a slow link with heartbeats. Only shard 0
+// follows the loss, and the others need the learning rate only roughly.
+bool Connections::steps_suffice(const ShardLink& link, Heartbeat next) const {
+  constexpr double kMostIntervals = 8.0, kSameRate = 0.05;
+  const Seconds interval = settings().heartbeat_interval_s;
+  if (link.shard == 0 || !link.up() || now() >= link.beat_at + (kMostIntervals * interval)) return false;
+  if (now() >= link.step_at + (settings().heartbeat_timeout_s / 2.0) - interval) return false;
+  if (std::abs(next.lr - link.last_beat.lr) <= kSameRate * next.lr) next.lr = link.last_beat.lr;
+  next.loss = link.last_beat.loss;
+  return next == link.last_beat;
+}
+
+void Connections::beat(ShardLink& link) {
+  link.liveness.said(now());
+  if (Heartbeat next = heartbeat_for(link); !steps_suffice(link, next)) {
+    links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(next));
+    if (!next.script.empty()) link.script_told_in = link.session;
+    link.last_beat = std::move(next);
+    link.beat_at = now();
   }
+  if (!link.up() || !link.lane_watch.take_turn(now(), settings().heartbeat_timeout_s)) return;
+  for (std::uint16_t lane = 0; lane < link.lanes; ++lane) links_.send(link, bulk_channel(lane), {.type = MessageType::kHeartbeat});
 }
 
 void Connections::drop(ShardLink& link) {

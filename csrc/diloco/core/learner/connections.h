@@ -24,11 +24,14 @@ class Connections : LearnerComponent {
   void refuse(Reject reject);
   const std::string& welcome() const { return welcome_body_; }
   void on_optimizer(const OptimizerReported& optimizer);
+  void stop_early();
 
  private:
   void say_hello(ShardLink& link);
   std::string welcome_difference(const ShardLink& link, const Welcome& welcome, const Settings& theirs) const;
   void say_versions(const ShardLink& link, const Welcome& welcome);
+  Heartbeat heartbeat_for(const ShardLink& link) const;
+  bool steps_suffice(const ShardLink& link, Heartbeat next) const;
   void beat(ShardLink& link);
   void drop(ShardLink& link);
   void leave();

@@ -28,6 +28,8 @@ class LearnerContext {
     std::map<std::string, std::string> script;
     RunProgress others;                        // as the syncer has told
     std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of
+    bool stops_early = false;                  // by this learner's script
+    bool has_stopped_early = false;            // by any script, as a shard has told
   };
 
   explicit LearnerContext(LearnerCoreOptions options) : options_(std::move(options)) {}

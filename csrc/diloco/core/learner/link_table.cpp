@@ -50,6 +50,7 @@ void LinkTable::report(ShardLink& link) {
   send(link, Channel::kControl, {.type = MessageType::kStep, .offset = others_lack},
        encode(Step{clock(), steps(), tokens(), link.unreported}));
   link.unreported.clear();
+  link.step_at = now();
 }
 
 void LinkTable::announce_credit(ShardLink& link, bool version_ended) {

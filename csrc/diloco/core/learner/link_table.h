@@ -45,6 +45,8 @@ struct ShardLink {
   TimePoint card_at = 0.0;
   std::string rule_state;  // the last one that the shard has sent, for its next life
   Liveness liveness;       // of the control connection
+  Heartbeat last_beat;     // It was sent at `beat_at`, and the last STEP at `step_at`.
+  TimePoint beat_at = 0.0, step_at = 0.0;
   LaneWatch lane_watch;
   BulkLink bulk;
   std::vector<Adopted> unreported;                 // of the shard's fragments

@@ -35,6 +35,7 @@ std::vector<LearnerAction> LearnerMachine::handle(const LearnerEvent& event, Tim
         if constexpr (std::is_same_v<E, BatchesReported>) context().counters().batches = e.digest;
         if constexpr (std::is_same_v<E, ScriptReported>) context().counters().script = e.script;
         if constexpr (std::is_same_v<E, OptimizerReported>) connections_.on_optimizer(e);
+        if constexpr (std::is_same_v<E, StopEarly>) connections_.stop_early();
       },
       event);
   on_time();

@@ -23,12 +23,12 @@ bool Budget::spent_with(const std::vector<Contribution>& members) const {
   return with_members.reached(settings().max_tokens);
 }
 
-// Every control message tells the progress. With a budget, a heartbeat goes out for each thousandth of it, and at its end.
+// Every control message tells the progress. With a budget, a heartbeat goes out at its end, and from shard 0 for each thousandth of it.
 bool Budget::progress_is_news(const Session& session, std::uint64_t told_tokens) const {
   constexpr std::uint64_t kParts = 1000;
   const std::uint64_t told = RunProgress::of(session.account->tokens, told_tokens).tokens, counted = context().counted().tokens;
   if (settings().max_tokens == 0 || told >= settings().max_tokens) return false;
-  return spent() || counted < told || counted - told > settings().max_tokens / kParts;
+  return spent() || counted < told || (options().shard == 0 && counted - told > settings().max_tokens / kParts);
 }
 
 // At the end of the budget: until when learners that have not finished yet are waited for, or 0 if none is. They get the time of

@@ -41,6 +41,8 @@ class Context {
 
   bool paused() const { return paused_; }  // by an order: no round is opened
   void set_paused(bool paused) { paused_ = paused; }
+  bool has_stopped_early() const { return has_stopped_early_; }  // by a script's decision, which learners are told
+  void stop_early() { has_stopped_early_ = true; }
   std::optional<TimePoint> shutdown_at() const { return shutdown_at_; }
   void shut_down_at(TimePoint at) { shutdown_at_ = at; }
   RunProgress& progress() { return progress_; }  // all that was trained
@@ -70,7 +72,7 @@ class Context {
   TimePoint now_ = 0.0;
   std::optional<TimePoint> started_, shutdown_at_;
   std::uint64_t epoch_ = 0;
-  bool paused_ = false;
+  bool paused_ = false, has_stopped_early_ = false;
   RunProgress progress_;
   std::uint64_t written_off_ = 0;
   TokenBucket up_cap_, down_cap_;

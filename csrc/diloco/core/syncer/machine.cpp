@@ -115,7 +115,7 @@ void Machine::on_frame(const FrameEvent& frame) {
   const Header& header = frame.header;
   if (header.type == MessageType::kStatus) {
     sites_.asked_by(frame.admitted_as);
-    send(frame.peer, MessageType::kStatusReply, nullptr, status_.json_text());
+    send(frame.peer, MessageType::kStatusReply, nullptr, status_.json_text()).codec = header.codec;  // The shell packs it.
     return;
   }
   if (header.type == MessageType::kProbe) return probes_.on_probe(frame);
@@ -254,7 +254,7 @@ void Machine::on_tick() {
   finishing_.answer_stays();
   if (sites_.is_final()) finishing_.rest_on_shadows();
   collector_.update_armed(clock, step);
-  presence_.tell_inner_scale();
+  presence_.tell_news();
   status_.say_inner_scale();
   status_.say_waiting();
   if (context().shutdown_at()) stop_if_done();

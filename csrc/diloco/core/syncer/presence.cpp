@@ -36,6 +36,7 @@ void Presence::on_step(Session& session, const Step& step, std::uint64_t other_s
 bool Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   const auto traits = [](const auto& of) { return std::tie(of.orthogonal, of.stride, of.peak_stride, of.momentum, of.scalable); };
   const bool is_news = session.pace.steps() == 0 && traits(*session.account) != traits(heartbeat);
+  if (heartbeat.stopped_early) context().stop_early();
   session.account->discarded = heartbeat.discarded;
   session.presence.siblings_ = heartbeat.siblings.size() == options().shards ? heartbeat.siblings : std::vector<std::uint64_t>();
   session.presence.heartbeat_at_ = now();
@@ -55,7 +56,7 @@ bool Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
   if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, "same-data", same);
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
-  return is_news;
+  return is_news || heartbeat.stopped_early;
 }
 
 void Presence::on_bytes(PeerId peer) {
@@ -76,12 +77,13 @@ void Presence::watch() {
   for (const auto& [id, why] : silent) evictions_.end_session(id, why, true);
 }
 
-void Presence::tell_inner_scale() {
-  if (options().shard != 0) return;
+void Presence::tell_news() {
   for (Session& session : sessions_.live()) {
-    if (session.inner_scale == context().inner_scale()) continue;
+    const bool has_new_scale = options().shard == 0 && session.inner_scale != context().inner_scale();
+    if (!has_new_scale && session.presence.told_early_stop_ == context().has_stopped_early()) continue;
     Heartbeat heartbeat;
-    heartbeat.inner_scale = session.inner_scale = context().inner_scale();
+    if (has_new_scale) heartbeat.inner_scale = session.inner_scale = context().inner_scale();
+    heartbeat.stopped_early = session.presence.told_early_stop_ = context().has_stopped_early();
     send(session.control, MessageType::kHeartbeat, &session, encode(heartbeat));
   }
 }
@@ -157,8 +159,12 @@ void Presence::beat(Session& session) {
     session.presence.told_tokens_ = context().tokens_of_others(session);
     Heartbeat heartbeat;
     const std::uint64_t changes = context().rule_state_changes();
-    if (std::exchange(session.presence.told_rule_state_changes_, changes) != changes) heartbeat.rule_state = context().rule_state();
-    send(session.control, MessageType::kHeartbeat, &session, encode(heartbeat));
+    if (now() >= session.presence.tells_rule_state_at_ && std::exchange(session.presence.told_rule_state_changes_, changes) != changes) {
+      constexpr double kIntervalsPerShard = 4.0;  // Each shard has a state, which changes in every round.
+      session.presence.tells_rule_state_at_ = now() + (kIntervalsPerShard * (options().shards - 1) * settings().heartbeat_interval_s);
+      heartbeat.rule_state = context().rule_state();
+    }
+    send(session.control, MessageType::kHeartbeat, &session, heartbeat.rule_state ? encode(heartbeat) : "");
     if (BulkLane& first = session.lanes.front(); first.watch.take_turn(now(), settings().heartbeat_timeout_s)) beat_on(first);
   }
   for (std::size_t part = 1; part < session.lanes.size(); ++part) {

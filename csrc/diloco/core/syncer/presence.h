@@ -15,12 +15,12 @@ class Presence : Component {
   Presence(const Component& base, Publisher& publisher, Verdicts& verdicts) : Component(base), publisher_(publisher), verdicts_(verdicts) {}
 
   void on_step(Session& session, const Step& step, std::uint64_t other_shards_lack);
-  // True if a learner that has not stepped yet tells something new of its optimizer, which may change the scale of its first step.
-  // The session may end here.
+  // True if a learner that has not stepped yet tells something new of its optimizer, which may change the scale of its first step,
+  // or if it stops the run early. The session may end here.
   bool on_heartbeat(Session& session, const Heartbeat& heartbeat);
   void on_bytes(PeerId peer);
   void watch();
-  void tell_inner_scale();
+  void tell_news();  // the inner scale and an early stop, to each learner that has not heard them
   TimePoint next_look() const;
 
  private:

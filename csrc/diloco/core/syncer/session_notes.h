@@ -32,6 +32,8 @@ class PresenceNotes {
   double lr_ = 0.0;                // 0 = not known
   std::uint64_t told_tokens_ = 0;  // of the other learners, in the last heartbeat that it was sent
   std::uint64_t told_rule_state_changes_ = 0;
+  TimePoint tells_rule_state_at_ = 0.0;  // at the earliest
+  bool told_early_stop_ = false;
   RateMismatch lr_mismatch_;
 };
 

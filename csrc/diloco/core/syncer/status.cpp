@@ -53,6 +53,7 @@ std::string Status::json_text() const {
   out["trained"] = trained;
   write_offs_.add_to(out);
   out["ended"] = budget_.ended();
+  out["stopped_early"] = context().has_stopped_early();
   out["paused"] = context().paused();
   out["snapshot"] = {{"began_from", bootstrap_.from_snapshot()}, {"held", snapshots_.held_colour()}};
   if (options().momentum_cleared) out["snapshot"]["momentum_cleared"] = true;

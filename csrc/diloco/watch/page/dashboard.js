@@ -152,7 +152,7 @@ const lossesFirst = (names) => [...new Set(names)].sort().sort((a, b) => b.endsW
 // Each figure with several values has a plot, and all others share one box.
 function figurePlots(view) {
   const { figures } = view.curves;
-  const names = lossesFirst(Object.keys(figures)).filter((name) => name !== "early_stop");
+  const names = lossesFirst(Object.keys(figures));
   const title = (name) => {
     const [tokens, value] = figures[name].at(-1);
     return html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), " ", html("span", {}, `at ${count(tokens)} tokens`));
