@@ -522,6 +522,7 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   else if (event == "start") at.fit = {};
   else if (event == "fit") at.fit.values = line["settings"];
   else if (event == "interval") at.on_interval(line);
+  else if (event == "due") at.fragments.at(line["fragment"]).due = line["clock"];
   else if (event == "plan") at.on_plan(line);
   else if (event == "ctl") at.on_order(line["order"]);
   else if (event == "damaged_anchor") at.fail("payload_intact", "an anchor is not what its learner was sent: " + line.dump());

@@ -1,4 +1,6 @@
 // The preset auto with one learner beside the syncer, and one behind 96 Mbit/s with a round trip of 300 ms. Bytes are scaled down.
+#include <array>
+
 #include "diloco/sim/random.h"
 #include "sim/clusters.h"
 
@@ -127,6 +129,112 @@ TEST(FarSite, ALateJoinerGetsEachFragmentOnceAndBeginsOnTheNewestWeights) {
     expect_all_work_counts(cluster);
     EXPECT_LE(status(cluster)["downlink"]["images"], before + 17);  // One may have been sent before the link was timed.
   }
+}
+
+// Weights that are spread as trained ones are, since equal ones would take next to nothing on the link.
+void begin_with_normal_weights(std::size_t, Tensors& tensors) {
+  auto uniform = [draws = std::uint64_t{0}]() mutable { return static_cast<float>(unit(mix(++draws)) - 0.5); };
+  for (auto& tensor : tensors) {
+    for (float& value : tensor) value = 0.04F * (uniform() + uniform() + uniform());
+  }
+}
+
+// The scaled chunks of a large model would be too small for zstd, and mostly headers.
+ClusterOptions with_real_weights(ClusterOptions options) {
+  options.training.begin = begin_with_normal_weights;
+  options.framing = false;
+  options.settings.chunk_bytes = std::max<std::uint64_t>(options.settings.chunk_bytes, 2048);
+  options.settings.credit_window_bytes = 8 * options.settings.chunk_bytes;
+  return options;
+}
+
+TimePoint first_step_of(Cluster& cluster, std::size_t learner) {
+  while ((!cluster.learner(learner) || cluster.steps(learner) == 0) && cluster.now() < 1000.0) cluster.run_until(cluster.now() + 0.05);
+  return cluster.now() - cluster.options().learners[learner].step_s;
+}
+
+// The link carries the model in bf16 in 5 to 260 steps. The handshake takes four round trips more.
+TEST(FarSite, ALateJoinerTrainsAfterOneDownloadInBf16) {
+  for (const auto& [parameters, step_s] : {std::pair{30e6, 1.0}, {72e6, 0.5}, {192e6, 0.5}, {390e6, 0.25}}) {
+    for (const double steps_before : {10.0, 200.0}) {
+      SCOPED_TRACE(::testing::Message() << parameters << " parameters, after " << steps_before << " steps");
+      const Seconds start = steps_before * step_s, model_s = 2.0 * parameters / 12e6;
+      Cluster cluster(with_real_weights(joining_at(start, two_sites(parameters, step_s))));
+      const Seconds took = first_step_of(cluster, 0) - start;
+      EXPECT_LT(took, 4 * 0.3 + 1.2 * model_s);
+      cluster.run_until(cluster.now() + 40 * step_s + model_s);
+      expect_all_work_counts(cluster);
+    }
+  }
+}
+
+TEST(FarSite, TheWarningOfDroppedWorkHasTheTotalOfAllOutages) {
+  Cluster cluster(cluster_of({1.0, 1.0}));
+  for (const TimePoint start : {50.0, 250.0}) {
+    cluster.at(start, [&] { cluster.partition_learner(0, true); });
+    cluster.at(start + 100.0, [&] { cluster.partition_learner(0, false); });
+  }
+  cluster.run_until(450.0);
+  const std::uint64_t lost = cluster.learner(0)->stats().discarded.at("carry_limit") / 6 / 100;  // of six fragments, in steps
+  ASSERT_GT(lost, 200U);
+  ASSERT_EQ(lines_with(cluster, "are not in the model"), 2U);
+  const auto last = std::ranges::find_if(cluster.log_lines().rbegin(), cluster.log_lines().rend(),
+                                         [](const std::string& line) { return line.find("in all, about ") != line.npos; });
+  EXPECT_NEAR(std::stod(last->substr(last->find("about ") + 6)), static_cast<double>(lost), 12.0);
+}
+
+// The far site's learner comes so many steps after the first site's, and has the same first weights.
+ClusterOptions starting_later(double steps, std::size_t near_learners) {
+  ClusterOptions options = two_sites(192e6, 0.5);
+  options.learners.resize(1 + near_learners, options.learners.back());
+  for (std::size_t i = 0; i < options.learners.size(); ++i) {
+    options.learners[i].id = i == 0 ? "far.learner-0" : "learner-" + std::to_string(i);
+    options.learners[i].stride = 1e-5;
+  }
+  options.learners[0].awaits_weights = true;
+  options.learners[0].start_s = 0.5 * steps;
+  options.hooks.change_shard = [](std::uint32_t, SyncerCoreOptions& shard) { shard.timeline = "a"; };
+  options.hooks.change_learner = [](std::size_t, LearnerCoreOptions& learner) { learner.timeline = "a"; };
+  return options;
+}
+
+TEST(FarSite, ASiteThatStartsWithTheRunDownloadsNothing) {
+  Cluster cluster(starting_later(10.0, 1));
+  EXPECT_LT(first_step_of(cluster, 0), 5.0 + 5 * 0.3);
+  cluster.run_until(60.0);
+  EXPECT_EQ(status(cluster)["downlink"]["images"], 0);
+  expect_all_work_counts(cluster);
+}
+
+TEST(FarSite, TheFirstRoundWaitsForOneIntervalAtMostAndNotForNobody) {
+  for (const std::size_t near_learners : {1, 2}) {
+    Cluster cluster(starting_later(1000.0, near_learners));
+    cluster.run_until(20.0);
+    ASSERT_FALSE(cluster.merges().empty());
+    EXPECT_EQ(cluster.merges().front().clock, near_learners == 1 ? 16U : 1U);
+  }
+}
+
+// Sixteen learners with steps of a second reach eight shards through one link of 10 Mbit/s. Requests for the status take the rest of 5 %.
+TEST(FarSite, HeartbeatsAndReportsTakeLittleOfASlowLink) {
+  constexpr double kLinkBytesPerS = 10e6 / 8, kMeasuredS = 160.0, kEncryption = 35.0;  // ZeroMQ adds that to the header, and to a body
+  ClusterOptions options = cluster_of(std::vector(16, 1.0), 16, 8);
+  options.settings.set("preset", "auto");
+  options.settings.max_tokens = 16 * 100 * 5000;
+  options.layout = small_layout(8);
+  options.shards = 8;
+  for (LearnerSpec& learner : options.learners) learner.stride = 1e-5, learner.jitter = 0.1, learner.decay_s = 200.0, learner.announces_peak = true;
+  std::array<double, 2> shares{};  // down, and up
+  options.hooks.tamper = [&](bool up, std::uint32_t, Header& header, std::string& body) {
+    if (header.type != MessageType::kHeartbeat && header.type != MessageType::kStep) return;
+    shares[up] += (kHeaderBytes + kEncryption + (body.empty() ? 0.0 : kEncryption + body.size())) / kMeasuredS / kLinkBytesPerS;
+  };
+  Cluster cluster(options);
+  cluster.run_until(kMeasuredS);
+  expect_sound(cluster);
+  EXPECT_LT(shares[0], 0.03);
+  EXPECT_LT(shares[1], 0.045);
+  EXPECT_FALSE(logged(cluster, "silent for"));
 }
 
 // Each of the twelve connections has its share of the first site's link, which carries one sync of one site in eight steps.

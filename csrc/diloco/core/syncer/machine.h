@@ -70,7 +70,7 @@ class Machine final : Evictions, public Component {
   Presence presence_{*this, publisher_, verdicts_};
   Bootstrap bootstrap_{*this, lineage_, publisher_, verdicts_};
   Uploads uploads_{*this, bootstrap_, buffers_, verdicts_};
-  Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, fitter_, rate_, memory_};
+  Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, fitter_, rate_, memory_, sites_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
   Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, orders_, publisher_, fitter_, verdicts_, memory_};
   Status status_{*this,  sites_, lineage_, merging_, bootstrap_, snapshots_, publisher_, verdicts_,

@@ -16,10 +16,12 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
   pacer_.look_again();
   if (context().shutdown_at() || context().paused() || budget_.run_is_ending() || !fragments_.layout()) return;
   fitter_.follow(clock);
+  if (sites_.awaits_starters()) return;
+  const bool hurries = clock && hurry_for_joiners(*clock);
   const double faster = static_cast<double>(settings().sync_every) / fragments_.sync_every();
   // With an interval of two steps, all fragments must be in flight at once. The usual limit rests on measured round times, which the early
   // phase does not have yet.
-  const bool all_at_once = fragments_.sync_every() <= 2 && faster > 1.0 && settings().max_inflight == 0;
+  const bool all_at_once = (hurries || (fragments_.sync_every() <= 2 && faster > 1.0)) && settings().max_inflight == 0;
   const std::uint32_t limit =
       all_at_once ? fragments_.owned() : inflight_limit(settings(), fragments_.owned(), faster * round_s_.value_or(0.0), step);
   while (true) {
@@ -50,6 +52,23 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
     collector_.pull_contributors();
     rounds_.record_opening(round, round.pulled);
   }
+}
+
+// Only a round makes a half version, so those that a learner needs before its first step are due at once. Returns whether there are any.
+bool Merging::hurry_for_joiners(Clock clock) {
+  bool hurries = false;
+  for (const Session& session : sessions_.live()) {
+    if (session.pace.steps() > 0 || !session.catches_up() || !pacer_.catches_up_by_halves(session)) continue;
+    for (const FragmentId p : session.publisher.held_back()) {
+      FragmentSlot& slot = fragments_[p];
+      if (!session.waits_for_whole(p) || slot.half.bytes || slot.open_round != 0) continue;
+      hurries = true;
+      if (slot.due <= clock) continue;
+      slot.due = clock;
+      record(nlohmann::json{{"event", "due"}, {"fragment", p}, {"clock", clock}});
+    }
+  }
+  return hurries;
 }
 
 void Merging::open_on_arrival() {
@@ -132,7 +151,7 @@ void Merging::on_merge_done(const MergeDone& done) {
   for (std::size_t i = 0; i < round.members.size(); ++i) {
     const Contribution& member = round.members[i];
     Account& account = ledger_.account(member.incarnation);
-    if (const std::uint64_t dropped = write_offs_.on_merged(account, member.begin)) warn_of_dropped_steps(member.learner, dropped);
+    if (const std::uint64_t dropped = write_offs_.on_merged(account, member.begin)) warn_of_dropped_steps(member.learner, p, dropped);
     account.merged_to[p] = member.begin.to;
     account.merged_in[p] = round.result.next->version;
     account.merged_tokens += member.begin.to - member.begin.from;
@@ -288,11 +307,16 @@ void Merging::count_missed(const Round& round) {
   }
 }
 
-void Merging::warn_of_dropped_steps(const std::string& learner, std::uint64_t steps) {
-  if (!dropped_work_warned_.insert(learner).second) return;
+// Every fragment shows the same loss, give or take an interval. Each further loss is named with the learner's total.
+void Merging::warn_of_dropped_steps(const std::string& learner, FragmentId p, std::uint64_t steps) {
+  Dropped& dropped = dropped_[learner];
+  const std::uint64_t total = dropped.steps[p] += steps;
+  if (total <= dropped.said + (settings().carry_limit_steps() / 2)) return;
+  dropped.said = total;
   log(rate_.pace_level(), "work-dropped",
-      fmt::format("about {} steps of learner '{}' are not in the model, because they stayed unmerged for too long, as after an outage",
-                  steps, learner));
+      fmt::format("in all, about {} steps of learner '{}' are not in the model, because they stayed unmerged for too long, as after an "
+                  "outage",
+                  total, learner));
 }
 
 void Merging::count_members(const Round& round) {

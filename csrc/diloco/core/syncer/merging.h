@@ -1,12 +1,12 @@
 // Takes each round through its life. A round opens when its fragment is due, collects contributions until it has a quorum and its grace
 // window ends, is merged by a worker, and is then stored and published. This class owns the MergingNotes and the statistics of rounds. It
-// calls the Fitter for each outer step, and the Collector, the Publisher, the Guard, Overshoot, Verdicts, the Pacer, the SyncRate and
-// PayloadMemory.
+// calls the Fitter for each outer step, and the Collector, the Publisher, the Guard, Overshoot, Verdicts, the Pacer, the SyncRate,
+// PayloadMemory and Sites.
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <optional>
-#include <set>
 #include <string>
 
 #include "diloco/core/syncer/collector.h"
@@ -14,6 +14,7 @@
 #include "diloco/core/syncer/guard.h"
 #include "diloco/core/syncer/overshoot.h"
 #include "diloco/core/syncer/publisher.h"
+#include "diloco/core/syncer/sites.h"
 #include "diloco/core/syncer/verdicts.h"
 
 namespace diloco::syncer_core {
@@ -26,7 +27,7 @@ struct Completeness {
 class Merging : Component {
  public:
   Merging(const Component& base, Collector& collector, Publisher& publisher, Guard& guard, Overshoot& overshoot, Verdicts& verdicts,
-          Pacer& pacer, Fitter& fitter, SyncRate& rate, PayloadMemory& memory)
+          Pacer& pacer, Fitter& fitter, SyncRate& rate, PayloadMemory& memory, const Sites& sites)
       : Component(base),
         collector_(collector),
         publisher_(publisher),
@@ -36,7 +37,8 @@ class Merging : Component {
         pacer_(pacer),
         fitter_(fitter),
         rate_(rate),
-        memory_(memory) {}
+        memory_(memory),
+        sites_(sites) {}
 
   // Opens a round for each fragment that is due at the run's clock, as far as memory, links and max_inflight allow. `step` is the duration
   // of an inner step.
@@ -55,10 +57,11 @@ class Merging : Component {
   Seconds round_s() const { return round_s_.value_or(0.0); }
 
  private:
+  bool hurry_for_joiners(Clock clock);
   void close_round(Round& round, const std::string& reason);
   void count_missed(const Round& round);
   void count_members(const Round& round);
-  void warn_of_dropped_steps(const std::string& learner, std::uint64_t steps);
+  void warn_of_dropped_steps(const std::string& learner, FragmentId p, std::uint64_t steps);
   void warn_of_same_data(const Round& round);
   void collect_again(Round& round);
 
@@ -71,11 +74,16 @@ class Merging : Component {
   Fitter& fitter_;
   SyncRate& rate_;
   PayloadMemory& memory_;
+  const Sites& sites_;
   std::uint64_t rounds_merged_ = 0;
   Completeness completeness_;
   Ema xi_quorum_{0.3}, round_s_{0.3};  // from the opening of a round to its quorum, and to its version
   bool same_data_warned_ = false;
-  std::set<std::string> dropped_work_warned_;  // learner ids
+  struct Dropped {
+    std::map<FragmentId, std::uint64_t> steps;
+    std::uint64_t said = 0;
+  };
+  std::map<std::string, Dropped> dropped_;  // by learner id
 };
 
 }  // namespace diloco::syncer_core

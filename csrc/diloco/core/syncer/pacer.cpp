@@ -97,12 +97,23 @@ bool Pacer::catches_up_by_halves(const Session& session) {
   if (!active() || !settings().sends_changes() || session.finish.announced() || context().paused() || budget_.spent()) return false;
   Traffic model;
   for (FragmentId p = 0; p < fragments_.size(); ++p) model.down += fragments_.owns(p) ? fragments_[p].image_layout.bytes : 0;
-  if (model.down_s(cost_of_catching_up(session)) < std::max(kShortS, 2.0 * settings().sync_every * pacing().step_s())) return false;
+  if (model.down_s(cost_of_catching_up(session)) < std::max(kShortS, 2.0 * halving_s(session))) return false;
   const auto others = std::ranges::count_if(sessions_.live(), [&](const Session& other) {
     return &other != &session && trains(other) && !other.finish.announced() && !other.catches_up() &&
            other.fragments() >= session.fragments();
   });
   return std::cmp_greater_equal(others, settings().min_quorum) && will_keep_up(session);
+}
+
+// The time in which the others make a half version of every fragment. For a learner that cannot train yet, they sync at once.
+Seconds Pacer::halving_s(const Session& session) {
+  const Seconds interval = settings().sync_every * pacing().step_s();
+  if (session.pace.steps() > 0) return interval;
+  Seconds at_once = std::max(2.0 * pacing().step_s(), rate_.merge_s_per_sync());
+  for (const Session& other : sessions_.live()) {
+    if (sets_pace(other)) at_once = std::max(at_once, traffic_per_sync(other.coarseness, 0).up_s(other.link.cost()));
+  }
+  return std::min(interval, at_once);
 }
 
 // A joiner is judged by the pace that the run will have with it. Otherwise it would first download the model in f32, in vain.
@@ -132,11 +143,13 @@ bool Pacer::has_room_for_whole(const Session& session) {
 }
 
 // Whole fragments in f32 get a third of the link's time, unless they take less than a step. Rounds go on in between. Half versions get all
-// the time that the deltas leave, and at least 40 %. That delays rounds only once the learner has most fragments.
+// the time that the deltas leave. Before packing, that is at least 40 %, or 95 % while the learner cannot train without them. It delays
+// rounds only once the learner has most fragments.
 void Pacer::expect_whole(Session& session, FragmentId p) {
   if (!active()) return;
   expect_adoption(session, p);
-  session.pacer.half_due_at_ = now() + 2.5 * Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost_of_catching_up(session));
+  const double least_share = session.pace.steps() == 0 ? 0.95 : 0.4;
+  session.pacer.half_due_at_ = now() + Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost_of_catching_up(session)) / least_share;
   session.pacer.whole_again_at_ = now() + 3.0 * Traffic{0, fragments_[p].image_layout.bytes}.down_s(session.link.cost()) - step_of(session);
 }
 

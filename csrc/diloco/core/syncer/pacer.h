@@ -73,6 +73,7 @@ class Pacer : Component {
   const Pacing& pacing();
   Pacing pacing_with(const Session* joiner) const;
   LinkCost cost_of_catching_up(const Session& session);
+  Seconds halving_s(const Session& session);
   bool keeps_up(const Session& session);
   bool will_keep_up(const Session& session);
   bool is_filling_up(const Session& session);

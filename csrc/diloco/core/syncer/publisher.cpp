@@ -156,7 +156,7 @@ void Publisher::enqueue(Session& session, FragmentId p) {
   const PayloadLayout& layout = change ? slot.change_layout : slot.half.bytes ? slot.half_layout : slot.image_layout;
   transfer.tag = p | (change ? kChangeTag : 0) | (own ? kOwnTag : 0);
   const kernels::Coarseness coarseness = change ? slot.change->coarseness : 0;
-  transfer.packs = coarseness > 0;
+  transfer.packs = change ? coarseness > 0 : slot.half.bytes != nullptr;  // The exponents of bf16 take few values.
   const double packed =
       static_cast<double>(layout.packed_bytes(coarseness)) / static_cast<double>(std::max<std::uint64_t>(layout.bytes, 1));
   transfer.begin = slot.begins.at(own ? PayloadKind::kOwn : change ? slot.change_kind() : slot.image_kind());
@@ -200,14 +200,16 @@ void Publisher::catch_up() {
   }
 }
 
-// Chooses the next fragment to send whole. It is the one that was merged last, since that stays current for longest.
+// Chooses the next fragment to send whole. It is the one that was merged last, since that stays current for longest. A
+// joiner begins once it has some version of each, so those that have become outdated during its download come first.
 std::optional<FragmentId> Publisher::next_whole(const Session& session) {
   const bool halves = pacer_.catches_up_by_halves(session);
+  const auto rank = [&](FragmentId p) { return std::pair(session.pace.steps() == 0 && !session.adopted[p].none(), fragments_[p].round); };
   std::optional<FragmentId> found;
   for (const FragmentId p : session.publisher.held_back_) {
     const FragmentSlot& slot = fragments_[p];
     if (!slot.state || !session.waits_for_whole(p) || session.adopted[p] >= slot.version() || (halves && !slot.half.bytes)) continue;
-    if (!found || slot.round > fragments_[*found].round) found = p;
+    if (!found || rank(p) > rank(*found)) found = p;
   }
   return found;
 }

@@ -2,7 +2,10 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <nlohmann/json.hpp>
+
+#include "diloco/core/admission.h"
 
 namespace diloco::syncer_core {
 
@@ -39,6 +42,24 @@ CtlReply Sites::post(std::string_view ids, const std::string& text) {
 
 void Sites::asked_by(std::string_view ids) {
   if (!options().timeline.empty() && !ids.empty()) asked_at_[std::string(ids)] = now();
+}
+
+// Until the first round, a learner that has the run's first weights needs no download and no donor. So the early syncs wait while some site
+// is starting, and while one learner trains alone, to which they would only give its own update back.
+bool Sites::awaits_starters() const {
+  const std::uint32_t usual = settings().sync_every;
+  if (options().timeline.empty() || fragments_.sync_every() >= usual || context().progress().clock >= usual) return false;
+  const auto trains = [](const Session& one) { return one.pace.steps() > 0; };
+  for (const FragmentSlot& slot : fragments_) {
+    const auto must_download = [&](const Session& one) { return one.whole && one.own_weights() != slot.own_weights; };
+    if (slot.state && (slot.own_weights.empty() || std::ranges::any_of(sessions_.live(), must_download))) return false;
+  }
+  const auto is_starting = [&](const auto& site) {
+    const auto is_its = [&](const Session& one) { return may_be(site.first, one.account->learner); };
+    const auto is_ready = [&](const Session& one) { return !is_its(one) || trains(one); };
+    return site.first != kOperator && (std::ranges::none_of(sessions_.live(), is_its) || !std::ranges::all_of(sessions_.live(), is_ready));
+  };
+  return std::ranges::count_if(sessions_.live(), trains) < 2 || std::ranges::any_of(asked_at_, is_starting);
 }
 
 // A run without a timeline has the key only once it is ending.

@@ -28,6 +28,8 @@ class Sites : Component {
   // Shows a launcher's text to the others in the status, in place of its last one.
   CtlReply post(std::string_view ids, const std::string& text);
   void asked_by(std::string_view ids);
+  // Whether the run's first round should wait for sites that start with the run.
+  bool awaits_starters() const;
   void add_to(nlohmann::json& status) const;
 
  private:
