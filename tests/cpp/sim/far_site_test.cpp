@@ -2,6 +2,7 @@
 #include <array>
 
 #include "diloco/sim/random.h"
+#include "diloco/wire/objects.h"
 #include "sim/clusters.h"
 
 namespace diloco::sim {
@@ -206,6 +207,38 @@ TEST(FarSite, ASiteThatStartsWithTheRunDownloadsNothing) {
   expect_all_work_counts(cluster);
 }
 
+TEST(FarSite, TwoLearnersWaitWithTheirFirstRoundForASiteWhoseLauncherHasCalled) {
+  Cluster cluster(starting_later(10.0, 2));
+  cluster.run_until(0.1);
+  cluster.syncer()->handle(
+      FrameEvent{.peer = 9999, .header = {.type = MessageType::kStatus}, .payload = {}, .admitted_as = "far.learner-*"}, cluster.now());
+  cluster.run_until(30.0);
+  EXPECT_EQ(cluster.merges().at(0).members.size(), 3U);
+  EXPECT_LT(cluster.merges().at(0).clock, 16U);
+  EXPECT_EQ(status(cluster)["downlink"]["images"], 0);
+}
+
+TEST(FarSite, ADonorIsSlowIfTheModelTakesLongerThanAnInterval) {
+  for (const double parameters : {3e6, 48e6}) {
+    ClusterOptions options = two_sites(parameters, 0.4);
+    Incarnation near = 0;
+    options.hooks.change_learner = [&](std::size_t i, LearnerCoreOptions& learner) {
+      learner.gives_state = true;
+      near = i == 1 ? learner.incarnation : near;
+    };
+    Cluster cluster(options);
+    cluster.run_until(30.0);
+    const OutFrame request = request_frame({.caller = near, .name = "donors"});
+    std::string answer;
+    for (const SyncerAction& action : cluster.syncer()->handle(FrameEvent{9999, request.header, request.payload()}, cluster.now())) {
+      const auto* sent = std::get_if<SendTo>(&action);
+      if (sent == nullptr || sent->peer != 9999) continue;
+      for (const std::byte one : sent->frame.payload()) answer += static_cast<char>(one);
+    }
+    EXPECT_EQ(nlohmann::json::parse(answer).at(0).at("slow"), parameters > 3e6);
+  }
+}
+
 TEST(FarSite, TheFirstRoundWaitsForOneIntervalAtMostAndNotForNobody) {
   for (const std::size_t near_learners : {1, 2}) {
     Cluster cluster(starting_later(1000.0, near_learners));
@@ -223,7 +256,12 @@ TEST(FarSite, HeartbeatsAndReportsTakeLittleOfASlowLink) {
   options.settings.max_tokens = 16 * 100 * 5000;
   options.layout = small_layout(8);
   options.shards = 8;
-  for (LearnerSpec& learner : options.learners) learner.stride = 1e-5, learner.jitter = 0.1, learner.decay_s = 200.0, learner.announces_peak = true;
+  for (LearnerSpec& learner : options.learners) {
+    learner.stride = 1e-5;
+    learner.jitter = 0.1;
+    learner.decay_s = 200.0;
+    learner.announces_peak = true;
+  }
   std::array<double, 2> shares{};  // down, and up
   options.hooks.tamper = [&](bool up, std::uint32_t, Header& header, std::string& body) {
     if (header.type != MessageType::kHeartbeat && header.type != MessageType::kStep) return;

@@ -15,7 +15,7 @@ struct ScaledShards : ::testing::Test {
     ClusterOptions options = short_run(2, 1);
     options.hooks.tamper = [this](bool to_syncer, std::uint32_t shard, Header& header, std::string& body) {
       if (header.type == MessageType::kHello) given_back[shard] = decode_hello(bytes_in(body), nullptr).value().rule_state;
-      if (to_syncer || header.type != MessageType::kHeartbeat || body.empty() || !sends) return;
+      if (to_syncer || header.type != MessageType::kHeartbeat || !sends) return;
       Heartbeat heartbeat;
       heartbeat.inner_scale = scales.at(shard);
       heartbeat.rule_state = std::to_string(shard);
