@@ -18,7 +18,6 @@ MUON_LR = 0.012  # data-parallel's best on the small task with four learners
 BEST_TORCHFT = "fragments=4 delay=5 alpha=0.25 outer_lr=0.4 momentum=0.86"  # in the race, at H = 24 and lr = 0.0045
 BY_TRAFFIC = {
     "`auto`": LONG,
-    "`auto`, `int2`, H = 72": replace(LONG, method=f"{AUTO} sync_every=72 wire_dtype=int2 downlink_dtype=int2"),
     **{
         f"torchft, H = {h}": replace(LONG, method=f"{TORCHFT} sync_every={h} {BEST_TORCHFT}", lr=0.0045)
         for h in (24, 240)

@@ -399,8 +399,8 @@ std::span<const CodeInfo> codes_table() {
        "driver. Otherwise let the script choose the device `cuda`. To train on the CPU, launch with `--gpus 0`."},
       {"slow-device-path", kOther, "A learner moves or encodes its parameters in a slower way than its device could.",
        "[Install diloco with its CUDA kernels](../guides/install.md), and move the model to its device before you wrap the optimizer. The "
-       "kernels are not used with the codec `topk` or with `device_kernels=False`. If the message says that memory cannot be pinned, give "
-       "the job more host memory."},
+       "kernels are not used with `device_kernels=False`. If the message says that memory cannot be pinned, give the job more host "
+       "memory."},
       {"small-device-buffer", kOther, "Training waits, because the fragments of one step do not fit into the device buffer.",
        "Raise `DILOCO_DEVICE_BUFFER_BYTES` in the learners' environment, or begin a new run with a larger `num_fragments`."},
       {"device-failed", kOther, "A learner's device failed during its last transfers.",

@@ -14,7 +14,17 @@ std::string preset_in(const SettingTexts& settings) { return settings.contains("
 
 }  // namespace
 
+SettingTexts successors_of(const std::string& name, const std::string& value) {
+  static const SettingTexts rates = {{"wire_dtype", "wire_bits"}, {"downlink_dtype", "downlink_bits"}};
+  static const SettingTexts nearest_bits = {{"e3m0", "4"}, {"int2", "2"}, {"sign1", "1"}, {"topk", "1"}};
+  if (!rates.contains(name) || !nearest_bits.contains(value)) return {};
+  return {{name, "int4"}, {rates.at(name), nearest_bits.at(value)}};
+}
+
 SettingTexts renamed_settings(SettingTexts some) {
+  for (const auto& [name, value] : SettingTexts(some)) {
+    for (const auto& [successor, text] : successors_of(name, value)) some[successor] = text;
+  }
   if (preset_in(some) == "pretrain") some["preset"] = "auto";
   return some;
 }

@@ -16,6 +16,8 @@ using SettingTexts = std::map<std::string, std::string>;
 
 inline constexpr const char* kDefaultPreset = "auto";
 
+// Returns the settings that stand today for a value which only earlier releases had, or none if it is no such value.
+SettingTexts successors_of(const std::string& name, const std::string& value);
 // Returns some stored settings under today's names.
 SettingTexts renamed_settings(SettingTexts some);
 // Does the same for the list of all settings of a run, and adds those that the run is older than, so that it keeps its rule.

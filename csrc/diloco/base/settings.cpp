@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/run_settings.h"
 #include "diloco/base/presets.h"
 #include "diloco/base/settings_fields.h"
 
@@ -46,6 +47,14 @@ void Settings::set(const std::string& name, const std::string& value) {
     if (name == "preset") detail::apply_preset(*this, f.get(*this));
     given.insert(name);
     return;
+  }
+  std::string instead;
+  for (const auto& [successor, text] : successors_of(name, value)) {
+    instead = fmt::format("{} = {}{}{}", successor, text, instead.empty() ? "" : " and ", instead);
+  }
+  if (!instead.empty()) {
+    throw ConfigError(fmt::format("{} must be {}, got \"{}\", which is removed; write {}, and in collective mode only int4", name, allowed,
+                                  value, instead));
   }
   const std::string near = suggest(value, f.info.choices);
   throw ConfigError(fmt::format("{} must be {}, got \"{}\"{}", name, allowed, value,

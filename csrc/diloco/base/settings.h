@@ -30,7 +30,7 @@ enum class Outliers { kWarn, kRefuse };
 enum class Preset { kNone, kDecoupled, kStreaming, kDiloco, kAsync, kFinetune, kAuto };
 enum class Adopt { kRebase, kOverwrite, kBlend };
 enum class Rounding { kNearest, kStochastic };
-enum class WireDtype { kF32, kBf16, kParam, kInt8, kInt4, kInt2, kSign1, kE3m0, kTopK };  // kParam: the parameter's own
+enum class WireDtype { kF32, kBf16, kParam, kInt8, kInt4 };  // kParam: the parameter's own
 
 struct Settings {
   Preset preset = Preset::kNone;  // defaults of the settings that set() was not called for; presets.h, run_settings.h

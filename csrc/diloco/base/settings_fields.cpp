@@ -44,9 +44,8 @@ const Names<Preset> kPresets = {{Preset::kNone, "none"},           {Preset::kDec
 const Names<Adopt> kAdopts = {{Adopt::kRebase, "rebase"}, {Adopt::kOverwrite, "overwrite"}, {Adopt::kBlend, "blend"}};
 const Names<Rounding> kRoundings = {{Rounding::kNearest, "nearest"}, {Rounding::kStochastic, "stochastic"}};
 const Names<bool> kSwitch = {{false, "false"}, {true, "true"}};
-const Names<WireDtype> kUplink = {{WireDtype::kF32, "f32"},     {WireDtype::kBf16, "bf16"}, {WireDtype::kInt8, "int8"},
-                                  {WireDtype::kInt4, "int4"},   {WireDtype::kInt2, "int2"}, {WireDtype::kSign1, "sign1"},
-                                  {WireDtype::kE3m0, "e3m0"},   {WireDtype::kTopK, "topk"}};
+const Names<WireDtype> kUplink = {
+    {WireDtype::kF32, "f32"}, {WireDtype::kBf16, "bf16"}, {WireDtype::kInt8, "int8"}, {WireDtype::kInt4, "int4"}};
 Names<WireDtype> downlink_names() {  // param is not of the wire's own
   Names<WireDtype> names = kUplink;
   names.insert(names.begin() + 2, {WireDtype::kParam, "param"});
@@ -239,18 +238,17 @@ std::vector<Field> make_fields() {
              "than 4 rounds.")
           .needs_syncer(kUpToDate),
       choice("wire_dtype", &S::wire_dtype, kUplink,
-             "Codec of the pseudo-gradients; 1-D tensors always use f32. int8, int4, int2, sign1 and e3m0 quantise with one scale per 128 "
-             "elements. topk keeps the largest 127 of each 4096. With adopt = rebase the error stays with the learner; otherwise see "
-             "error_feedback."),
+             "Codec of the pseudo-gradients; 1-D tensors always use f32. int8 and int4 quantise with one scale per 128 elements. With "
+             "adopt = rebase the error stays with the learner; otherwise see error_feedback."),
       choice("wire_rounding", &S::wire_rounding, kRoundings,
              "Rounding for wire_dtype = bf16. stochastic is unbiased, and gives the same bits for the same contribution."),
       choice("error_feedback", &S::error_feedback, kSwitch,
-             "With adopt = overwrite or blend, adds the encoding error of a merged contribution to the next one, which int2, sign1 and "
-             "topk need. It costs 4 bytes per parameter, and as much for every staged copy."),
+             "With adopt = overwrite or blend, adds the encoding error of a merged contribution to the next one, which wire_bits below 3 "
+             "need. It costs 4 bytes per parameter, and as much for every staged copy."),
       choice("downlink_dtype", &S::downlink_dtype, kDownlink,
-             "Codec of the new weights. param uses bf16 for bf16 parameters and f32 for all others. With int8, int4, int2, sign1, e3m0 or "
-             "topk, up-to-date learners get a delta with error feedback, and others get whole weights, in f32 or over a slow link in 16 "
-             "bits. That costs the syncer 4 bytes per parameter."),
+             "Codec of the new weights. param uses bf16 for bf16 parameters and f32 for all others. With int8 or int4, up-to-date learners "
+             "get a delta with error feedback, and others get whole weights, in f32 or over a slow link in 16 bits. That costs the "
+             "syncer 4 bytes per parameter."),
       number("wire_bits", &S::wire_bits, "bits", between(1, 4),
              "With wire_dtype = int4, about how many bits a value takes. Below 4, values are rounded more coarsely and entropy-coded.")
           .needs_syncer(kNoWire),

@@ -5,6 +5,7 @@
 #include <cstring>
 
 #include "diloco/codec/quantiser.h"
+#include "diloco/codec/retired.h"
 #include "diloco/kernels/quantised.h"
 
 namespace diloco {
@@ -36,8 +37,9 @@ void encode(Codec codec, const kernels::Values& values, std::uint64_t at, std::u
       if (values.local == nullptr) return kernels::f32_to_bf16(values.anchor, numel, out);
       kernels::fragment_diff_bf16(values.anchor, values.local, numel, out);
       return;
-    case Codec::kTopK: return kernels::encode_topk(values, numel, out);
-    default: return kernels::quantise(quantiser_of(codec).value(), values, numel, out);
+    case Codec::kInt8:
+    case Codec::kInt4: return kernels::quantise(quantiser_of(codec).value(), values, numel, out);
+    default: return encode_retired(codec, values.anchor, values.local, numel, out);
   }
 }
 
@@ -71,8 +73,9 @@ void decode(Codec codec, const std::byte* in, std::uint64_t numel, float* out) {
   switch (codec) {
     case Codec::kF32: std::memcpy(out, in, numel * sizeof(float)); return;
     case Codec::kBf16: return kernels::bf16_to_f32(in, numel, out);
-    case Codec::kTopK: return kernels::decode_topk(in, numel, out);
-    default: return kernels::dequantise(quantiser_of(codec).value(), in, numel, out);
+    case Codec::kInt8:
+    case Codec::kInt4: return kernels::dequantise(quantiser_of(codec).value(), in, numel, out);
+    default: return decode_retired(codec, in, numel, out);
   }
 }
 

@@ -1,4 +1,4 @@
-// Which codecs are quantisers of kernels.h, and which a device can encode and decode.
+// Which codecs are quantisers of kernels.h.
 #pragma once
 
 #include <optional>
@@ -14,18 +14,9 @@ constexpr std::optional<kernels::Quantiser> quantiser_of(Codec codec) {
       return kernels::Quantiser::kInt8;
     case Codec::kInt4:
       return kernels::Quantiser::kInt4;
-    case Codec::kInt2:
-      return kernels::Quantiser::kInt2;
-    case Codec::kSign1:
-      return kernels::Quantiser::kSign1;
-    case Codec::kE3m0:
-      return kernels::Quantiser::kE3m0;
     default:
       return std::nullopt;
   }
 }
-
-// The host encodes and decodes all other codecs, also for parameters on a device.
-constexpr bool has_device_kernel(Codec codec) { return by_element(codec) || quantiser_of(codec).has_value(); }
 
 }  // namespace diloco

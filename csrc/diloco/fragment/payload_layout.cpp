@@ -18,10 +18,6 @@ Codec of_wire_dtype(WireDtype dtype, const TensorSpec& tensor) {
     case WireDtype::kParam: return tensor.dtype == Dtype::kBf16 ? Codec::kBf16 : Codec::kF32;
     case WireDtype::kInt8: return Codec::kInt8;
     case WireDtype::kInt4: return Codec::kInt4;
-    case WireDtype::kInt2: return Codec::kInt2;
-    case WireDtype::kSign1: return Codec::kSign1;
-    case WireDtype::kE3m0: return Codec::kE3m0;
-    case WireDtype::kTopK: return Codec::kTopK;
   }
   return Codec::kF32;
 }
@@ -46,7 +42,7 @@ Codec segment_codec(PayloadKind kind, const TensorSpec& tensor, const Settings& 
 }  // namespace
 
 const std::vector<std::string>& codec_names() {
-  static const std::vector<std::string> names = {"f32", "bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"};
+  static const std::vector<std::string> names = {"f32", "bf16", "int8", "int4"};
   return names;
 }
 
@@ -56,11 +52,11 @@ std::uint64_t codec_bytes(Codec codec, std::uint64_t n) {
     case Codec::kF32: return 4 * n;
     case Codec::kBf16: return 2 * n;
     case Codec::kInt8: return kernels::quantised_bytes(Quantiser::kInt8, n);
-    case Codec::kInt4: return kernels::quantised_bytes(Quantiser::kInt4, n);
-    case Codec::kInt2: return kernels::quantised_bytes(Quantiser::kInt2, n);
-    case Codec::kSign1: return kernels::quantised_bytes(Quantiser::kSign1, n);
-    case Codec::kE3m0: return kernels::quantised_bytes(Quantiser::kE3m0, n);
-    case Codec::kTopK: return kernels::topk_bytes(n);
+    case Codec::kInt4:
+    case Codec::kRetiredE3m0: return kernels::quantised_bytes(Quantiser::kInt4, n);
+    case Codec::kRetiredInt2: return (n + 127) / 128 * 34;
+    case Codec::kRetiredSign1: return (n + 127) / 128 * 18;
+    case Codec::kRetiredTopK: return 2 * ((n + 4095) / 4096 + (n * 127 + 4095) / 4096);  // a scale and 127 words for a full block
   }
   return 0;
 }

@@ -75,7 +75,8 @@ std::string first_difference(const Plan& a, const Layout& layout_of_a, const Pla
 // How the elements of one tensor are encoded inside a payload: in blocks of kernels::kBlock elements, each by itself
 // (kernels/kernels.h has the formats, docs/reference/protocol.md their bytes).
 enum class Codec : std::uint8_t {
-  kF32 = 0, kBf16 = 1, kInt8 = 2, kInt4 = 3, kInt2 = 4, kSign1 = 5, kE3m0 = 6, kTopK = 7
+  kF32 = 0, kBf16 = 1, kInt8 = 2, kInt4 = 3,
+  kRetiredInt2 = 128, kRetiredSign1, kRetiredE3m0, kRetiredTopK  // only in replays; codec/retired.h
 };
 // Their names in the settings, by value.
 const std::vector<std::string>& codec_names();

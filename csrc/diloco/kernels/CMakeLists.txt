@@ -1,4 +1,4 @@
-set(kernel_sources cpu/bf16.cpp cpu/quantise.cpp cpu/topk.cpp cpu/fragment_diff.cpp cpu/adopt.cpp cpu/merge.cpp
+set(kernel_sources cpu/bf16.cpp cpu/quantise.cpp cpu/fragment_diff.cpp cpu/adopt.cpp cpu/merge.cpp
   cpu/matmul.cpp cpu/inverse.cpp cpu/merge_step.cpp cpu/norm.cpp cpu/stream.cpp cpu/int4_blocks.cpp)
 
 diloco_layer(kernels SOURCES ${kernel_sources} cuda/passes.cpp DEPENDS base)

@@ -115,34 +115,15 @@ void encode_bf16(const Values& values, std::uint64_t at, std::uint64_t n, std::u
 // filled up with zeros. With code c and scale s the decoded value is
 //   int8   c * s           c in [-127, 127]; s = max |x| / 127; c = x / s to nearest even
 //   int4   c * s           c in [-7, 7], the same with 7; byte j of a group: element j low, j + 64 high
-//   int2   (c - 1.5) * s   c in [0, 3]; s = 1.25 mean |x|, the best step for a normal distribution; byte j: elements j + 32 k
-//   sign1  +s or -s        s = mean |x|; bit k of byte j: element j + 16 k is below 0
-//   e3m0   0 or +-2^(e-7) * s   4 bits: sign, then e in [0, 7], 0 for the value 0; s = max |x|; to the nearest, half of the
-//                          way up; packed as int4
 // A scale below 2^-126 is 0 and so are the values. A group with Inf or NaN has the scale NaN and is NaN.
-enum class Quantiser : std::uint8_t { kInt8, kInt4, kInt2, kSign1, kE3m0 };
+enum class Quantiser : std::uint8_t { kInt8, kInt4 };
 constexpr std::uint64_t kGroup = 128;
 constexpr std::uint64_t quantised_bytes(Quantiser kind, std::uint64_t n) {
-  const std::uint64_t bits = kind == Quantiser::kInt8 ? 8 : kind == Quantiser::kInt2 ? 2 : kind == Quantiser::kSign1 ? 1 : 4;
+  const std::uint64_t bits = kind == Quantiser::kInt8 ? 8 : 4;
   return (n + kGroup - 1) / kGroup * (2 + kGroup * bits / 8);
 }
-// int2 and sign1 have no code for 0. Many elements of a 16-bit parameter do not move, and they are too coarse to keep the error for the
-// next round. Unless `left` keeps it, their zeros get pseudo-random signs, so that the errors do not add up to a drift.
-constexpr bool has_zero(Quantiser kind) { return kind != Quantiser::kInt2 && kind != Quantiser::kSign1; }
 void quantise(Quantiser kind, const Values& values, std::uint64_t n, std::byte* out);
 void dequantise(Quantiser kind, const std::byte* in, std::uint64_t n, float* out);
-
-// A tensor as its largest elements: of each block of kBlock elements the kKept that are largest in size (of equal ones the
-// first), of a short last block as many in proportion. A block: bf16 scale s = max |x| / 7, then for each kept element in
-// ascending order 16 bits: index in the block + 4096 c, c = x / s to nearest even in [-7, 7] as 4 bits; the value is c * s, of
-// all other elements 0. A block with Inf or NaN, or with indices that do not ascend or are not in it, is NaN.
-constexpr std::uint64_t kKept = 127;
-constexpr std::uint64_t kept_of(std::uint64_t n) { return (n * kKept + kBlock - 1) / kBlock; }  // n at most kBlock
-constexpr std::uint64_t topk_bytes(std::uint64_t n) {
-  return n / kBlock * (2 + 2 * kKept) + (n % kBlock > 0 ? 2 + 2 * kept_of(n % kBlock) : 0);
-}
-void encode_topk(const Values& values, std::uint64_t n, std::byte* out);
-void decode_topk(const std::byte* in, std::uint64_t n, float* out);
 
 // Copies past the caches where the machine can: a store that does not read its line first is a third cheaper, and nobody
 // is about to read what it wrote. Visible to other threads like any other store. Any alignment.

@@ -74,18 +74,6 @@ DILOCO_INLINE std::uint32_t mixed(std::uint32_t x) {
   return x ^ (x >> 16);
 }
 
-// See has_zero().
-DILOCO_INLINE bool dithers(Quantiser kind, Precision precision, const float* left) {
-  return !has_zero(kind) && precision != Precision::kF32 && left == nullptr;
-}
-
-// Replaces a zero at `place` in its group by half the scale. The sign is drawn from what changes between rounds.
-DILOCO_INLINE float dithered(float x, float anchor, std::uint16_t scale, std::uint32_t place) {
-  const std::uint32_t random = mixed(std::bit_cast<std::uint32_t>(anchor) + (place << 16 | scale) * 0x9e3779b9u);
-  const std::uint32_t bits = std::bit_cast<std::uint32_t>(x), zero = 0u - static_cast<std::uint32_t>(bits << 1 == 0);
-  return std::bit_cast<float>(bits ^ (zero & (std::bit_cast<std::uint32_t>(0.5f * bf16_value(scale)) | (random & 0x80000000u))));
-}
-
 // One of the two neighbours in bf16: the upper one if the 16 bits that are cut off are above 16 random ones.
 DILOCO_INLINE std::uint16_t stochastic_bits(float value, std::uint64_t index, std::uint64_t seed) {
   const std::uint32_t high = static_cast<std::uint32_t>(index >> 32) * 0x9e3779b9u + static_cast<std::uint32_t>(seed >> 32);

@@ -51,8 +51,7 @@ void DeviceMover::pin(std::span<std::byte> pages) {
   }
 }
 
-SlabPasses& DeviceMover::passes_for(const std::vector<Item>& items, const char* obstacle) {
-  if (!std::ranges::all_of(items, KernelPasses::has_codecs_of)) obstacle = "the codec topk has no kernel";
+SlabPasses& DeviceMover::passes_for(const char* obstacle) {
   if (!has_kernels()) obstacle = no_kernels_.c_str();
   if (obstacle == nullptr) return kernels_;
   say_once(fmt::format("the CPU encodes or decodes the parameters on {}: {}. stats()[\"device_host_passes\"] counts how often",
@@ -67,7 +66,7 @@ void DeviceMover::say_once(const std::string& text) {
 void DeviceMover::stage(const StageInto& into, const std::vector<Item>& items) {
   prepared_.clear();
   staging_ = true;
-  SlabPasses& passes = passes_for(items, into.loss.residual != nullptr || into.loss.left != nullptr ? kWithFeedback : nullptr);
+  SlabPasses& passes = passes_for(into.loss.residual != nullptr || into.loss.left != nullptr ? kWithFeedback : nullptr);
   std::vector<Load> loads = loads_of(items, slabs_.elements());
   if (!loads.empty()) count_pass(passes);
   for (Load& load : loads) {
@@ -94,12 +93,12 @@ void DeviceMover::prepare(std::vector<Adoption> adoptions) {
   prepared_.clear();
   std::size_t taken = 0, wanted = 0;
   for (Adoption& adoption : adoptions) {
-    const auto correctable = [&](const Item& item) { return has_correction(adoption.action, item.piece, item.sent); };
+    const auto correctable = [&](const Item& item) { return has_correction(adoption.action, item.piece); };
     if (!std::ranges::all_of(adoption.items, correctable)) continue;
     std::vector<Load> loads = loads_of(adoption.items, slabs_.elements());
     wanted += loads.size();
     if (loads.empty() || taken + loads.size() > capacity_) continue;
-    SlabPasses* passes = &passes_for(adoption.items, adoption.part_of_change ? kScattered : nullptr);
+    SlabPasses* passes = &passes_for(adoption.part_of_change ? kScattered : nullptr);
     const auto one =
         prepared_.emplace_back(std::make_shared<Prepared>(Prepared{std::move(adoption), {}, std::move(loads), taken, passes, 0}));
     one->job = worker_.submit([one] {
@@ -145,7 +144,7 @@ void DeviceMover::adopt_now(const AdoptFragment& action, const std::vector<Item>
   await_job(worker_.last());
   prepared_.clear();
   ++waits_;
-  SlabPasses& passes = passes_for(items, scattered ? kScattered : nullptr);
+  SlabPasses& passes = passes_for(scattered ? kScattered : nullptr);
   count_pass(passes);
   const bool reads_local = action.formula != AdoptFormula::kOverwrite;
   for (std::size_t first = 0; first < loads.size(); first += capacity_) {

@@ -88,7 +88,7 @@ class DeviceMover {
   };
 
   // `obstacle`: why the kernels cannot do this one, or null.
-  SlabPasses& passes_for(const std::vector<Item>& items, const char* obstacle);
+  SlabPasses& passes_for(const char* obstacle);
   void count_pass(const SlabPasses& passes) { ++(&passes == &host_ ? host_passes_ : kernel_passes_); }
   void say_once(const std::string& text);
   void note_slabs_wanted(std::size_t slabs);

@@ -29,8 +29,8 @@ class EncodedUpload {
     kernels::stream(payload.data() + covering.byte_offset, covering.bytes, slabs_.host(slab_) + used_);
     const cuda::In bytes{as_payload(slabs_.device(slab_) + used_), piece.codec == Codec::kBf16};
     used_ += slab_room(covering.bytes);
-    const auto kind = quantiser_of(piece.codec);
-    return kind ? cuda::EncodedIn{bytes, true, *kind, static_cast<std::uint32_t>(piece.lead), covering.numel} : cuda::EncodedIn{bytes};
+    if (by_element(piece.codec)) return {bytes};
+    return {bytes, true, quantiser_of(piece.codec).value(), static_cast<std::uint32_t>(piece.lead), covering.numel};
   }
   void send() {
     if (used_ > 0) slabs_.upload(slab_, used_);
@@ -64,10 +64,6 @@ std::string KernelPasses::try_kernels() {
   return {};
 }
 
-bool KernelPasses::has_codecs_of(const DeviceItem& item) {
-  return has_device_kernel(item.piece.codec) && (!item.sent || has_device_kernel(item.sent->codec));
-}
-
 void KernelPasses::upload_anchors(const Load& load) {
   for (const Load::Part& part : load.parts) slabs_.upload_from({part.anchor(), part.count}, anchors_, part.offset);
 }
@@ -81,8 +77,9 @@ bool KernelPasses::encode(const StageInto& into, const Load& load, std::size_t s
     const float* anchor = slabs_.device(anchors_) + part.offset;
     const cuda::In local = cuda::in_f32(slabs_.device(slab) + part.offset);
     std::byte* out = as_payload(slabs_.device(payload_) + used);
-    if (const auto kind = quantiser_of(piece.codec)) {
-      quantised.push_back({part.count, anchor, local, nullptr, nullptr, out, *kind, piece.precision, into.loss.coarseness});
+    if (!by_element(piece.codec)) {
+      const kernels::Quantiser kind = quantiser_of(piece.codec).value();
+      quantised.push_back({part.count, anchor, local, nullptr, nullptr, out, kind, piece.precision, into.loss.coarseness});
     } else {
       const std::uint64_t index = loss_of(into, piece, part.first).at;
       plain.push_back({part.count, anchor, local, {out, piece.codec == Codec::kBf16}, into.loss.seed, index, piece.precision});

@@ -17,7 +17,6 @@ class KernelPasses final : public SlabPasses {
 
   // Starts each kernel once, which also loads it before the training runs. Returns why that failed, or "".
   std::string try_kernels();
-  static bool has_codecs_of(const DeviceItem& item);
 
   bool encode(const StageInto& into, const Load& load, std::size_t slab) override;
   void correct(const AdoptFragment& action, const Load& load, std::size_t slab) override;

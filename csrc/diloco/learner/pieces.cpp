@@ -136,10 +136,8 @@ float keep_of(const AdoptFragment& action) {
   return action.formula == AdoptFormula::kRebase ? 1.0f : 0.0f;
 }
 
-bool has_correction(const AdoptFragment& action, const Piece& piece, const std::optional<Piece>& sent) {
-  if (piece.precision == kernels::Precision::kF32 || action.formula == AdoptFormula::kOverwrite) return true;
-  const auto kind = sent && action.sent ? quantiser_of(sent->codec) : std::nullopt;
-  return action.formula == AdoptFormula::kRebase && (!kind || kernels::has_zero(*kind));
+bool has_correction(const AdoptFragment& action, const Piece& piece) {
+  return piece.precision == kernels::Precision::kF32 || action.formula != AdoptFormula::kBlend;
 }
 
 void write_correction(const AdoptFragment& action, const AdoptRun& run) {

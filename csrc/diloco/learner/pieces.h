@@ -83,7 +83,7 @@ void adopt_run(const AdoptFragment& action, const AdoptRun& run);
 float keep_of(const AdoptFragment& action);
 // False where that form would not do, because the displacement may shrink by less than 16 bits resolve. The rounding then depends on the
 // local values (kernels.h).
-bool has_correction(const AdoptFragment& action, const Piece& piece, const std::optional<Piece>& sent);
+bool has_correction(const AdoptFragment& action, const Piece& piece);
 void write_correction(const AdoptFragment& action, const AdoptRun& run);  // into run.local
 void advance_anchor(const AdoptFragment& action, const AdoptRun& run);    // anchor <- next
 

@@ -11,6 +11,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/run_settings.h"
 #include "diloco/codec/codec.h"
+#include "diloco/codec/retired.h"
 #include "diloco/merge/arrival_screen.h"
 #include "diloco/core/saved_run.h"
 #include "diloco/merge/init_fragment.h"
@@ -21,15 +22,7 @@ namespace diloco {
 namespace {
 
 // Logs of 0.5.0 and before call a payload narrow if it has int2 where the settings say int4.
-PayloadLayout in_int2(PayloadLayout layout) {
-  layout.bytes = layout.int4_bytes = 0;
-  for (Segment& segment : layout.segments) {
-    if (segment.codec == Codec::kInt4) segment.codec = Codec::kInt2;
-    segment.byte_offset = segment_start(layout.bytes);
-    layout.bytes = segment.byte_offset + codec_bytes(segment.codec, segment.numel);
-  }
-  return layout;
-}
+PayloadLayout in_int2(const PayloadLayout& layout) { return with_retired(Codec::kRetiredInt2, layout); }
 
 // The library would convert any number, also one that does not fit.
 template <class T = std::uint64_t>
@@ -109,7 +102,10 @@ void Replay::begin_life(const Line& line) {
   for (FragmentId p = 0; sharded_ && p < fragments_.size(); ++p) {
     if (fragments_[p].state) of_other_lives_[p] = fragments_[p].state;
   }
-  settings_ = Settings::from_map(migrated_settings(line.get<SettingTexts>("settings")));
+  auto logged = line.get<SettingTexts>("settings");
+  settings_ = Settings::from_map(migrated_settings(logged));
+  retired_up_ = retired_codec(logged["wire_dtype"]);
+  retired_down_ = retired_codec(logged["downlink_dtype"]);
   settings_.given.clear();  // A log lists every setting, also those that the run did not use.
   settings_.validate();
   iso_version_ = line.json.contains("iso_version") ? IsoVersion{line.get<int>("iso_version")} : IsoVersion::kNewtonSchulz;
@@ -237,6 +233,8 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   if (!fragment.state) return {Kind::kNotCaptured, "the version before it is not known", {}};
   const Version before = fragment.state->version;
   MergeJob job = merge_job(settings_, fragment.format, fragment.state, fragment.image);
+  if (retired_up_) job.in = with_retired(*retired_up_, job.in);
+  if (retired_down_) job.change = with_retired(*retired_down_, job.change);
   job.next_version = {epoch_, before.n + 1};
   job.outer.lr = line.json.value("outer_lr", job.outer.lr);
   job.iso = iso_plan(layout_, job.in, settings_, iso_version_);

@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <map>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -74,6 +75,7 @@ class Replay {
   std::unique_ptr<Workers> workers_;  // null: one thread
   BufferPool buffers_;
   Settings settings_;
+  std::optional<Codec> retired_up_, retired_down_;  // what the run has sent where its migrated settings say int4
   IsoVersion iso_version_ = IsoVersion::kCurrent;
   Layout layout_;
   Plan plan_;

@@ -78,11 +78,14 @@ void choose_settings(Scenario& s) {
     const auto carry = every + random.below(3 * every);
     if (set["adopt"] == "rebase") set["max_carry_steps"] = std::to_string(carry);
   }
-  set["wire_dtype"] = one_of(random, "f32", "bf16", "f32", "bf16", "int8", "int4", "int2", "topk");
+  const auto set_codec = [&set](const std::string& link, const std::string& drawn) {  // A digit stands for int4 at so many bits.
+    set[link + "_dtype"] = drawn.size() == 1 ? "int4" : drawn;
+    if (drawn.size() == 1) set[link + "_bits"] = drawn;
+  };
+  set_codec("wire", one_of(random, "f32", "bf16", "f32", "bf16", "int8", "int4", "2", "1"));
   if (set["adopt"] != "rebase" && set["wire_dtype"] != "f32" && random.chance(0.6)) set["error_feedback"] = "true";
-  set["downlink_dtype"] = arrival || random.chance(0.5)
-                              ? one_of(random, "f32", "bf16", "param")
-                              : one_of(random, "int8", "int4", "int2", "sign1", "e3m0", "topk");
+  set_codec("downlink", arrival || random.chance(0.5) ? one_of(random, "f32", "bf16", "param")
+                                                      : one_of(random, "int8", "int4", "2", "1", "int4", "3"));
   const std::uint64_t chunk = 64ull << (random.chance(0.6) ? 0 : random.below(4));
   set["chunk_bytes"] = std::to_string(chunk);
   set["credit_window_bytes"] = std::to_string(random.chance(0.3) ? 8u << 20 : chunk * (1 + random.below(4)));

@@ -53,7 +53,7 @@ PARTS = (
         (
             "codec_int8_feedback",
             "codec_int4_feedback",
-            *(f"codec_{codec}_link" for codec in ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk")),
+            *(f"codec_{codec}_link" for codec in ("bf16", "int8", "int4")),
         ),
         (8, 25),
     ),

@@ -9,7 +9,7 @@ from diloco._lab.bench.rows import Row, speed_row, time_row
 from diloco._lab.bench.timing import in_turn
 from diloco._lab.native import _C_lab
 
-CODECS = ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk")
+CODECS = ("bf16", "int8", "int4")
 BESIDE_TRIAD = ("int8", "int4")
 MEMORY_PER_ELEMENT = 20  # bytes
 LINK_BYTES_PER_S = 1e9 / 8

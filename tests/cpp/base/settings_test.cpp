@@ -243,7 +243,7 @@ TEST(Settings, ACompressedDownlinkNeedsRounds) {
     settings.set("downlink_dtype", whole);
     EXPECT_FALSE(settings.sends_changes()) << whole;
   }
-  for (const char* changes : {"int8", "int4", "int2", "sign1", "e3m0", "topk"}) {
+  for (const char* changes : {"int8", "int4"}) {
     settings.set("downlink_dtype", changes);
     EXPECT_TRUE(settings.sends_changes()) << changes;
     settings.validate();

@@ -32,12 +32,12 @@ TEST(Codec, Sizes) {
   EXPECT_EQ(codec_bytes(Codec::kF32, std::uint64_t{1} << 33), std::uint64_t{1} << 35);
 }
 
-constexpr Codec kAll[] = {Codec::kF32, Codec::kBf16, Codec::kInt8, Codec::kInt4, Codec::kInt2, Codec::kSign1, Codec::kE3m0, Codec::kTopK};
+constexpr Codec kAll[] = {Codec::kF32, Codec::kBf16, Codec::kInt8, Codec::kInt4};
 
 // docs/reference/protocol.md: what a block of 4096 elements takes, and a tensor of 4096 k + rest.
 TEST(Codec, BlocksHaveAsManyBytesEach) {
-  const std::uint64_t block[] = {16384, 8192, 4160, 2112, 1088, 576, 2112, 256};
-  const std::uint64_t of_130[] = {520, 260, 2 * 130, 2 * 66, 2 * 34, 2 * 18, 2 * 66, 2 + 2 * 5};
+  const std::uint64_t block[] = {16384, 8192, 4160, 2112};
+  const std::uint64_t of_130[] = {520, 260, 2 * 130, 2 * 66};
   for (std::size_t i = 0; i < std::size(kAll); ++i) {
     EXPECT_EQ(codec_bytes(kAll[i], 4096), block[i]) << codec_names()[i];
     EXPECT_EQ(codec_bytes(kAll[i], 130), of_130[i]) << codec_names()[i];
@@ -100,7 +100,7 @@ TEST(Codec, WhatIsNotFiniteIsFoundInEveryCodec) {
 TEST(Codec, ShareThatIsLeftOut) {
   const std::uint64_t n = 1 << 18;
   const Floats values = test::random_floats(n, 9);
-  const double most[] = {0.0, 4e-6, 5e-5, 0.015, 0.125, 0.38, 0.04, 0.84};
+  const double most[] = {0.0, 4e-6, 5e-5, 0.015};
   for (std::size_t i = 0; i < std::size(kAll); ++i) {
     Bytes bytes(codec_bytes(kAll[i], n));
     Floats back(n), left(n);

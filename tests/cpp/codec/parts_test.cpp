@@ -112,7 +112,7 @@ TEST_P(PartsInBlocks, ARankReadsItsElementsOfTheChangeToTheBit) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Codecs, PartsInBlocks, ::testing::Values("int8", "int4", "int2", "sign1", "e3m0", "topk"));
+INSTANTIATE_TEST_SUITE_P(Codecs, PartsInBlocks, ::testing::Values("int8", "int4"));
 
 }  // namespace
 }  // namespace diloco

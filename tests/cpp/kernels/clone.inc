@@ -9,4 +9,3 @@
 #include "diloco/kernels/cpu/merge_step.cpp"
 #include "diloco/kernels/cpu/norm.cpp"
 #include "diloco/kernels/cpu/quantise.cpp"
-#include "diloco/kernels/cpu/topk.cpp"

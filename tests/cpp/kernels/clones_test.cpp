@@ -21,13 +21,11 @@
     std::uint8_t coarseness = 0;                                                                                \
   };                                                                                                            \
   void encode_bf16(const Values&, std::uint64_t, std::uint64_t, std::uint64_t, std::byte*);                     \
-  enum class Quantiser : std::uint8_t { kInt8, kInt4, kInt2, kSign1, kE3m0 };                                   \
+  enum class Quantiser : std::uint8_t { kInt8, kInt4 };                                                         \
   void quantise(Quantiser, const Values&, std::uint64_t, std::byte*);                                           \
   void dequantise(Quantiser, const std::byte*, std::uint64_t, float*);                                          \
   void dequantise_onto(const float*, Quantiser, const std::byte*, std::uint64_t, float*);                       \
   void rebase_quantised(Quantiser, const std::byte*, const std::byte*, float*, float*, std::uint64_t);          \
-  void encode_topk(const Values&, std::uint64_t, std::byte*);                                                   \
-  void decode_topk(const std::byte*, std::uint64_t, float*);                                                    \
   void add_scaled(const float*, float, float*, std::uint64_t);                                                  \
   void adopt_blend(const float*, float, float*, float*, std::uint64_t, Precision);                              \
   void adopt_rebase(const float*, const float*, float*, float*, std::uint64_t, Precision);                      \
@@ -109,7 +107,7 @@ Floats with_odd_values(Floats values) {
       ns::adopt_blend(in.a.data(), 0.3f, x.data(), y.data(), n, precision);                                     \
       ns::adopt_rebase(in.b.data(), in.c.data(), x.data(), y.data(), n, precision);                             \
       ns::adopt_rebase(in.c.data(), nullptr, x.data(), y.data(), n, precision);                                 \
-      ns::quantise(ns::Quantiser::kInt2, {x.data(), y.data(), nullptr, nullptr, precision}, n, codes.data());   \
+      ns::quantise(ns::Quantiser::kInt8, {x.data(), y.data(), nullptr, nullptr, precision}, n, codes.data());   \
       out.arrays.insert(out.arrays.end(), {test::bytes_of(x), test::bytes_of(y), codes});                       \
       Bytes coarse(n + 512);                                                                                    \
       const ns::Values of_x{x.data(), y.data(), nullptr, nullptr, precision, 13};                               \
@@ -142,19 +140,17 @@ Floats with_odd_values(Floats values) {
     ns::add_scaled(in.a.data(), 0.77f, z.data(), n);                                                            \
     out.arrays.push_back(test::bytes_of(z));                                                                    \
     const Floats odd = with_odd_values(in.a);                                                                   \
-    for (int codec = 0; codec < 8; ++codec) {                                                                   \
+    for (int codec = 0; codec < 4; ++codec) {                                                                   \
       Floats left = in.c;                                                                                       \
       Bytes bytes(n * 4 + 512);                                                                                 \
       const auto kind = static_cast<ns::Quantiser>(codec);                                                      \
       const ns::Values values{odd.data(), in.b.data(), in.c.data(), left.data()};                               \
-      if (codec < 5) ns::quantise(kind, values, n, bytes.data());                                               \
-      if (codec < 5) ns::dequantise(kind, bytes.data(), n, z.data());                                           \
-      if (codec < 5) ns::dequantise_onto(z.data(), kind, bytes.data(), n, z.data());                            \
-      if (codec == 5) ns::encode_topk(values, n, bytes.data());                                                 \
-      if (codec == 5) ns::decode_topk(bytes.data(), n, z.data());                                               \
-      if (codec > 5) ns::encode_bf16(values, 77, n, codec == 6 ? 0 : 0x123456789u, bytes.data());               \
+      if (codec < 2) ns::quantise(kind, values, n, bytes.data());                                               \
+      if (codec < 2) ns::dequantise(kind, bytes.data(), n, z.data());                                           \
+      if (codec < 2) ns::dequantise_onto(z.data(), kind, bytes.data(), n, z.data());                            \
+      if (codec > 1) ns::encode_bf16(values, 77, n, codec == 2 ? 0 : 0x123456789u, bytes.data());               \
       out.arrays.insert(out.arrays.end(), {bytes, test::finite_bytes_of(z), test::finite_bytes_of(left)});      \
-      if (codec < 5) ns::rebase_quantised(kind, bytes.data(), bytes.data(), z.data(), left.data(), n);          \
+      if (codec < 2) ns::rebase_quantised(kind, bytes.data(), bytes.data(), z.data(), left.data(), n);          \
       out.arrays.insert(out.arrays.end(), {test::finite_bytes_of(z), test::finite_bytes_of(left)});             \
     }                                                                                                           \
     for (const double sum : {ns::norm_squared(wide.data(), false, n, nullptr),                                  \

@@ -142,8 +142,7 @@ TEST_P(CudaBodies, ConversionRoundsAsTheCodec) {
   }
 }
 
-constexpr kernels::Quantiser kQuantisers[] = {kernels::Quantiser::kInt8, kernels::Quantiser::kInt4, kernels::Quantiser::kInt2,
-                                              kernels::Quantiser::kSign1, kernels::Quantiser::kE3m0};
+constexpr kernels::Quantiser kQuantisers[] = {kernels::Quantiser::kInt8, kernels::Quantiser::kInt4};
 
 void expect_quantised(test::TestedLauncher& launcher, kernels::Quantiser kind, const Floats& anchor, const Floats& local,
                       bool with_residual, kernels::Coarseness coarseness = 0) {

@@ -94,7 +94,7 @@ TEST(CudaThreads, DifferenceConversionAdoptionAndOuterStep) {
 }
 
 TEST(CudaThreads, Quantisers) {
-  for (const Quantiser kind : {Quantiser::kInt8, Quantiser::kInt4, Quantiser::kInt2, Quantiser::kSign1, Quantiser::kE3m0}) {
+  for (const Quantiser kind : {Quantiser::kInt8, Quantiser::kInt4}) {
     expect_the_serial_bits([kind](Launcher& launcher, Memory& m) {
       const QuantiseRow there{kCount, m.array(0), in_f32(m.array(1)), m.array(2), m.array(2), m.bytes(3), kind};
       quantise(launcher, {&there, 1});

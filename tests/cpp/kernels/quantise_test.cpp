@@ -1,10 +1,9 @@
-// Quantisers and top-k against plain double-precision code, over sizes, tails and extreme values.
+// Quantisers against plain double-precision code, over sizes, tails and extreme values.
 #include <gtest/gtest.h>
 
 #include <algorithm>
 #include <cmath>
 #include <limits>
-#include <numeric>
 
 #include "diloco/kernels/kernels.h"
 #include "kernels/arrays.h"
@@ -18,7 +17,7 @@ using kernels::Quantiser;
 using test::Bytes;
 using test::Floats;
 
-constexpr Quantiser kQuantisers[] = {Quantiser::kInt8, Quantiser::kInt4, Quantiser::kInt2, Quantiser::kSign1, Quantiser::kE3m0};
+constexpr Quantiser kQuantisers[] = {Quantiser::kInt8, Quantiser::kInt4};
 constexpr std::uint64_t kSizes[] = {0, 1, 2, 63, 127, 128, 129, 1000, 4095, 4096, 4097, 4224, 8191, 8192, 12345};
 constexpr float kInf = std::numeric_limits<float>::infinity();
 constexpr float kNan = std::numeric_limits<float>::quiet_NaN();
@@ -31,19 +30,9 @@ double bf16_of(double x) {  // eight significant bits, to nearest even; 0 below 
 }
 
 double reference_scale(Quantiser kind, const float* x, std::uint64_t n) {
-  double largest = 0.0, sum = 0.0;
-  for (std::uint64_t i = 0; i < n; ++i) {
-    largest = std::max(largest, std::abs(static_cast<double>(x[i])));
-    sum += std::abs(static_cast<double>(x[i]));
-  }
-  switch (kind) {
-    case Quantiser::kInt8: return largest / 127.0;
-    case Quantiser::kInt4: return largest / 7.0;
-    case Quantiser::kInt2: return 1.25 * sum / static_cast<double>(n);
-    case Quantiser::kSign1: return sum / static_cast<double>(n);
-    case Quantiser::kE3m0: return largest;
-  }
-  return 0.0;
+  double largest = 0.0;
+  for (std::uint64_t i = 0; i < n; ++i) largest = std::max(largest, std::abs(static_cast<double>(x[i])));
+  return largest / (kind == Quantiser::kInt8 ? 127.0 : 7.0);
 }
 
 // The values a group can have with scale s, in ascending order.
@@ -52,12 +41,6 @@ std::vector<double> levels(Quantiser kind, double s) {
   switch (kind) {
     case Quantiser::kInt8: for (int c = -127; c <= 127; ++c) out.push_back(c * s); break;
     case Quantiser::kInt4: for (int c = -7; c <= 7; ++c) out.push_back(c * s); break;
-    case Quantiser::kInt2: for (int c = 0; c < 4; ++c) out.push_back((c - 1.5) * s); break;
-    case Quantiser::kSign1: out = {-s, s}; break;
-    case Quantiser::kE3m0:
-      out.push_back(0.0);
-      for (int e = 1; e <= 7; ++e) for (const double sign : {-1.0, 1.0}) out.push_back(sign * std::ldexp(s, e - 7));
-      std::sort(out.begin(), out.end());
   }
   return out;
 }
@@ -137,7 +120,7 @@ TEST(Quantise, TheLargestFloatIsRightOrNotFinite) {
   for (const Quantiser kind : kQuantisers) {
     Floats x(kGroup, std::numeric_limits<float>::max());
     for (const float value : round_trip(kind, x)) {
-      ASSERT_TRUE(kind == Quantiser::kInt2 || !std::isfinite(value) || value > 3.3e38f);
+      ASSERT_TRUE(!std::isfinite(value) || value > 3.3e38f);
     }
   }
 }
@@ -193,15 +176,6 @@ TEST(Quantise, DifferenceAndFeedbackInOnePass) {
   }
 }
 
-TEST(TopK, DifferenceAndFeedbackInOnePass) {
-  for (const std::uint64_t n : kSizes) {
-    expect_feedback(
-        kernels::topk_bytes(n), n,
-        [&](const kernels::Values& values, std::byte* out) { kernels::encode_topk(values, n, out); },
-        [&](const std::byte* in, float* out) { kernels::decode_topk(in, n, out); });
-  }
-}
-
 TEST(Bf16, DifferenceAndFeedbackInOnePass) {
   for (const std::uint64_t n : kSizes) {
     for (const std::uint64_t seed : {0ul, 77ul}) {
@@ -210,72 +184,6 @@ TEST(Bf16, DifferenceAndFeedbackInOnePass) {
           [&](const std::byte* in, float* out) { kernels::bf16_to_f32(in, n, out); });
     }
   }
-}
-
-Floats topk_reference(const Floats& x) {
-  Floats out(x.size(), 0.0f);
-  for (std::uint64_t begin = 0; begin < x.size(); begin += kBlock) {
-    const std::uint64_t n = std::min<std::uint64_t>(kBlock, x.size() - begin), kept = (n * 127 + 4095) / 4096;
-    std::vector<std::uint64_t> order(n);
-    std::iota(order.begin(), order.end(), 0);
-    std::stable_sort(order.begin(), order.end(), [&](auto a, auto b) { return std::abs(x[begin + a]) > std::abs(x[begin + b]); });
-    const double scale = bf16_of(static_cast<double>(std::abs(x[begin + order[0]]) / 7.0f));
-    for (std::uint64_t i = 0; i < kept; ++i) {
-      const std::uint64_t at = begin + order[i];
-      out[at] = scale == 0.0 ? 0.0f : static_cast<float>(std::nearbyint(x[at] / scale) * scale);
-    }
-  }
-  return out;
-}
-
-TEST(TopK, KeepsTheLargestOfEachBlock) {
-  for (const std::uint64_t n : kSizes) {
-    Floats x = test::random_floats(n, n + 3);
-    for (std::uint64_t i = 0; i < n; i += 3) x[i] = std::round(4.0f * x[i]) / 4.0f;  // ties
-    test::Unaligned bytes{Bytes(kernels::topk_bytes(n))};
-    kernels::encode_topk({.anchor = x.data()}, n, bytes.data());
-    Floats decoded(n);
-    kernels::decode_topk(bytes.data(), n, decoded.data());
-    const Floats expected = topk_reference(x);
-    for (std::uint64_t i = 0; i < n; ++i) ASSERT_EQ(decoded[i], expected[i]) << i << " of " << n;
-  }
-}
-
-TEST(TopK, SizesAreFixedByTheNumberOfElements) {
-  EXPECT_EQ(kernels::topk_bytes(kBlock), 256u);
-  EXPECT_EQ(kernels::topk_bytes(1), 4u);
-  EXPECT_EQ(kernels::topk_bytes(kBlock + 1), 260u);
-}
-
-TEST(TopK, WhatIsNotFiniteMakesItsBlockNan) {
-  for (const float bad : {kInf, -kInf, kNan}) {
-    Floats x = test::random_floats(2 * kBlock, 8), decoded(x.size()), left(x.size());
-    x[kBlock + 5] = bad;
-    Bytes bytes(kernels::topk_bytes(x.size()));
-    kernels::encode_topk({.anchor = x.data(), .left = left.data()}, x.size(), bytes.data());
-    kernels::decode_topk(bytes.data(), x.size(), decoded.data());
-    for (std::uint64_t i = 0; i < x.size(); ++i) ASSERT_EQ(std::isnan(decoded[i]), i >= kBlock);
-    for (std::uint64_t i = kBlock; i < x.size(); ++i) ASSERT_TRUE(std::isnan(left[i]));
-  }
-}
-
-// Bytes of a stranger: whatever they are, nothing is written outside, and indices that are not in order are NaN.
-TEST(TopK, DamagedIndicesAreNan) {
-  const std::uint64_t n = 100, kept = kernels::kept_of(n);
-  ASSERT_EQ(kept, 4u);
-  const auto decode = [&](std::vector<std::uint16_t> words) {
-    Bytes bytes(kernels::topk_bytes(n));
-    std::memcpy(bytes.data(), words.data(), bytes.size());
-    Floats out(n + 1, 7.0f);
-    kernels::decode_topk(bytes.data(), n, out.data());
-    EXPECT_EQ(out[n], 7.0f);
-    return std::isnan(out[0]);
-  };
-  EXPECT_FALSE(decode({0x3f80, 0x1001, 0x1002, 0x1003, 0x1063}));
-  EXPECT_TRUE(decode({0x3f80, 0x1001, 0x1002, 0x1003, 0x1064}));  // 100 is not in the block
-  EXPECT_TRUE(decode({0x3f80, 0x1001, 0x1002, 0x1002, 0x1063}));
-  EXPECT_TRUE(decode({0x3f80, 0x1001, 0x1003, 0x1002, 0x1063}));
-  EXPECT_TRUE(decode({0x3f80, 0x1fff, 0x1001, 0x1002, 0x1003}));
 }
 
 TEST(Codecs, RandomBytesDecodeWithinTheirArrays) {
@@ -292,7 +200,6 @@ TEST(Codecs, RandomBytesDecodeWithinTheirArrays) {
     for (const Quantiser kind : kQuantisers) {
       guarded(kernels::quantised_bytes(kind, n), [&](const std::byte* in, float* out) { kernels::dequantise(kind, in, n, out); });
     }
-    guarded(kernels::topk_bytes(n), [&](const std::byte* in, float* out) { kernels::decode_topk(in, n, out); });
   }
 }
 

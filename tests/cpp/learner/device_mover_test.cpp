@@ -75,7 +75,7 @@ struct Side {
 };
 
 TEST(DeviceMover, StagesTheBytesOfTheHostInEveryCodecThroughAnyRing) {
-  for (const WireDtype codec : {WireDtype::kF32, WireDtype::kBf16, WireDtype::kInt8, WireDtype::kInt4, WireDtype::kTopK}) {
+  for (const WireDtype codec : {WireDtype::kF32, WireDtype::kBf16, WireDtype::kInt8, WireDtype::kInt4}) {
     for (const std::size_t slabs : {kSmallRing, kLargeRing}) {
       const std::vector<float> residual(30000, 0.25f);
       std::vector<float> left(residual.size()), left_by_ring(residual.size());
@@ -103,8 +103,7 @@ TEST(DeviceMover, StagesTheBytesOfTheHostInEveryCodecThroughAnyRing) {
   }
 }
 
-constexpr WireDtype kWithKernels[] = {WireDtype::kF32,  WireDtype::kBf16,  WireDtype::kInt8, WireDtype::kInt4,
-                                      WireDtype::kInt2, WireDtype::kSign1, WireDtype::kE3m0};
+constexpr WireDtype kWithKernels[] = {WireDtype::kF32, WireDtype::kBf16, WireDtype::kInt8, WireDtype::kInt4};
 
 TEST(DeviceMover, KernelsStageTheBytesOfTheHostAndFindWhatIsNotFinite) {
   using Limits = std::numeric_limits<float>;
@@ -147,7 +146,6 @@ TEST(DeviceMover, CountsEveryPassOnTheHostAndGivesItsReasonOnce) {
     ASSERT_EQ(notices.size(), 1u);
     EXPECT_NE(notices[0].text.find(reason), std::string::npos) << notices[0].text;
   };
-  expect(Side(kLargeRing, WireDtype::kTopK), {}, "topk");
   expect(Side(kLargeRing, WireDtype::kInt4), {nullptr, left.data()}, "error_feedback");
   expect(Side(kLargeRing, WireDtype::kInt4, WireDtype::kInt4, false), {}, "there are no kernels");
 }
@@ -243,7 +241,7 @@ void expect_the_16_bits_of_the_host(Dtype dtype, AdoptFormula formula, WireDtype
     EXPECT_EQ(host.anchors(), side->anchors());
   }
   EXPECT_EQ(ring.store->values, without_kernels.store->values);
-  const bool corrected = formula == AdoptFormula::kRebase && up != WireDtype::kInt2 && up != WireDtype::kSign1;
+  const bool corrected = formula == AdoptFormula::kRebase;
   EXPECT_EQ(ring.store->corrected > 0, corrected);
   const std::vector<float>&wanted = host.store->values[0], &found = ring.store->values[0];
   std::size_t different = 0;
@@ -255,7 +253,7 @@ TEST(DeviceMover, KeepsTheRoundingOf16BitParametersOutOfContributionsAsTheHostDo
   for (const Dtype dtype : {Dtype::kBf16, Dtype::kF16}) {
     for (const WireDtype up : kWithKernels) expect_the_16_bits_of_the_host(dtype, AdoptFormula::kRebase, up);
     expect_the_16_bits_of_the_host(dtype, AdoptFormula::kBlend, WireDtype::kBf16);
-    expect_the_16_bits_of_the_host(dtype, AdoptFormula::kOverwrite, WireDtype::kTopK);
+    expect_the_16_bits_of_the_host(dtype, AdoptFormula::kOverwrite, WireDtype::kInt4);
   }
 }
 

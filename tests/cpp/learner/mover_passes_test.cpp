@@ -23,8 +23,7 @@ using testing::ArrayStore;
 using testing::NamedShape;
 
 constexpr float kNan = std::numeric_limits<float>::quiet_NaN(), kInf = std::numeric_limits<float>::infinity();
-constexpr WireDtype kDtypes[] = {WireDtype::kF32,  WireDtype::kBf16,  WireDtype::kInt8, WireDtype::kInt4,
-                                 WireDtype::kInt2, WireDtype::kSign1, WireDtype::kE3m0, WireDtype::kTopK};
+constexpr WireDtype kDtypes[] = {WireDtype::kF32, WireDtype::kBf16, WireDtype::kInt8, WireDtype::kInt4};
 constexpr float kLargest = std::numeric_limits<float>::max(), kDenormal = std::numeric_limits<float>::denorm_min();
 
 // A fragment of tensors that begin and end anywhere, with values of every size.
@@ -233,9 +232,9 @@ TEST(MoverPasses, AdoptsTheSameBitsForAnyThreadsAndStores) {
   StagingThreads three(3);
   const Parallel parallels[] = {serially, three.parallel()};
   for (unsigned seed = 0; seed < 48; ++seed) {
-    const bool change = seed % 4 == 3;  // int8, sign1
-    const WireDtype down = change ? kDtypes[seed % 8 == 3 ? 2 : 5] : seed % 2 == 0 ? WireDtype::kBf16 : WireDtype::kF32;
-    const WireDtype up = kDtypes[seed % 5];
+    const bool change = seed % 4 == 3;  // int8, int4
+    const WireDtype down = change ? kDtypes[seed % 8 == 3 ? 2 : 3] : seed % 2 == 0 ? WireDtype::kBf16 : WireDtype::kF32;
+    const WireDtype up = kDtypes[seed % 5 % std::size(kDtypes)];
     const AdoptFormula formula = std::array{AdoptFormula::kOverwrite, AdoptFormula::kBlend, AdoptFormula::kRebase}[seed % 3];
     std::vector<std::vector<std::vector<float>>> results;
     for (const Parallel& parallel : parallels) {

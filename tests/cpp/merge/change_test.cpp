@@ -15,8 +15,7 @@ using test::Floats;
 using test::JobBuilder;
 using test::tensor;
 
-constexpr WireDtype kCompressed[] = {WireDtype::kInt8, WireDtype::kInt4, WireDtype::kInt2, WireDtype::kSign1,
-                                     WireDtype::kE3m0, WireDtype::kTopK};
+constexpr WireDtype kCompressed[] = {WireDtype::kInt8, WireDtype::kInt4};
 
 // Below, at and above one block of 4096 elements, of RDA and of the mean, a vector, a scalar, an empty one.
 Layout changing_model() {

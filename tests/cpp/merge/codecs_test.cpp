@@ -11,7 +11,7 @@ namespace {
 using test::Floats;
 using test::tensor;
 
-constexpr WireDtype kCodecs[] = {WireDtype::kInt8, WireDtype::kInt4, WireDtype::kInt2, WireDtype::kSign1, WireDtype::kE3m0, WireDtype::kTopK};
+constexpr WireDtype kCodecs[] = {WireDtype::kInt8, WireDtype::kInt4};
 
 // Matrices with and without RDA, of several blocks and with a tail, vectors, and one that is empty.
 Layout some_tensors() {

@@ -99,8 +99,7 @@ TEST_P(ArrivalScreenOf, PiecesIsTheScreenOfTheWhole) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Merge, ArrivalScreenOf,
-                         ::testing::Values(WireDtype::kF32, WireDtype::kBf16, WireDtype::kInt8, WireDtype::kInt4, WireDtype::kInt2,
-                                           WireDtype::kSign1, WireDtype::kE3m0, WireDtype::kTopK));
+                         ::testing::Values(WireDtype::kF32, WireDtype::kBf16, WireDtype::kInt8, WireDtype::kInt4));
 
 INSTANTIATE_TEST_SUITE_P(Merge, Screen, ::testing::Values(WireDtype::kF32, WireDtype::kBf16),
                          [](const auto& info) { return info.param == WireDtype::kF32 ? "f32" : "bf16"; });

@@ -19,7 +19,7 @@ using kernels::Quantiser;
 constexpr std::uint64_t kElements = kernels::kBlock + 141;  // The second block has a whole group, a whole piece and a rest.
 constexpr Precision kPrecisions[] = {Precision::kF32, Precision::kBf16, Precision::kF16};
 constexpr Adopt kFormulas[] = {Adopt::kOverwrite, Adopt::kBlend, Adopt::kRebase};
-constexpr Quantiser kAllQuantisers[] = {Quantiser::kInt8, Quantiser::kInt4, Quantiser::kInt2, Quantiser::kSign1, Quantiser::kE3m0};
+constexpr Quantiser kAllQuantisers[] = {Quantiser::kInt8, Quantiser::kInt4};
 
 // A payload of random values.
 class RandomPayload {

@@ -273,7 +273,7 @@ TEST(RuleScope, OtherAlgorithmsAreLeftAlone) {
   EXPECT_EQ(fitted(auto_with()), 6U);
   EXPECT_EQ(fitted(auto_with({{"merge", "mean"}})), 2U);
   EXPECT_EQ(fitted(auto_with({{"mode", "lockstep"}})), 0U);
-  EXPECT_FALSE(is_fitted(auto_with({{"adopt", "overwrite"}}), "wire_dtype"));  // The error of int2 would be lost.
+  EXPECT_FALSE(is_fitted(auto_with({{"adopt", "overwrite"}}), "wire_bits"));  // The rounding error would be lost.
 }
 
 TEST(StoredRule, ComesBackFromItsTextToTheBit) {

@@ -54,8 +54,7 @@ TEST_P(LossyChanges, TheAnchorIsTheShadowWhateverIsLost) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Codecs, LossyChanges,
-                         ::testing::Values(WireDtype::kInt8, WireDtype::kInt4, WireDtype::kInt2, WireDtype::kSign1,
-                                           WireDtype::kE3m0, WireDtype::kTopK));
+                         ::testing::Values(WireDtype::kInt8, WireDtype::kInt4));
 
 // A link that a version of all f32 does not pass in the time between two: the next one waits until the last is adopted, and so
 // the learner gets back to changes.

@@ -47,8 +47,7 @@ TEST_P(Changes, WhoIsUpToDateFollowsThemAndNobodyElse) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Codecs, Changes,
-                         ::testing::Combine(::testing::Values(WireDtype::kInt8, WireDtype::kInt4, WireDtype::kInt2,
-                                                              WireDtype::kSign1, WireDtype::kE3m0, WireDtype::kTopK),
+                         ::testing::Combine(::testing::Values(WireDtype::kInt8, WireDtype::kInt4),
                                             ::testing::Values(1u, 2u)));
 
 TEST(Changes, AnUncompressedDownlinkSendsNone) {

@@ -25,7 +25,8 @@ ClusterOptions lossy_cluster(std::uint64_t seed, const char* codec, Adopt adopt)
 TEST(Feedback, AndEveryAdoptionCountFromTheRoundedAnchorOf16BitParameters) {
   for (const Dtype dtype : {Dtype::kBf16, Dtype::kF16}) {
     for (const Adopt adopt : {Adopt::kOverwrite, Adopt::kBlend, Adopt::kRebase}) {
-      auto options = lossy_cluster(1, "int2", adopt);
+      auto options = lossy_cluster(1, "int4", adopt);
+      options.settings.wire_bits = 2.0;
       options.settings.error_feedback = adopt != Adopt::kRebase;
       options.settings.downlink_dtype = WireDtype::kF32;
       for (TensorSpec& tensor : options.layout.tensors) tensor.dtype = dtype;
@@ -40,12 +41,12 @@ TEST(Feedback, AndEveryAdoptionCountFromTheRoundedAnchorOf16BitParameters) {
 TEST(Feedback, ChangesOnlyWithWhatWasMergedOverRandomLosses) {
   std::uint64_t merged = 0;
   const std::int64_t seeds = testing::sized("seeds", 40, 1000);
-  const char* const codecs[] = {"bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"};
+  const char* const codecs[] = {"bf16", "int8", "int4"};
   for (std::int64_t seed = 1; seed <= seeds && !::testing::Test::HasFailure(); ++seed) {
     SCOPED_TRACE(seed);
     std::mt19937_64 random(static_cast<std::uint64_t>(seed));
     const auto below = [&](std::uint64_t n) { return random() % n; };
-    Cluster cluster(lossy_cluster(static_cast<std::uint64_t>(seed), codecs[below(7)], below(2) ? Adopt::kOverwrite : Adopt::kBlend));
+    Cluster cluster(lossy_cluster(static_cast<std::uint64_t>(seed), codecs[below(3)], below(2) ? Adopt::kOverwrite : Adopt::kBlend));
     TimePoint now = 0.0;
     for (int turn = 0; turn < 12; ++turn) {
       now += 5.0 + static_cast<double>(below(20));
@@ -75,11 +76,12 @@ TEST(Feedback, ChangesOnlyWithWhatWasMergedOverRandomLosses) {
 // What is sent and what is left out are all that was done: a single learner whose every contribution is merged ends where one
 // ends that sends everything. It works slowly, because what is left out comes many contributions later.
 TEST(Feedback, FewBitsReachWhatAllOfThemReach) {
-  const auto distance = [](const char* codec) {
+  const auto distance = [](const char* codec, double bits) {
     auto options = cluster_of({1.0}, 4, 2);
     options.settings.adopt = Adopt::kOverwrite;
     options.settings.merge = MergeKind::kMean;
     options.settings.set("wire_dtype", codec);
+    options.settings.wire_bits = bits;
     options.settings.error_feedback = options.settings.wire_dtype != WireDtype::kF32;
     options.learners[0].target = 2.0f;
     options.learning_rate = 0.004;
@@ -92,9 +94,9 @@ TEST(Feedback, FewBitsReachWhatAllOfThemReach) {
     }
     return worst;
   };
-  const double whole = distance("f32");
+  const double whole = distance("f32", 4.0);
   EXPECT_LT(whole, 0.3);
-  for (const char* codec : {"int2", "sign1", "topk"}) EXPECT_LE(distance(codec), whole + 0.05) << codec;
+  for (const double bits : {2.0, 1.0}) EXPECT_LE(distance("int4", bits), whole + 0.05) << bits;
 }
 
 }  // namespace

@@ -127,7 +127,7 @@ TEST_F(DeviceOps, Merges) {
 
 // Each codec with its own kernel, decoded before a merge.
 TEST_F(DeviceOps, CodecsInBlocks) {
-  lay_out({2, 3, 0, 4, 1, 5, 6});
+  lay_out({2, 3, 0, 3, 1, 2, 3});
   const auto params = table(), anchors = table();
   at::Tensor found = at::zeros({bytes_}, at::kByte), wanted = found.clone();
   device_ops::fragment_diff(launcher_, params, anchors, found, offsets_, codecs_);
@@ -145,7 +145,7 @@ TEST_F(DeviceOps, CodecsInBlocks) {
   ops::rda_merge(payloads, weights, wanted_decoded, offsets_, numels_, codecs_, rda_, false);
   EXPECT_TRUE(at::equal(decoded, wanted_decoded));
 
-  lay_out({7});
+  codecs_.back() = static_cast<std::int64_t>(Codec::kRetiredTopK);
   EXPECT_THROW(device_ops::fragment_encode(launcher_, at::randn({numel_}), at::zeros({bytes_}, at::kByte), offsets_, numels_, codecs_),
                c10::ValueError);
 }

@@ -65,7 +65,7 @@ class TensorMergerWith : public ::testing::TestWithParam<const char*> {
   const Layout layout_{
       {test::tensor("a", {200, 77}), test::tensor("b", {130, 100}), test::tensor("c", {3, 40, 30}), test::tensor("d", {51})}};
 };
-INSTANTIATE_TEST_SUITE_P(Codec, TensorMergerWith, ::testing::Values("f32", "bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"));
+INSTANTIATE_TEST_SUITE_P(Codec, TensorMergerWith, ::testing::Values("f32", "bf16", "int8", "int4"));
 
 TEST_P(TensorMergerWith, AnIncompleteLastRoundOfAnyIslandHasTheHostsBytes) {
   for (const char* rule : {"iso", "mean"}) {

@@ -48,13 +48,6 @@ def test_the_device_body_gives_the_bits_of_the_host_body(name: str) -> None:
     assert all("host wait" not in group.data.record for group in groups)  # type: ignore[attr-defined]
 
 
-def test_a_codec_without_a_kernel_is_refused_by_name() -> None:
-    settings = {"mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1, "wire_dtype": "topk"}
-    with pytest.raises(ValueError, match="no kernel for topk, got wire_dtype = topk; set wire_dtype = int4"):
-        run(settings, on_device=True)
-    assert run(settings | {"wire_dtype": "int4"}, on_device=True)[2][0]["merges"] > 0
-
-
 def test_order_and_devices() -> None:
     settings = {"mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1, "wire_dtype": "f32"}
     _, groups, stats = run(settings, on_device=True, steps=9)

@@ -19,7 +19,7 @@ from diloco._model.state.serialise import tensors_in, unpack
 from diloco.sim import LearnerSpec, VirtualCluster
 
 OPS = torch.ops.diloco
-CODECS = ["f32", "bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"]  # in the order of their numbers
+CODECS = ["f32", "bf16", "int8", "int4"]  # in the order of their numbers
 SHORT = [torch.bfloat16, torch.float16]
 PLAIN: dict[str, Any] = {
     "preset": "none",
@@ -82,15 +82,6 @@ def test_a_pseudo_gradient_holds_only_what_training_did(
         assert not pseudo_gradient(parameter, anchor, codec).any()
 
 
-@pytest.mark.parametrize("codec", ["int2", "sign1"])
-def test_weights_that_did_not_move_are_not_all_sent_in_one_direction(codec: str, device: str) -> None:
-    anchor = noise(8192, 0).to(device)
-    parameter = anchor.bfloat16()
-    parameter[::2] *= 1.01
-    unmoved = pseudo_gradient(parameter, anchor, codec)[1::2]
-    assert abs(unmoved.sign().mean()) < 0.05
-
-
 def matrix(dtype: torch.dtype) -> nn.Linear:
     """No weight is near zero, where the dtype is so fine that a remainder takes long to vanish."""
     model = nn.Linear(16, 16, bias=False)
@@ -105,6 +96,7 @@ def push(model: Any, seed: int) -> None:
 
 AT_REST: dict[str, dict[str, Any]] = {
     **{codec: PLAIN | {"wire_dtype": codec, "outer_lr": 3.7} for codec in CODECS},
+    "2 bits": PLAIN | {"wire_dtype": "int4", "wire_bits": 2, "outer_lr": 3.7},
     **{f"{codec} down": PLAIN | {"downlink_dtype": codec, "outer_lr": 3.7} for codec in ("param", "bf16", "int4")},
     "auto": {"preset": "auto", "sync_every": 4, "downlink_dtype": "int4"},
     "overwrite": PLAIN | {"adopt": "overwrite", "outer_lr": 3.7},

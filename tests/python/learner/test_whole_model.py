@@ -155,7 +155,7 @@ def test_an_adoption_keeps_the_later_change_of_a_buffer_but_never_overshoots():
     "settings",
     [
         {"preset": "auto"},
-        {"preset": "auto", "max_tokens": 10**6, "downlink_dtype": "sign1"},
+        {"preset": "auto", "max_tokens": 10**6, "downlink_bits": 1},
         {"preset": "auto", "max_tokens": 40},
         {"preset": "async", "downlink_dtype": "bf16"},
         LOCKSTEP | {"min_quorum": 1, "downlink_dtype": "int4"},  # nothing is left to merge at the end

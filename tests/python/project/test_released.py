@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 import torch
 from launch import run_diloco, run_python
+from safetensors.torch import load_file
 
 import diloco
+from diloco._base.light import light
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
 from diloco._model.native import _C
@@ -116,6 +118,27 @@ def test_isotropic_merges_replay_and_a_later_version_is_refused(version):
 def test_fitted_narrow_and_floored_merges_replay(sample):
     done = run_diloco("replay", RELEASED / sample / "events.jsonl", "--capture", RELEASED / sample / "capture")
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(("codec", "bits"), [("int2", "2"), ("sign1", "1"), ("e3m0", "4"), ("topk", "1")])
+def test_a_run_in_a_removed_codec_replays_and_continues_in_int4(codec, bits, tmp_path):
+    """The stored weights are the shadow, so they also show that the replay has encoded every delta as the run did."""
+    run = shutil.copytree(RELEASED / "codecs" / codec, tmp_path / "run")
+    wanted, out = load_file(run / "model.safetensors"), tmp_path / "replayed.safetensors"
+    done = run_diloco("replay", run / "events.jsonl", "--capture", run / "capture", "--out", out)
+    assert done.returncode == 0, done.stdout + done.stderr
+    torch.testing.assert_close(load_file(out), wanted, rtol=0, atol=0)
+
+    stored = light.stored_settings(str(run / "state"))
+    codecs = {"wire_dtype": "int4", "wire_bits": bits, "downlink_dtype": "int4", "downlink_bits": bits}
+    assert stored.items() >= codecs.items()
+    model = torch.nn.Linear(130, 33, bias=False)
+    with (
+        diloco.Syncer(state_dir=run / "state", **light.chosen_settings(stored, set())) as syncer,
+        diloco.Learner(model, syncer.endpoint),
+    ):
+        assert syncer.status()["settings"].items() >= codecs.items()
+        assert torch.equal(model.weight, wanted["weight"])
 
 
 def test_released_key_files_still_admit_a_learner(syncer, tmp_path):

@@ -80,7 +80,7 @@ assert {e.input_dtypes[0] for e in seen.events() if e.name in ("aten::bmm", "ate
 assert (found - found.diag().diag()).norm() < 0.02 * found.norm()
 assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35
 assert 3 * found[0, 0] < 1 and 1.45 < 3 * merged("f32", iso_floor=1.5)[0, 0] < 1.8
-for codec in ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"):
+for codec in ("bf16", "int8", "int4"):
     assert merged(codec)[0, 0] > 0, codec
 
 def row_factors(name, device):

@@ -144,7 +144,7 @@ def test_published_values(weights: list[float], mean: list[float], rda: list[flo
     torch.testing.assert_close(out.cpu(), torch.tensor(rda))
 
 
-@pytest.mark.parametrize("codec", [0, 1, 2, 3, 4, 5, 6])
+@pytest.mark.parametrize("codec", [0, 1, 2, 3])
 def test_every_codec(codec: int, device: str) -> None:
     """Difference, norms, merge and decoding of one large and one short tensor, bit for bit those of the CPU."""
     numels, offsets, codecs = [9000, 40], [0, 40000], [codec] * 2
@@ -222,7 +222,7 @@ def mean_of(deltas: list[Tensor], weights: Tensor) -> None:
         (lambda: mean_of([torch.ones(2)], torch.zeros(1, dtype=torch.float64)), "positive weight"),
         (lambda: mean_of([torch.full((2,), torch.nan)], torch.ones(1, dtype=torch.float64)), "number 0 has inf"),
         (lambda: mean_of([torch.ones(1)], torch.ones(1, dtype=torch.float64)), "tensor 0 needs bytes"),
-        (lambda: OPS.fragment_norms(payload(1), [0], [4], [9]), "from 0 to 7 .*int8.* number 0 is 9"),
+        (lambda: OPS.fragment_norms(payload(1), [0], [4], [9]), "from 0 to 3 .*int8.* number 0 is 9"),
         (lambda: OPS.outer_step(torch.ones(2), torch.ones(2), None, "outer_optimizer=adan", 0), "did you mean adam"),
         (lambda: OPS.outer_step(torch.ones(2), torch.ones(2), None, NESTEROV, 0), "needs `state`"),
         (lambda: OPS.outer_step(torch.ones(2), torch.ones(2), torch.ones(3), "outer_optimizer=adam", 0), "4 values"),

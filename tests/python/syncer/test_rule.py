@@ -78,10 +78,10 @@ def test_on_a_slope_the_run_moves_as_fast_as_one_process_with_all_steps(learners
     assert abs(places[1] - places[0]) < 0.05 * options["lr"] * sum(200 / one.step_s for one in learners)
 
 
-@pytest.mark.parametrize("codec", ["f32", "int4", "int2"])
+@pytest.mark.parametrize("codec", [{"wire_dtype": "f32"}, {"wire_dtype": "int4"}, {"wire_bits": 2}], ids=str)
 @pytest.mark.parametrize("momentum", [0.5, 0.9])
 def test_noise_leaves_the_factors_at_1(momentum, codec):
-    cluster = run(200, torch.randn_like, options={"betas": (momentum, 0.99)}, wire_dtype=codec)
+    cluster = run(200, torch.randn_like, options={"betas": (momentum, 0.99)}, **codec)
     assert abs(fmean(logged(cluster, "agreement")[-20:])) < 0.1 and cluster.status()["rule"]["factors"] == {}
 
 

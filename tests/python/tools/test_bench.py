@@ -74,7 +74,7 @@ def test_every_row_of_codec_is_there_with_its_goal(tmp_path: Path) -> None:
     file = tmp_path / "codec.json"
     status, _ = run("codec", "--elements", "0.05", "--megabytes", "1", "--turns", "1", "--json", str(file))
     report: dict[str, Any] = json.loads(file.read_text())
-    links = [f"codec_{codec}_link" for codec in ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk")]
+    links = [f"codec_{codec}_link" for codec in ("bf16", "int8", "int4")]
     assert [row["name"] for row in report["results"]] == ["codec_int8_feedback", "codec_int4_feedback", *links]
     for row in report["results"]:
         assert row.keys() >= KEYS

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.timeout(60)
 WIDTH, DEPTH = 16, 1
 MODEL = make_model(WIDTH, DEPTH, 0)
 LAYOUT = layout_of(MODEL)
-ALL = "f32 bf16 int8 int4 int2 sign1 e3m0 topk"
+ALL = "f32 bf16 int8 int4"
 SETTINGS: dict[str, Any] = {
     "sync_every": 4, "num_fragments": 1, "wire_dtype": "int4", "max_learners": 4, "chunk_bytes": 1 << 16,
     "heartbeat_interval_s": 0.5, "heartbeat_timeout_s": 20,

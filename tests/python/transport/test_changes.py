@@ -38,7 +38,7 @@ class Held:
             one.tell("go")
 
 
-@pytest.mark.parametrize("downlink", ["int8", "int4", "topk"])
+@pytest.mark.parametrize("downlink", ["int8", "int4"])
 def test_the_anchor_is_the_shadow_whatever_is_lost(downlink, run, tap, sized, record_property):
     syncer = run.syncer(downlink_dtype=downlink)
     relays = {name: tap(syncer) for name in "abc"}
@@ -109,7 +109,9 @@ def test_islands_of_every_kind_follow_changes(ranks):
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"downlink_dtype": "int7"}, "one of f32, bf16, param, int8, int4, int2, sign1, e3m0, topk"),
+        ({"downlink_dtype": "int7"}, "one of f32, bf16, param, int8, int4"),
+        ({"downlink_dtype": "sign1"}, "write downlink_dtype = int4 and downlink_bits = 1"),
+        ({"wire_dtype": "int2"}, "write wire_dtype = int4 and wire_bits = 2"),
         (
             {"downlink_dtype": "int8", "trigger": "arrival", "grace": "none"},
             "downlink_dtype = int8 needs trigger = due",

@@ -53,7 +53,7 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "effective.sync_every": (16.0, 20.0, 20.0),
     "effective.inner_scale": ({"variance_power": 0.125}, {"variance_power": 1.0}, {"variance_power": 0.125}),
     "rule": ({"factors": {"0": 2}}, {"factors": {"1": 0.5}}, {"factors": {"0": 2, "1": 0.5}}),
-    "fitted.wire_dtype": ("int4", "int2", "int2 or int4"),
+    "fitted.wire_dtype": ("int4", "bf16", "bf16 or int4"),
     "fitted.outer_lr": ("0.7", "0.7", "0.7"),
     "storage.stored": (1, 2, 3),
     "storage.error": ("", "full", "full"),
@@ -176,7 +176,7 @@ def test_every_key_is_combined_by_its_rule(both: Both, shards: list[Status]) -> 
 def test_the_page_shows_the_same_values(both: Both, shards: list[Status]) -> None:
     _, page = both(shards)
     assert (page["tokens"], page["rounds_merged"], page["sync_interval_s"]) == (800, 40, 10.0)
-    assert page["fitted"] == {"wire_dtype": ["int2", "int4"], "outer_lr": ["0.7"]}
+    assert page["fitted"] == {"wire_dtype": ["bf16", "int4"], "outer_lr": ["0.7"]}
     wanted = {"state": "late", "step": 100, "loss": 3.0, "tokens_per_s": 8.0, "in_rounds": 0.2, "link_use": 0.4}
     assert page["learners"][0].items() >= wanted.items()
 

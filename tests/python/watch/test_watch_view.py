@@ -82,9 +82,9 @@ def counted(index, seconds):
 
 
 def test_the_choices_of_all_shards_are_shown(status) -> None:
-    codecs = enumerate(["int4", "int2", "int4"])
+    codecs = enumerate(["int4", "bf16", "int4"])
     shards = [status({"shard": [index, 3], "fitted": {"wire_dtype": codec}}) for index, codec in codecs]
-    assert update(light.RunView(), 0.0, *shards)["fitted"] == {"wire_dtype": ["int2", "int4"]}
+    assert update(light.RunView(), 0.0, *shards)["fitted"] == {"wire_dtype": ["bf16", "int4"]}
 
 
 def test_the_start_of_the_learners_is_no_part_of_the_rate(status) -> None:

@@ -26,10 +26,10 @@ DILOCO_INLINE float mean_size(const float* x, std::uint64_t n) {
   return lanes[0] * (static_cast<float>(kGroup) / static_cast<float>(n));
 }
 
-// The codes of one group. x has kGroup elements, those after the tensor's end zero; `n` of them are the tensor's.
+// The codes of one group. x has kGroup elements, those after the tensor's end zero.
 struct Int8 {
   static constexpr std::uint64_t kBytes = 128;
-  DILOCO_INLINE static float scale(const float*, std::uint64_t, float largest) { return largest / 127.0f; }
+  DILOCO_INLINE static float scale(float largest) { return largest / 127.0f; }
   DILOCO_INLINE static void pack(const float* x, float inverse, std::uint8_t* __restrict out) {
     for (std::uint64_t i = 0; i < kGroup; ++i) out[i] = static_cast<std::uint8_t>(nearest(x[i] * inverse));
   }
@@ -38,15 +38,9 @@ struct Int8 {
   }
 };
 
-struct Nibbles {  // two codes in a byte: element j low, j + 64 high
+struct Int4 {  // two codes in a byte: element j low, j + 64 high
   static constexpr std::uint64_t kBytes = 64;
-  DILOCO_INLINE static void join(const std::uint8_t* codes, std::uint8_t* __restrict out) {
-    for (std::uint64_t j = 0; j < kBytes; ++j) out[j] = static_cast<std::uint8_t>((codes[j] & 15) | (codes[j + kBytes] << 4));
-  }
-};
-
-struct Int4 : Nibbles {
-  DILOCO_INLINE static float scale(const float*, std::uint64_t, float largest) { return largest / 7.0f; }
+  DILOCO_INLINE static float scale(float largest) { return largest / 7.0f; }
   DILOCO_INLINE static void pack(const float* x, float inverse, std::uint8_t* __restrict out, Coarseness coarseness = 0) {
     const auto code = [&](float value) __attribute__((always_inline)) {
       return coarseness == 0 ? nearest(value * inverse) : coarse_code(value * inverse, coarseness);
@@ -62,76 +56,6 @@ struct Int4 : Nibbles {
       const Words high = __builtin_shufflevector(first, second, 0, 1, 2, 3, 12, 13, 14, 15) << Words{24, 16, 8, 0, 24, 16, 8, 0};
       store(__builtin_convertvector(reinterpret_cast<Magnitudes>(high << 4) >> 28, Floats) * scale, x + j);
       store(__builtin_convertvector(reinterpret_cast<Magnitudes>(high) >> 28, Floats) * scale, x + j + kBytes);
-    }
-  }
-};
-
-struct E3m0 : Nibbles {
-  DILOCO_INLINE static float scale(const float*, std::uint64_t, float largest) { return largest; }
-  DILOCO_INLINE static void pack(const float* x, float inverse, std::uint8_t* __restrict out) {
-    constexpr std::int32_t kLeast = 0x3c000000;  // 2^-7: half of the smallest level
-    std::uint8_t codes[kGroup];
-    for (std::uint64_t i = 0; i < kGroup; ++i) {
-      const std::int32_t bits = std::bit_cast<std::int32_t>(x[i] * inverse), size = bits & 0x7fffffff;
-      std::int32_t exponent = ((size + 0x400000) >> 23) - 120;  // half of the way to the next power of two goes up
-      exponent = exponent < 1 ? 1 : exponent;
-      exponent = size < kLeast ? 0 : exponent;
-      codes[i] = static_cast<std::uint8_t>((bits < 0 ? 8 : 0) | exponent);
-    }
-    join(codes, out);
-  }
-  DILOCO_INLINE static float value(std::int32_t code, float scale) {
-    const std::int32_t exponent = code & 7;
-    const std::int32_t bits = exponent == 0 ? 0 : (exponent + 120) << 23;
-    return std::bit_cast<float>(bits | ((code & 8) << 28)) * scale;
-  }
-  DILOCO_INLINE static void unpack(const std::uint8_t* in, float scale, float* __restrict x) {
-    for (std::uint64_t j = 0; j < kBytes; ++j) {
-      x[j] = value(in[j] & 15, scale);
-      x[j + kBytes] = value(in[j] >> 4, scale);
-    }
-  }
-};
-
-struct Int2 {
-  static constexpr std::uint64_t kBytes = 32;
-  DILOCO_INLINE static float scale(const float* x, std::uint64_t n, float) { return 1.25f * mean_size(x, n); }
-  DILOCO_INLINE static void pack(const float* x, float inverse, std::uint8_t* __restrict out) {
-    std::uint8_t codes[kGroup];
-    for (std::uint64_t i = 0; i < kGroup; ++i) {
-      float steps = x[i] * inverse + 2.0f;
-      steps = steps < 0.0f ? 0.0f : steps;
-      steps = steps > 3.0f ? 3.0f : steps;
-      codes[i] = static_cast<std::uint8_t>(static_cast<std::int32_t>(steps));
-    }
-    for (std::uint64_t j = 0; j < kBytes; ++j) {
-      out[j] = static_cast<std::uint8_t>(codes[j] | (codes[j + 32] << 2) | (codes[j + 64] << 4) | (codes[j + 96] << 6));
-    }
-  }
-  DILOCO_INLINE static void unpack(const std::uint8_t* in, float scale, float* __restrict x) {
-    for (std::uint64_t k = 0; k < 4; ++k) {
-      for (std::uint64_t j = 0; j < kBytes; ++j) {
-        x[j + kBytes * k] = (static_cast<float>((in[j] >> (2 * k)) & 3) - 1.5f) * scale;
-      }
-    }
-  }
-};
-
-struct Sign1 {
-  static constexpr std::uint64_t kBytes = 16;
-  DILOCO_INLINE static float scale(const float* x, std::uint64_t n, float) { return mean_size(x, n); }
-  DILOCO_INLINE static void pack(const float* x, float, std::uint8_t* __restrict out) {
-    std::uint8_t codes[kGroup];
-    for (std::uint64_t i = 0; i < kGroup; ++i) codes[i] = x[i] < 0.0f ? 1 : 0;
-    for (std::uint64_t j = 0; j < kBytes; ++j) {
-      std::uint8_t byte = codes[j];
-      for (std::uint64_t k = 1; k < 8; ++k) byte = static_cast<std::uint8_t>(byte | (codes[j + kBytes * k] << k));
-      out[j] = byte;
-    }
-  }
-  DILOCO_INLINE static void unpack(const std::uint8_t* in, float scale, float* __restrict x) {
-    for (std::uint64_t k = 0; k < 8; ++k) {
-      for (std::uint64_t j = 0; j < kBytes; ++j) x[j + kBytes * k] = (1.0f - static_cast<float>((in[j] >> k) & 1) * 2.0f) * scale;
     }
   }
 };
@@ -152,7 +76,7 @@ DILOCO_INLINE std::uint16_t measure_group(const Values& values, std::uint64_t at
   const std::int32_t largest = largest_bits(x, kGroup);
   if (largest >= kInfBits) return kNanScale;
   if (std::is_same_v<Codes, Int4> && values.coarseness > 0) return coarse_scale(std::bit_cast<float>(largest), mean_size(x, n), values.coarseness);
-  return scale_bits(Codes::scale(x, n, std::bit_cast<float>(largest)));
+  return scale_bits(Codes::scale(std::bit_cast<float>(largest)));
 }
 
 template <typename Codes>
@@ -165,10 +89,6 @@ DILOCO_INLINE void pack_group(const float* x, std::uint64_t n, std::uint16_t bit
   alignas(64) float decoded[kGroup];
   Codes::unpack(codes, bf16_value(bits), decoded);
   for (std::uint64_t i = 0; i < n; ++i) left[i] = x[i] - decoded[i];
-}
-
-DILOCO_INLINE void dither_group(const float* anchor, std::uint64_t n, std::uint16_t scale, float* __restrict x) {
-  for (std::uint64_t i = 0; i < n; ++i) x[i] = dithered(x[i], anchor[i], scale, static_cast<std::uint32_t>(i));
 }
 
 // Where a group lies among n encoded elements.
@@ -192,7 +112,7 @@ DILOCO_INLINE void unpack_group(const std::byte* in, const GroupPlace& place, fl
 // A scale ends a long chain of dependent operations. So each group is measured before the one in front of it is packed.
 struct QuantiseAll {
   template <typename Codes>
-  DILOCO_INLINE static void run(Values values, bool dither, std::uint64_t n, std::byte* out) {
+  DILOCO_INLINE static void run(Values values, std::uint64_t n, std::byte* out) {
     alignas(64) float x[2][kGroup];
     std::uint16_t next = 0;
     for (std::uint64_t at = 0; at < n + kGroup; at += kGroup) {
@@ -202,7 +122,6 @@ struct QuantiseAll {
       const std::uint64_t before = at - kGroup;
       const GroupPlace place = place_of_group<Codes>(before, n);
       store(bits, out + place.scale);
-      if (dither) dither_group(values.anchor + before, place.count, bits, x[before / kGroup % 2]);
       pack_group<Codes>(x[before / kGroup % 2], place.count, bits, values.coarseness, out + place.codes,
                         values.left ? values.left + before : nullptr);
     }
@@ -270,9 +189,6 @@ DILOCO_INLINE void with_codes(Quantiser kind, Arguments... arguments) {
   switch (kind) {
     case Quantiser::kInt8: return Pass::template run<Int8>(arguments...);
     case Quantiser::kInt4: return Pass::template run<Int4>(arguments...);
-    case Quantiser::kInt2: return Pass::template run<Int2>(arguments...);
-    case Quantiser::kSign1: return Pass::template run<Sign1>(arguments...);
-    case Quantiser::kE3m0: return Pass::template run<E3m0>(arguments...);
   }
 }
 
@@ -280,7 +196,7 @@ DILOCO_INLINE void with_codes(Quantiser kind, Arguments... arguments) {
 
 DILOCO_CLONES
 void quantise(Quantiser kind, const Values& values, std::uint64_t n, std::byte* out) {
-  with_codes<QuantiseAll>(kind, values, dithers(kind, values.precision, values.left), n, out);
+  with_codes<QuantiseAll>(kind, values, n, out);
 }
 
 DILOCO_CLONES

@@ -14,57 +14,19 @@ struct Codes {
   Coarseness coarseness = 0;
 
   DILOCO_INLINE bool is_coarse() const { return kind == Quantiser::kInt4 && coarseness > 0; }
-  DILOCO_INLINE std::uint32_t bits() const {
-    return kind == Quantiser::kInt8 ? 8 : kind == Quantiser::kInt2 ? 2 : kind == Quantiser::kSign1 ? 1 : 4;
-  }
+  DILOCO_INLINE std::uint32_t bits() const { return kind == Quantiser::kInt8 ? 8 : 4; }
   DILOCO_INLINE std::uint32_t mask() const { return (1u << bits()) - 1; }
   DILOCO_INLINE std::uint32_t group_bytes() const { return static_cast<std::uint32_t>(kGroup) * bits() / 8; }
 
-  DILOCO_INLINE float scale(float largest, float mean_size) const {
-    switch (kind) {
-      case Quantiser::kInt8: return largest / 127.0f;
-      case Quantiser::kInt4: return largest / 7.0f;
-      case Quantiser::kE3m0: return largest;
-      case Quantiser::kInt2: return 1.25f * mean_size;
-      case Quantiser::kSign1: break;
-    }
-    return mean_size;
-  }
+  DILOCO_INLINE float scale(float largest) const { return kind == Quantiser::kInt8 ? largest / 127.0f : largest / 7.0f; }
 
   DILOCO_INLINE std::uint32_t code(float x, float inverse) const {
-    if (is_coarse()) return static_cast<std::uint32_t>(coarse_code(x * inverse, coarseness)) & mask();
-    switch (kind) {
-      case Quantiser::kInt8:
-      case Quantiser::kInt4: return static_cast<std::uint32_t>(nearest(x * inverse)) & mask();
-      case Quantiser::kInt2: {
-        float steps = x * inverse + 2.0f;
-        steps = steps < 0.0f ? 0.0f : steps;
-        steps = steps > 3.0f ? 3.0f : steps;
-        return static_cast<std::uint32_t>(static_cast<std::int32_t>(steps));
-      }
-      case Quantiser::kSign1: return x < 0.0f ? 1 : 0;
-      case Quantiser::kE3m0: break;
-    }
-    constexpr std::int32_t kLeast = 0x3c000000;  // 2^-7: half of the smallest level
-    const std::int32_t bits = std::bit_cast<std::int32_t>(x * inverse), size = bits & 0x7fffffff;
-    std::int32_t exponent = ((size + 0x400000) >> 23) - 120;  // half of the way to the next power of two goes up
-    exponent = exponent < 1 ? 1 : exponent;
-    exponent = size < kLeast ? 0 : exponent;
-    return static_cast<std::uint32_t>((bits < 0 ? 8 : 0) | exponent);
+    return static_cast<std::uint32_t>(is_coarse() ? coarse_code(x * inverse, coarseness) : nearest(x * inverse)) & mask();
   }
 
   DILOCO_INLINE float value(std::uint32_t code, float scale) const {
     const auto c = static_cast<std::int32_t>(code);
-    switch (kind) {
-      case Quantiser::kInt8: return static_cast<float>((c ^ 128) - 128) * scale;
-      case Quantiser::kInt4: return static_cast<float>((c ^ 8) - 8) * scale;
-      case Quantiser::kInt2: return (static_cast<float>(c) - 1.5f) * scale;
-      case Quantiser::kSign1: return (1.0f - static_cast<float>(c) * 2.0f) * scale;
-      case Quantiser::kE3m0: break;
-    }
-    const std::int32_t exponent = c & 7;
-    const std::int32_t bits = exponent == 0 ? 0 : (exponent + 120) << 23;
-    return std::bit_cast<float>(bits | ((c & 8) << 28)) * scale;
+    return static_cast<float>(kind == Quantiser::kInt8 ? (c ^ 128) - 128 : (c ^ 8) - 8) * scale;
   }
 };
 
@@ -116,13 +78,6 @@ struct Quantise {
       std::memcpy(out + 2 * t, &shared.scale[t], 2);
       if (not_finite != nullptr && !decodes_finite(codes, shared, t, elements)) raise_flag(not_finite);
     });
-    if (dithers(row.kind, row.precision, row.left)) {
-      block.parallel([&](unsigned t) {
-        for (std::uint32_t i = t; i < place.count; i += kThreads) {
-          shared.value[i] = dithered(shared.value[i], row.anchor[place.at + i], shared.scale[i / kGroup], i % kGroup);
-        }
-      });
-    }
     block.parallel([&](unsigned t) {
       for (std::uint32_t k = t; k < groups * bytes; k += kThreads) {
         out[2 * groups + k] = static_cast<std::byte>(byte_of(codes, shared, k / bytes, k % bytes));
@@ -179,7 +134,7 @@ struct Quantise {
     if (largest >= kInfBits) return kNanScale;
     const float mean_size = size[0] * (static_cast<float>(kGroup) / static_cast<float>(elements));
     if (codes.is_coarse()) return coarse_scale(std::bit_cast<float>(largest), mean_size, codes.coarseness);
-    return scale_bits(codes.scale(std::bit_cast<float>(largest), mean_size));
+    return scale_bits(codes.scale(std::bit_cast<float>(largest)));
   }
 
   DILOCO_INLINE static bool decodes_finite(const Codes& codes, const Shared& shared, std::uint32_t group, std::uint32_t elements) {

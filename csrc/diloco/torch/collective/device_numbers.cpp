@@ -22,7 +22,6 @@
 #include <utility>
 
 #include "diloco/base/errors.h"
-#include "diloco/codec/quantiser.h"
 #include "diloco/outer/outer.h"
 #include "diloco/torch/buffer_rules.h"
 #include "diloco/torch/collective/collective_numbers.h"
@@ -32,19 +31,6 @@
 
 namespace diloco {
 namespace {
-
-void expect_codecs(const CollectivePlan& plan) {
-  for (const FragmentMessage& message : plan.messages) {
-    for (const PayloadLayout* payload : {&message.contribution, &message.image_layout}) {
-      for (const Segment& segment : payload->segments) {
-        if (has_device_kernel(segment.codec)) continue;
-        const std::string& name = codec_names()[static_cast<std::size_t>(segment.codec)];
-        throw ConfigError("a device has no kernel for " + name + ", got wire_dtype = " + name +
-                          "; set wire_dtype = int4, or train on the CPU or with a syncer");
-      }
-    }
-  }
-}
 
 // One tensor's part of a payload in f32 or bf16; a view.
 at::Tensor part(const at::Tensor& bytes, const Segment& segment) {
@@ -307,7 +293,6 @@ void expect_device_memory(const CollectivePlan& plan, const at::Device& device) 
 }
 
 std::unique_ptr<CollectiveNumbers> device_numbers(const CollectivePlan& plan, std::vector<NamedParameter> parameters) {
-  expect_codecs(plan);
   return std::make_unique<DeviceNumbers>(plan, std::move(parameters));
 }
 

@@ -14,7 +14,6 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
-#include "diloco/codec/quantiser.h"
 #include "diloco/merge/segment_merge.h"
 #include "diloco/torch/ops/iso_ops.h"
 #include "diloco/torch/ops/operators.h"
@@ -79,13 +78,6 @@ class TensorsOnDevice {
   }
 
   at::Tensor decoded(const SegmentMember& member, std::int64_t numel) const {
-    if (!has_device_kernel(member.codec)) {
-      const at::Tensor values = at::empty({numel}, at::kFloat);
-      Terms alone;
-      alone.add(member, 1.0F);
-      alone.sum(0, numel, values.data_ptr<float>());
-      return values.to(device_);
-    }
     if (member.parted != nullptr) return assembled(member, numel);
     return decoded(encoded_bytes(member.payload, member.codec, numel), member.codec, {0}, {numel}, numel);
   }

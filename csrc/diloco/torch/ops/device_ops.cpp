@@ -32,26 +32,20 @@ cuda::In in_of(const at::Tensor& tensor) { return {static_cast<const std::byte*>
 cuda::Out out_of(const at::Tensor& tensor) { return {static_cast<std::byte*>(tensor.data_ptr()), is_bf16(tensor)}; }
 float* f32(const at::Tensor& tensor) { return static_cast<float*>(tensor.data_ptr()); }
 
-kernels::Quantiser quantiser(const char* op, Codec codec) {
-  if (const auto kind = quantiser_of(codec)) return *kind;
-  TORCH_CHECK_VALUE(false, op, ": a device has no kernel for ", codec_names()[static_cast<std::size_t>(codec)],
-                    "; expected f32, bf16, int8, int4, int2, sign1 or e3m0");
-}
-
 at::Tensor bytes_on(const at::Device& device, std::uint64_t bytes) {
   return at::empty({static_cast<std::int64_t>(bytes)}, at::TensorOptions().dtype(at::kByte).device(device));
 }
 
 // Payloads as the merge kernels read them: as they came if every element has bytes of its own, else decoded to f32.
 struct Readable {
-  Readable(Launcher& launcher, const char* op, at::TensorList given, const ops::SegmentTable& table, const c10::List<bool>* rda) {
+  Readable(Launcher& launcher, at::TensorList given, const ops::SegmentTable& table, const c10::List<bool>* rda) {
     const PayloadLayout layout = ops::layout_of(table);
     bool in_place = true;
     for (const Segment& segment : layout.segments) in_place = in_place && by_element(segment.codec);
     for (const at::Tensor& payload : given) {
       kept.push_back(in_place ? payload : bytes_on(payload.device(), layout.numel * sizeof(float)));
       payloads.push_back(static_cast<const std::byte*>(kept.back().data_ptr()));
-      if (!in_place) decode(launcher, op, layout, payload, static_cast<float*>(kept.back().data_ptr()));
+      if (!in_place) decode(launcher, layout, payload, static_cast<float*>(kept.back().data_ptr()));
     }
     for (std::size_t i = 0; i < layout.segments.size(); ++i) {
       const Segment& segment = layout.segments[i];
@@ -60,7 +54,7 @@ struct Readable {
     }
   }
 
-  static void decode(Launcher& launcher, const char* op, const PayloadLayout& layout, const at::Tensor& payload, float* dense) {
+  static void decode(Launcher& launcher, const PayloadLayout& layout, const at::Tensor& payload, float* dense) {
     std::vector<cuda::ConvertRow> plain;
     std::vector<cuda::DequantiseRow> quantised;
     const auto* bytes = static_cast<const std::byte*>(payload.data_ptr());
@@ -68,7 +62,7 @@ struct Readable {
       const std::byte* const from = bytes + segment.byte_offset;
       float* const to = dense + segment.element_offset;
       if (by_element(segment.codec)) plain.push_back({segment.numel, {from, segment.codec == Codec::kBf16}, cuda::out_f32(to)});
-      else quantised.push_back({segment.numel, from, to, quantiser(op, segment.codec)});
+      else quantised.push_back({segment.numel, from, to, quantiser_of(segment.codec).value()});
     }
     cuda::convert(launcher, plain);
     cuda::dequantise(launcher, quantised);
@@ -84,7 +78,7 @@ void merge(Launcher& launcher, const char* op, cuda::MergeKind kind, at::TensorL
   ops::check_merge(op, payloads, weights, out, table, rda);
   TORCH_CHECK_VALUE(payloads.size() <= cuda::kMembers, op, ": expected at most ", cuda::kMembers, " payloads on a device, got ",
                     payloads.size(), "; merge in host memory");
-  const Readable readable(launcher, op, payloads, table, rda);
+  const Readable readable(launcher, payloads, table, rda);
   const cuda::Merge merge{kind, readable.rows, readable.payloads, static_cast<const double*>(weights.data_ptr()), f32(out)};
   const at::Tensor room = bytes_on(out.device(), cuda::merge_workspace_bytes(merge));
   cuda::run_merge(launcher, merge, room.data_ptr());
@@ -109,7 +103,7 @@ void fragment_diff(Launcher& launcher, at::TensorList params, at::TensorList anc
     std::byte* const to = bytes + byte_offsets[i];
     const kernels::Precision precision = precision_of(params[i]);
     if (by_element(codec)) plain.push_back({numel, f32(anchors[i]), local, {to, codec == Codec::kBf16}, 0, 0, precision});
-    else quantised.push_back({numel, f32(anchors[i]), local, nullptr, nullptr, to, quantiser("fragment_diff", codec), precision});
+    else quantised.push_back({numel, f32(anchors[i]), local, nullptr, nullptr, to, quantiser_of(codec).value(), precision});
   }
   cuda::fragment_diff(launcher, plain);
   cuda::quantise(launcher, quantised);
@@ -146,7 +140,7 @@ void fragment_encode(Launcher& launcher, const at::Tensor& dense, const at::Tens
     const float* const from = f32(dense) + segment.element_offset;
     std::byte* const to = bytes + segment.byte_offset;
     if (by_element(segment.codec)) plain.push_back({segment.numel, cuda::in_f32(from), {to, segment.codec == Codec::kBf16}});
-    else quantised.push_back({segment.numel, from, {}, nullptr, nullptr, to, quantiser("fragment_encode", segment.codec)});
+    else quantised.push_back({segment.numel, from, {}, nullptr, nullptr, to, quantiser_of(segment.codec).value()});
   }
   cuda::convert(launcher, plain);
   cuda::quantise(launcher, quantised);
@@ -156,14 +150,14 @@ void fragment_decode(Launcher& launcher, const at::Tensor& payload, const at::Te
                      at::IntArrayRef numels, at::IntArrayRef codecs) {
   const ops::SegmentTable table{byte_offsets, numels, codecs};
   ops::check_fragment_encode("fragment_decode", dense, payload, table);
-  Readable::decode(launcher, "fragment_decode", ops::layout_of(table), payload, f32(dense));
+  Readable::decode(launcher, ops::layout_of(table), payload, f32(dense));
 }
 
 at::Tensor fragment_norms(Launcher& launcher, const at::Tensor& payload, at::IntArrayRef byte_offsets, at::IntArrayRef numels,
                           at::IntArrayRef codecs) {
   const ops::SegmentTable table{byte_offsets, numels, codecs};
   ops::check_fragment_norms(payload, table);
-  Readable readable(launcher, "fragment_norms", payload, table, nullptr);
+  Readable readable(launcher, payload, table, nullptr);
   std::uint64_t blocks = 0;
   for (cuda::MergeRow& row : readable.rows) {
     row.rda = true;

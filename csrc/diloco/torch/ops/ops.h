@@ -3,7 +3,7 @@
 //
 // A payload is 1-D uint8: tensor i lies at byte_offsets[i], numels[i] elements encoded by codecs[i], the value of a Codec
 // (fragment/plan.h): 0 f32, 1 bf16, 2 int8 ... A dense array has the tensors in the order of the table, one right after the other,
-// as f32. Devices do not have topk (7).
+// as f32.
 //
 // Both bodies have the same bits, and refuse the same arguments. What they cannot do alike: values on a device are not looked
 // at, because the host would have to wait for it. Payloads with Inf or NaN, and weights that are negative or all 0, are refused on
