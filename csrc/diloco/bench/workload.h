@@ -22,7 +22,8 @@ struct Workload {
 std::vector<Workload> memory_workloads(std::uint64_t megabytes, const Parallel& parallel);
 
 // Of every codec but f32: "encode int8", a difference with error feedback, and "decode int8". Bytes: anchor, local and residual
-// read, residual and payload written; payload read, values written. About 20 bytes an element in all.
+// read, residual and payload written; payload read, values written. About 20 bytes an element in all. "packed" stands for int4 at
+// two bits, with its entropy coding.
 std::vector<Workload> codec_workloads(std::uint64_t elements, const Parallel& parallel);
 
 struct MergeShape {

@@ -53,7 +53,8 @@ PARTS = (
         (
             "codec_int8_feedback",
             "codec_int4_feedback",
-            *(f"codec_{codec}_link" for codec in ("bf16", "int8", "int4")),
+            *(f"codec_{codec}_link" for codec in ("bf16", "int8", "int4", "packed")),
+            "codec_packed_extra",
         ),
         (8, 25),
     ),

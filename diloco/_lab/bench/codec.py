@@ -13,6 +13,7 @@ CODECS = ("bf16", "int8", "int4")
 BESIDE_TRIAD = ("int8", "int4")
 MEMORY_PER_ELEMENT = 20  # bytes
 LINK_BYTES_PER_S = 1e9 / 8
+PACKED_GOAL = 0.1  # of the time that int4 at two bits saves
 
 
 def measure(elements: int, megabytes: int, turns: int, say: Callable[[str], None]) -> Iterator[Row]:
@@ -21,16 +22,25 @@ def measure(elements: int, megabytes: int, turns: int, say: Callable[[str], None
     native = _C_lab.BenchWorkloads(1)
     native.add_memory(megabytes)
     native.add_codec(elements)
-    names = ["triad", *(f"{what} {codec}" for codec in CODECS for what in ("encode", "decode"))]
+    names = ["triad", *(f"{what} {codec}" for codec in (*CODECS, "packed") for what in ("encode", "decode"))]
     seconds = in_turn({name: partial(native.run, name) for name in names}, turns)
     size = native.bytes()
     for codec in BESIDE_TRIAD:  # bytes a second: anchor, local and residual read, residual and payload written
         ours, triad = ((size[name], seconds[name]) for name in (f"encode {codec}", "triad"))
         text = f"difference to {codec} with error feedback"
         yield speed_row(f"codec_{codec}_feedback", text, ours, triad, "triad", 0.4)
-    for codec in CODECS:  # encoding with feedback and decoding, beside the time that the bytes saved would take
-        payload = size[f"decode {codec}"] - 4 * elements
-        saved_s = (4 * elements - payload) / LINK_BYTES_PER_S
-        both = [sum(pair) for pair in zip(seconds[f"encode {codec}"], seconds[f"decode {codec}"], strict=True)]
-        text = f"{codec}, {8 * payload / elements:.3g} bits an element: encode and decode"
-        yield time_row(f"codec_{codec}_link", text, both, [saved_s] * turns, "saved at 1 Gbit/s beside f32", "<=", 1.0)
+
+    def on_link_s(codec: str) -> float:
+        return (size[f"decode {codec}"] - 4 * elements) / LINK_BYTES_PER_S
+
+    def both_s(codec: str) -> list[float]:
+        return [sum(pair) for pair in zip(seconds[f"encode {codec}"], seconds[f"decode {codec}"], strict=True)]
+
+    for codec in (*CODECS, "packed"):  # encoding with feedback and decoding, beside the time of the bytes saved
+        name, goal = ("int4 with zstd", PACKED_GOAL) if codec == "packed" else (codec, 1.0)
+        text = f"{name}, {8 * LINK_BYTES_PER_S * on_link_s(codec) / elements:.3g} bits an element: encode and decode"
+        saved_s = [4 * elements / LINK_BYTES_PER_S - on_link_s(codec)] * turns
+        yield time_row(f"codec_{codec}_link", text, both_s(codec), saved_s, "saved at 1 Gbit/s beside f32", "<=", goal)
+    extra_s = [packed - plain for packed, plain in zip(both_s("packed"), both_s("int4"), strict=True)]
+    saved_s, text = [on_link_s("int4") - on_link_s("packed")] * turns, "what int4 with zstd takes more than int4"
+    yield time_row("codec_packed_extra", text, extra_s, saved_s, "saved at 1 Gbit/s beside int4", "<=", PACKED_GOAL)

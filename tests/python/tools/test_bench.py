@@ -75,15 +75,15 @@ def test_every_row_of_codec_is_there_with_its_goal(tmp_path: Path) -> None:
     status, _ = run("codec", "--elements", "0.05", "--megabytes", "1", "--turns", "1", "--json", str(file))
     report: dict[str, Any] = json.loads(file.read_text())
     links = [f"codec_{codec}_link" for codec in ("bf16", "int8", "int4")]
-    assert [row["name"] for row in report["results"]] == ["codec_int8_feedback", "codec_int4_feedback", *links]
-    for row in report["results"]:
-        assert row.keys() >= KEYS
-        assert row["goal"] == (1.0 if row["name"] in links else 0.4)
-        assert row["value"] > 0
-        assert row["ratio"] > 0
+    goals = dict.fromkeys(["codec_int8_feedback", "codec_int4_feedback"], 0.4) | dict.fromkeys(links, 1.0)
+    goals |= {"codec_packed_link": 0.1, "codec_packed_extra": 0.1}
+    assert [(row["name"], row["goal"]) for row in report["results"]] == list(goals.items())
+    assert all(row.keys() >= KEYS for row in report["results"])
+    assert all(row["value"] > 0 and row["ratio"] > 0 for row in report["results"][:-1])  # The last is a difference.
     saved_ms = {row["name"]: row["yardstick"] for row in report["results"]}
     assert saved_ms["codec_bf16_link"] == pytest.approx(50_000 * 2 / 125e6 * 1e3)
     assert saved_ms["codec_int8_link"] == pytest.approx((50_000 * 4 - 391 * 130) / 125e6 * 1e3)
+    assert saved_ms["codec_packed_extra"] == pytest.approx(50_000 * 2 / 1e9 * 1e3, rel=0.1)
     assert status == (0 if all(row["reached"] for row in report["results"]) else 1)
 
 
