@@ -30,7 +30,7 @@ class LaunchOptions:
     stop_s: float
     settings: dict[str, str] = field(default_factory=dict)
     config: str | None = None
-    merge_device: str = ""
+    merge_device: str = ""  # Without one, the shards borrow a GPU when their cores cannot keep up.
     merge_threads: int = 0  # of each shard; 0 leaves it to cores.py
     syncer_node: bool = False
     snapshot_every_s: float = 3600.0  # 0 takes none
@@ -67,6 +67,11 @@ class LaunchOptions:
     def bound(self) -> str:
         """The addresses at which this site's shards take the connections of other sites."""
         return self.bind or self.listen
+
+    @property
+    def torch_device(self) -> str:
+        """The device on which the shards merge from the start, or "" for the CPU, which needs no torch."""
+        return "" if self.merge_device == "cpu" else self.merge_device
 
     @property
     def syncer_gpus(self) -> int:

@@ -98,7 +98,8 @@ def launch(
         str | None,
         typer.Option(
             metavar="DEVICE",
-            help="cuda gives each shard its own GPU. With cuda:N all use that GPU, beside its learner.",
+            help="By default the syncer borrows a GPU with room if its cores cannot keep up, and with cpu it does not. "
+            "cuda gives each shard its own GPU. With cuda:N all use that GPU, beside its learner.",
         ),
     ] = None,
     merge_threads: Annotated[

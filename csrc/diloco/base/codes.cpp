@@ -390,6 +390,9 @@ std::span<const CodeInfo> codes_table() {
        "Raise the limit with the `ulimit -n` that the message names, or lower `max_learners`."},
       {"merge-on-host", kOther, "A round was merged on the CPU, because the merge device failed.",
        "The merge is only slower. If it recurs, check the device and its free memory."},
+      {"gpu-returned", kOther, "The syncer has given back a GPU that it had borrowed, and merges on the CPU for the rest of this launch.",
+       "If the merge then bounds the sync interval, give the syncer more `--merge-threads`, or a GPU of its own with `--merge-device "
+       "cuda`."},
       {"merge-device-lost", kOther, "The merge device keeps failing, so the shard exits for its launcher to restart it.",
        "If it recurs, check the device, or launch without `--merge-device`."},
       {"no-cuda-kernels", kOther, "The launch uses GPUs, and diloco was built without its CUDA kernels.",

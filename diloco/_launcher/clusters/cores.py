@@ -25,7 +25,7 @@ def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool) -> Cores:
     cores, given = len(os.sched_getaffinity(0)), os.environ.get("OMP_NUM_THREADS", "")
     free = cores - ranks * (int(given) if given.isdecimal() else 1)
     shards = options.shards_of_host
-    part = 1 if not ranks else 2 if ranks_have_gpus and not options.merge_device else 4
+    part = 1 if not ranks else 2 if ranks_have_gpus and not options.torch_device else 4
     of_shard = options.merge_threads or min(MOST_MERGE_THREADS, max(1, min(free, cores // part) // max(1, shards)))
     warning = ""
     if ranks and of_shard > 1 and of_shard * shards > free:

@@ -127,12 +127,33 @@ class Command:
     subject: str = ""
 
 
+class Gpu(NamedTuple):
+    """A GPU of the syncer's host, with its memory in bytes."""
+
+    number: str  # in the list of nvidia-smi
+    uuid: str
+    used: int
+    free: int
+    total: int
+
+
+class GpuShare(NamedTuple):
+    gpu: Gpu  # as it was before the shard came
+    bytes: int  # that the shard's tensors may take
+
+
+@dataclass(frozen=True)
+class SurveyGpus:
+    """Find out how much memory the GPUs have free. The observation with the result has them."""
+
+
 class Role(NamedTuple):
     """What a shard's process does. By default it merges, and at a host it needs a permit for its `term`."""
 
     parked: bool = False  # It only serves the shard's files, and sends clients on to `moved_to` if that is set.
     term: Term | None = None
     moved_to: str = ""
+    gpu: GpuShare | None = None  # that it has borrowed
 
 
 @dataclass(frozen=True)
@@ -267,7 +288,8 @@ class Exit:
 _OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget
 _OfModel = WriteModel | ModelFromCopy | LeaveWithCopy | ExportCopy | WriteFolder
 _OfHosts = Assign | Mark | Unmark | Permit | CopyLog | FetchShard | RestoreShard | CopyShard | DropShard
-Action = _OfState | _OfModel | _OfHosts | Open | Begin | Start | Terminate | Kill | Command | Cancel | Say | Exit
+_OfProcesses = Open | Start | Terminate | Kill | SurveyGpus
+Action = _OfState | _OfModel | _OfHosts | _OfProcesses | Begin | Command | Cancel | Say | Exit
 
 
 class FoundOnDisk(NamedTuple):
@@ -303,6 +325,8 @@ class Observation(NamedTuple):
     uploaded: int = 0  # bytes so far of an export template that has not arrived completely
     new_model: object = None  # It identifies model.safetensors, if this launch has written that.
     activity: Mapping[str, float] = {}  # It changes while a learner or the fetch computes, transfers or writes.
+    gpu_bytes: int = 0  # that a shard would need on a GPU, while the merge bounds the sync interval
+    gpus: Sequence[Gpu] = ()  # as last surveyed
     # These three are about hosted shards at the first site, and the last two at a host.
     hosts: Sequence[str] = ()  # the sites that may host
     charter: str = ""  # as in the Roster

@@ -12,6 +12,7 @@ from diloco._launcher.core.guests import SILENT_S, Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.lending import Lending
+from diloco._launcher.core.merge_gpus import MergeGpus
 from diloco._launcher.core.opening import Opening
 from diloco._launcher.core.outage import Outage
 from diloco._launcher.core.posts import Term
@@ -35,6 +36,7 @@ class FirstSite:
         self._safe, self._lending = Safekeeping(context, self._shards), Lending(context, self._shards)
         self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
         self._opening, self._snapshots = Opening(context), SnapshotSchedule(context)
+        self._gpus = MergeGpus(context, self._shards)
         self._begun = self._started = self._has_recalled = self._owes_pause = False
         self._since_open, self._held, self._unheard = context.timer(), context.timer(), context.timer()
         self._others_leave, self._last_rounds, self._away_at_end = Departure(context), context.timer(), context.timer()
@@ -106,7 +108,9 @@ class FirstSite:
         )
         goes_on = phase is Phase.TRAINING and not (context.spent or context.stopping)
         if self._opening.is_done and phase is not Phase.CLOSING and not shards.is_ending:
-            self._lending.advance(may_move=goes_on and not self._snapshots.is_pending)
+            may_move = goes_on and not self._snapshots.is_pending
+            self._gpus.advance(may_move=may_move and not self._lending.is_moving)
+            self._lending.advance(may_move=may_move)
         if self._opening.is_done and trains and shards.lost:
             context.fail("syncer-lost", "the syncer has no restart left", shards.lost[0])
             context.stop("the syncer is lost")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from diloco._base.errors import counted
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import Assign, Role, Say
+from diloco._launcher.core.events import Assign, GpuShare, Role, Say
 from diloco._launcher.core.process import ProcessState, Supervised
 from diloco._launcher.core.view import Steps, lacking
 
@@ -22,6 +22,8 @@ class Shards:
         self._fragments: dict[int, list[int]] = {}  # those of `newest`, by shard
         self.may_have_lost_rounds = False  # whether a shard has ended that may have had newer weights than `newest`
         self.settled = False  # whether merging has been seen to stand still at `newest`
+        self.gpus: dict[int, GpuShare] = {}  # on which the shards are to merge while they are at this site
+        self.gpu_failure = ""  # how a shard has ended there
         self._silent_pod, self._closing = context.timer(), context.timer()
 
     @property
@@ -57,6 +59,10 @@ class Shards:
 
     def assign(self, index: int, role: Role) -> None:
         """Stops a shard's process that has another role, and starts the next when it has ended."""
+        if role == Role():
+            role = Role(gpu=self.gpus.get(index))
+        else:
+            self.gpus.pop(index, None)
         process, differs = self._processes[index], role != self._roles[index]
         if process.running and differs:
             process.terminate()
@@ -113,6 +119,11 @@ class Shards:
                     process.state = ProcessState.STOPPED
                 elif not wanted:
                     process.give_up(ending.text)
+                elif role.gpu:  # This uses up no restart, because the shard returns to the CPU.
+                    process.state = ProcessState.STOPPED
+                    self.gpu_failure = (
+                        f"{process.name} {ending.text} on its GPU; see {context.options.log(process.name)}"
+                    )
                 elif not process.failed(ending.text, patient=patient) and needed:
                     context.fail("syncer-lost", f"{process.name} has no restart left", process.name)
                     context.stop("the syncer is started again only to store the learners' weights")

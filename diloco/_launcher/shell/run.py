@@ -15,6 +15,7 @@ from diloco._launcher.core import events
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Action, Ending, Observation, Outcome, Say, Silence
 from diloco._launcher.core.machine import Machine
+from diloco._launcher.core.merge_gpus import wanted_bytes
 from diloco._launcher.core.view import QUIET_S, REUSE_S, View, view_of
 from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions
@@ -157,6 +158,8 @@ class _Shell:
             activity[events.FETCH] = last_write(self._options.directory)
         seen = seen._replace(new_model=None if model == self._earlier_model else model, activity=activity)
         if self._syncer:
+            if isinstance(seen.answer, View) and self._machine.phase is Phase.TRAINING:
+                seen = seen._replace(gpu_bytes=wanted_bytes(self._status))
             return self._syncer.add_to(seen, self._machine.phase, shards_move=self._machine.moves_shards)
         return self._hosted.add_to(seen) if self._hosted else seen
 
@@ -233,6 +236,8 @@ class _Shell:
                 syncer.forget(timeline)
             case events.Assign(shard, role):
                 syncer.shards.assign(shard, role)
+            case events.SurveyGpus():
+                tasks.start(action, in_thread(syncer.survey_gpus))
             case events.Mark(term):
                 tasks.run(action, lambda: syncer.lent.mark(term))
             case events.Unmark(term):

@@ -29,6 +29,7 @@ from diloco._launcher.state.timeline_files import enter_timeline
 from diloco._launcher.state.writes import last_write
 
 SYNCER_PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
+BORROWED_DEVICE = "cuda"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
@@ -55,8 +56,12 @@ def syncer_command(
     Without a `role`, it is parked if another site has its newest weights.
     """
     role = role or Role(parked=is_marked(options.state_folders[index]))
-    with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", options.merge_device]
-    command = with_torch if options.merge_device and not role.parked else [str(SYNCER_PROGRAM)]
+    device = BORROWED_DEVICE if role.gpu else "" if role.parked else options.torch_device
+    with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", device]
+    command = with_torch if device else [str(SYNCER_PROGRAM)]
+    if share := role.gpu:  # Beyond its share, torch raises an error, and the shard merges that round on the CPU.
+        limit = f"PYTORCH_CUDA_ALLOC_CONF=per_process_memory_fraction:{share.bytes / share.gpu.total:.6f}"
+        command = ["env", f"CUDA_VISIBLE_DEVICES={share.gpu.uuid}", limit, *command]
     command += ["--merge-threads", str(placement.cores.of_shard)]
     command += ["--bind", f"{placement.bind}:{ports.syncer}", "--http", f"{options.http_host}:{ports.http}"]
     if options.http_public:

@@ -16,12 +16,13 @@ from diloco._checkpoint.links import target_of
 from diloco._checkpoint.snapshot import taken_at
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import Ending, FoundOnDisk, Observation, Outcome, WriteModel
+from diloco._launcher.core.events import Ending, FoundOnDisk, Gpu, Observation, Outcome, WriteModel
 from diloco._launcher.core.view import View
 from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.display import LearnerRow
+from diloco._launcher.shell.gpus import survey_gpus
 from diloco._launcher.shell.lending import LentShards
 from diloco._launcher.shell.shards import ShardProcesses, event_log
 from diloco._launcher.shell.snapshots import Snapshots
@@ -64,6 +65,7 @@ class LaunchedSyncer:
         self._settings_before = settings_at_last("merge", options)
         self._served: list[str] = read_record(options.directory.result_file).get("sites_with_model", [])
         self._invited: list[str] = []
+        self._gpus: list[Gpu] = []
         self._awaits_weights = self._can_lend = False
         self._undo, self._running = ExitStack(), ExitStack()
         self._about_the_state: list[str] = []
@@ -96,11 +98,16 @@ class LaunchedSyncer:
             drafts = self._options.directory.received.glob("part-form*")
             seen = seen._replace(uploaded=sum(draft.stat().st_size for draft in drafts))
         displaced = bool(self._places.moved)
-        return seen._replace(invited=self._invited, served=self._served, displaced=displaced)
+        return seen._replace(invited=self._invited, served=self._served, displaced=displaced, gpus=self._gpus)
 
     @property
     def settings(self) -> dict[str, str]:
         return self._options.settings
+
+    def survey_gpus(self) -> None:
+        """A pod may see GPUs that the cluster has given to others, and shards on other hosts do not see these."""
+        if not (self._placement.in_pod or self._placement.shard_hosts):
+            self._gpus = survey_gpus()
 
     def take_over(self) -> None:
         take_over_state(self._options, self._say)

@@ -69,7 +69,7 @@ def use_of_gpus(options: LaunchOptions, placement: Placement) -> str:
 
 def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
     who = "The syncer" if options.shards == 1 else f"Each of the {options.shards} shards"
-    device = f"torch's device {options.merge_device}" if options.merge_device else "the CPU"
+    device = f"torch's device {options.torch_device}" if options.torch_device else "the CPU"
     where = f"on {device} with {counted(cores.of_shard, 'thread')}"
     return f"{who} merges {where}. {cores.warning}".strip()
 
