@@ -333,7 +333,8 @@ void ShardInvariants::from_syncer(PeerId peer, const OutFrame& frame) {
         at.fail("credit", fmt::format("{} has been sent {} bytes of weights; granted are {}, acknowledged {}",
                                       session->life->id, down.sent, down.granted, down.acknowledged));
       }
-      if (header.offset + frame.slice.size == header.total) session->image_ends[header.fragment] = down.sent;
+      const std::uint64_t unpacked = header.codec == kPackedChunk ? at.settings.chunk_bytes : frame.slice.size;
+      if (header.offset + unpacked >= header.total) session->image_ends[header.fragment] = down.sent;
       break;
     }
     case MessageType::kReject: {
