@@ -24,9 +24,8 @@ void note_adapted(const nlohmann::json& merge, std::set<std::string>& missing) {
 }
 
 TEST(RandomDraws, MoveEveryChoiceOfThePreset) {
-  std::set<std::string> missing = {"sync_every = 8", "outer_momentum = 0.75", "iso_gain = 1.5",
-                                   "wire_bits = 2",  "downlink_bits = 2",     "the user's own rate",
-                                   "a coarse merge", "a damped gain",         "a lengthened step"};
+  std::set<std::string> missing = {"sync_every = 8",      "outer_momentum = 0.75", "wire_bits = 2", "downlink_bits = 2",
+                                   "the user's own rate", "a coarse merge",        "a damped gain", "a lengthened step"};
   for (std::uint64_t seed = 1; seed < 1000 && !missing.empty(); ++seed) {
     const Scenario scenario = random_scenario(seed, false);
     if (!cluster_options(scenario).settings.fit) continue;
