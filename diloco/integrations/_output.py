@@ -8,7 +8,7 @@ from urllib.parse import quote, unquote
 
 from diloco._base import config
 from diloco._base.errors import name_list
-from diloco.integrations._handle import LearnerHandle
+from diloco._loop.handle import LearnerHandle
 
 _MARK = ".diloco-learner-"
 

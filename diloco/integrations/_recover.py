@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from diloco._model.state.state import FrameworkState, Stateful
 from diloco.data import ShareLoader
-from diloco.integrations._handle import LearnerHandle
+from diloco._loop.handle import LearnerHandle
 from diloco.optimizer import DiLoCoOptimizer
 
 

@@ -16,15 +16,15 @@ from diloco._learner.template.hints import hints_of
 from diloco._model.dtensor import reshard
 from diloco._model.state.state import FrameworkState
 from diloco.data import ShareLoader
-from diloco.integrations._around import around, replace
+from diloco._base.around import around, replace
 from diloco.integrations._averages import AVERAGES, Averages, by_class
-from diloco.integrations._batches import Batches
+from diloco._loop.batches import Batches
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.accelerate import parallel_size
-from diloco.integrations._handle import Copies, LearnerHandle
+from diloco._loop.handle import Copies, LearnerHandle
 from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._recover import first_step
-from diloco.integrations._share import LoaderShare, Share
+from diloco._loop.share import LoaderShare, Share
 from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
 from diloco.optimizer import DiLoCoOptimizer
 

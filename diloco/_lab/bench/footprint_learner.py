@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 
 from diloco._base.footprint import MOMENTS
-from diloco.integrations._handle import LearnerHandle
+from diloco._loop.handle import LearnerHandle
 from diloco.optimizer import DiLoCoOptimizer
 
 _STEP_S = 0.6

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from diloco.integrations._around import around
+from diloco._base.around import around
 from diloco.integrations._frameworks import accelerate
 from diloco.integrations._frameworks.library import Library, names_in
 

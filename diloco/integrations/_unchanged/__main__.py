@@ -15,7 +15,7 @@ from diloco.integrations._unchanged.devices import explain_wrapper, fit_devices
 from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
 from diloco.integrations._unchanged.lightning.hooks import LightningHooks
 from diloco.integrations._unchanged.loop.hooks import LoopHooks
-from diloco.integrations._unchanged.peers import leads_site
+from diloco._loop.peers import leads_site
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import group_wandb_runs
 

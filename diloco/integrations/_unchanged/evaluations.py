@@ -7,8 +7,8 @@ from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from diloco.integrations._around import around_all
-from diloco.integrations._handle import LearnerHandle
+from diloco._base.around import around_all
+from diloco._loop.handle import LearnerHandle
 
 
 class SyncMark:

@@ -9,8 +9,8 @@ from typing import Any
 from diloco._checkpoint.atomic import move, replacing
 from diloco._model.state.serialise import as_bytes, pack, unpack
 from diloco.integrations._averages import AVERAGES
-from diloco.integrations._handle import LearnerHandle
-from diloco.integrations._unchanged.plan import Plan
+from diloco._loop.handle import LearnerHandle
+from diloco._loop.plan import Plan
 
 _MISSED = (
     "training has ended without this learner. It evaluates and saves the last weights, but the script's folders lack "

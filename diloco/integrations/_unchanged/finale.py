@@ -7,10 +7,10 @@ import time
 from diloco._base.display.waiting import WaitLine
 from diloco._base.patience import PAUSE_S, Patience
 from diloco._base.rank_reports import report
-from diloco.integrations._handle import LearnerHandle
+from diloco._loop.handle import LearnerHandle
 from diloco.integrations._unchanged.evaluations import Evaluations
 from diloco.integrations._unchanged.final_state import FinalState
-from diloco.integrations._unchanged.plan import Plan
+from diloco._loop.plan import Plan
 from diloco.integrations._unchanged.script import UnchangedScript
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 10.0  # between two requests for the status, which may cross a slow link

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-from diloco.integrations._around import around
+from diloco._base.around import around
 
 
 def after_import(name: str, change: Callable[[Any], None]) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from diloco.integrations._around import replace
+from diloco._base.around import replace
 from diloco.integrations._unchanged.loop.source import is_installed
 from diloco.integrations._unchanged.step_uses import Use, uses_of
 

@@ -16,12 +16,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco._checkpoint.atomic import replace_text
-from diloco.integrations._around import around_all, undo_with
-from diloco.integrations._handle import Ranks
+from diloco._base.around import around_all, undo_with
+from diloco._loop.handle import Ranks
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
-from diloco.integrations._unchanged.peers import leads_site, site_directory
-from diloco.integrations._unchanged.seeds import Seeds
+from diloco._loop.peers import leads_site, site_directory
+from diloco._loop.seeds import Seeds
 from diloco.integrations._unchanged.turns import Turns
 
 _SAVERS = {

@@ -10,7 +10,7 @@ from typing import Any
 
 from diloco._base.config import variable
 from diloco._base.errors import logger
-from diloco.integrations._around import around_all
+from diloco._base.around import around_all
 
 
 def group_wandb_runs() -> None:

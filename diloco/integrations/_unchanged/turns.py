@@ -11,7 +11,7 @@ from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import log_warning
 from diloco._base.light import light
 from diloco._base.rank_reports import report
-from diloco.integrations._handle import Ranks
+from diloco._loop.handle import Ranks
 
 _ASK_EVERY_S = 0.1
 

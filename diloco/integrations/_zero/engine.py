@@ -16,7 +16,7 @@ from diloco._model.optim.inner_state import InnerReset, reset_inner_state
 from diloco._model.optim.kinds import ADAM, KINDS
 from diloco._model.parameters import Parameter
 from diloco._model.state.state import Recovery
-from diloco.integrations._around import around
+from diloco._base.around import around
 from diloco.integrations._zero.partitions import Partitions
 from diloco.integrations._zero.rows import Rows
 from diloco.integrations._zero.views import model_view, optimizer_view

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from diloco.integrations._around import around
+from diloco._base.around import around
 from diloco.integrations._zero.rows import ZeroPiece
 
 _AT_ONCE = 1 << 24  # elements

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from diloco.integrations._unchanged.attendance import Attendance
-from diloco.integrations._unchanged.first_learner import FirstLearner
+from diloco._loop.attendance import Attendance
+from diloco._loop.first_learner import FirstLearner
 
 
 class Site:

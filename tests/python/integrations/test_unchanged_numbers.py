@@ -13,13 +13,13 @@ import torch
 from torch import nn
 
 from diloco._model.state.serialise import as_bytes, pack, unpack
-from diloco.integrations._around import undo_with
+from diloco._base.around import undo_with
 from diloco.integrations._averages import Averages
 from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._unchanged.loop.source import training_loops
 from diloco.integrations._unchanged.loop.sums import EpochSums
 from diloco.integrations._unchanged.run_step import RunStep
-from diloco.integrations._unchanged.seeds import Seeds
+from diloco._loop.seeds import Seeds
 
 
 def draws(learner, rank, seed=lambda: None):

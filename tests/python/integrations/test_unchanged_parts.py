@@ -29,7 +29,7 @@ from diloco._launcher.shell.display import Display, Progress, share_of_plan
 from diloco._launcher.state.results import best_model
 from diloco._learner.data.identity import digests_of
 from diloco._learner.parts.ranks import Ranks
-from diloco.integrations._share import share_of
+from diloco._loop.share import share_of
 from diloco.integrations._unchanged.__main__ import _drop_api_advice
 from diloco.integrations._unchanged.devices import device_map_of_rank, explain_wrapper
 from diloco.integrations._unchanged.loop.counter import RunCounter, refuse_annealing_by_index, run_counter

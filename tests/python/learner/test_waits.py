@@ -18,7 +18,7 @@ from diloco._learner.parts import transfers
 from diloco._learner.recovery import from_donor
 from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.load import Replay
-from diloco.integrations._handle import LearnerHandle
+from diloco._loop.handle import LearnerHandle
 from diloco.learner import runtime_of
 from diloco.sim import LearnerSpec, VirtualCluster
 

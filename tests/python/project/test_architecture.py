@@ -108,4 +108,4 @@ def test_the_integrations_reach_a_learner_through_one_interface():
     insides = {"diloco._learner.runtime", "diloco._learner.parts.session"}
     modules = [module for module in FILES if within(module, ["diloco.integrations"])]
     found = [one for one in modules if "runtime_of" in FILES[one].read_text() or insides & set(imports(one))]
-    assert found == ["diloco.integrations._handle"]
+    assert found == ["diloco._loop.handle"]

@@ -313,7 +313,7 @@ def checkpointed(device, syncer):
 
     from diloco._learner.recovery.save import Copies
     from diloco._model.dtensor import local
-    from diloco.integrations._handle import LearnerHandle
+    from diloco._loop.handle import LearnerHandle
 
     def storages(tree):
         own = (local(one) for one in tensors_in(tree))

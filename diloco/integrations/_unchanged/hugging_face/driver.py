@@ -16,13 +16,13 @@ from transformers import EarlyStoppingCallback, TrainerCallback, optimization
 from transformers.trainer_utils import TrainOutput
 
 from diloco._checkpoint.atomic import replacing
-from diloco.integrations._around import around
-from diloco.integrations._batches import Batches
+from diloco._base.around import around
+from diloco._loop.batches import Batches
 from diloco.integrations._frameworks import transformers as framework
-from diloco.integrations._handle import LearnerHandle
+from diloco._loop.handle import LearnerHandle
 from diloco.integrations._trainer import POSITION, JoinedTrainer, unwrap_in_place
 from diloco.integrations._unchanged.finale import TrainerFinale
-from diloco.integrations._unchanged.plan import Plan
+from diloco._loop.plan import Plan
 from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.stretched import Stretched

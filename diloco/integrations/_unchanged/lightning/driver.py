@@ -15,15 +15,15 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import SequentialSampler
 
 from diloco.data import ShareLoader
-from diloco.integrations._around import around, replace
-from diloco.integrations._evaluation import on_global_weights
+from diloco._base.around import around, replace
+from diloco._loop.evaluation import on_global_weights
 from diloco.integrations._frameworks import lightning as framework
-from diloco.integrations._handle import LearnerHandle
-from diloco.integrations._tokens import tokens_or_samples
+from diloco._loop.handle import LearnerHandle
+from diloco._loop.tokens import tokens_or_samples
 from diloco.integrations._unchanged.finale import TrainerFinale
 from diloco.integrations._unchanged.lightning.missed_epoch import end_missed_epoch, savers_of
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
-from diloco.integrations._unchanged.plan import Plan, batches_of
+from diloco._loop.plan import Plan, batches_of
 from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.stretched import Stretched

@@ -10,12 +10,12 @@ from typing import Any
 
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
-from diloco.integrations._around import around_all
+from diloco._base.around import around_all
 from diloco.integrations._frameworks import lightning as framework
-from diloco.integrations._handle import LearnerHandle
+from diloco._loop.handle import LearnerHandle
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
-from diloco.integrations._unchanged.peers import leads_site
+from diloco._loop.peers import leads_site
 from diloco.integrations._unchanged.script import UnchangedScript
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
-from diloco.integrations._handle import LearnerHandle
-from diloco.integrations._unchanged.peers import last_metrics
+from diloco._loop.handle import LearnerHandle
+from diloco._loop.peers import last_metrics
 from diloco.integrations.lightning import is_a
 
 

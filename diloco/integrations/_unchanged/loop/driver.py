@@ -16,13 +16,13 @@ from diloco._base.rank_reports import report
 from diloco._learner.parts.loss import is_loss
 from diloco._model.dtensor import local, reshard
 from diloco._model.nested_optimizers import tensors_of
-from diloco.integrations._around import around
+from diloco._base.around import around
 from diloco.integrations._averages import AVERAGES, Averages
-from diloco.integrations._evaluation import on_global_weights
-from diloco.integrations._finish import finish
+from diloco._loop.evaluation import on_global_weights
+from diloco._loop.finish import finish
 from diloco.integrations._frameworks import accelerate as framework
-from diloco.integrations._handle import Copies, LearnerHandle
-from diloco.integrations._tokens import tokens_or_samples
+from diloco._loop.handle import Copies, LearnerHandle
+from diloco._loop.tokens import tokens_or_samples
 from diloco.integrations._trainer import unwrap_in_place, wrap_in_place
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.evaluations import SyncMark
@@ -31,12 +31,12 @@ from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.counter import refuse_annealing_by_index, run_counter
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.plateau import Plateau
-from diloco.integrations._unchanged.loop.schedule import Schedule, schedulers_of
+from diloco._loop.schedule import Schedule, schedulers_of
 from diloco.integrations._unchanged.loop.source import Extent, Statement, refusal, running_loops
 from diloco.integrations._unchanged.loop.sums import EpochSums
 from diloco.integrations._unchanged.loop.variables import Variables
-from diloco.integrations._unchanged.peers import is_next_in_line, leads_site
-from diloco.integrations._unchanged.plan import Plan, batches_of
+from diloco._loop.peers import is_next_in_line, leads_site
+from diloco._loop.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.optimizer import DiLoCoOptimizer
 
