@@ -12,6 +12,7 @@ from diloco._base import config, own_gpus
 from diloco._base.log_lines import print_lines
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._learner import exit, loader_workers
+from diloco._loop.seeds import seed_for_loop
 from diloco.sigterm import DELIVER_S, leave_before_sigkill, sigterm_is_free
 
 # With the default --stop-s, this and DELIVER_S stay below the 30 s before Slurm's SIGKILL. A longer one stretches both.
@@ -26,6 +27,7 @@ def prepare_process() -> None:
     grace_s = int(os.environ.get(config.GRACE_VARIABLE, 0))
     stretch = max(1.0, grace_s / _DEFAULT_STOP_S)
     loader_workers.shield()
+    seed_for_loop()
     if sigterm_is_free():
         leave_before_sigkill(grace_s if grace_s == WHILE_PROGRESSING_S else stretch * DELIVER_S, stretch * _MEET_S)
     faulthandler.register(config.STACKS_SIGNAL, 2)

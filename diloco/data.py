@@ -31,8 +31,8 @@ from diloco._learner.data.source import Data, Kind, Source, Tokens
 from diloco._learner.data.stream_share import StreamShare
 from diloco._learner.parts.session import Session
 from diloco._learner.recovery.positions import KeptPosition, Loader
+from diloco._loop.handle import Wrapper
 from diloco.learner import Learner, runtime_of
-from diloco.optimizer import DiLoCoOptimizer
 
 __all__ = ["ByFile", "ShareLoader", "share"]
 
@@ -167,7 +167,7 @@ class ShareLoader(Loader):
         """
         self._source.load(state_dict)
 
-    def attach(self, learner: DiLoCoOptimizer | Learner) -> None:
+    def attach(self, learner: Wrapper | Learner) -> None:
         """Continues this loader at the run's position, also after the first step.
 
         All ranks of an island call it. ValueError if the run leases another dataset under this name.
@@ -177,7 +177,7 @@ class ShareLoader(Loader):
         elif self.leases:
             raise ValueError("collective mode has no syncer that leases data; expected share=(index, count)")
 
-    def resume(self, learner: DiLoCoOptimizer | Learner, tokens: float | Callable[[Any], int] = 1) -> int:
+    def resume(self, learner: Wrapper | Learner, tokens: float | Callable[[Any], int] = 1) -> int:
         """Like attach(), but derives the position from the trained tokens if the run has no record of any dataset.
 
         That is so in a run of version 0.2. It returns how many samples of the share lie before the position. With
@@ -240,8 +240,8 @@ def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: 
     return LeasedFiles(data) if data.kind is Kind.FILES else LeasedSequence(data)
 
 
-def _session_of(learner: DiLoCoOptimizer | Learner) -> Session:
-    return runtime_of(learner.learner if isinstance(learner, DiLoCoOptimizer) else learner).session
+def _session_of(learner: Wrapper | Learner) -> Session:
+    return runtime_of(learner if isinstance(learner, Learner) else learner.learner).session
 
 
 def expect_read_ahead(loader: ShareLoader) -> None:

@@ -5,23 +5,28 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 
 from diloco._base.arguments import token_count
-from diloco._base.config import launched
+from diloco._base.config import launched, setting_texts, variable
 from diloco._base.errors import counted, log_warning, name_list, refused
 from diloco._learner.eager import eager
-from diloco._learner.options import Selection, takes_options
+from diloco._learner.options import OPTIONS, LearnerOptions, Selection, takes_options
 from diloco._learner.recovery.positions import Loader
 from diloco._learner.recovery.save import check, check_format, counters_only
 from diloco._learner.runtime import Runtime
+from diloco._loop.alone import Loop
+from diloco._loop.calls import LoopCalls
+from diloco._loop.in_run import LoopInRun
 from diloco._model.claimed import refuse_claimed
 from diloco._model.combined_optimizer import Several, clear_gradients, inner_optimizers
+from diloco._model.dtensor import local
 from diloco._model.nested_optimizers import (
     all_optimizers,
     groups_with_modes,
@@ -39,12 +44,18 @@ from diloco._model.values.masters import Masters, paired
 from diloco.learner import Learner, StepResult, disconnected_stats, runtime_of
 
 _MOST_BYPASSED = 32  # A script may warm its kernels up with fewer steps of the inner optimizer.
+_has_looped: list[None] = []  # It has an item once a loop of this process has joined a run.
 # Optimizers that are wrapped right now.
 _wrapped: weakref.WeakKeyDictionary[Optimizer, weakref.ref[DiLoCoOptimizer]] = weakref.WeakKeyDictionary()
 
 
-class DiLoCoOptimizer(Optimizer):
+class DiLoCoOptimizer(Optimizer, LoopCalls):
     """Wraps a torch optimizer and makes the process a learner. Use it in place of that optimizer.
+
+    Write the training loop with `steps()`, `epochs()` or `batches()`. The learner joins its run when that loop begins,
+    so a new run starts from the weights that the model has then. Without a launcher or a syncer's address, the loop
+    trains alone. `recover()`, `step()` and `learner` join too, on all ranks together, and the constructor does if it
+    has an address and no launcher.
 
     Schedulers, GradScaler, closures, hooks and checkpoints work on the wrapper. `param_groups`, `state` and `defaults`
     are the inner optimizer's own, and its other public methods, such as `train()` and `eval()`, are forwarded. Global
@@ -57,7 +68,8 @@ class DiLoCoOptimizer(Optimizer):
         model: The model, or pairs of name and tensor. It gives the parameters their names.
         syncer: The syncer's address, as for `Learner`.
         tokens: A function that returns the number of tokens of the current step. The alternative is to call
-            `add_tokens()` for every micro-batch. Without either, each step counts as one token.
+            `add_tokens()` for every micro-batch. Without either, a loop over a loader counts its samples, and any
+            other its steps.
         **options: The keyword arguments of `Learner`. Float32 master weights of a 16-bit model are usually found
             without `masters=` (docs/reference/optimizers.md).
     """
@@ -65,6 +77,7 @@ class DiLoCoOptimizer(Optimizer):
     _inner: Optimizer
     _learner: Learner | None
     _runtime: Runtime  # It is the learner's. A copy has neither a learner nor a runtime.
+    _to_join: tuple[Callable[[Selection], Learner], Masters] | None
     _names: dict[int, str]
     _model: Named
     _tokens: Callable[[], int] | None
@@ -80,7 +93,18 @@ class DiLoCoOptimizer(Optimizer):
         tokens: Callable[[], int] | None = None,
         **options: Any,
     ) -> None:
-        self._wrap(optimizer, model, tokens, lambda chosen: Learner(chosen, syncer, **options), options.get("masters"))
+        given = LearnerOptions.of(syncer, options)
+        setting_texts(given.settings, "a learner", OPTIONS)
+        has_address = syncer is not None or bool(variable("DILOCO_SYNCER"))
+        joins_later = given.join_timeout_s is None and (launched() or not has_address)
+        self._wrap(
+            optimizer,
+            model,
+            tokens,
+            lambda chosen: Learner(chosen, syncer, **options),
+            given.masters,
+            later=joins_later,
+        )
 
     def _wrap(
         self,
@@ -89,24 +113,21 @@ class DiLoCoOptimizer(Optimizer):
         tokens: Callable[[], int] | None,
         make_learner: Callable[[Selection], Learner],
         masters: Masters = None,
+        *,
+        later: bool = False,
     ) -> None:
         model = repeatable(model)
         refuse_claimed(tensor for _, tensor in named_tensors(model))
         optimizer = _checked_inner(optimizer)
         if tokens is not None and not callable(tokens):
             raise TypeError(f"tokens: expected a function that returns a step's number of tokens, got {tokens!r}")
-        parameters = of_optimizer(model, optimizer, paired(model, masters, optimizer))
-        if optimizer.state:
-            to_train_mode(optimizer)  # Eval mode could not be undone once joining has replaced the weights.
         self._adopt_inner(optimizer)
         self._model, self._rated = model, rated(optimizer)[0]
-        self._tokens = tokens
-        self._learner = make_learner(Selection(model, parameters))
-        self._runtime = runtime_of(self._learner)
-        self._runtime.attach(optimizer, masters)
-        self._reset = InnerReset(optimizer, self._runtime.replica.weights.copies.of)
-        ours = {id(p) for p in tensors_of(optimizer)}
-        self._names = {id(p.tensor) if id(p.tensor) in ours else id(p.in_model): p.name for p in parameters}
+        self._tokens, self._to_join = tokens, (make_learner, masters)
+        if later:
+            of_optimizer(model, optimizer, paired(model, masters, optimizer))  # It raises if the two do not fit.
+        else:
+            self._join()
         me = weakref.ref(self)
         for one in inner_optimizers(optimizer):
             _wrapped[one] = me
@@ -115,11 +136,53 @@ class DiLoCoOptimizer(Optimizer):
                 continue  # a wrapper that has not called Optimizer.__init__
             self._handles.append(one.register_step_post_hook(partial(_was_stepped, me)))
 
+    def _join(self) -> None:
+        """Makes the learner, unless that is done or this wrapper trains alone."""
+        if self._to_join is None:
+            return
+        (make_learner, masters), model, optimizer = self._to_join, self._model, self._inner
+        parameters = of_optimizer(model, optimizer, paired(model, masters, optimizer))
+        if optimizer.state:
+            to_train_mode(optimizer)  # Eval mode could not be undone once joining has replaced the weights.
+        self._learner, self._to_join = make_learner(Selection(model, parameters)), None
+        self._runtime = runtime_of(self._learner)
+        self._runtime.attach(optimizer, masters)
+        self._reset = InnerReset(optimizer, self._runtime.replica.weights.copies.of)
+        ours = {id(p) for p in tensors_of(optimizer)}
+        self._names = {id(p.tensor) if id(p.tensor) in ours else id(p.in_model): p.name for p in parameters}
+        while self._early_reports:
+            self._learner.report(*self._early_reports.popitem())
+
+    def _join_in_step(self) -> None:
+        """Joins, and drops the step's gradients if they belong to other weights than the run's."""
+
+        def sample() -> list[list[Any]]:
+            return [local(one.detach()).flatten()[:8].tolist() for one in tensors_of(self._inner)]
+
+        before = sample()
+        self._join()
+        if any(self._runtime.session.ranks.gather(sample() != before)):
+            self.zero_grad()
+
+    def _make_loop(self, keep: dict[str, Stateful], options: dict[str, Any], variables: list[object]) -> Loop:
+        if self._learner is None and (self._to_join is None or not launched() or _has_looped):
+            if self._to_join and launched():
+                text = "only the script's first loop belongs to the run. The later ones train in this learner alone"
+                log_warning("trains-alone", text)
+            self._to_join = None
+            return Loop()
+        if not runtime_of(self.learner).session.syncer:
+            raise ValueError("collective mode has no syncer to divide a loop; expected one range() on all ranks")
+        _has_looped.append(None)
+        model = self._model if isinstance(self._model, nn.Module) else nn.Module()
+        return LoopInRun(self, model, keep, options, variables)
+
     def _adopt_inner(self, optimizer: Optimizer) -> None:
         # Optimizer.__init__ is not called. It would give the wrapper groups and state of its own, which would differ
         # from the inner optimizer's after the first load.
         self._inner = optimizer
-        self._learner = None
+        self._learner = self._to_join = None
+        self._early_reports: dict[str, float | torch.Tensor] = {}  # from before it has joined
         self._names = {}
         self._tokens = None
         self._pending_tokens = 0
@@ -210,6 +273,8 @@ class DiLoCoOptimizer(Optimizer):
         # This code runs right after a training step, with cold CPU caches, so every line is about ten times as slow as
         # in a microbenchmark.
         call = eager()
+        if self._loop is not None and self._loop.is_idle:
+            return None if closure is None else closure()
         closure, initialising = call(self._begin_step, closure)
         try:
             # Called with as few arguments as possible: not every optimizer outside torch takes a closure.
@@ -235,6 +300,8 @@ class DiLoCoOptimizer(Optimizer):
         Returns the closure to use, and whether the call only makes the optimizer allocate its state, as checkpoint
         tools do. Such a call does not count as a step.
         """
+        if self._to_join is not None:
+            self._join_in_step()
         runtime = None if self._learner is None else self._runtime
         may_only_save = runtime is not None and (runtime.session.closed or runtime.replica.weights.are_aside)
         if may_only_save and not (closure or self._inner.state) and is_initialising_call(self.param_groups, None):
@@ -275,7 +342,7 @@ class DiLoCoOptimizer(Optimizer):
         """Reports the step to the learner, which may stage and adopt, and resets the state of refused parameters."""
         self._runtime.is_mid_step, self._stepping, self._bypassed_in_a_row = True, False, 0
         try:
-            if self._lacks_outer_state:
+            if self._lacks_outer_state and self._loop is None:
                 self._warn_of_dropped_work()
             result = self._runtime.step(self._take_tokens(), self._lr())
         finally:
@@ -315,6 +382,8 @@ class DiLoCoOptimizer(Optimizer):
         if self._counts_tokens:
             tokens, self._pending_tokens = self._pending_tokens, 0
             return tokens
+        if self._loop is not None:
+            return self._loop.take_tokens()
         if not self._warned_of_tokens:
             self._warned_of_tokens = True
             log_warning(
@@ -342,25 +411,29 @@ class DiLoCoOptimizer(Optimizer):
         """Reports a named figure, such as the held-out loss of the global weights; see Learner.report()."""
         if self._learner is not None:
             self._learner.report(name, value)
+        elif self._to_join is not None:
+            self._early_reports[name] = value
 
     # ---- the learner ----
 
     @property
     def learner(self) -> Learner:
+        """This process's learner. It joins the run if it has not yet."""
+        self._join()
         if self._learner is None:
-            raise RuntimeError(
-                "this DiLoCoOptimizer is a copy and takes no part in a run; wrap an optimizer to join one"
-            )
+            raise RuntimeError("this DiLoCoOptimizer is a copy or trains alone, and takes no part in a run")
         return self._learner
 
     @property
     def progress(self) -> float:
         """The share of the token budget that is spent, from 0 to 1. See `Learner.progress`."""
+        self._join()
         return 0.0 if self._learner is None else self._learner.progress
 
     @property
     def finished(self) -> bool:
         """Whether the token budget is spent. Then leave the loop and call `close(finish=True)`."""
+        self._join()
         return self._learner is not None and self._learner.finished
 
     def recover(
@@ -381,7 +454,7 @@ class DiLoCoOptimizer(Optimizer):
 
     def global_weights(self) -> AbstractContextManager[None]:
         """A context manager that swaps the global weights into the model. See `Learner.global_weights`."""
-        return self.learner.global_weights()
+        return nullcontext() if self._learner is None else self._learner.global_weights()
 
     def stats(self) -> dict[str, Any]:
         """Returns `Learner.stats()`, and under `stepped_directly` the inner steps that bypassed the wrapper."""
@@ -394,12 +467,15 @@ class DiLoCoOptimizer(Optimizer):
         With `finish`, it waits until this learner's updates are merged, and leaves the global weights in the model. See
         `Learner.close`.
         """
+        if self._to_join is not None and not finish:
+            self._to_join = None
+        self._join()
         if self._learner is not None:
             self._learner.close(flush_s, finish=finish)
-            for handle in self._handles:
-                handle.remove()
-            for one in inner_optimizers(self._inner):
-                _wrapped.pop(one, None)
+        for handle in self._handles:
+            handle.remove()
+        for one in inner_optimizers(self._inner):
+            _wrapped.pop(one, None)
 
     def __enter__(self) -> DiLoCoOptimizer:
         return self
@@ -428,6 +504,7 @@ class DiLoCoOptimizer(Optimizer):
 
     def _load_outer_state_dict(self, own: dict[str, Any]) -> None:
         first = True
+        self._join()
         if self._learner is not None:
             self._learner.load_state_dict(own)
             first = self._learner.rank == 0
@@ -442,13 +519,15 @@ class DiLoCoOptimizer(Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Returns the inner optimizer's state, with `Learner.state_dict()` under the key "diloco".
 
+        It lacks that key once a loop over `steps()`, `epochs()` or `batches()` has begun, which recovers by itself.
         `torch.load` reads it with `weights_only=True`.
         """
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)
         state = without_numpy(dict(self._inner.state_dict()))
-        state["diloco"] = self._outer_state_dict()
-        if self._learner is not None:
+        if self._loop is None:
+            state["diloco"] = self._outer_state_dict()
+        if self._loop is None and self._learner is not None:
             state["diloco"]["names"] = names_in_order(self._inner, self._names)
             state["diloco"]["masters"] = list(self._runtime.replica.weights.copies.places)
         for post_hook in self._optimizer_state_dict_post_hooks.values():
@@ -466,14 +545,15 @@ class DiLoCoOptimizer(Optimizer):
         for pre_hook in self._optimizer_load_state_dict_pre_hooks.values():
             changed = pre_hook(self, state_dict)
             state_dict = state_dict if changed is None else changed
-        own = state_dict.pop("diloco", None)
+        if (own := state_dict.pop("diloco", None)) is not None:
+            self._join()
         if self._learner is None:
             self._inner.load_state_dict(state_dict)
         else:
             self._load_inner(state_dict, own)
         if own is not None:
             self._load_outer_state_dict(own)
-        elif self._learner is not None:
+        elif self._learner is not None or self._to_join is not None:
             self._lacks_outer_state = True  # Loading outer_state() before the next step clears this.
         for hook in self._optimizer_load_state_dict_post_hooks.values():
             hook(self)
@@ -525,9 +605,10 @@ class DiLoCoOptimizer(Optimizer):
 def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
     """Counts a step of an inner optimizer that has bypassed its wrapper. A few are sent with the wrapper's next one."""
     opt = wrapper()
-    if opt is None or opt._stepping or opt._learner is None or opt._learner.closed:
+    if opt is None or opt._stepping or (opt._to_join is None if opt._learner is None else opt._learner.closed):
         return
-    opt._runtime.replica.weights.trust()
+    if opt._learner is not None:
+        opt._runtime.replica.weights.trust()
     opt._stepped_directly += 1
     opt._bypassed_in_a_row += 1
     if opt._bypassed_in_a_row >= _MOST_BYPASSED:
@@ -559,9 +640,9 @@ def _check_one(optimizer: Any) -> None:
     other = _wrapped.get(optimizer)
     holder = other() if other is not None else None
     if holder is not None:
+        whose = f", by learner '{holder._learner.learner_id}'" if holder._learner else ""
         raise ValueError(
-            f"this {type(optimizer).__name__} is wrapped already, by learner '{holder.learner.learner_id}'; "
-            "use that DiLoCoOptimizer, or close() it first"
+            f"this {type(optimizer).__name__} is wrapped already{whose}; use that DiLoCoOptimizer, or close() it first"
         )
 
 

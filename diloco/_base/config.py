@@ -21,6 +21,7 @@ OWN_SETTINGS = ("staging_bytes", "staging_threads", "device_buffer_bytes")  # Le
 GRACE_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"  # the seconds that torchrun leaves between SIGTERM and SIGKILL
 GPUS_VARIABLE = "LEARNER_GPUS"  # those that the launcher has given to a learner on this host, as CUDA names them
 LOCKSTEP_VARIABLE = "LEARNER_IN_LOCKSTEP"  # The launcher sets it from the status with which it starts a script.
+JOINED_VARIABLE = "LEARNER_AT_JOINED_SITE"
 STACKS_SIGNAL = signal.SIGRTMIN + 7  # makes a launched process log its stacks; scripts use SIGUSR1 and SIGUSR2
 # Variables that are no settings: the arguments of a learner, and what the build and the tests read.
 _OTHER_VARIABLES = (

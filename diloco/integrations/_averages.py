@@ -51,6 +51,8 @@ class Averages(FrameworkState):
     It leaves out what the run synchronises. Tensors that never change, such as a teacher's, take no room.
     """
 
+    belongs_to_weights = True
+
     def __init__(self, roots: Callable[[], Mapping[str, Any]], model: nn.Module, optimizer: Optimizer) -> None:
         self._roots, self._model, self._optimizer = roots, model, optimizer
         self._first: dict[str, Any] | None = None  # samples by path, once training has begun

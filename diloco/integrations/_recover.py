@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from diloco._loop.handle import LearnerHandle
 from diloco._model.state.state import FrameworkState, Stateful
 from diloco.data import ShareLoader
-from diloco._loop.handle import LearnerHandle
 from diloco.optimizer import DiLoCoOptimizer
 
 

@@ -11,20 +11,20 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
+from diloco._base.around import around, replace
 from diloco._base.config import launched
 from diloco._learner.template.hints import hints_of
+from diloco._loop.batches import Batches
+from diloco._loop.handle import Copies, LearnerHandle
+from diloco._loop.share import LoaderShare, Share
 from diloco._model.dtensor import reshard
 from diloco._model.state.state import FrameworkState
 from diloco.data import ShareLoader
-from diloco._base.around import around, replace
 from diloco.integrations._averages import AVERAGES, Averages, by_class
-from diloco._loop.batches import Batches
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.accelerate import parallel_size
-from diloco._loop.handle import Copies, LearnerHandle
 from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._recover import first_step
-from diloco._loop.share import LoaderShare, Share
 from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
 from diloco.optimizer import DiLoCoOptimizer
 

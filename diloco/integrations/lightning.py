@@ -16,23 +16,23 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from diloco._base.around import around
 from diloco._base.config import launched
 from diloco._base.errors import Advised
 from diloco._learner.parts.loss import is_loss
+from diloco._loop.finish import checked_limit, finish
+from diloco._loop.handle import Copies, LearnerHandle
+from diloco._loop.share import LoaderShare, Share, checked, refuse_equal_batches, share_of
+from diloco._loop.tokens import count_tokens as count_tokens
 from diloco._model.dtensor import reshard
 from diloco.data import ShareLoader, expect_read_ahead
-from diloco._base.around import around
 from diloco.integrations._averages import AVERAGES, Averages, by_class
-from diloco._loop.finish import checked_limit, finish
 from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._frameworks.library import missing
-from diloco._loop.handle import Copies, LearnerHandle
 from diloco.integrations._lightning_state import CallbackStates
 from diloco.integrations._output import claim_folder
 from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._recover import first_step
-from diloco._loop.share import LoaderShare, Share, checked, refuse_equal_batches, share_of
-from diloco._loop.tokens import count_tokens as count_tokens
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 

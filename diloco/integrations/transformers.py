@@ -17,15 +17,15 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from diloco._base.errors import Advised, log_warning
 from diloco._base.around import around
+from diloco._base.errors import Advised, log_warning
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import checked_limit, finish
+from diloco._loop.handle import LearnerHandle
+from diloco._loop.share import Share, checked, refuse_equal_batches
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.library import missing
-from diloco._loop.handle import LearnerHandle
 from diloco.integrations._output import claim_folder
-from diloco._loop.share import Share, checked, refuse_equal_batches
 from diloco.integrations._trainer import JoinedTrainer, refuse_unsupported, unwrapped
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer

@@ -258,6 +258,8 @@ std::span<const CodeInfo> codes_table() {
       {"refused-parameters", kOther, "The script trains tensors that the run cannot synchronise, so its model would lack their training.",
        "Change what the message names. [Added parameters](learners.md#added-parameters) and [frozen "
        "tensors](learners.md#frozen-tensors) have the rules."},
+      {"refused-loop", kOther, "The script's loop cannot be divided among the learners, so its model would be wrong.",
+       "Change the line that the message names."},
       {"refused-loss", kQuality, "The learner's loss has stayed several times that of most others, so it has been taken out of the run.",
        "Check its tokenizer and files. If its data or the scale of its loss differ by design, give `diloco ctl run1 set outliers=warn`. "
        "Then give `diloco ctl run1 readmit ID`, and start it again."},

@@ -98,12 +98,6 @@ def _with_own_directory(program: list[str]) -> list[str]:
     return [word.replace("{learner_dir}", own) for word in program]
 
 
-def _joining_its_trainer(program: list[str], joined: bool) -> list[str]:
-    """Returns the command that runs an unchanged script inside the adapter of --trainer."""
-    os.environ.setdefault("PYTHONHASHSEED", "0")  # Scripts number their labels and words in the order of a set.
-    return ["-P", "-m", "diloco.integrations._unchanged", "joined" if joined else "first", *program]
-
-
 def _wait_for_syncer(client: SyncerClient, by_service: bool) -> Status | None:
     """Waits until the syncer can give a learner the run's weights, and returns its status, or None after a timeout."""
     deadline, shards = time.monotonic() + _WAIT_FOR_SYNCER_S, [one.rpartition(":") for one in client.address.split(",")]
@@ -193,7 +187,7 @@ def main() -> int:
     task, failed_at = task_of(program, view), 0.0
     has_finished = of_this_learner() and reports.has_finished(task)
     folder = _run_directory().of_timeline(view.timeline) if joined else _run_directory()
-    must_end_script = "--trainer" in own and name.endswith("-0") and folder.unfinished_script.exists()
+    must_end_script = name.endswith("-0") and folder.unfinished_script.exists()
     if in_pod and must_end_script and view.spent:  # The syncer's pod would not wait for the script.
         _say(coded("files-not-kept", _ENDED_WITHOUT_POD))
         return NEVER_AGAIN
@@ -218,6 +212,8 @@ def main() -> int:
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", 0)) for one in ("hang", "stop", "alone"))
         os.environ[config.GRACE_VARIABLE] = str(WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s))
         os.environ[config.LOCKSTEP_VARIABLE] = "1" if view.lockstep else ""
+        os.environ[config.JOINED_VARIABLE] = "1" if joined else ""
+        os.environ.setdefault("PYTHONHASHSEED", "0")  # Scripts number their labels and words in the order of a set.
         watchdog = Watchdog(
             client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)
         )
@@ -225,7 +221,7 @@ def main() -> int:
             claim_gpus()
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
-            program = _joining_its_trainer(program, joined) if "--trainer" in own else program
+            program = ["-P", "-m", "diloco.integrations._unchanged", *program] if "--trainer" in own else program
             saved = _run_directory().saved / (f"{name}.{hosts.rank}" if hosts.rank else name)
             with mirrored_in(saved, lost_files.set) if in_pod else nullcontext():
                 code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)

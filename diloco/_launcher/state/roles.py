@@ -52,7 +52,7 @@ def survey(options: LaunchOptions) -> FoundOnDisk:
         joined_state=bool(options.site and options.directory.timelines()),
         rescued_weights=bool(rescue_links(options)),
         wants_snapshot=wants_snapshot,
-        unfinished_script=options.trainer and options.learners > 0 and folder.unfinished_script.exists(),
+        unfinished_script=options.learners > 0 and folder.unfinished_script.exists(),
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import seed as seed_python  # Under --trainer, the modules' own functions note that the script has seeded.
 from typing import Any, TypeVar
@@ -21,14 +21,14 @@ def seed_generators(seed: int) -> None:
     seed_numpy(seed % 2**32)
 
 
-def reseed(generator: object) -> None:
-    """Seeds a generator of any library from Python's global one. It leaves other objects alone."""
+def reseed(generator: object, bits: Callable[[int], int] = random.getrandbits) -> None:
+    """Seeds a generator of any library, by default from Python's global one. It leaves other objects alone."""
     if isinstance(generator, torch.Generator):
-        generator.manual_seed(random.getrandbits(32))
+        generator.manual_seed(bits(32))
     elif isinstance(generator, random.Random | np.random.RandomState):
-        generator.seed(random.getrandbits(32))
+        generator.seed(bits(32))
     elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(random.getrandbits(32)).state
+        generator.bit_generator.state = type(generator.bit_generator)(bits(32)).state
 
 
 @contextmanager

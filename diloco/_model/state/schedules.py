@@ -75,7 +75,7 @@ def advance(shared: Mapping[str, Any], made: Mapping[str, int], stored_step: int
         counts_every_step = abs(then - stored_step) <= 1  # A count from inside a step lacks that step.
         due = step + max(0, then - stored_step) if counts_every_step else then * step // max(1, stored_step)
         more.append((one, due - getattr(one, "last_epoch", then)))
-    _step_together(more)
+    step_together(more)
 
 
 def _counters(shared: Mapping[str, Any]) -> dict[str, Any]:
@@ -83,7 +83,8 @@ def _counters(shared: Mapping[str, Any]) -> dict[str, Any]:
     return {name: one for name, one in found.items() if one and not hasattr(one, "_follows_the_run")}
 
 
-def _step_together(counts: list[tuple[Any, int]]) -> None:
+def step_together(counts: list[tuple[Any, int]]) -> None:
+    """Makes so many steps of each scheduler."""
     with warnings.catch_warnings(action="ignore"):  # about steps before the optimizer's first
         for step in range(max((count for _, count in counts), default=0)):
             for scheduler, count in counts:
@@ -117,7 +118,7 @@ def _replay(schedulers: dict[str, Any], theirs: dict[str, Any]) -> bool:
     """Repeats the steps of changed schedulers if it can, because most derive a rate from the last one."""
     if any(getattr(one, "last_epoch", None) != 0 or hasattr(one, "_follows_the_run") for one in schedulers.values()):
         return False
-    _step_together([(one, theirs[name].get("last_epoch", 0)) for name, one in schedulers.items()])
+    step_together([(one, theirs[name].get("last_epoch", 0)) for name, one in schedulers.items()])
     return True
 
 

@@ -40,6 +40,7 @@ class FrameworkState(ABC):
     """An own object that an integration adds. It is alike on all ranks, and never makes a script fail."""
 
     has_ended = False  # Once the framework has finished its training, a later launch begins a new stage.
+    belongs_to_weights = False  # whether such a stage gets it all the same
     is_recovered = _has_warned = False
 
     @abstractmethod

@@ -10,10 +10,10 @@ from typing import Any
 from torchtitan.components.checkpointer.base import DATALOADER
 from torchtitan.trainer import Trainer
 
+from diloco._base.around import around
 from diloco._base.config import variable
 from diloco._base.errors import logger
 from diloco._learner.template.hints import hints_of
-from diloco._base.around import around
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import finish
 from diloco._loop.handle import LearnerHandle

@@ -1,7 +1,4 @@
-"""Runs the script: python -P -m diloco.integrations._unchanged first|joined [-m] SCRIPT ARGUMENT ...
-
-The first argument says whether the learner is at the run's first site or at one that has joined.
-"""
+"""Runs the script: python -P -m diloco.integrations._unchanged [-m] SCRIPT ARGUMENT ..."""
 
 from __future__ import annotations
 
@@ -11,11 +8,11 @@ import runpy
 import sys
 
 from diloco._base.errors import logger, without_api_advice
+from diloco._loop.peers import leads_run
 from diloco.integrations._unchanged.devices import explain_wrapper, fit_devices
 from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
 from diloco.integrations._unchanged.lightning.hooks import LightningHooks
 from diloco.integrations._unchanged.loop.hooks import LoopHooks
-from diloco._loop.peers import leads_site
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import group_wandb_runs
 
@@ -40,10 +37,10 @@ def _drop_api_advice(record: logging.LogRecord) -> bool:
 
 
 def main() -> None:
-    site, *program = sys.argv[1:]
+    program = sys.argv[1:]
     logger.addFilter(_drop_api_advice)
     group_wandb_runs()
-    script = UnchangedScript(is_first=site == "first" and leads_site())
+    script = UnchangedScript(is_first=leads_run())
     fit_devices()
     HuggingFaceHooks(script)
     LightningHooks(script)

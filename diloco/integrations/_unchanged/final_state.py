@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from diloco._checkpoint.atomic import move, replacing
-from diloco._model.state.serialise import as_bytes, pack, unpack
-from diloco.integrations._averages import AVERAGES
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.plan import Plan
+from diloco._model.state.serialise import as_bytes, pack, unpack
+from diloco.integrations._averages import AVERAGES
 
 _MISSED = (
     "training has ended without this learner. It evaluates and saves the last weights, but the script's folders lack "

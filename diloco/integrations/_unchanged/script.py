@@ -13,15 +13,15 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from diloco._base.around import around_all, undo_with
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco._checkpoint.atomic import replace_text
-from diloco._base.around import around_all, undo_with
 from diloco._loop.handle import Ranks
+from diloco._loop.peers import leads_site, mark_finished, mark_unfinished, site_directory
+from diloco._loop.seeds import Seeds
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
-from diloco._loop.peers import leads_site, site_directory
-from diloco._loop.seeds import Seeds
 from diloco.integrations._unchanged.turns import Turns
 
 _SAVERS = {
@@ -64,11 +64,9 @@ class UnchangedScript:
         self._trains_alone = False
         self.saves, self.view = 0, ""
         self._is_leader, self._pid = variable("RANK", "0") == "0", os.getpid()
-        run = site_directory()
-        self.records = records = run.script_results
-        self._unfinished = run.unfinished_script
+        self.records = records = site_directory().script_results
         if leads_site():
-            self.mark_unfinished()
+            mark_unfinished()
         self.outputs = Outputs(self.folder, records / "copies")
         self._turns = Turns(records, self.folder.name, is_leader=self._is_leader, goes_last=leads_site())
         self._result_file = records / f"{self.folder.name}.json"
@@ -143,16 +141,9 @@ class UnchangedScript:
         with suppress(OSError):
             replace_text(self._result_file, json.dumps(self._result), durable=False)
 
-    def mark_unfinished(self) -> None:
-        """Tells a later launch that the site's first learner must run its script, even if nothing is left to train."""
-        with suppress(OSError):
-            self.records.mkdir(exist_ok=True)
-            self._unfinished.touch()
-
     def _mark_finished(self) -> None:
         if self._is_leader and leads_site():
-            with suppress(OSError):
-                self._unfinished.unlink()
+            mark_finished()
 
     def _watch_savers(self, names: list[str], module: Any) -> None:
         for name in names:

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from diloco._base.around import around_all
 from diloco._base.config import variable
 from diloco._base.errors import logger
-from diloco._base.around import around_all
 
 
 def group_wandb_runs() -> None:

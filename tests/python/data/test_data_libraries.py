@@ -10,9 +10,9 @@ from readers import Life, Tally, written_off
 from stream_ranks import continued, island, job, samples
 
 from diloco._learner.data.origin import Origin
-from diloco.data import ShareLoader, begin_at
-from diloco._loop.share import share_of
 from diloco._loop.plan import share_for
+from diloco._loop.share import share_of
+from diloco.data import ShareLoader, begin_at
 
 datasets = pytest.importorskip("datasets")
 LENGTHS = [80 + 7 * (file % 6) for file in range(41)]

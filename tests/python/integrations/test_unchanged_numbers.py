@@ -12,23 +12,22 @@ import pytest
 import torch
 from torch import nn
 
-from diloco._model.state.serialise import as_bytes, pack, unpack
 from diloco._base.around import undo_with
+from diloco._loop.seeds import Seeds
+from diloco._model.state.serialise import as_bytes, pack, unpack
 from diloco.integrations._averages import Averages
 from diloco.integrations._outside import with_outside_parameters
 from diloco.integrations._unchanged.loop.source import training_loops
 from diloco.integrations._unchanged.loop.sums import EpochSums
 from diloco.integrations._unchanged.run_step import RunStep
-from diloco._loop.seeds import Seeds
 
 
-def draws(learner, rank, seed=lambda: None):
+def draws(learner, rank, seed=None):
     """Returns what a script draws from each of its generators, before training and in it."""
     with ExitStack() as hooks:
         undo_with(hooks)
-        seeds, dataset = Seeds(), SimpleNamespace(rng=random.Random(0))
-        seed()
-        generators = (random, np.random, np.random.default_rng(), dataset.rng)
+        seeds, dataset = Seeds(), SimpleNamespace(rng=random.Random(0) if seed else np.random.default_rng())
+        generators = (random, np.random, np.random.default_rng(seed and seed()), dataset.rng)
         before = [torch.rand(()).item(), *(one.random() for one in generators)]
         seeds.set_apart(learner, rank, dataset)
         return before, [torch.rand(()).item(), *(one.random() for one in generators)]
@@ -43,6 +42,7 @@ def test_learners_and_ranks_draw_alike_only_until_they_train(other):
 def test_ranks_that_the_script_has_seeded_alike_stay_alike():
     def seed():
         torch.manual_seed(42), random.seed(42), np.random.seed(42)
+        return 42
 
     assert draws("a", 0, seed) == draws("a", 1, seed) and not {*draws("a", 0, seed)[1]} & {*draws("b", 0, seed)[1]}
 

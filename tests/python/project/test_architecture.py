@@ -104,8 +104,8 @@ def test_no_two_classes_of_a_core_call_each_other(core):
     TopologicalSorter(arrows).prepare()
 
 
-def test_the_integrations_reach_a_learner_through_one_interface():
+def test_the_loops_and_the_integrations_reach_a_learner_through_one_interface():
     insides = {"diloco._learner.runtime", "diloco._learner.parts.session"}
-    modules = [module for module in FILES if within(module, ["diloco.integrations"])]
+    modules = [module for module in FILES if within(module, ["diloco.integrations", "diloco._loop"])]
     found = [one for one in modules if "runtime_of" in FILES[one].read_text() or insides & set(imports(one))]
     assert found == ["diloco._loop.handle"]

@@ -15,8 +15,8 @@ from diloco._checkpoint.store import Store, Writer
 from diloco._learner.recovery import donor
 from diloco._learner.recovery.rounded import rounded_entries
 from diloco._learner.recovery.save import Copies
-from diloco._model.state.serialise import Rounded, as_bytes, pack, stream, unpack
 from diloco._loop.handle import LearnerHandle
+from diloco._model.state.serialise import Rounded, as_bytes, pack, stream, unpack
 from diloco.learner import runtime_of
 
 

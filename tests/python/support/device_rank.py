@@ -312,8 +312,8 @@ def checkpointed(device, syncer):
     from torch.utils._python_dispatch import TorchDispatchMode
 
     from diloco._learner.recovery.save import Copies
-    from diloco._model.dtensor import local
     from diloco._loop.handle import LearnerHandle
+    from diloco._model.dtensor import local
 
     def storages(tree):
         own = (local(one) for one in tensors_in(tree))

@@ -20,8 +20,8 @@ import diloco
 from diloco._base import shard_status
 from diloco._launcher.core.view import QUIET_S, REUSE_S
 from diloco._launcher.sites import polling
-from diloco.cli import app
 from diloco._loop.handle import LearnerHandle
+from diloco.cli import app
 
 RUN = {"preset": "none", "sync_every": 4, "num_fragments": 4, "overlap_steps": 1, "heartbeat_interval_s": 0.05}
 

@@ -11,23 +11,20 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from torch.optim.lr_scheduler import ReduceLROnPlateau
-from transformers import EarlyStoppingCallback, TrainerCallback, optimization
+from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_utils import TrainOutput
 
-from diloco._checkpoint.atomic import replacing
 from diloco._base.around import around
+from diloco._checkpoint.atomic import replacing
 from diloco._loop.batches import Batches
-from diloco.integrations._frameworks import transformers as framework
 from diloco._loop.handle import LearnerHandle
+from diloco._loop.plan import Plan
+from diloco._loop.schedule import Schedule, first_values, follows_metric
+from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._trainer import POSITION, JoinedTrainer, unwrap_in_place
 from diloco.integrations._unchanged.finale import TrainerFinale
-from diloco._loop.plan import Plan
 from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
-from diloco.integrations._unchanged.stretched import Stretched
-
-_FOLLOW_A_METRIC = (ReduceLROnPlateau, getattr(optimization, "GreedyLR", ReduceLROnPlateau))
 
 
 class HuggingFaceDriver(TrainerCallback):
@@ -40,6 +37,7 @@ class HuggingFaceDriver(TrainerCallback):
         self._joined, self._script, self._step = joined, script, step
         self._counted_at: int | None = -1  # the step of the last evaluation, if that has counted for the patience
         self._best_to_beat: float | None = None
+        self._schedule: Schedule | None = None
         self._own_step: int | None = None  # of a checkpoint that a learner has written
         self._max_steps, self._trains = joined.trainer.args.max_steps, False
         framework.make_short_steps(joined.trainer)
@@ -71,7 +69,7 @@ class HuggingFaceDriver(TrainerCallback):
         Under a larger budget the checkpoint's scheduler is ahead of the run, and could not step back.
         """
         if not self._joined.trainer.is_deepspeed_enabled:  # whose engine loads the scheduler
-            stretch(self._joined.trainer)
+            self._take_schedule()
         load(checkpoint)
         if checkpoint and Path(checkpoint, POSITION).exists():  # A learner has named it after its own steps.
             number = Path(checkpoint).name.rpartition("-")[2]
@@ -98,14 +96,20 @@ class HuggingFaceDriver(TrainerCallback):
         for one in (self, callback):
             trainer.remove_callback(one)
         unwrap_in_place(trainer.optimizer)
-        if isinstance(trainer.lr_scheduler, Stretched):
-            trainer.lr_scheduler = trainer.lr_scheduler.release()
+        if self._schedule:
+            self._schedule.release()
+
+    def _take_schedule(self) -> None:
+        trainer = self._joined.trainer
+        own = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)  # accelerate wraps DeepSpeed's
+        if not (follows_metric(own) or (self._schedule and self._schedule.scheduler is own)):
+            self._schedule = Schedule(own, first_values(trainer.optimizer), is_smooth=trainer._created_lr_scheduler)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         steps, own = state.global_step, self._own_step
         if steps_of_epoch := math.ceil(self._plan.per_epoch / self._plan.accumulated):
             state.num_train_epochs = math.ceil(self._plan.steps / steps_of_epoch)  # The Trainer sees only a stream.
-        stretch(self._joined.trainer)
+        self._take_schedule()
         self._learner = LearnerHandle(self._joined.wrapper())
         self._learner.follow_run()
         self._plan.resume(_epochs_read(state.epoch or 0.0, self._plan.per_epoch), steps)
@@ -199,10 +203,10 @@ class HuggingFaceDriver(TrainerCallback):
             count(args, shown, *more, **named)
 
     def _follow(self, state: Any) -> None:
-        plan, scheduler = self._plan, self._joined.trainer.lr_scheduler
+        plan = self._plan
         state.epoch, state.max_steps = plan.position, max(plan.steps, state.global_step + 1)
-        if isinstance(scheduler, Stretched):
-            scheduler.go_to(plan.step)
+        if self._schedule:
+            self._schedule.go_to(plan.step)
 
     def _evaluate(self, evaluate: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         """Evaluates, and ends the whole run if a callback of the learner that decides stops because of the result."""
@@ -246,13 +250,3 @@ def uses_epochs(trainer: Any) -> bool:
     has_hook = any(getattr(kind, "on_epoch_end", None) is not TrainerCallback.on_epoch_end for kind in own)
     args = trainer.args
     return has_hook or args.eval_strategy != "no" or "epoch" in (args.save_strategy, args.logging_strategy)
-
-
-def stretch(trainer: Any) -> None:
-    """Replaces the Trainer's scheduler by one that follows the run. A second call does nothing."""
-    if not isinstance(trainer.lr_scheduler, (Stretched, *_FOLLOW_A_METRIC)):
-        own = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)  # accelerate wraps DeepSpeed's
-        stretched = Stretched(own, trainer.optimizer, is_smooth=trainer._created_lr_scheduler)
-        trainer.lr_scheduler = trainer.callback_handler.lr_scheduler = stretched
-        if trainer.is_deepspeed_enabled and trainer.model_wrapped.lr_scheduler is not None:
-            trainer.model_wrapped.lr_scheduler = stretched

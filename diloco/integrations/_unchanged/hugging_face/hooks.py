@@ -6,14 +6,14 @@ from collections.abc import Callable, Sized
 from typing import Any
 
 from diloco._base import config
-from diloco._base.errors import log_warning
 from diloco._base.around import around_all
-from diloco.integrations._frameworks import transformers as framework
+from diloco._base.errors import log_warning
 from diloco._loop.handle import LearnerHandle
-from diloco.integrations._unchanged.devices import ranks_of_learner
-from diloco.integrations._unchanged.imports import after_import
 from diloco._loop.peers import data_of_run, leads_site
 from diloco._loop.plan import share_for
+from diloco.integrations._frameworks import transformers as framework
+from diloco.integrations._unchanged.devices import ranks_of_learner
+from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import keep_apart, skip_pushes

@@ -14,19 +14,19 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import SequentialSampler
 
-from diloco.data import ShareLoader
 from diloco._base.around import around, replace
 from diloco._loop.evaluation import on_global_weights
-from diloco.integrations._frameworks import lightning as framework
 from diloco._loop.handle import LearnerHandle
+from diloco._loop.plan import Plan, batches_of
+from diloco._loop.schedule import Schedule, first_values
 from diloco._loop.tokens import tokens_or_samples
+from diloco.data import ShareLoader
+from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._unchanged.finale import TrainerFinale
 from diloco.integrations._unchanged.lightning.missed_epoch import end_missed_epoch, savers_of
 from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
-from diloco._loop.plan import Plan, batches_of
 from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
-from diloco.integrations._unchanged.stretched import Stretched
 from diloco.integrations.lightning import DiLoCoCallback, data_ranks, is_a, set_global_step
 
 _OWN_STEP = "diloco_step"  # in a checkpoint
@@ -44,6 +44,7 @@ class LightningDriver(DiLoCoCallback):
         self._epochs: _Epochs | None = None
         self._has_global_weights = self._has_missed_end = self._stops_early = False
         self._validations = 0
+        self._schedules: list[tuple[Any, Schedule]] = []  # with Lightning's configuration of each
         self._loaded_at: tuple[Any, Any] = {}, {}  # the epochs and the batches of a checkpoint
         self._lifted: list[tuple[Any, str, int]] = []
         self._own_step: int | None = None  # of a checkpoint that a learner has written
@@ -77,13 +78,14 @@ class LightningDriver(DiLoCoCallback):
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         super().on_fit_start(trainer, pl_module)
+        firsts = {optimizer: first_values(optimizer) for optimizer in trainer.optimizers}
         for config in trainer.lr_scheduler_configs:
             is_torchs = isinstance(config.scheduler, LRScheduler)
             if is_a(config.scheduler, "ReduceLROnPlateau") or (config.interval == "epoch" and not is_torchs):
                 continue
             if not (is_torchs and pl_module.automatic_optimization):
                 raise _refusal("a scheduler that the module steps itself. Let Lightning step one of torch's")
-            config.scheduler = Stretched(config.scheduler, config.scheduler.optimizer)
+            self._schedules.append((config, Schedule(config.scheduler, firsts[config.scheduler.optimizer])))
 
     def _join(self, trainer: Any, pl_module: Any) -> None:
         super()._join(trainer, pl_module)
@@ -223,9 +225,8 @@ class LightningDriver(DiLoCoCallback):
         assert self._epochs is not None
         trainer, plan, length = self._trainer, self._plan, self._epochs.length
         epoch = plan.step * plan.accumulated // length if plan.budget and length else trainer.current_epoch
-        for config in trainer.lr_scheduler_configs:
-            if isinstance(config.scheduler, Stretched):
-                config.scheduler.go_to((plan.step if config.interval == "step" else epoch) // config.frequency)
+        for config, schedule in self._schedules:
+            schedule.go_to((plan.step if config.interval == "step" else epoch) // config.frequency)
         if plan.is_done:
             trainer.should_stop, trainer.fit_loop.min_epochs, trainer.fit_loop.epoch_loop.min_steps = True, None, None
             self._finish(trainer, trainer.lightning_module)

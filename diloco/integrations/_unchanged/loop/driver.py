@@ -11,32 +11,31 @@ from typing import Any
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from diloco._base.around import around
 from diloco._base.errors import coded
 from diloco._base.rank_reports import report
 from diloco._learner.parts.loss import is_loss
+from diloco._loop.evaluation import on_global_weights
+from diloco._loop.finish import finish, prepare_end
+from diloco._loop.handle import Copies, LearnerHandle
+from diloco._loop.peers import is_next_in_line, leads_run, leads_site, mark_unfinished
+from diloco._loop.plan import Plan, batches_of
+from diloco._loop.schedule import LoopSchedule, first_values, schedulers_of
+from diloco._loop.tokens import tokens_or_samples
 from diloco._model.dtensor import local, reshard
 from diloco._model.nested_optimizers import tensors_of
-from diloco._base.around import around
 from diloco.integrations._averages import AVERAGES, Averages
-from diloco._loop.evaluation import on_global_weights
-from diloco._loop.finish import finish
 from diloco.integrations._frameworks import accelerate as framework
-from diloco._loop.handle import Copies, LearnerHandle
-from diloco._loop.tokens import tokens_or_samples
 from diloco.integrations._trainer import unwrap_in_place, wrap_in_place
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.evaluations import SyncMark
-from diloco.integrations._unchanged.finale import Finale
 from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.counter import refuse_annealing_by_index, run_counter
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.plateau import Plateau
-from diloco._loop.schedule import Schedule, schedulers_of
 from diloco.integrations._unchanged.loop.source import Extent, Statement, refusal, running_loops
 from diloco.integrations._unchanged.loop.sums import EpochSums
 from diloco.integrations._unchanged.loop.variables import Variables
-from diloco._loop.peers import is_next_in_line, leads_site
-from diloco._loop.plan import Plan, batches_of
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -82,8 +81,9 @@ class LoopDriver:
         is_size = partial(self._sums.is_size, loops[0])
         refuse_annealing_by_index(loops[0], lambda one: is_size([one]), has_epochs=len(extent.epochs) > 1)
         self._variables, self._may_swallow_errors = Variables(loops, extent), loops[-1].may_swallow_errors()
-        schedulers = schedulers_of(prepared, accelerator._schedulers)
-        self._schedules = [Schedule(one, prepared, extent.epochs.start, self._batches) for one in schedulers]
+        schedulers = schedulers_of(prepared, [one.scheduler for one in accelerator._schedulers])
+        first = first_values(prepared)
+        self._schedules = [LoopSchedule(one, first, extent.epochs.start, self._batches) for one in schedulers]
         self._engine = (
             accelerator.deepspeed_engine_wrapped.engine if accelerator.distributed_type == "DEEPSPEED" else None
         )
@@ -101,7 +101,6 @@ class LoopDriver:
         self._optimizer.recover(data=batches.loader, shared=shared, own=own)
         self._plan.begin(self._learner)
         self._plan.set_apart(script.seeds)
-        self._finale = Finale(script, self._plan, self._learner)
         self._follow()
         self._plateau = Plateau(self._variables.history)
         self._catch_up = CatchUp(
@@ -278,7 +277,7 @@ class LoopDriver:
         if is_short and not is_premature:
             self._learner.warn("stopped-within-sync", f"the run goes on without this learner: {_SHORT_PLATEAU}")
         if self.is_open:
-            self._finale.prepare(early=not is_cut_short, waits=False)
+            prepare_end(self._plan, self._learner, early=not is_cut_short, waits=False)
             finish(self._optimizer, self._model, None)
         if is_cut_short and leads_site():
             raise SystemExit(f"--trainer cannot go on: {_CUT_SHORT}")
@@ -332,7 +331,7 @@ class LoopDriver:
     def _stands_in(self) -> bool:
         """Returns whether this learner's files may be the only complete ones, and says so."""
         if is_away := is_next_in_line(self._learner):
-            self._script.mark_unfinished()  # The first may never have started.
+            mark_unfinished()  # The first may never have started.
             self._learner.warn(
                 "files-not-kept",
                 "training ends while the site's first learner is away. Unless that one returns, the script's last "
@@ -344,7 +343,7 @@ class LoopDriver:
         counted = self._extent.counted + self._inherited + self._own
         is_at_limit = bool(self._plan.budget) and counted >= self._extent.batches  # It will leave.
         if self.is_open and (self._plan.is_done or is_at_limit):
-            self._finale.prepare(early=not self._plan.is_done)
+            prepare_end(self._plan, self._learner, early=not self._plan.is_done, waits=leads_run())
             self._skips_rest = not (leads_site() or self._learner.ranks.of_leader(self._stands_in))
             finish(self._optimizer, self._model, None)
             self._is_idle = True

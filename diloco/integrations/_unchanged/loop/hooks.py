@@ -8,15 +8,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from diloco._base.config import variable
 from diloco._base.around import around_all
+from diloco._base.config import variable
+from diloco._loop.peers import leads_site
 from diloco.integrations._trainer import unwrapped
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.loop.driver import LoopDriver
 from diloco.integrations._unchanged.loop.file_calls import FileCalls
 from diloco.integrations._unchanged.loop.files import Files, bypass
 from diloco.integrations._unchanged.loop.source import FORM, Statement, refusal, running_loops, training_loops
-from diloco._loop.peers import leads_site
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.optimizer import DiLoCoOptimizer
 

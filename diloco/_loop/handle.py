@@ -1,0 +1,156 @@
+"""The interface of a learner for loops and integrations, for all that `DiLoCoOptimizer` does not offer publicly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, Protocol
+
+from diloco._base.around import around
+from diloco._learner.parts.ranks import Ranks as Ranks
+from diloco._learner.parts.trained import earlier_tokens
+from diloco._learner.recovery.save import Copies as Copies
+from diloco._model.state.state import FrameworkState, Stateful
+from diloco.learner import Learner, runtime_of
+
+
+class Wrapper(Protocol):
+    """What a loop needs of a `DiLoCoOptimizer`."""
+
+    @property
+    def learner(self) -> Learner: ...
+    @property
+    def param_groups(self) -> list[dict[str, Any]]: ...
+    def global_weights(self) -> AbstractContextManager[None]: ...
+    def close(self, flush_s: float | None = None, *, finish: bool = False) -> None: ...
+
+
+class LearnerHandle:
+    """Gives an integration access to the learner of an optimizer. It has no state, so make one where you need it.
+
+    Attributes:
+        learner_id: The learner's name in the run.
+        ranks: Exchanges values among the learner's processes.
+    """
+
+    def __init__(self, optimizer: Wrapper) -> None:
+        self._runtime = runtime_of(optimizer.learner)
+        self._session, self._state = self._runtime.session, self._runtime.replica.state
+        self.learner_id, self.ranks = self._session.learner_id, self._session.ranks
+
+    # ---- this learner ----
+
+    @property
+    def closed(self) -> bool:
+        return self._session.closed
+
+    @property
+    def steps(self) -> int:
+        """The steps that this process has made."""
+        return self._session.progress.steps
+
+    @property
+    def last_tokens(self) -> int:
+        """The tokens of all ranks in the last step."""
+        return self._session.progress.recent[-1]
+
+    @property
+    def has_trained_before(self) -> bool:
+        """Whether recovery has found that an earlier process has trained under this learner's id."""
+        return self._session.progress.trained_before > 0
+
+    def warn(self, code: str, text: str) -> None:
+        self._session.warn(code, text)
+
+    def warn_only_while(self, muted: str, applies: Callable[[], bool]) -> None:
+        """Drops the learner's own warnings with the code `muted` whenever `applies` returns False."""
+        around(self._session, "warn", lambda warn, code, text: (code != muted or applies()) and warn(code, text))
+
+    def describe(self, setting: str, value: str) -> None:
+        """Adds a setting of the script to those that the run compares among learners and with the last start."""
+        self._session.described[setting] = value
+
+    def show_local_weights(self, shows: bool) -> None:
+        """Chooses whether the next `global_weights()` leaves the learner's own weights in the model."""
+        self._runtime.replica.weights.shows_local = shows
+
+    # ---- the run ----
+
+    def budget(self) -> tuple[int, int]:
+        """Returns the run's tokens, and its budget or 0. Lost work lowers the tokens."""
+        return self._session.budget()
+
+    def scheduled_tokens(self) -> tuple[int, int]:
+        """Is like budget(), but the tokens never decrease."""
+        return self._runtime.scheduled_tokens()
+
+    def versions(self) -> list[Any]:
+        """Returns the version of each fragment that the learner has adopted. Other ranks than 0 get none."""
+        return list(self._session.native.stats()["versions"]) if self.ranks.rank == 0 else []
+
+    def status(self) -> dict[str, Any]:
+        """Asks the syncer for the run's status. Raises ConnectionError if it does not answer."""
+        return self._session.status()
+
+    def stop_early(self) -> None:
+        """Tells all learners that the script has ended the run. It does not wait, and only rank 0's call counts."""
+        self._session.native.stop_early()
+
+    def has_stopped_early(self) -> bool:
+        """Returns whether the syncer has told of any learner's stop_early(). Only rank 0 knows."""
+        return self._session.native.has_stopped_early()
+
+    def earlier_tokens(self) -> int:
+        """Asks the syncer for the tokens of earlier processes under this learner's id. All ranks call it together."""
+        return self.ranks.of_leader(lambda: earlier_tokens(self._session))
+
+    def donate(self) -> bool:
+        """Answers a request for optimizer state while training pauses. Returns False if it has none to answer."""
+        return self._runtime.donate_between_steps()
+
+    # ---- recovery and checkpoints ----
+
+    def follow_run(self) -> None:
+        """Declares that the run's progress drives every learner's schedule and end. Call it before recovery.
+
+        Then a restart repeats no schedule, a learner may have no step left to make, and none waits for another before
+        its first step.
+        """
+        self._runtime.starting_over.dismiss()
+        self._runtime.expects_steps, self._state.donors_will_step = False, True
+
+    def resume_at(self, step: int, shared: Mapping[str, Stateful] | None = None) -> None:
+        """Notes that the framework has loaded the optimizer's state from its own checkpoint of that step.
+
+        If it has loaded the `shared` objects too, the learner offers them to others.
+        """
+        self._runtime.resumed(step)
+        if shared is not None:
+            self._state.shared = shared
+
+    def framework_states(self) -> dict[str, FrameworkState]:
+        """Returns those of the `own` objects of `recover()` that an integration has added."""
+        return {name: one for name, one in self._state.own.items() if isinstance(one, FrameworkState)}
+
+    def save_framework_states(self) -> None:
+        """Stores them at once, so that a kill cannot outdate them. All ranks call it together."""
+        if (checkpointer := self._runtime.closing.checkpointer) and self.framework_states() and not self.closed:
+            checkpointer.save_own(list(self.framework_states()), wait=True)
+
+    def save_with(self, copies: Copies) -> None:
+        """Chooses which copies of the weights the optimizer's `state_dict()` and `outer_state()` contain."""
+        self._runtime.copies = copies
+
+    @contextmanager
+    def saving(self, copies: Copies | None = None) -> Iterator[None]:
+        """Does what save_with() does within the block.
+
+        By default the copies are on the host. A large learner has none, because its unmerged updates are outdated a
+        step later, and the run repeats lost work.
+        """
+        before, usual = self._runtime.copies, Copies.NONE if self._state.economises else Copies.ON_THE_HOST
+        self.save_with(usual if copies is None else copies)
+        try:
+            yield
+        finally:
+            self.save_with(before)

@@ -1,0 +1,115 @@
+"""Which learner has which role, and how the learners of a script end together."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from diloco._base import shard_status
+from diloco._base.config import JOINED_VARIABLE, key_files, launched, variable
+from diloco._base.patience import RECOVERY_S
+from diloco._checkpoint.run_directory import RunDirectory
+from diloco._loop.handle import LearnerHandle
+
+
+def site_directory() -> RunDirectory:
+    """Returns the directory that has the folders of this site's learners. Without the launcher, none can be written."""
+    own = variable("DILOCO_LEARNER_DIR")
+    return RunDirectory(Path(own).parents[1] if own else Path(os.devnull))
+
+
+def mark_unfinished() -> None:
+    """Tells a later launch that the site's first learner must run its script, even if nothing is left to train."""
+    with suppress(OSError):
+        site_directory().script_results.mkdir(exist_ok=True)
+        site_directory().unfinished_script.touch()
+
+
+def mark_finished() -> None:
+    with suppress(OSError):
+        site_directory().unfinished_script.unlink()
+
+
+def data_of_run() -> list[dict[str, Any]]:
+    """Asks the syncer for its records of datasets. It needs no learner."""
+    answers = shard_status.ask(variable("DILOCO_SYNCER"), RECOVERY_S, key_files(None, None), need_all=True)
+    return list(shard_status.joined(answers).get("data", ()))
+
+
+def leads_site() -> bool:
+    """Returns whether this is the first learner of its site. One that no launcher has started is."""
+    return variable("DILOCO_SHARE", "0/1").startswith("0/")
+
+
+def leads_run() -> bool:
+    """Returns whether this is the first learner of the first site, which finishes last."""
+    return launched() and leads_site() and not variable(JOINED_VARIABLE)
+
+
+def is_next_in_line(learner: LearnerHandle) -> bool:
+    """Returns whether all earlier learners of the site are away without having finished."""
+    stem, _, index = learner.learner_id.rpartition("-")
+    earlier = {f"{stem}-{one}" for one in range(int(index))}
+    with suppress(OSError, ValueError):
+        rows = learner.status()["learners"]
+        return all(row["state"] == "gone" and not row["finished"] for row in rows if row["id"] in earlier)
+    return False
+
+
+def last_metrics(learner: LearnerHandle) -> dict[str, float]:
+    """Returns the last value that any learner has reported for each metric. All ranks call it together."""
+
+    def ask() -> dict[str, float]:
+        with suppress(OSError, ValueError):
+            return {name: one["value"] for name, one in learner.status()["figures"].items() if one["value"] is not None}
+        return {}
+
+    return learner.ranks.of_leader(ask)
+
+
+class EarlyStop:
+    """Passes one script's decision to stop on to all learners. Heartbeats carry it through every shard.
+
+    Of a site's connected learners, only the first decides. Each evaluates at a slightly different moment, so the first
+    of many to lose its patience would do so sooner than the script alone. The decision holds for the same `plan` until
+    the script has run to its end, so that a script which fails after its stop does not train on when it is repeated.
+
+    Attributes:
+        is_repeat: Whether the site had decided before this process began.
+        is_wished: Whether rank 0 alone has found a reason to stop, which look() then passes on to the other ranks.
+    """
+
+    def __init__(self, learner: LearnerHandle, plan: str) -> None:
+        self._learner = learner
+        self.is_due, self.is_wished, self._decides = False, False, leads_site()
+        self.look()
+        self._plan, self._file = plan, site_directory().unfinished_script
+        self.is_repeat = self._learner.ranks.of_leader(self._is_recorded)
+        if self.is_repeat:
+            self.announce()
+
+    def is_ours_to_decide(self) -> bool:
+        """Returns whether this learner's script may end the run. All ranks call it together."""
+        self._decides = self._decides or self._learner.ranks.of_leader(lambda: is_next_in_line(self._learner))
+        return self._decides
+
+    def announce(self) -> None:
+        self.is_due = True
+        if self.is_ours_to_decide():
+            self._learner.stop_early()
+            with suppress(OSError), self._file.open("r+") as file:
+                file.write(self._plan)
+                file.truncate()
+
+    def look(self) -> None:
+        """Updates `is_due` without waiting for the syncer. All ranks call it together."""
+        self.is_due = self.is_due or self._learner.ranks.of_leader(
+            lambda: self.is_wished or self._learner.has_stopped_early()
+        )
+
+    def _is_recorded(self) -> bool:
+        with suppress(OSError, ValueError):
+            return self._file.read_text() == self._plan
+        return False

@@ -1,0 +1,333 @@
+"""How much the script would train alone, and how much of that all learners together have done."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Iterator
+from itertools import islice
+from statistics import fmean
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from diloco._base.config import variable
+from diloco._checkpoint.run_directory import of_this_learner
+from diloco._learner.data.origin import Origin
+from diloco._learner.data.spans import Spans
+from diloco._learner.data.stream_traits import files_of, node_of
+from diloco._loop.attendance import Attendance
+from diloco._loop.batches import Batches
+from diloco._loop.first_learner import FirstLearner
+from diloco._loop.handle import LearnerHandle
+from diloco._loop.peers import EarlyStop, data_of_run
+from diloco._loop.seeds import Seeds
+from diloco._loop.share import LoaderShare
+from diloco.data import begin_at, description_of, ends_epoch, expect_read_ahead, origin_of, share
+
+_MEASURED_BATCHES = 64
+
+
+def share_for(dataset: Any) -> LoaderShare:
+    """Returns how a dataset is divided. With leases an epoch has every sample once, however fast each learner is.
+
+    Leases cannot take a stream that the script has split by node, or continue one that the run has in fixed shares.
+    """
+    if not isinstance(dataset, IterableDataset):
+        return "lease"
+    order = f"{files_of(dataset)} files"
+    places = (at for one in data_of_run() if one["order"].startswith(order) for at, *_ in one["places"])
+    return share() if node_of(dataset) is not None or any(at >> 32 for at in places) else "lease"
+
+
+def batches_of(plain: Any, ranks: tuple[int, int]) -> Batches:
+    dataset = getattr(plain, "dataset", None)
+    return Batches(plain, dataset, getattr(plain, "sampler", None), share_for(dataset), 0, ranks)
+
+
+class Plan:
+    """Gives a script its batches, and measures the run's progress.
+
+    It counts in batches of this learner's size. Every answer is the same on all ranks.
+
+    Attributes:
+        steps: How many the script would make alone. They may be infinite.
+        progress: The share of those that all learners have done. It waits while lost work is made up for.
+        uses_epochs: Whether the script may evaluate or save after an epoch. If not, its first learner may miss some.
+    """
+
+    def __init__(
+        self,
+        batches: Batches,
+        steps: float,
+        epochs: float,
+        accumulated: int,
+        tokens_of: Callable[[Any], int],
+        limit: int = 0,
+    ) -> None:
+        """Plans for so many `steps` or `epochs`, whichever end first. A `limit` cuts epochs to so many batches."""
+        self._batches, self.accumulated, self.tokens_of = batches, accumulated, tokens_of
+        self.loader = batches.loader
+        self.dataset, self.per_epoch = batches.dataset, batches.per_epoch
+        self._samples = self.loader.batch_size * self.loader.ranks[1]  # of a batch
+        self._stream = copy.copy(self.dataset) if isinstance(self.dataset, IterableDataset) else None  # at its start
+        if epochs <= 0 or (steps == math.inf and not self.per_epoch):
+            raise ValueError("expected max_steps, or epochs of a dataset with a length; limit the script's steps")
+        of_epochs = epochs * math.ceil(self.per_epoch / accumulated) if self.per_epoch else math.inf
+        self._total = steps * accumulated if steps < of_epochs else epochs * self.per_epoch
+        self.steps: float = fewer if (fewer := min(steps, of_epochs)) == math.inf else math.ceil(fewer)
+        self._epochs, self.limit, self._counts_steps = epochs, limit, steps < of_epochs
+        self._has_resumed, self._skipped = False, 0.0  # the batches before the checkpoint from which the run has begun
+        self.uses_epochs = True
+        self._is_exact = steps >= of_epochs and self._stream is None and epochs % 1 == 0  # The leases tell the end.
+        self._own = self._stepped = self._tokens = 0  # Of this process: batches, those in a step, and their tokens.
+        self._last_batches = 0  # of the last step
+        self._estimate = self.progress = 0.0
+        self._epoch_of_held: int | None = None  # while a batch is read ahead
+        self._endless = self._without_end()
+        self.has_begun, self._first = False, FirstLearner()
+        begin_at(self.loader, Origin())
+
+    def resume(self, epochs: float, steps: float) -> None:
+        """Lets a new run begin where the script's checkpoint stands. Call it before the learner recovers.
+
+        The `epochs` name the samples. With a limit on the steps, they count only if they agree with the `steps`, which
+        they do not if the size of a batch has changed. A run that has trained keeps its own position.
+        """
+        self._has_resumed, batches = steps > 0, steps * self.accumulated
+        agree = abs(epochs * self.per_epoch - batches) <= int(epochs) * self.accumulated
+        if self.per_epoch and not self.limit and (agree or not self._counts_steps):
+            batches = epochs * self.per_epoch
+        if self._has_resumed:
+            samples = round(batches * self._samples / self._batches.repeats)
+            begin_at(self.loader, Origin(samples, batches / self._total))
+
+    def begin(self, learner: LearnerHandle) -> None:
+        """Notes where the run stands. Call it once the learner has recovered."""
+        self._learner = learner
+        learner.describe("batches of a step", str(self.accumulated))
+        self._first_tokens, self.budget = learner.ranks.of_leader(learner.budget)
+        self.name = f"{self.stage} {self.steps} {self.budget}"
+        self.early_stop, self.has_begun = EarlyStop(learner, self.name), True
+        self._origin = origin_of(self.loader)
+        self._skipped = self._in_batches(self._origin.samples)
+        self._first_read, self._steps_seen = self._read(), learner.steps
+        is_measured = self._stream is not None and not self._batches.are_prompts and not self.budget
+        self._stream_tokens = learner.ranks.of_leader(self._measure_stream) if is_measured else 0.0
+        self._measure(self._first_tokens)
+        if self._has_resumed and not self._first_tokens:
+            self._check_start()
+        self._epoch_of_step = self.whole_epochs
+        self._announce_epoch()
+        number = int(self._shared(self.whole_epochs))
+        first = int(self._skipped / (self.limit or self.per_epoch or math.inf) + 1e-6)
+        self.attendance = Attendance(learner, f"{self.stage} {self.limit}", number, self._shared(self.position), first)
+        if not self.budget and self.steps < math.inf:
+            if self._stream is not None and self._batches.are_prompts:
+                raise ValueError(
+                    "the tokens of generated text cannot be foreseen, so a stream of prompts has no known end; "
+                    "expected --max-tokens, or a dataset that is loaded without streaming"
+                )
+            learner.describe("planned samples", f"{self._total * self._samples / self._batches.repeats:,.0f}")
+            if self._stream is None and self._total > self.per_epoch / 1e6 > 0:  # A count of steps has no epochs.
+                learner.describe("planned epochs", f"{self._total / self.per_epoch:.3g}")
+            if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
+                tokens = self._stream_tokens * (self._total - self._skipped)
+                learner.describe("planned tokens of the whole run", f"{tokens:.3g}")
+
+    @property
+    def text_for_seeds(self) -> str:
+        """It differs between learners, and after a restart."""
+        return f"{self._learner.learner_id} {self._first_tokens}"
+
+    def set_apart(self, seeds: Seeds) -> None:
+        """Gives this learner random numbers of its own."""
+        seeds.set_apart(self.text_for_seeds, self._batches.rank, self.dataset)
+
+    def _check_start(self) -> None:
+        if self.is_done:
+            raise ValueError(
+                "the script's checkpoint is at the end of its training, so a new run has nothing to do. Give the "
+                "script more epochs or steps, or do not let it resume"
+            )
+        if not (self.progress or self._learner.has_trained_before):
+            raise ValueError(
+                "expected all learners to resume from the script's checkpoint, and another has begun the run without "
+                "it. Give every site that checkpoint, and launch again with a new --out"
+            )
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yields the rest of the epoch, or else the next one.
+
+        A restart may find nothing left of its epoch, and the Trainer would take that for the end of the data.
+        """
+        before = self._own
+        for _ in range(2):
+            if self._own == before and not (self.has_begun and self.is_done):
+                for batch in self._batches.rest_of_epoch():
+                    self._count_batch(self.loader.epoch)
+                    yield batch
+
+    def endless(self) -> Iterator[Any]:
+        """Returns the batches of all epochs. `whole_epochs` rises as soon as the last batch of one is taken."""
+        return self._endless
+
+    def any_batch(self) -> Any:
+        """Returns a batch that does not count as read."""
+        plain = self._batches.plain
+        return next(iter(plain if self._stream is None else self._start_of_stream()))
+
+    def after_step(self) -> None:
+        """Follows the run. A GradScaler may have skipped the step, whose tokens then count for the next."""
+        if self._learner.steps > self._steps_seen:
+            self._steps_seen, self._tokens = self._learner.steps, self._tokens + self._learner.last_tokens
+        batches, self._stepped = self._own - self._stepped, self._own
+        if self.accumulated == 1 < batches == self._last_batches:  # The script accumulates by hand.
+            self._learner.describe("batches of a step", str(batches))
+        self._last_batches = batches
+        self._measure(self._learner.budget()[0])
+        self.early_stop.look()
+        self.attendance.after_step(self._shared(self.position))
+        if self._stream is None:  # The run does not know the length of a stream.
+            self._keep_epochs_together()
+
+    def end(self) -> None:
+        """Notes that this learner trains no further."""
+        self._first.announce(math.inf)
+        self.attendance.end(self._shared(self.position))
+
+    def steps_of(self, batches: int) -> int:
+        """Returns how many steps of so many batches the run has made. An epoch's short last step counts as one."""
+        filling = -self.per_epoch % (batches if batches == self.accumulated else 1)
+        return int(round(self.read + self.whole_epochs * filling, 3) // batches)
+
+    @property
+    def steps_per_learner(self) -> int:
+        """An even part of the run's steps, by which a learner that has missed the end numbers its last checkpoint."""
+        return self.steps_of(self.accumulated) // share()[1]
+
+    @property
+    def owes_evaluation(self) -> bool:
+        """Whether the next step is to end an epoch of the script, since the run has ended one without this learner."""
+        return self.attendance.owes_evaluation and not self.is_done
+
+    @property
+    def stage(self) -> str:
+        """A text that changes with the dataset and when the run goes back, but not when it is taken over."""
+        timeline, run = variable("DILOCO_RUN_ID").partition(".")[0], of_this_learner()  # Only --listen makes one.
+        return f"{timeline or (run.returns() if run else '')} {description_of(self.loader)}"
+
+    @property
+    def epoch(self) -> float:
+        return self._read() / self.per_epoch if self._stream is None else float(self.loader.epoch)
+
+    @property
+    def position(self) -> float:
+        """Like `epoch`, but an epoch is over once this learner has left it, even if others still read its end."""
+        return float(max(self.whole_epochs, self.epoch))
+
+    @property
+    def whole_epochs(self) -> int:
+        return self.loader.epoch if self._epoch_of_held is None else self._epoch_of_held
+
+    @property
+    def script_epoch(self) -> int:
+        """The run's epoch as the script numbers it, which a limit changes."""
+        return int(self._of_script(self.whole_epochs))
+
+    @property
+    def read(self) -> float:
+        """About how many batches all learners have taken."""
+        return round(self._estimate, 6) + self._own - self._stepped
+
+    @property
+    def step(self) -> float:
+        """The step of the script's schedule that the run has reached."""
+        if self.steps == math.inf:
+            return self.read / self.accumulated
+        return step if (step := round(self.progress * self.steps, 6)) < self.steps else self.steps - 1
+
+    @property
+    def steps_done(self) -> int:
+        """The steps after which the script alone would have come as far as the run."""
+        return int(self.step if self.steps == math.inf else min(self.steps, round(self.progress * self.steps)))
+
+    @property
+    def has_read_all(self) -> bool:
+        if self.budget:
+            return False
+        return self.whole_epochs >= self._epochs or (self._is_exact and self._read() >= self._total)
+
+    @property
+    def is_done(self) -> bool:
+        is_estimated = bool(self.budget) or not self._is_exact
+        return self.early_stop.is_due or self.has_read_all or (is_estimated and self.progress >= 1)
+
+    def _count_batch(self, epoch: int) -> None:
+        if self.has_begun:
+            self.attendance.enter(int(self._shared(epoch)))
+        self._own += 1
+
+    def _shared(self, epochs: float) -> float:
+        """Converts the loader's epochs to those that all learners' scripts share. A stream has none without a limit."""
+        return self._of_script(epochs) if self.uses_epochs and (self.limit or self._stream is None) else 0
+
+    def _of_script(self, epochs: float) -> float:
+        return self.read / self.limit if self.limit else epochs
+
+    def _announce_epoch(self) -> None:
+        self._first.announce(self._epoch_of_step if self.uses_epochs else math.inf)
+
+    def _keep_epochs_together(self) -> None:
+        self._announce_epoch()
+        self._epoch_of_step = self.whole_epochs
+        if (self.budget or self._total > self.per_epoch) and not self.is_done:
+            self._first.wait_if_ahead(self.epoch, self._learner)
+
+    def _measure(self, tokens: int) -> None:
+        """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""
+        since = (tokens - self._first_tokens) * self._own / self._tokens if self._tokens else 0
+        read = max(self._read(), self._first_read + since)
+        if self._stream_tokens:
+            read = self._skipped + tokens / self._stream_tokens
+        self._estimate = max(self._estimate, read)
+        if self.budget:  # It is for the rest of the schedule.
+            spent = tokens / self.budget
+            self.progress = max(self.progress, spent + self._origin.progress * max(0, 1 - spent))
+        else:
+            self.progress = max(self.progress, read / self._total)
+
+    def _without_end(self) -> Iterator[Any]:
+        if self._stream is not None:  # Only its next batch shows whether a stream has ended.
+            expect_read_ahead(self.loader)
+        while True:
+            batches = iter(self.loader)
+            held = list(islice(batches, 1))
+            while held:
+                reads_ahead = self._stream is not None or ends_epoch(self.loader)
+                epoch = self.loader.epoch
+                held += islice(batches, reads_ahead)
+                self._epoch_of_held = epoch if held[1:] else None
+                self._count_batch(epoch)
+                yield held.pop(0)
+                held += islice(batches, not reads_ahead)
+
+    def _in_batches(self, samples: int) -> float:
+        return samples * self._batches.repeats / self._samples
+
+    def _read(self) -> float:
+        if self._stream is not None:
+            return self._skipped
+        return self._in_batches(len(Spans(self._batches.loader.state_dict()["read"]))) - self._batches.owed
+
+    def _measure_stream(self) -> float:
+        """Estimates the tokens of a batch.
+
+        The run does not count a stream's samples. All learners take its first batches to have the usual tokens.
+        """
+        return fmean(map(self.tokens_of, islice(self._start_of_stream(), _MEASURED_BATCHES))) * self.loader.ranks[1]
+
+    def _start_of_stream(self) -> DataLoader[Any]:
+        assert self._stream is not None
+        plain = self._batches.plain
+        return DataLoader(self._stream, plain.batch_size, collate_fn=plain.collate_fn, drop_last=True)

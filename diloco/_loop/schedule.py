@@ -1,0 +1,179 @@
+"""Moves a script's schedulers by the progress of the whole run, and not by one learner's steps."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import inspect
+import math
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
+
+from diloco._base.around import around_all
+from diloco._model.state.schedules import SCHEDULED, step_together
+
+Group = dict[str, Any]
+
+
+def schedulers_of(optimizer: Any, others: Iterable[Any] = ()) -> list[Any]:
+    """Finds the outermost schedulers that set the rates of an optimizer, in the same order in every process."""
+    groups = set(map(id, optimizer.param_groups))
+    found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__ and "optimizer" in vars(one)]
+    found = [one for one in found if not groups.isdisjoint(map(id, one.optimizer.param_groups))] + list(others)
+    parts = {part for one in found for part in getattr(one, "_schedulers", ())}
+    places = {id(group): at for at, group in enumerate(optimizer.param_groups)}
+
+    def order(one: Any) -> tuple[int, str]:
+        return places.get(id(one.optimizer.param_groups[0]), 0), type(one).__name__
+
+    return sorted((one for one in dict.fromkeys(found) if one not in parts), key=order)
+
+
+def follows_metric(scheduler: Any) -> bool:
+    return "metrics" in inspect.signature(scheduler.step).parameters
+
+
+def first_values(optimizer: Any) -> list[tuple[Group, Group]]:
+    """Returns each parameter group with what schedulers have written into it so far."""
+    groups = optimizer.param_groups
+    return [(group, {key: copy.deepcopy(group[key]) for key in group.keys() & SCHEDULED}) for group in groups]
+
+
+class Schedule:
+    """Takes a scheduler over until release(). Only go_to() moves it, and others' calls and loaded states do not."""
+
+    def __init__(self, scheduler: Any, first: list[tuple[Group, Group]], *, is_smooth: bool = False) -> None:
+        """`first` are the first_values() of the optimizer, in one list for all its schedules.
+
+        `is_smooth` allows fractions of steps, which a script's own function may not expect.
+        """
+        self.scheduler, self._first, self._is_smooth = scheduler, first, is_smooth
+        self._reached = getattr(scheduler, "last_epoch", 0)
+        self._is_free = False
+        if isinstance(scheduler, LRScheduler):  # or torch warns of a step before the optimizer's first
+            vars(scheduler.optimizer)["_opt_called"] = True
+        # These are hooks on the class, because an attribute of the object would enter its state_dict().
+        around_all(type(scheduler), "step", self._step)
+        around_all(type(scheduler), "load_state_dict", self._load)
+
+    def go_to(self, step: float) -> None:
+        """Moves the scheduler to this step.
+
+        Most schedulers derive a rate from the last one. They make every step, and begin at their own first rate, which
+        recovery may have replaced.
+        """
+        while self._first:
+            group, values = self._first.pop()
+            group.update(values)
+        own, self._is_free = self.scheduler, True
+        try:
+            if isinstance(own, LambdaLR):
+                vars(own)["last_epoch"] = (step if self._is_smooth else int(step)) - 1
+                own.step()
+            elif hasattr(own, "last_batch_iteration"):  # This kind takes the step as an argument.
+                own.step(int(step) - 1)
+            elif (more := min(int(step), getattr(own, "total_steps", step + 1) - 1) - self._reached) > 0:
+                step_together([(own, more)])
+                self._reached += more
+        finally:
+            self._is_free = False
+
+    def release(self) -> None:
+        """Lets the scheduler go on by itself, from the next whole step."""
+        self._is_free = True
+        if isinstance(self.scheduler, LambdaLR):
+            self.scheduler.last_epoch = math.ceil(self.scheduler.last_epoch)
+
+    def _step(self, step: Callable[..., None], scheduler: Any, /, *arguments: Any, **options: Any) -> None:
+        if scheduler is not self.scheduler or self._is_free:
+            step(scheduler, *arguments, **options)
+        else:
+            self._on_call(step, *arguments, **options)
+
+    def _on_call(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        """Answers a call of the scheduler's step()."""
+
+    def _load(self, load: Callable[..., None], scheduler: Any, /, *arguments: Any, **options: Any) -> None:
+        if scheduler is not self.scheduler or self._is_free or follows_metric(scheduler):
+            load(scheduler, *arguments, **options)
+
+
+class LoopSchedule(Schedule):
+    """Counts a loop's calls of a scheduler's step(), and adds those that the others' batches would have caused.
+
+    Each call moves the scheduler at once, so that the script reads the rate of its next step.
+
+    Attributes:
+        calls: How often the script has stepped the scheduler within an epoch.
+    """
+
+    def __init__(
+        self,
+        scheduler: Any,
+        first: list[tuple[Group, Group]],
+        skipped: int,
+        batches: Callable[[], tuple[int, float] | None],
+    ) -> None:
+        """Follows a loop that has `skipped` so many epochs.
+
+        `batches` returns those of this learner and of the run, or None between two epochs.
+        """
+        super().__init__(scheduler, first)
+        self._skipped, self._batches = skipped, batches
+        self._loaded = self._reached  # from the script's checkpoint
+        self._last = 0, 0.0  # the batches by which it has last moved
+        self.is_idle = False
+        self.calls = self._counted = 0  # The second are those until the last batch ended.
+        self._epoch_calls = self._new_epoch_calls = 0  # between epochs: all of them, and those since the last one
+        self._first_call: tuple[int, int] | None = None  # the calls and this learner's batches, after the first call
+        self._per_batch: float | None = None  # A learner that recovers knows it before its first step.
+        # the last epoch that was entered, `_epoch_calls` at that time, and the calls that an epoch adds
+        self._epoch, self._at_entry, self._per_epoch = 0, 0, 1
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"calls for each batch": self._per_batch, "epoch": (self._epoch, self._at_entry, self._per_epoch)}
+
+    def load_state_dict(self, state: dict[str, Any], /) -> None:
+        self._per_batch = state["calls for each batch"] or self._per_batch
+        if (entered := state.get("epoch", (0,)))[0] > self._epoch:
+            self._epoch, self._epoch_calls, self._per_epoch = entered
+            self._at_entry = self._epoch_calls
+
+    def enter_epoch(self, number: int, *, after_another: bool) -> None:
+        """Makes up for the calls after the epochs that this learner has missed, and whose loop it does not run."""
+        if after_another:
+            self._epoch, self._per_epoch = self._epoch + 1, self._epoch_calls - self._at_entry
+        self._epoch_calls += max(0, number - self._epoch) * self._per_epoch
+        self._epoch, self._at_entry = max(self._epoch, number), self._epoch_calls
+        if self._epoch_calls and not (self.calls or self._per_batch):
+            self.go_to(self._epoch_calls)
+
+    def follow(self, own: int, of_run: float) -> None:
+        """Measures how often the script steps, after a batch. It takes the batches of this learner and of the run."""
+        has_stepped, self._counted, self._new_epoch_calls = self.calls > self._counted, self.calls, 0
+        if self.is_idle or not (has_stepped or (self._per_batch and not own)):
+            return
+        if self._first_call:
+            self._per_batch = (self.calls - self._first_call[0]) / (own - self._first_call[1])
+        elif has_stepped:
+            self._first_call = self.calls, own
+        self._go_by_batches(own, of_run)
+
+    def _on_call(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        if arguments or options:
+            if not (self.is_idle and follows_metric(self.scheduler)):
+                step(self.scheduler, *arguments, **options)
+        elif (batches := self._batches()) or self.calls or self._per_batch:  # Some step on an epoch's last gradients.
+            if not self.is_idle:
+                self.calls += 1
+                self._go_by_batches(*(batches or self._last))
+        else:
+            self._epoch_calls, self._new_epoch_calls = self._epoch_calls + 1, self._new_epoch_calls + 1
+            self.go_to(self._epoch_calls + self._skipped * self._new_epoch_calls)
+
+    def _go_by_batches(self, own: int, of_run: float) -> None:
+        self._last = own, of_run
+        ahead = self._loaded if self._per_batch is None else (of_run - own) * self._per_batch
+        self.go_to(round(self.calls + ahead, 6))

@@ -1,0 +1,279 @@
+"""What a loop over steps(), batches() or epochs() promises under the launcher."""
+
+import math
+import sys
+from collections import Counter
+from itertools import pairwise
+
+import pytest
+import torch
+from looping import LOOPS, Site
+from safetensors.torch import load_file
+
+sys.path.append(str(LOOPS))
+import common
+
+pytestmark = pytest.mark.timeout(300)
+warm = pytest.mark.usefixtures("warm_starts")
+
+START = """
+import copy, os, numpy as np, torch, diloco
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, IterableDataset, random_split
+from common import classifier, fact, pace, table, table_loss
+model = classifier()
+def wrapped(lr=2e-3):
+    return diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), lr), model)
+def backward(batch=None):
+    inputs, classes, _ = batch or table(16, torch.randint(10**9, ()).item()).tensors
+    torch.nn.functional.cross_entropy(model(inputs), classes).backward()
+    pace()
+def train(batch=None):
+    backward(batch)
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.fixture
+def site(program, tmp_path):
+    return lambda source: Site(program, tmp_path / "site", START + source)
+
+
+@warm
+def test_a_scheduler_and_a_kept_average_continue_after_a_stop(site):
+    run = site("""
+average = torch.optim.swa_utils.AveragedModel(model)
+optimizer = wrapped()
+scheduler = lr_scheduler.CosineAnnealingLR(optimizer, 300)
+for step in optimizer.steps(300, keep=average):
+    fact(step=step, rate=optimizer.param_groups[0]["lr"], averaged=int(average.n_averaged), due=optimizer.every(50))
+    train()
+    scheduler.step()
+    average.update_parameters(model)
+""").launch("--learners 2", MEET=2, PACE=0.03)
+    run.wait_for("step", 150)
+    run.stop(), run.end()
+    assert "Warning" not in run.launch("--learners 2", PACE=0.03).end()
+    steps = run.facts("step")
+    assert 298 <= len(steps) <= 320 and [one["who"] for one in steps if one["step"] == 299] == ["learner-0 0"]
+    for who in "learner-0 0", "learner-1 0":
+        own = [one for one in steps if one["who"] == who and one["step"] < 299]
+        assert len({one["pid"] for one in own}) == 2 and own[-1]["averaged"] >= len(own) - 3
+        assert len(due := [one["step"] // 50 for one in own if one["due"]]) == len(set(due)) >= 5
+        for one in own[2:]:  # A new learner's first steps show how often its script steps the scheduler.
+            assert one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["step"] / 300)))
+
+
+@warm
+def test_weights_that_are_loaded_after_the_wrapping_are_the_first_ones(site):
+    run = site("""
+optimizer = wrapped(1e-6)
+model.load_state_dict(torch.load("first.pt"))
+for step in optimizer.steps(40):
+    train()
+""")
+    torch.save(first := common.classifier().state_dict(), run.folder / "first.pt")
+    assert "Warning" not in run.launch("--learners 2", MEET=2, PACE=0.02).end()
+    torch.testing.assert_close(load_file(run.out / "model.safetensors"), dict(first), atol=1e-3, rtol=0)
+
+
+@warm
+def test_gradients_may_be_accumulated_by_the_number_of_the_step(site):
+    run = site("""
+optimizer = wrapped()
+scheduler = lr_scheduler.OneCycleLR(optimizer, 2e-3, total_steps=100)
+generator = np.random.default_rng(0)
+for step, batch in optimizer.batches(DataLoader(table(1600, 0), 8, shuffle=True), steps=400):
+    backward(batch)
+    fact(step=step, samples=batch[2].tolist(), drawn=generator.random(), place=scheduler.last_epoch)
+    if (step + 1) % 4 == 0:
+        optimizer.step(), scheduler.step(), optimizer.zero_grad()
+""").launch("--learners 2", MEET=2, PACE=0.01)
+    run.end()
+    steps = run.facts("step")
+    assert 396 <= len(steps) <= 430 and len({one["drawn"] for one in steps}) == len(steps)
+    counts = Counter(sample for one in steps for sample in one["samples"])
+    assert len(counts) == 1600 and sum(count == 2 for count in counts.values()) >= 1400
+    for who in "learner-0 0", "learner-1 0":
+        own = [one for one in steps if one["who"] == who and one["step"] < 398]
+        assert {(after["step"] - one["step"]) % 4 for one, after in pairwise(own)} == {1}
+        assert max(abs(one["place"] - one["step"] // 4) for one in own[12:]) <= 1
+
+
+@warm
+@pytest.mark.parametrize(("budget", "steps"), [(60, 200), (300, 50)])
+def test_a_budget_stretches_the_steps_and_the_schedule(site, budget, steps):
+    run = site(f"""
+optimizer = wrapped()
+scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / {steps})
+for step in optimizer.steps({steps}):
+    optimizer.add_tokens(10)
+    fact(step=step, share=scheduler.get_last_lr()[0] / 2e-3)
+    train()
+    scheduler.step()
+fact(ended=True)
+""").launch(f"--learners 2 --max-tokens {10 * budget}", MEET=2, PACE=0.03)
+    run.end()
+    made = run.facts("step")
+    assert budget <= len(made) <= budget + 12 and made[-1]["step"] == steps - 1 and len(run.facts("ended")) == 1
+    assert all(abs(one["share"] - (1 - at / budget)) < 0.15 for at, one in enumerate(made))
+
+
+@warm
+def test_a_break_in_a_pause_ends_all_learners_and_an_error_ends_none(site):
+    run = site("""
+optimizer = wrapped()
+for step in optimizer.steps(100_000):
+    train()
+    if step > 40 and os.environ["DILOCO_SHARE"] == "0/2" and not os.path.exists("failed"):
+        open("failed", "w").close()
+        raise RuntimeError("once")
+    for _ in optimizer.pause(every=20):
+        fact(paused=step)
+        if os.path.exists("failed"):
+            break
+torch.save(model.state_dict(), "final.pt")
+fact(ended=True)
+""").launch("--learners 2", MEET=2, PACE=0.03)
+    assert "stopped the run early" in run.end()
+    assert len({one["pid"] for one in run.facts("paused")}) == 2 and len(run.facts("ended")) == 1
+    torch.testing.assert_close(torch.load(run.folder / "final.pt"), load_file(run.out / "model.safetensors"))
+
+
+@warm
+def test_a_script_that_fails_after_its_loop_saves_at_the_next_launch_without_training(site):
+    run = site("""
+optimizer = wrapped()
+for epoch in optimizer.epochs(2, loader := DataLoader(table(320, 0), 16)):
+    for batch in loader:
+        train(batch)
+torch.save(model.state_dict(), "missing/final.pt")
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.end(status=1)
+    weights = load_file(run.out / "model.safetensors")
+    (run.folder / "missing").mkdir()
+    run.launch("--learners 2").end()
+    torch.testing.assert_close(dict(torch.load(run.folder / "missing/final.pt")), weights, rtol=0, atol=0)
+    assert not list(run.out.glob(".scripts/unfinished"))
+
+
+@warm
+@pytest.mark.parametrize(
+    "parallel",
+    [
+        "model = torch.nn.parallel.DistributedDataParallel(model)",
+        "from torch.distributed.fsdp import fully_shard; fully_shard(model)",
+    ],
+    ids=["ddp", "fsdp2"],
+)
+def test_islands_with_several_optimizers_train_every_sample_once(site, parallel):
+    run = site(f"""
+torch.distributed.init_process_group("gloo")
+{parallel}
+matrices, others = ([one for one in model.parameters() if one.dim() == dim] for dim in (2, 1))
+inner = [torch.optim.AdamW(matrices, 2e-3), torch.optim.SGD(others, 1e-2)]
+schedulers = [lr_scheduler.LinearLR(one, 1.0, 0.0, 100) for one in inner]
+optimizer = diloco.DiLoCoOptimizer(inner, model)
+data = table(1600, 0)
+loader = DataLoader(data, 8, sampler=torch.utils.data.DistributedSampler(data))
+for step, batch in optimizer.batches(loader, epochs=1):
+    fact(step=step, samples=batch[2].tolist(), rates=[group["lr"] for group in optimizer.param_groups])
+    train(batch)
+    for scheduler in schedulers:
+        scheduler.step()
+    for _ in optimizer.pause(every=50):
+        fact(paused=step, loss=table_loss(model))
+""").launch("--learners 2 --ranks 2", MEET=2, PACE=0.03)
+    run.end()
+    steps, paused = [one for one in run.facts("step") if one["step"] < 99], run.facts("paused")
+    assert sorted(sample for one in steps for sample in one["samples"]) == list(range(1600))
+    assert all(
+        one["rates"] == pytest.approx([rate * (1 - one["step"] / 100) for rate in (2e-3, 1e-2)]) for one in steps[20:]
+    )
+    assert Counter(one["who"] for one in paused) == {"learner-0 0": 3, "learner-0 1": 3}
+    (model := common.classifier()).load_state_dict(load_file(run.out / "model.safetensors"))
+    assert (
+        paused[-1]["loss"] == pytest.approx(common.table_loss(model)) and paused[-1]["loss"] < 0.7 * paused[0]["loss"]
+    )
+
+
+@warm
+def test_a_stream_is_divided_although_the_script_counts_its_own_tokens(site):
+    run = site("""
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(table(10_000, 0))
+optimizer = wrapped()
+model = torch.compile(model, backend="eager")
+for step, batch in optimizer.batches(DataLoader(Stream(), 8), steps=100):
+    optimizer.add_tokens(1000)
+    fact(step=step, samples=batch[2].tolist())
+    train(batch)
+""").launch("--learners 2", MEET=2, PACE=0.03)
+    run.end()
+    samples = [sample for one in run.facts("step") if one["step"] < 99 for sample in one["samples"]]
+    assert 8 * 97 <= len(samples) == len(set(samples)) <= 8 * 112
+
+
+def test_an_unseeded_script_has_the_same_dataset_in_all_learners_and_other_numbers_in_its_loop(site):
+    run = site("""
+data, _ = random_split(table(400, 0), [320, 80])
+optimizer = wrapped()
+for step, batch in optimizer.batches(DataLoader(data, 8), epochs=1):
+    fact(step=step, samples=batch[2].tolist(), drawn=[torch.rand(()).item(), np.random.random()])
+    train(batch)
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.end()
+    steps = [one for one in run.facts("step") if one["step"] < 39]
+    assert len({sample for one in steps for sample in one["samples"]}) == 320 == 8 * len(steps)
+    assert len({drawn for one in steps for drawn in one["drawn"]}) == 2 * len(steps)
+
+
+@warm
+def test_a_new_run_begins_at_the_step_of_the_scripts_checkpoint_and_a_second_loop_trains_alone(site):
+    run = site("""
+optimizer = wrapped()
+for step in optimizer.steps(1000, start=960):
+    fact(step=step)
+    train()
+optimizer = wrapped()
+for step in optimizer.steps(5):
+    fact(later=step)
+    train()
+""").launch("--learners 2", MEET=2, PACE=0.03)
+    assert "[trains-alone]" in run.end()
+    assert 39 <= len(steps := [one["step"] for one in run.facts("step")]) <= 50 and (min(steps), max(steps)) == (
+        960,
+        999,
+    )
+    assert [one["later"] for one in run.facts("later")] == list(range(5))
+
+
+PLATEAU = "scheduler = lr_scheduler.ReduceLROnPlateau(optimizer)\n"
+STEP_LR = "scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)\n"
+
+
+@warm
+@pytest.mark.parametrize(
+    ("loop", "advice"),
+    [
+        ("train()\nfor step in optimizer.steps(99): train()", "step optimizer.inner"),
+        (
+            f"{PLATEAU}for step in optimizer.steps(99):\n for _ in optimizer.pause(10): scheduler.step(1.0)",
+            "with optimizer.global_weights():",
+        ),
+        (
+            f"{STEP_LR}for step in optimizer.steps(99):\n train()\n if optimizer.every(10): scheduler.step()",
+            "as StepLR and SequentialLR do",
+        ),
+        (
+            "for _ in optimizer.epochs(3, loader := DataLoader(table(320, 0), 16)):\n train(next(iter(loader)))",
+            "give the loader a Subset",
+        ),
+    ],
+    ids=["step before", "plateau in a pause", "rare scheduler", "cut epoch"],
+)
+def test_a_loop_that_would_train_wrongly_is_refused(site, loop, advice):
+    said = site(f"optimizer = wrapped()\n{loop}\n").launch("--learners 1").end(status=1)
+    assert advice in said and "[refused-loop]" in said
