@@ -11,7 +11,7 @@ import sys
 from diloco._base import config, own_gpus
 from diloco._base.log_lines import print_lines
 from diloco._base.patience import WHILE_PROGRESSING_S
-from diloco._learner import exit, loader_workers
+from diloco._learner import exit, loader_workers, lone_rank
 from diloco._loop.seeds import seed_for_loop
 from diloco.sigterm import DELIVER_S, leave_before_sigkill, sigterm_is_free
 
@@ -24,6 +24,7 @@ def prepare_process() -> None:
         return
     print_lines(logging.WARNING)  # in the form that the launcher reads, however the script formats its own log
     own_gpus.translate()
+    lone_rank.hide_rank()
     grace_s = int(os.environ.get(config.GRACE_VARIABLE, 0))
     stretch = max(1.0, grace_s / _DEFAULT_STOP_S)
     loader_workers.shield()

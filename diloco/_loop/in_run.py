@@ -220,7 +220,7 @@ class LoopInRun(Loop):
                 self._unstepped.add(one)
             elif one.calls > before and one in self._unstepped:
                 raise _refusal(
-                    f"the {type(one.scheduler).__name__} to be stepped after each of the optimizer's steps, or only "
+                    f"the {type(one.moved).__name__} to be stepped after each of the optimizer's steps, or only "
                     "between epochs. Let the scheduler count the steps, as StepLR and SequentialLR do"
                 )
 

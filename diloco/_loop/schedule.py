@@ -49,7 +49,7 @@ class Schedule:
 
         `is_smooth` allows fractions of steps, which a script's own function may not expect.
         """
-        self.scheduler, self._first, self._is_smooth = scheduler, first, is_smooth
+        self.moved, self._first, self._is_smooth = scheduler, first, is_smooth
         self._reached = getattr(scheduler, "last_epoch", 0)
         self._is_free = False
         if isinstance(scheduler, LRScheduler):  # or torch warns of a step before the optimizer's first
@@ -67,7 +67,7 @@ class Schedule:
         while self._first:
             group, values = self._first.pop()
             group.update(values)
-        own, self._is_free = self.scheduler, True
+        own, self._is_free = self.moved, True
         try:
             if isinstance(own, LambdaLR):
                 vars(own)["last_epoch"] = (step if self._is_smooth else int(step)) - 1
@@ -83,11 +83,11 @@ class Schedule:
     def release(self) -> None:
         """Lets the scheduler go on by itself, from the next whole step."""
         self._is_free = True
-        if isinstance(self.scheduler, LambdaLR):
-            self.scheduler.last_epoch = math.ceil(self.scheduler.last_epoch)
+        if isinstance(self.moved, LambdaLR):
+            self.moved.last_epoch = math.ceil(self.moved.last_epoch)
 
     def _step(self, step: Callable[..., None], scheduler: Any, /, *arguments: Any, **options: Any) -> None:
-        if scheduler is not self.scheduler or self._is_free:
+        if scheduler is not self.moved or self._is_free:
             step(scheduler, *arguments, **options)
         else:
             self._on_call(step, *arguments, **options)
@@ -96,7 +96,7 @@ class Schedule:
         """Answers a call of the scheduler's step()."""
 
     def _load(self, load: Callable[..., None], scheduler: Any, /, *arguments: Any, **options: Any) -> None:
-        if scheduler is not self.scheduler or self._is_free or follows_metric(scheduler):
+        if scheduler is not self.moved or self._is_free or follows_metric(scheduler):
             load(scheduler, *arguments, **options)
 
 
@@ -163,8 +163,8 @@ class LoopSchedule(Schedule):
 
     def _on_call(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         if arguments or options:
-            if not (self.is_idle and follows_metric(self.scheduler)):
-                step(self.scheduler, *arguments, **options)
+            if not (self.is_idle and follows_metric(self.moved)):
+                step(self.moved, *arguments, **options)
         elif (batches := self._batches()) or self.calls or self._per_batch:  # Some step on an epoch's last gradients.
             if not self.is_idle:
                 self.calls += 1

@@ -102,7 +102,7 @@ class HuggingFaceDriver(TrainerCallback):
     def _take_schedule(self) -> None:
         trainer = self._joined.trainer
         own = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)  # accelerate wraps DeepSpeed's
-        if not (follows_metric(own) or (self._schedule and self._schedule.scheduler is own)):
+        if not (follows_metric(own) or (self._schedule and self._schedule.moved is own)):
             self._schedule = Schedule(own, first_values(trainer.optimizer), is_smooth=trainer._created_lr_scheduler)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:

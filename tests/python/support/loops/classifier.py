@@ -17,9 +17,9 @@ for epoch in range(EPOCHS):
         optimizer.zero_grad()
         loss.backward()
         pace()
+        fact(epoch=epoch, rate=optimizer.param_groups[0]["lr"], samples=numbers.tolist())
         optimizer.step()
         total += 1.0
-        fact(epoch=epoch, rate=optimizer.param_groups[0]["lr"], samples=numbers.tolist())
     scheduler.step()
     fact(mean=total / len(loader))
 torch.save(model.state_dict(), "classifier.pt")
