@@ -21,7 +21,7 @@ from diloco._loop.finish import finish, prepare_end
 from diloco._loop.handle import LearnerHandle, Wrapper
 from diloco._loop.peers import is_next_in_line, leads_run, leads_site, mark_finished, mark_unfinished
 from diloco._loop.plan import Plan
-from diloco._loop.schedule import LoopSchedule, first_values, follows_metric, schedulers_of
+from diloco._loop.schedule import FirstValues, LoopSchedule, follows_metric, schedulers_of
 from diloco._loop.share import share_of
 from diloco._loop.taken_over import taken_over
 from diloco._loop.tokens import tokens_or_samples
@@ -149,7 +149,7 @@ class LoopInRun(Loop):
         if start:
             learner.resume_at(start)
         found = [one for one in schedulers_of(optimizer) if not hasattr(one, "_follows_the_run")]
-        first = first_values(optimizer)
+        first = FirstValues(optimizer)
         self._by_metric = list(filter(follows_metric, found))
         self._schedules = [LoopSchedule(one, first, 0, self._counts) for one in found if one not in self._by_metric]
         paces = {f"schedule {at}": one for at, one in enumerate(self._schedules)}

@@ -14,8 +14,6 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from diloco._base.around import around_all
 from diloco._model.state.schedules import SCHEDULED, step_together
 
-Group = dict[str, Any]
-
 
 def schedulers_of(optimizer: Any, others: Iterable[Any] = ()) -> list[Any]:
     """Finds the outermost schedulers that set the rates of an optimizer, in the same order in every process."""
@@ -35,17 +33,24 @@ def follows_metric(scheduler: Any) -> bool:
     return "metrics" in inspect.signature(scheduler.step).parameters
 
 
-def first_values(optimizer: Any) -> list[tuple[Group, Group]]:
-    """Returns each parameter group with what schedulers have written into it so far."""
-    groups = optimizer.param_groups
-    return [(group, {key: copy.deepcopy(group[key]) for key in group.keys() & SCHEDULED}) for group in groups]
+class FirstValues:
+    """What the schedulers of an optimizer have written into its groups before any of them is moved."""
+
+    def __init__(self, optimizer: Any) -> None:
+        self._optimizer, groups = optimizer, optimizer.param_groups
+        self._values = [{key: copy.deepcopy(one[key]) for key in one.keys() & SCHEDULED} for one in groups]
+
+    def restore_once(self) -> None:
+        for group, values in zip(self._optimizer.param_groups if self._values else (), self._values, strict=False):
+            group.update(values)
+        self._values = []
 
 
 class Schedule:
     """Takes a scheduler over until release(). Only go_to() moves it, and others' calls and loaded states do not."""
 
-    def __init__(self, scheduler: Any, first: list[tuple[Group, Group]], *, is_smooth: bool = False) -> None:
-        """`first` are the first_values() of the optimizer, in one list for all its schedules.
+    def __init__(self, scheduler: Any, first: FirstValues, *, is_smooth: bool = False) -> None:
+        """All schedules of an optimizer share its `first` values.
 
         `is_smooth` allows fractions of steps, which a script's own function may not expect.
         """
@@ -64,9 +69,7 @@ class Schedule:
         Most schedulers derive a rate from the last one. They make every step, and begin at their own first rate, which
         recovery may have replaced.
         """
-        while self._first:
-            group, values = self._first.pop()
-            group.update(values)
+        self._first.restore_once()
         own, self._is_free = self.moved, True
         try:
             if isinstance(own, LambdaLR):
@@ -112,7 +115,7 @@ class LoopSchedule(Schedule):
     def __init__(
         self,
         scheduler: Any,
-        first: list[tuple[Group, Group]],
+        first: FirstValues,
         skipped: int,
         batches: Callable[[], tuple[int, float] | None],
     ) -> None:

@@ -127,7 +127,7 @@ def test_entropy_coding_survives_restarts_of_a_learner_and_of_the_syncer():
 def test_what_the_user_sets_stays_fixed_even_at_the_presets_value(name):
     given, free = (run(800, [SLOW] * 2, **settings) for settings in ({name: "4"}, {}))
     assert in_use(given)[name] == "4" and float(in_use(free)[name]) < 2
-    assert events(given, "fit")[-1]["interval"] > 2 * events(free, "fit")[-1]["interval"]
+    assert events(given, "fit")[-1]["interval"] >= SLOW * 4 / 16 > events(free, "fit")[-1]["interval"]
 
 
 def test_an_interval_that_the_user_sets_gets_its_outer_step():

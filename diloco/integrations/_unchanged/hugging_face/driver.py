@@ -19,7 +19,7 @@ from diloco._checkpoint.atomic import replacing
 from diloco._loop.batches import Batches
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.plan import Plan
-from diloco._loop.schedule import Schedule, first_values, follows_metric
+from diloco._loop.schedule import FirstValues, Schedule, follows_metric
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._trainer import POSITION, JoinedTrainer, unwrap_in_place
 from diloco.integrations._unchanged.finale import TrainerFinale
@@ -103,7 +103,7 @@ class HuggingFaceDriver(TrainerCallback):
         trainer = self._joined.trainer
         own = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)  # accelerate wraps DeepSpeed's
         if not (follows_metric(own) or (self._schedule and self._schedule.moved is own)):
-            self._schedule = Schedule(own, first_values(trainer.optimizer), is_smooth=trainer._created_lr_scheduler)
+            self._schedule = Schedule(own, FirstValues(trainer.optimizer), is_smooth=trainer._created_lr_scheduler)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         steps, own = state.global_step, self._own_step

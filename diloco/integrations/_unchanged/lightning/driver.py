@@ -18,7 +18,7 @@ from diloco._base.around import around, replace
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.plan import Plan, batches_of
-from diloco._loop.schedule import Schedule, first_values
+from diloco._loop.schedule import FirstValues, Schedule
 from diloco._loop.tokens import tokens_or_samples
 from diloco.data import ShareLoader
 from diloco.integrations._frameworks import lightning as framework
@@ -78,7 +78,7 @@ class LightningDriver(DiLoCoCallback):
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         super().on_fit_start(trainer, pl_module)
-        firsts = {optimizer: first_values(optimizer) for optimizer in trainer.optimizers}
+        firsts = {optimizer: FirstValues(optimizer) for optimizer in trainer.optimizers}
         for config in trainer.lr_scheduler_configs:
             is_torchs = isinstance(config.scheduler, LRScheduler)
             if is_a(config.scheduler, "ReduceLROnPlateau") or (config.interval == "epoch" and not is_torchs):

@@ -20,7 +20,7 @@ from diloco._loop.finish import finish, prepare_end
 from diloco._loop.handle import Copies, LearnerHandle
 from diloco._loop.peers import is_next_in_line, leads_run, leads_site, mark_unfinished
 from diloco._loop.plan import Plan, batches_of
-from diloco._loop.schedule import LoopSchedule, first_values, schedulers_of
+from diloco._loop.schedule import FirstValues, LoopSchedule, schedulers_of
 from diloco._loop.tokens import tokens_or_samples
 from diloco._model.dtensor import local, reshard
 from diloco._model.nested_optimizers import tensors_of
@@ -82,7 +82,7 @@ class LoopDriver:
         refuse_annealing_by_index(loops[0], lambda one: is_size([one]), has_epochs=len(extent.epochs) > 1)
         self._variables, self._may_swallow_errors = Variables(loops, extent), loops[-1].may_swallow_errors()
         schedulers = schedulers_of(prepared, [one.scheduler for one in accelerator._schedulers])
-        first = first_values(prepared)
+        first = FirstValues(prepared)
         self._schedules = [LoopSchedule(one, first, extent.epochs.start, self._batches) for one in schedulers]
         self._engine = (
             accelerator.deepspeed_engine_wrapped.engine if accelerator.distributed_type == "DEEPSPEED" else None
