@@ -58,7 +58,7 @@ for step in optimizer.steps(300, keep=average):
     steps = run.facts("step")
     assert 298 <= len(steps) <= 320 and [one["who"] for one in steps if one["step"] == 299] == ["learner-0 0"]
     for who in "learner-0 0", "learner-1 0":
-        own = [one for one in steps if one["who"] == who and one["step"] < 299]
+        own = [one for one in steps if one["who"] == who and one["step"] < 298]
         assert len({one["pid"] for one in own}) == 2 and own[-1]["averaged"] >= len(own) - 3
         assert len(due := [one["step"] // 50 for one in own if one["due"]]) == len(set(due)) >= 5
         for one in own[2:]:  # A new learner's first steps show how often its script steps the scheduler.

@@ -96,7 +96,7 @@ def test_a_classifier_trains_every_sample_in_each_epoch_and_ends_at_least_as_low
     first, lyon = at_two_sites(program, tmp_path, CLASSIFIER, "samples")
     steps, (alone,) = first.facts("samples"), Site(program, tmp_path / "alone", CLASSIFIER).alone().facts("ended")
     counts = Counter(sample for one in steps for sample in one["samples"])
-    assert len(counts) == 1600 and min(counts.values()) == 6 and len(steps) <= 660  # Lost work is trained again.
+    assert len(counts) == 9600 and min(counts.values()) == 6 and len(steps) <= 660  # Lost work is trained again.
     assert all(one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["epoch"] / 6))) for one in steps)
     assert {one["mean"] for one in first.facts("mean")} == {1.0}
     for site in first, lyon:

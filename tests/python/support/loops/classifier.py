@@ -5,7 +5,7 @@ from common import classifier, fact, pace, table, table_loss
 from torch.utils.data import DataLoader
 
 EPOCHS = 6
-loader = DataLoader(table(1600, 0), batch_size=16, shuffle=True)
+loader = DataLoader(table(9600, 0), batch_size=96, shuffle=True)
 torch.manual_seed(0)
 model = classifier()
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
