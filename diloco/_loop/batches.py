@@ -1,4 +1,4 @@
-"""A ShareLoader in the form that Hugging Face's Trainer reads."""
+"""A ShareLoader in the form that a plan or Hugging Face's Trainer reads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from diloco.data import ShareLoader
 
 
 class Batches:
-    """Replaces `plain`, the Trainer's own DataLoader, which gives `dataset` in the order of `sampler`.
+    """Replaces `plain`, the script's own DataLoader, which gives `dataset` in the order of `sampler`.
 
     The RepeatSampler of TRL's GRPO and RLOO takes a few prompts, lays the copies of each side by side across the ranks,
     and gives that batch several times. There all ranks load the same prompts, and each cuts out its part of the copies.

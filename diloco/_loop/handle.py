@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from itertools import islice
 from typing import Any, Protocol
 
 from diloco._base.around import around
@@ -49,10 +50,9 @@ class LearnerHandle:
         """The steps that this process has made."""
         return self._session.progress.steps
 
-    @property
-    def last_tokens(self) -> int:
-        """The tokens of all ranks in the last step."""
-        return self._session.progress.recent[-1]
+    def last_tokens(self, steps: int) -> int:
+        """Returns the tokens of all ranks in so many of the last steps."""
+        return sum(islice(reversed(self._session.progress.recent), steps))
 
     @property
     def has_trained_before(self) -> bool:

@@ -279,7 +279,12 @@ class LoopInRun(Loop):
         for schedule in self._schedules:
             schedule.release()
         if leads_site() and self._learner.ranks.rank == 0:
-            atexit.register(lambda: hasattr(sys, "last_value") or mark_finished())
+            atexit.register(_note_end_of_script)
+
+
+def _note_end_of_script() -> None:
+    if not hasattr(sys, "last_value"):  # which an exception has left
+        mark_finished()
 
 
 def _samples_of(loader: Any) -> Callable[[Any], int]:

@@ -40,7 +40,7 @@ def data_of_run() -> list[dict[str, Any]]:
 
 def leads_site() -> bool:
     """Returns whether this is the first learner of its site. One that no launcher has started is."""
-    return variable("DILOCO_SHARE", "0/1").startswith("0/")
+    return variable("DILOCO_SHARE").startswith("0/") or not variable("DILOCO_LEARNER_DIR")
 
 
 def leads_run() -> bool:

@@ -179,8 +179,8 @@ class Plan:
 
     def after_step(self) -> None:
         """Follows the run. A GradScaler may have skipped the step, whose tokens then count for the next."""
-        if self._learner.steps > self._steps_seen:
-            self._steps_seen, self._tokens = self._learner.steps, self._tokens + self._learner.last_tokens
+        self._tokens += self._learner.last_tokens(self._learner.steps - self._steps_seen)
+        self._steps_seen = self._learner.steps
         batches, self._stepped = self._own - self._stepped, self._own
         if self.accumulated == 1 < batches == self._last_batches:  # The script accumulates by hand.
             self._learner.describe("batches of a step", str(batches))

@@ -77,7 +77,7 @@ class Schedule:
                 own.step()
             elif hasattr(own, "last_batch_iteration"):  # This kind takes the step as an argument.
                 own.step(int(step) - 1)
-            elif (more := min(int(step), getattr(own, "total_steps", step + 1) - 1) - self._reached) > 0:
+            elif (more := int(min(step, getattr(own, "total_steps", math.inf) - 1)) - self._reached) > 0:
                 step_together([(own, more)])
                 self._reached += more
         finally:

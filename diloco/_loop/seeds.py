@@ -103,7 +103,8 @@ def seed_for_loop() -> None:
     frames = (frame for frame, _ in traceback.walk_stack(None))
     files = {one.f_code.co_filename for one in frames if one.f_globals.get("__package__") not in _LIBRARIES}
     has_loop = any(_LOOP.search("".join(linecache.getlines(file))) for file in files)
-    is_seeded = torch.initial_seed() < 2**32 or np.random.get_bit_generator().seed_seq is None
+    # An unseeded torch has drawn 64 bits, and numpy's seed() drops the sequence.
+    is_seeded = torch.initial_seed() < 2**32 or np.random.mtrand._rand._bit_generator.seed_seq is None
     if has_loop and not is_seeded and multiprocessing.current_process().name == "MainProcess":
         _of_script.append(Seeds())
 

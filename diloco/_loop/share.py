@@ -53,7 +53,8 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int],
         return ShareLoader(loader.dataset, share, batcher.batch_size, **options)
     batches = SampledBatches(loader.dataset, batcher, seed)
     options |= {"ranks": (0, 1)} if batches.is_of_one_rank else {}
-    return ShareLoader(batches, share, **{"name": "sampled batches"} | options)
+    options.setdefault("name", "sampled batches")
+    return ShareLoader(batches, share, **options)
 
 
 def options_of(loader: Any) -> dict[str, Any]:

@@ -142,6 +142,38 @@ fact(ended=True)
 
 
 @warm
+def test_a_break_out_of_both_loops_ends_the_run_with_the_final_weights(site):
+    run = site("""
+optimizer = wrapped()
+for epoch in optimizer.epochs(1000, loader := DataLoader(table(320, 0), 16)):
+    for batch in loader:
+        train(batch)
+        if is_enough := optimizer.position > 50 and os.environ["DILOCO_SHARE"] == "0/2":
+            break
+    if is_enough:
+        break
+torch.save(model.state_dict(), "final.pt")
+fact(ended=epoch)
+""").launch("--learners 2", MEET=2, PACE=0.03)
+    assert "stopped the run early" in run.end() and [one["ended"] for one in run.facts("ended")] == [2]
+    torch.testing.assert_close(torch.load(run.folder / "final.pt"), load_file(run.out / "model.safetensors"))
+
+
+@warm
+def test_skipped_steps_and_two_steps_in_a_pass_do_not_shorten_the_loop(site):
+    run = site("""
+optimizer, skips = wrapped(), 3 * (os.environ["DILOCO_SHARE"] == "0/2")
+for step in optimizer.steps(100):
+    fact(step=step)
+    for _ in range(2):
+        optimizer.add_tokens(500)
+        backward() if (skips := skips - 1) >= 0 else train()
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.end()
+    assert 98 <= len(run.facts("step")) <= 112
+
+
+@warm
 def test_a_script_that_fails_after_its_loop_saves_at_the_next_launch_without_training(site):
     run = site("""
 optimizer = wrapped()
