@@ -2,20 +2,19 @@
 
 diloco launch --learners 2 --ranks 2 --out run examples/fsdp2_island.py
 
-To an FSDP2 script two things are added: the wrapper around the optimizer, and the tokens of this rank's batch. Every
-rank sends and receives its own half. An island may have any number of ranks, on one host or several,
-and the islands of a run need not be alike.
+The script has the same three lines of diloco as one for a single process. Every rank sends and receives its own shard.
+An island may have any number of ranks, on one host or several, and the islands of a run need not be alike.
 """
 
 import argparse
 import datetime
 import os
-from itertools import chain, islice, repeat
 from pathlib import Path
 
 import torch
 from torch import distributed, nn
 from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, DistributedSampler
 
 import diloco
 
@@ -38,64 +37,35 @@ class Net(nn.Module):
         return nn.functional.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten())
 
 
-def sharded(net: Net, device: torch.device) -> Net:
-    mesh = distributed.init_device_mesh(device.type, (distributed.get_world_size(),))
-    for layer in net.layers.layers:
-        fully_shard(layer, mesh=mesh)
-    fully_shard(net, mesh=mesh)
-    return net
+parser = argparse.ArgumentParser()
+parser.add_argument("--steps", type=int, default=400, help="of all learners together")
+parser.add_argument("--text", type=Path, default=argparse.__file__, help="a file to learn; default: Python source")
+options = parser.parse_args()
 
+device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
+if device.type != "cpu":
+    torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
+backend = distributed.get_default_backend_for_device(device)  # NCCL on GPUs, and Gloo on a CPU
+# The timeout is how long an island stands still when one of its ranks is lost, before it ends.
+distributed.init_process_group(backend, timeout=datetime.timedelta(minutes=2))
 
-def train(options: argparse.Namespace, device: torch.device) -> None:
-    rank = distributed.get_rank()
-    torch.manual_seed(0)
-    net = sharded(Net(), device)
-    rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH + 1, 1)
-    # The ranks divide the island's share among them.
-    loader = diloco.data.ShareLoader(rows, diloco.data.share(), BATCH, drop_last=True)
-    inner = torch.optim.AdamW(net.parameters(), lr=3e-3, fused=True)
-    # After fully_shard, on all ranks.
-    with diloco.DiLoCoOptimizer(inner, net, options.syncer, learner_id=options.learner_id) as optimizer:
-        optimizer.recover(data=loader)  # after a restart, the data and the optimizer continue
-        for step, batch in enumerate(islice(chain.from_iterable(repeat(loader)), options.steps), 1):
-            loss = net(batch.to(device))
-            optimizer.zero_grad()
-            loss.backward()
-            optimizer.add_tokens(BATCH * LENGTH)  # of this rank; those of all ranks are added up
-            optimizer.report_loss(loss)  # for the syncer's page
-            optimizer.step()
-            if rank == 0:
-                print(f"step {step}: loss {loss.item():.4f}")
-            if optimizer.finished:  # the run's token budget is spent
-                break
-        optimizer.close(finish=True)  # the model has the global weights now
-        weights = optimizer.learner.anchor_state_dict(full=True)  # what a run is for; made by all ranks together
-        sent = optimizer.stats()["bytes_out"] / 2**20
-    whole = Net()
-    whole.load_state_dict(weights)
-    print(
-        f"rank {rank} of {distributed.get_world_size()} sent {sent:.2f} MiB; loss of the global "
-        f"weights on its last batch: {whole(batch).item():.3f}",
-        flush=True,
-    )
+torch.manual_seed(0)
+model = Net()
+mesh = distributed.init_device_mesh(device.type, (distributed.get_world_size(),))
+for module in *model.layers.layers, model:
+    fully_shard(module, mesh=mesh)
+rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH + 1, 1)
+loader = DataLoader(rows, BATCH, sampler=DistributedSampler(rows), drop_last=True)
+optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, fused=True)
+optimizer = diloco.DiLoCoOptimizer(optimizer, model)  # after fully_shard(), on all ranks
 
+for step, batch in optimizer.batches(loader, steps=options.steps):
+    loss = model(batch.to(device))
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.report_loss(loss)  # for the run's page
+    optimizer.step()
+    if distributed.get_rank() == 0:
+        print(f"step {step}: loss {loss.item():.4f}")
 
-def main() -> None:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--syncer", metavar="HOST:PORT", help="not needed under diloco launch")
-    parser.add_argument("--learner-id", help="not needed under diloco launch")
-    parser.add_argument("--steps", type=int, default=200)
-    parser.add_argument("--text", type=Path, default=argparse.__file__, help="a file to learn; default: Python source")
-    options = parser.parse_args()
-    device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
-    if device.type != "cpu":
-        torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
-    backend = distributed.get_default_backend_for_device(device)  # NCCL on GPUs, and Gloo on a CPU
-    # The timeout is how long an island stands still when one of its ranks is lost, before it ends.
-    distributed.init_process_group(backend, timeout=datetime.timedelta(minutes=2))
-    train(options, device)
-    distributed.destroy_process_group()  # After an error NCCL would wait here for the other ranks, and hide it.
-
-
-if __name__ == "__main__":
-    main()
+distributed.destroy_process_group()

@@ -1,4 +1,4 @@
-"""A small training script with diloco in it: the four marked lines. Without them it is an ordinary one.
+"""A small training script with diloco in it: the three marked lines. It also runs alone, under plain python.
 
 diloco launch --learners 2 --out run examples/minimal.py
 """
@@ -10,23 +10,19 @@ import torch
 import diloco  # <- diloco
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--syncer", metavar="HOST:PORT", help="not needed under diloco launch")
-parser.add_argument("--learner-id", help="not needed under diloco launch")
-parser.add_argument("--steps", type=int, default=500)
+parser.add_argument("--steps", type=int, default=1000, help="of all learners together")
 options = parser.parse_args()
 
 model = torch.nn.Sequential(torch.nn.Linear(16, 512), torch.nn.Tanh(), torch.nn.Linear(512, 512), torch.nn.Tanh())
 model.add_module("head", torch.nn.Linear(512, 1))  # the preset recognises the output layer by its name
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-optimizer = diloco.DiLoCoOptimizer(optimizer, model, options.syncer, learner_id=options.learner_id)  # <- diloco
-optimizer.recover()  # <- diloco
+optimizer = diloco.DiLoCoOptimizer(optimizer, model)  # <- diloco
 
-for step in range(1, options.steps + 1):
+for step in optimizer.steps(options.steps):  # <- diloco
     x = torch.randn(256, 16)
     y = torch.sin(x[:, :4]).sum(dim=1, keepdim=True)
     loss = torch.nn.functional.mse_loss(model(x), y)
     optimizer.zero_grad()
     loss.backward()
-    optimizer.add_tokens(len(x))  # <- diloco
     optimizer.step()
     print(f"step {step}: loss {loss.item():.4f}")

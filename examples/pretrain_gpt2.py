@@ -1,23 +1,23 @@
 """Pretrains GPT-2 from transformers, with all 124 M parameters, on GPUs if there are any.
 
-diloco launch --learners 2 --ranks 4 --max-tokens 2e9 --out run examples/pretrain_gpt2.py --text PATH
+diloco launch --learners 2 --ranks 4 --out run examples/pretrain_gpt2.py --text PATH
 
-On a CPU, use --ranks 1 and --max-tokens 3e4, and give the script --batch 1 --length 128. The default text is the source
-of Python's standard library, which is enough for a trial. A killed learner is restarted, takes the optimizer state of
-another one and continues its share of the text. The launcher and its page show the held-out loss of the global weights
-as eval_loss. The model for from_pretrained() is in run/model. The first run downloads the tokenizer.
+On a CPU, use --ranks 1, and give the script --steps 240 --batch 1 --length 128. The default text is the source of
+Python's standard library, which is enough for a trial. The launcher and its page show the held-out loss of the global
+weights as eval_loss. The model for from_pretrained() is in run/model. The first run downloads the tokenizer.
 
 Needs: pip install transformers
 """
 
 import argparse
 import datetime
+import math
 import os
-from itertools import chain, repeat
 from pathlib import Path
 
 import torch
 from torch import Tensor, distributed, nn
+from torch.utils.data import DataLoader, DistributedSampler
 from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerBase
 
 import diloco
@@ -61,11 +61,16 @@ def held_out_loss(model: nn.Module, rows: Tensor, device: torch.device) -> float
     return torch.stack([loss_of(model, some, device) for some in rows.split(2)]).mean().item()
 
 
+def rate_at(step: int, steps: int) -> float:
+    """The share of the peak rate: a linear warm-up, and a cosine decay to a tenth."""
+    return min((step + 1) / (0.05 * steps), 0.55 + 0.45 * math.cos(math.pi * step / steps))
+
+
 def train(options: argparse.Namespace, device: torch.device) -> None:
     tokenizer = AutoTokenizer.from_pretrained("openai-community/gpt2")
     rows = read_rows([file for path in options.text for file in files_in(path)], tokenizer, options.length)
     held_out, rows = rows[-HELD_OUT_ROWS:], rows[:-HELD_OUT_ROWS]
-    loader = diloco.data.ShareLoader(rows, diloco.data.share(), options.batch, drop_last=True)
+    loader = DataLoader(rows, options.batch, sampler=DistributedSampler(rows), drop_last=True)
 
     size = {"n_layer": options.layers, "n_embd": options.width, "n_head": max(1, options.width // 64)}
     config = GPT2Config(**size, n_positions=max(1024, options.length), resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0)
@@ -76,38 +81,25 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
         {"params": [one for one in gpt2.parameters() if one.dim() == 1], "weight_decay": 0.0},
     ]
     optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(groups, options.lr, fused=True), model)
-    scheduler = diloco.ProgressLR(optimizer, warmup=0.05, decay="cosine", final=0.1)  # it follows the token budget
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate_at(step, options.steps))
     leads = distributed.get_rank() == 0
 
-    def evaluate(when: str) -> None:
-        if leads:
-            with optimizer.global_weights():
-                loss = held_out_loss(gpt2, held_out, device)
-            optimizer.report("eval_loss", loss)
-            print(f"held-out loss {when}: {loss:.4f}", flush=True)
-
-    evaluate(f"at the start, on {device}")
-    first = optimizer.recover(data=loader).step
-
-    for step, batch in enumerate(chain.from_iterable(repeat(loader)), first + 1):
+    for step, batch in optimizer.batches(loader, steps=options.steps):
+        for _ in optimizer.pause(options.eval_every, only_if=leads):
+            optimizer.report("eval_loss", held := held_out_loss(gpt2, held_out, device))
+            print(f"held-out loss at step {step}, on {device}: {held:.4f}", flush=True)
         loss = loss_of(model, batch, device)
         optimizer.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_(gpt2.parameters(), 1.0)
-        optimizer.add_tokens(batch.numel())
+        optimizer.add_tokens(batch.numel())  # The run then counts tokens, and not samples.
         optimizer.report_loss(loss)
         optimizer.step()
         scheduler.step()
-        if leads and step % 10 == 0:
+        if leads and optimizer.every(10):
             print(f"step {step}: loss {loss.item():.4f}", flush=True)
-        if optimizer.finished:
-            break
-        if step % options.eval_every == 0:
-            evaluate(f"after step {step}")
 
-    optimizer.close(finish=True)  # the model has the global weights now
-    evaluate("at the end")
-    if leads and options.save and diloco.data.share()[0] == 0:
+    if leads and options.save:  # One learner of each site comes here, with the final weights.
         gpt2.save_pretrained(options.save)
         tokenizer.save_pretrained(options.save)
 
@@ -118,7 +110,8 @@ def main() -> None:
     parser.add_argument(
         "--text", type=Path, nargs="+", default=library, help="UTF-8 files, .bin files of uint16 tokens, or folders"
     )
-    parser.add_argument("--eval-every", type=int, default=50, help="steps between two held-out losses")
+    parser.add_argument("--steps", type=int, default=30_000, help="of all learners together")
+    parser.add_argument("--eval-every", type=int, default=100, help="steps between two held-out losses")
     parser.add_argument("--save", type=Path, help="a directory for the model and its tokenizer")
     parser.add_argument("--batch", type=int, default=16, help="sequences of one rank in a step")
     parser.add_argument("--length", type=int, default=1024, help="tokens of a sequence")
@@ -126,8 +119,8 @@ def main() -> None:
     parser.add_argument("--layers", type=int, default=12)
     parser.add_argument("--width", type=int, default=768)
     options = parser.parse_args()
-    if options.eval_every < 1:
-        parser.error(f"--eval-every: expected at least 1, got {options.eval_every}")
+    if min(options.steps, options.eval_every) < 1:
+        parser.error(f"--steps and --eval-every: expected at least 1, got {options.steps} and {options.eval_every}")
     if "LOCAL_RANK" not in os.environ:
         parser.error("expected to be started by diloco launch; --help shows the command")
     device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")

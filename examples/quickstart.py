@@ -10,7 +10,7 @@ import torch
 
 import diloco
 
-STEPS, BATCH = 4000, 64
+STEPS, BATCH = 8000, 64
 
 
 def make_model() -> torch.nn.Module:
@@ -25,21 +25,17 @@ def loss_of(model: torch.nn.Module, inputs: torch.Tensor) -> torch.Tensor:
 
 def learner(name: str, syncer: str, both_ready: Barrier) -> None:
     torch.set_num_threads(1)
-    torch.manual_seed(diloco.shard_seed(name))  # its data is generated; a dataset needs diloco.data.ShareLoader
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    with diloco.DiLoCoOptimizer(optimizer, model, syncer=syncer, learner_id=name) as opt:
-        both_ready.wait()  # only so that this example shows both at work; learners need not start together
-        for step in range(STEPS):
-            loss = loss_of(model, torch.randn(BATCH, 16))
-            opt.zero_grad()
-            loss.backward()
-            opt.add_tokens(BATCH)
-            opt.step()
-            if step % 1000 == 0:
-                print(f"{name}: step {step}, loss {loss.item():.3f}", flush=True)
-        stats = opt.stats()
-    print(f"{name}: {stats['contributions_merged']} contributions merged, {stats['blocked_s']:.3f} s inside diloco")
+    optimizer = diloco.DiLoCoOptimizer(optimizer, model, syncer=syncer, learner_id=name)
+    both_ready.wait()  # only so that this example shows both at work; learners need not start together
+    for step in optimizer.steps(STEPS):
+        loss = loss_of(model, torch.randn(BATCH, 16))
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        if optimizer.every(2000):
+            print(f"{name}: step {step}, loss {loss.item():.3f}", flush=True)
 
 
 def main() -> None:

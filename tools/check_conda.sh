@@ -20,6 +20,6 @@ for file in "$work"/env/lib/python3.11/site-packages/diloco/{bin/diloco-syncer,_
   if [ -n "$wrong" ]; then printf 'conda: %s uses libraries of the system:\n%s\n' "$file" "$wrong"; exit 1; fi
 done
 cp "$root/examples/ddp_island.py" train.py
-inside diloco launch --learners 2 --ranks 2 --max-tokens 1e5 --out run train.py
+inside diloco launch --learners 2 --ranks 2 --out run train.py
 [ -s run/model.safetensors ]
 echo "conda: built with the libraries of environment.yml, runs"

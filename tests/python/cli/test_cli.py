@@ -222,27 +222,28 @@ MINIMAL = Path(__file__).parents[3] / "examples" / "minimal.py"
 
 
 def without_diloco() -> tuple[str, int]:
-    """The program without its marked lines, and how many those are."""
+    """The program as it was before its marked lines, and how many those are."""
     lines = MINIMAL.read_text().splitlines(keepends=True)
-    kept = [line for line in lines if not line.rstrip().endswith("# <- diloco")]
-    return "".join(kept), len(lines) - len(kept)
+    marked = [line for line in lines if line.rstrip().endswith("# <- diloco")]
+    kept = [line.replace("optimizer.steps", "range") for line in lines if line not in marked or "for step" in line]
+    return "".join(kept), len(marked)
 
 
-def test_example_differs_by_four_lines() -> None:
+def test_example_differs_by_three_lines() -> None:
     plain, marked = without_diloco()
-    assert marked == 4
+    assert marked == 3
     assert "diloco." not in plain.split('"""')[2]
 
 
-@pytest.mark.parametrize("form", ["with", "without"])
+@pytest.mark.parametrize("form", ["with", "unreachable", "without"])
 def test_example_runs_without_a_syncer(form: str, tmp_path: Path) -> None:
-    """The marked lines in it and nobody there, or the ordinary script that is left without them: both train."""
+    """It trains with its marked lines, also if nobody is at the syncer's address, and without them."""
     script = MINIMAL
     if form == "without":
         script = tmp_path / "minimal.py"
         script.write_text(without_diloco()[0])
     with dead_address() as address:
-        done = run_python(script, "--syncer", address, "--learner-id", "a", "--steps", 60)
+        done = run_python(script, "--steps", 60, env={"DILOCO_SYNCER": address} if form == "unreachable" else {})
     assert done.returncode == 0, done.stderr
     losses = [float(loss) for loss in re.findall(r"loss (\S+)", done.stdout)]
     assert len(losses) == 60

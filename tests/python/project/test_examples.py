@@ -1,4 +1,4 @@
-"""The example that starts its own learners, and the form of all. The other test_example*.py launch the rest."""
+"""The scripts that start their own learners, and the form of all examples. Other test_example*.py launch them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch import run_program
+from launch import SUPPORT, run_program
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -22,11 +22,18 @@ def run(*argv: object, **environment: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.usefixtures("warm_starts")
 def test_distilgpt2_is_saved_with_all_the_work_after_a_kill() -> None:
     """For each learner: its tokens are merged, and its directory loads as the syncer's weights, with a lower loss."""
-    done = run(sys.executable, "examples/hf_finetune.py")
+    done = run(sys.executable, SUPPORT / "two_trainers.py")
     output = f"{done.stdout}\n{done.stderr}"
     assert done.returncode == 0, output
     assert done.stdout.count("ok: ") == 6, output
     assert "[b] continues its share of the data" in output
+
+
+def test_the_quickstart_learns_with_a_syncer_in_its_own_process() -> None:
+    done = run(sys.executable, "examples/quickstart.py")
+    assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
+    assert "a: step" in done.stdout and "b: step" in done.stdout
+    assert float(done.stdout.split()[-1]) < 0.2, done.stdout  # An untrained model has about 1.7.
 
 
 @pytest.mark.parametrize("file", sorted(EXAMPLES.glob("*.*")), ids=lambda file: file.name)

@@ -27,14 +27,7 @@ def test_an_example_is_quiet(program, tmp_path, name, sites):
         return program("launch", *size, *words, *script, module="diloco", cwd=tmp_path)
 
     out, victim = tmp_path / "run", ["learner-1", "lyon.learner-0"][sites - 1]
-    run = [
-        "--max-tokens",
-        10**6 if name == "pretrain_gpt2" else 10**10,
-        "--setting",
-        "num_fragments=4",
-        "--out",
-        out,
-    ]
+    run = ["--setting", "num_fragments=4", "--out", out, *["--max-tokens", 10**10] * name.endswith("trainer")]
     launchers = [launch(*run, *["--listen", "127.0.0.1:0"] * (sites - 1))]
     if sites == 2:
         launchers[0].wait_line("lets another site join", stream="stdout")

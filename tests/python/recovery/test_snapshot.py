@@ -289,9 +289,9 @@ def test_a_syncer_refuses_what_is_no_snapshot_of_its_run(of_four, tmp_path):
         diloco.Syncer(state_dir=of_four[0], **SETTINGS)
 
 
-def test_the_example_as_its_docstring_runs_it(syncer, program, tmp_path):
+def test_a_script_recovers_from_a_donor_and_then_from_a_snapshot(syncer, program, tmp_path):
     def start(live, *arguments):
-        script = Path(__file__).parents[3] / "examples" / "recover.py"
+        script = Path(__file__).parents[1] / "support" / "recovering_learner.py"
         return program(*arguments, script=script, env={"DILOCO_SYNCER": live.endpoint})
 
     live = syncer()

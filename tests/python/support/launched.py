@@ -5,7 +5,6 @@ from __future__ import annotations
 import glob
 import json
 import re
-import shutil
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -100,21 +99,26 @@ def has_merged_all(out: Path) -> bool:
     return "merged 100% of the new tokens" in report_of(out)
 
 
-def launch_example(name: str, steps: int, directory: Path, *options: str, ranks: int = 1) -> list[str]:
-    """A copy of it, alone in a directory. Five rounds must merge both learners, their losses must fall by a tenth, and
-    all their work must be in the model. Nothing may draw a warning. Returns their logs."""
-    script = shutil.copy(Path(__file__).parents[3] / "examples" / f"{name}.py", directory)
+def launch_example(name: str, steps: int, directory: Path, *options: str, ranks: int = 1, end: str = "") -> list[str]:
+    """A copy of it with the lines `end`, alone in a directory. Two learners make `steps` each. Five rounds must merge
+    both, their losses must fall by a tenth, and all their work must be in the model. Nothing may draw a warning.
+    Returns their logs."""
+    script = directory / f"{name}.py"
+    script.write_text((Path(__file__).parents[3] / "examples" / script.name).read_text() + end)
     out = directory / "run"
     together = ["--setting", "min_quorum=2", "--setting", "mode=lockstep"]  # or one may end before the other starts
-    done = run_diloco("launch", "--ranks", ranks, *SMALL, *together, *options, "--out", out, script, "--steps", steps)
+    words = [*SMALL, *together, *options, "--out", out, script, "--steps", 2 * steps]
+    done = run_diloco("launch", "--ranks", ranks, *words)
     assert done.returncode == 0, done.stdout + done.stderr + logs(out)
     assert "with 0 learner restarts" in done.stdout and has_merged_all(out), done.stdout + logs(out)
     assert sum(len(merge["members"]) == 2 for merge in events(out, "merge")) >= 5
     assert load_file(out / "model.safetensors")
     assert_quiet(directory, done.stdout.splitlines())
     texts = [(out / "logs" / f"learner-{index}.log").read_text() for index in range(2)]
-    for text in texts:
-        assert_loss_falls(text, steps)
+    made = [len(re.findall(r"step \d+: loss", text)) for text in texts]
+    assert 2 * steps <= sum(made) <= 2.2 * steps, made  # A learner hears of the other's last steps a little late.
+    for text, count in zip(texts, made, strict=True):
+        assert_loss_falls(text, count)
     return texts
 
 

@@ -1,11 +1,4 @@
-"""A learner that can be killed at any time, and a run that can begin again from a snapshot (docs/guides/recovery.md).
-
-diloco-syncer &
-python examples/recover.py a & python examples/recover.py b &   # kill one, start it again: the other is its donor
-diloco snapshot 127.0.0.1:29400 snap                            # then end all three, and:
-diloco-syncer --from-snapshot snap &
-python examples/recover.py a snap
-"""
+"""A learner without the launcher that calls recover(). Its arguments are its id and, optionally, a snapshot."""
 
 import sys
 import time

@@ -1,6 +1,6 @@
 """Two Hugging Face Trainers fine-tune distilbert/distilgpt2. One is killed on the way and started again.
 
-python examples/hf_finetune.py [DIRECTORY] [--whole]
+python two_trainers.py [DIRECTORY] [--whole]
 
 Both learners end with join(trainer), train() and save_model(). The script then loads DIRECTORY/a and DIRECTORY/b with
 from_pretrained() and checks that both are the syncer's final model. By default only the last block is trained, which
