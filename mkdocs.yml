@@ -23,21 +23,6 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            allow_inspection: false
-            docstring_options: {warn_missing_types: false}
-            docstring_section_style: list
-            filters: ["!^_", "!^on_", "!^(moved|state_before_last_batch)$"]
-            heading_level: 3
-            members_order: source
-            merge_init_into_class: true
-            show_bases: false
-            show_root_heading: true
-            show_source: false
 
 not_in_nav: |
   /tests/released/README.md

@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
 # `make docs`: builds the manual in build/site. A broken link or anchor, or a page that mkdocs.yml lacks, is an error.
-# The API reference is read from the sources, so this needs neither torch nor a build.
+# The generated pages are in the repository, so this needs neither torch nor a build.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-generator=(mkdocs==1.6.1 mkdocstrings==1.0.8 mkdocstrings-python==2.0.12 mkdocs-autorefs==1.4.5
-           griffelib==2.5.0 markdown==3.11.4 pymdown-extensions==14.0.1)
+generator=(mkdocs==1.6.1 markdown==3.11.4 pymdown-extensions==14.0.1)
 stamp=.venv/diloco-docs.stamp
 
 [ -x .venv/bin/python ] || "${PYTHON:-python3}" -m venv .venv

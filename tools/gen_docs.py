@@ -11,6 +11,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -89,7 +90,8 @@ CODE_KINDS = {
 }
 
 PYTHON_INTRO = """\
-`make docs` adds the full docstrings to this page. In Python, `help(diloco.DiLoCoOptimizer)` shows the same text.
+This page has the signature, the summary and the arguments of each public name. In Python, `help()` shows the types and
+the full text. [Train in a loop of your own](../guides/training.md) introduces the main calls.
 """
 
 PYTHON_API = {
@@ -103,7 +105,7 @@ PYTHON_API = {
         "integrations.lightning.count_tokens",
     ],
     "Collective mode": ["CollectiveDiLoCoOptimizer", "CollectiveLearner"],
-    "The syncer": ["Syncer", "status.status", "ctl.ctl", "snapshot", "explain.explain", "Explanation"],
+    "The syncer": ["Syncer", "status", "ctl", "snapshot", "explain", "Explanation"],
     "Logs and metrics": [
         "logs.log_to_stderr",
         "console.Console",
@@ -113,6 +115,8 @@ PYTHON_API = {
     ],
     "Simulation": ["sim.VirtualCluster", "sim.LearnerSpec"],
 }
+UNLISTED_METHODS = re.compile(r"_.*|on_.*|moved|state_before_last_batch")  # Only frameworks call these.
+Definition = ast.ClassDef | ast.FunctionDef
 
 
 def code(text: str) -> str:
@@ -238,30 +242,94 @@ def troubleshooting_page() -> str:
     return "\n".join(lines)
 
 
-def summary(name: str) -> str:
-    """The first sentence of a docstring. It is read from the source, because the frameworks may not be installed."""
+def find(name: str) -> tuple[str, Definition]:
+    """A name's module and definition. It is read from the source, because the frameworks may not be installed."""
     module, _, member = name.rpartition(".")
-    path = ROOT.joinpath(*("diloco._training" if module == "diloco" else module).split("."))
+    path = ROOT.joinpath(*module.split("."))
     source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
-    for node in ast.walk(ast.parse(source.read_text())):
-        if isinstance(node, ast.ImportFrom) and member in (alias.name for alias in node.names):
-            return summary(f"{node.module}.{member}")
-        if (
-            isinstance(node, ast.ClassDef | ast.FunctionDef)
-            and node.name == member
-            and (text := ast.get_docstring(node))
-        ):
-            return " ".join(re.split(r"(?<=\.)\s|\n\n", text)[0].split())
+    text = source.read_text() + ((path / "_training.py").read_text() if module == "diloco" else "")
+    for node in ast.walk(ast.parse(text)):
+        imports = isinstance(node, ast.ImportFrom) and (node.module or "").startswith("diloco.")
+        if imports and member in (alias.name for alias in node.names):
+            return find(f"{node.module}.{member}")
+        if isinstance(node, Definition) and node.name == member and ast.get_docstring(node):
+            return module, node
     raise LookupError(f"{source} has no {member} with a docstring. Add one, or correct PYTHON_API.")
 
 
+def methods_of(module: str, node: Definition) -> list[ast.FunctionDef]:
+    """Those of a class, after those of its bases that have no entry of their own."""
+    if not isinstance(node, ast.ClassDef):
+        return []
+    listed = {name.rpartition(".")[2] for names in PYTHON_API.values() for name in names}
+    inherited = []
+    for base in (one.id for one in node.bases if isinstance(one, ast.Name) and one.id not in listed):
+        with suppress(LookupError):  # It is another library's.
+            inherited += methods_of(*find(f"{module}.{base}"))
+    own = [one for one in node.body if isinstance(one, ast.FunctionDef)]
+    return [one for one in inherited if one.name not in {method.name for method in own}] + own
+
+
+def parameters(function: ast.FunctionDef) -> str:
+    """In brackets, with their defaults and without their types. A property has none."""
+    if "property" in map(ast.unparse, function.decorator_list):
+        return ""
+    for one in ast.walk(function.args):
+        if isinstance(one, ast.arg):
+            one.annotation = None
+    return "(" + re.sub(r"^(self|cls)\b(, /)?(, )?", "", ast.unparse(function.args)) + ")"
+
+
+def signature(module: str, node: Definition) -> str:
+    if isinstance(node, ast.FunctionDef):
+        return parameters(node)
+    if constructors := [one for one in methods_of(module, node) if one.name == "__init__"]:
+        return parameters(constructors[0])
+    fields = [one for one in node.body if isinstance(one, ast.AnnAssign)]
+    named = [ast.unparse(one.target) + (f"={ast.unparse(one.value)}" if one.value else "") for one in fields]
+    return f"({', '.join(named)})" if named else ""
+
+
+def prose(text: str) -> str:
+    """One line of Markdown, in which the pages that a docstring names are links."""
+    return re.sub(r"\bdocs/(\w+/([\w-]+\.md))", r"[\2](../\1)", " ".join(text.split()))
+
+
+def summary(node: Definition) -> str:
+    return prose((ast.get_docstring(node) or "").partition("\n\n")[0])
+
+
+def arguments_of(node: Definition) -> list[str]:
+    """A list item for each argument or attribute that the docstring describes."""
+    sections = re.findall(r"(?m)^(?:Args|Keyword Args|Attributes):\n((?:    .*\n?)+)", ast.get_docstring(node) or "")
+    entries = (entry.partition(":") for section in sections for entry in re.split(r"(?m)^    (?=\S)", section)[1:])
+    return [f"- `{name}`: {prose(text)}" for name, _, text in entries]
+
+
+def entry(name: str) -> list[str]:
+    module, node = find(name)
+    call = re.findall(r"\S.{0,99}(?:$|,(?= ))", name + signature(module, node))
+    blocks = [
+        f"### {name}",
+        "```python\n" + "\n    ".join(call) + "\n```",
+        summary(node),
+        "\n".join(arguments_of(node)),
+    ]
+    members = []
+    for method in methods_of(module, node):
+        if ast.get_docstring(method) and not UNLISTED_METHODS.fullmatch(method.name):
+            members.append(f"- **`{method.name}{parameters(method)}`**: {summary(method)}")
+            members += [f"    {line}" for line in arguments_of(method)]
+    if members:
+        blocks += ["It has these methods and properties:", "\n".join(members)]
+    return [block for block in blocks if block]
+
+
 def python_page() -> str:
-    lines = [MARK, "", "# Python API", "", PYTHON_INTRO]
+    blocks = [MARK, "# Python API", PYTHON_INTRO.strip()]
     for section, members in PYTHON_API.items():
-        names = [f"diloco.{member}" for member in members]
-        lines += [f"## {section}", "", *(f"- `{name}`: {summary(name)}" for name in names), ""]
-        lines += [f"::: {name}\n" for name in names]
-    return "\n".join(lines)
+        blocks += [f"## {section}", *(block for member in members for block in entry(f"diloco.{member}"))]
+    return "\n\n".join(blocks) + "\n"
 
 
 PAGES = {
