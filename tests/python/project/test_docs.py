@@ -4,26 +4,31 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from launch import run_diloco, run_python
+import torch
+from launch import run_diloco
 from launched import logs
 from safetensors.torch import load_file
 from walkthrough import blocks
-
-from diloco._lab.testing import Process
 
 ROOT = Path(__file__).resolve().parents[3]
 README, TUTORIAL = ROOT / "README.md", ROOT / "docs" / "tutorial.md"
 INSTALL = ROOT / "docs" / "guides" / "install.md"
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "tests" / "released" / "README.md"])
 
-AROUND_THE_README_DIFF = """\
+BEFORE_THE_README_DIFFS = """\
 import torch
+STEPS, EPOCHS = 600, 3
 model = torch.nn.Sequential(torch.nn.Embedding(16, 32), torch.nn.Linear(32, 16))
-batches = [(torch.arange(16), torch.arange(16).roll(1))] * 60
+loader = torch.utils.data.DataLoader(torch.arange(1600) % 16, 8, shuffle=True)
+def random_batch():
+    return torch.randint(16, (8,))
+def loss_of(model, batch):
+    return torch.nn.functional.cross_entropy(model(batch), (batch + 1) % 16)
+def train(batch):
+    optimizer.zero_grad(), loss_of(model, batch).backward(), optimizer.step()
 """
 
 
@@ -64,10 +69,19 @@ def test_the_readme_trains_and_saves_a_model(tmp_path: Path) -> None:
     assert load_file(tmp_path / "tiny" / "model.safetensors")
 
 
-def test_the_four_lines_of_the_readme_make_a_learner(syncer: Callable[..., Process]) -> None:
-    (diff,) = blocks(README, "diff")
-    assert sum(line.startswith("+") for line in diff.splitlines()) == 4
-    script = AROUND_THE_README_DIFF + "".join(f"{line[1:]}\n" for line in diff.splitlines())
-    script += "optimizer.close(finish=True)\nassert optimizer.stats()['contributions_merged'] > 0"
-    done = run_python("-c", script, env={"DILOCO_SYNCER": syncer().endpoint})
-    assert done.returncode == 0, done.stderr
+@pytest.mark.usefixtures("warm_starts")
+@pytest.mark.parametrize("has_epochs", [False, True], ids=["steps", "epochs"])
+def test_the_readmes_lines_make_learners_that_save_the_final_model(tmp_path: Path, has_epochs: bool) -> None:
+    diffs = blocks(README, "diff")
+    assert [len(re.findall(r"(?m)^\+", diff)) for diff in diffs] == [3, 1, 1]
+    loop, epochs, pause = (re.sub(r"(?m)^(-.*\n|.)", "", diff) for diff in diffs)
+    if has_epochs:
+        loop, pause = loop.partition("scheduler =")[0] + epochs.replace("...", "train(batch)"), pause.replace("500", "")
+    after = "print('final loss', loss_of(model, torch.arange(16)).item())\n"
+    (tmp_path / "train.py").write_text(BEFORE_THE_README_DIFFS + loop + pause + after)
+    done = run_diloco("launch", "--learners", 2, "--gpus", 0, "--out", "run", "train.py", cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "run")
+    (loss,) = re.findall(r"final loss (\S+)", logs(tmp_path / "run"))
+    assert float(loss) < 0.5
+    saved, merged = torch.load(tmp_path / "checkpoint.pt"), load_file(tmp_path / "run" / "model.safetensors")
+    torch.testing.assert_close(dict(saved), merged)

@@ -67,7 +67,7 @@ def test_an_example_that_finds_its_device(launch, name):
 
 def test_gpt2(launch):
     small = ["--layers", 1, "--width", 16, "--batch", 1, "--length", 8, "--text", argparse.__file__]
-    assert "at the start, on mock" in launch(example("pretrain_gpt2"), *small, options=["--max-tokens", 8 * 36])
+    assert "at step 0, on mock" in launch(example("pretrain_gpt2"), *small, "--steps", 36)
 
 
 def test_minimal(launch):
@@ -79,7 +79,7 @@ def test_without_optimizer(launch):
 
 
 def test_recover(launch, changed):
-    script = changed(example("recover").read_text(), {"10_000": str(STEPS), "% 200": f"% {STEPS - 1}"})
+    script = changed((SUPPORT / "recovering_learner.py").read_text(), {"10_000": str(STEPS), "% 200": f"% {STEPS - 1}"})
     first, last = map(float, re.findall(r"loss (\S+),", launch("--default", script)))
     assert last < first
 
@@ -97,7 +97,7 @@ def test_a_trainer_that_the_launcher_joins(launch, changed):
 
 def test_the_guides_loop(launch, changed):
     script = changed(recipe("docs/guides/training.md", "DiLoCoOptimizer"), {'else "cpu"': 'else "mock"'})
-    launch(script, "--text", argparse.__file__, options=["--max-tokens", 64 * 14, "--setting", "sync_every=4"])
+    launch(script, "--text", argparse.__file__, "--steps", 15, options=["--setting", "sync_every=4"])
 
 
 BEGINNING = f"""\
@@ -108,6 +108,8 @@ dataset = torch.arange(32 * STEPS) % 64
 batch = dataset[:32].to("mock")
 def evaluate(model):
     return model(batch.to("mock")).square().mean()
+def loss_of(model, _):
+    return evaluate(model)
 def train():
     optimizer.zero_grad()
     evaluate(model).backward()
@@ -118,15 +120,21 @@ MOVE, LOOP = 'model.to("mock")\n', "for _ in range(STEPS):\n    train()\n"
 WRAP = MOVE + "optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model)\n"
 # The page, a word of the recipe, and a script that has the recipe in place of RECIPE.
 RECIPES = {
-    "readme": ("README.md", "+import diloco", MOVE + "batches = [(batch, batch)] * STEPS\nRECIPE"),
+    "readme": ("README.md", "+import diloco", MOVE + "random_batch = lambda: batch\nRECIPE"),
     "muon": (
         "docs/reference/learners.md",
         "Muon",
         MOVE + "matrices, rest = ([p for p in model.parameters() if p.dim() == n] for n in (2, 1))\nRECIPE" + LOOP,
     ),
-    "data": ("docs/guides/data.md", "recover(", MOVE + "RECIPE"),
+    "data": ("docs/guides/data.md", "epochs(", MOVE + "RECIPE"),
+    "files": (
+        "docs/guides/data.md",
+        "ByFile",
+        WRAP + "SAMPLES_PER_FILE = 96\nRECIPEfor _ in optimizer.batches(loader, steps=STEPS):\n    train()\n",
+    ),
+    "lower layer": ("docs/reference/learners.md", "ProgressLR", MOVE + "RECIPE"),
     "recovery": (
-        "docs/guides/training.md",
+        "docs/reference/learners.md",
         "range(first",
         WRAP + "loader, scheduler = diloco.data.ShareLoader(dataset, (0, 1)), diloco.ProgressLR(optimizer)\nRECIPE",
     ),
@@ -149,5 +157,6 @@ RECIPES = {
 
 @pytest.mark.parametrize(("page", "word", "script"), RECIPES.values(), ids=RECIPES)
 def test_a_recipe(launch, changed, page, word, script):
-    text = textwrap.dedent(re.sub(r"(?m)^\+", " ", recipe(page, word))).replace("...", "train()")
+    lines = re.sub(r"(?m)^-.*\n", "", recipe(page, word))
+    text = textwrap.dedent(re.sub(r"(?m)^\+", " ", lines)).replace("...", "train()")
     launch(changed(BEGINNING + script, {"RECIPE": text}), options=["--max-tokens", 32 * (STEPS + 20)])

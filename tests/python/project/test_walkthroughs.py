@@ -90,7 +90,7 @@ def test_the_guides_loop_ends_with_a_better_model(tmp_path, sized):
     out = tmp_path / "run1"
     with Walk(LOOP, tmp_path) as walk:
         walk.run(walk.take("python -c"))
-        walk.run(walk.take("diloco launch").replace("32000", str(sized("tokens", 3000, 32000))))
+        walk.run(f"{walk.take('diloco launch')} --steps {sized('steps', 47, 500)}")
     assert_trained(out / "model")
     text = " ".join((tmp_path / "text.txt").read_text().split()[:300])
     held_out = AutoTokenizer.from_pretrained(BASE)(text, return_tensors="pt").input_ids[0, :256].view(8, 32)
@@ -177,6 +177,8 @@ def test_a_finished_run_trains_a_further_stage(home):
         for beginning in ("diloco launch", "diloco export", "diloco launch"):
             said = walk.run(walk.take(beginning))
     assert "[script-changed]" in said
+    joins = {join["incarnation"] for join in events(home / "run1", "join")}
+    assert 115 * 64 <= sum(merged_to(home / "run1", one).get(0, 0) for one in joins) <= 140 * 64  # 120 steps in all
     assert_trained("stage1")
     assert Path("stage1/model.safetensors").read_bytes() != Path("run1/model/model.safetensors").read_bytes()
 
