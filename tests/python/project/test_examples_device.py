@@ -12,6 +12,7 @@ from launched import assert_loss_falls, logs
 
 ROOT = Path(__file__).parents[3]
 STEPS = 60
+PASSES = STEPS + 1  # A loop that the optimizer counts has a last pass with the final weights.
 FIRST_STEPS = 8  # in which a learner looks for master weights and for swapped values
 pytestmark = [pytest.mark.timeout(600), pytest.mark.frameworks, pytest.mark.usefixtures("warm_starts")]
 
@@ -62,7 +63,8 @@ def recipe(page, word):
 
 @pytest.mark.parametrize("name", ["ddp_island", "fsdp2_island", "finetune_lora", "hf_trainer"])
 def test_an_example_that_finds_its_device(launch, name):
-    assert_loss_falls(launch(example(name), "--steps", STEPS, ranks=1 + name.endswith("island")), STEPS)
+    log = launch(example(name), "--steps", STEPS, ranks=1 + name.endswith("island"))
+    assert_loss_falls(log, STEPS if name == "hf_trainer" else PASSES)
 
 
 def test_gpt2(launch):
@@ -71,7 +73,7 @@ def test_gpt2(launch):
 
 
 def test_minimal(launch):
-    assert_loss_falls(launch("--default", example("minimal"), "--steps", STEPS), STEPS)
+    assert_loss_falls(launch("--default", example("minimal"), "--steps", STEPS), PASSES)
 
 
 def test_without_optimizer(launch):
