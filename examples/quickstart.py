@@ -10,7 +10,7 @@ import torch
 
 import diloco
 
-STEPS, BATCH = 8000, 64
+STEPS, BATCH = 2000, 64
 
 
 def make_model() -> torch.nn.Module:
@@ -34,7 +34,7 @@ def learner(name: str, syncer: str, both_ready: Barrier) -> None:
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        if optimizer.every(2000):
+        if optimizer.every(500):
             print(f"{name}: step {step}, loss {loss.item():.3f}", flush=True)
 
 
