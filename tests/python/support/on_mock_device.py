@@ -40,6 +40,8 @@ class Meter:
         @functools.wraps(method)
         def measured(owner, *arguments, **options):
             self.learner = getattr(owner, "learner", owner)
+            if self.learner.closed:  # The last pass of a loop trains nothing, and the learner's worker has ended.
+                return method(owner, *arguments, **options)
             self._add(-1)
             result = method(owner, *arguments, **options)
             self._add(1)
