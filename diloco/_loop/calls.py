@@ -53,8 +53,8 @@ class LoopCalls(ABC):
         """Stands in for `range(count)` around `for batch in loader`. All learners together make `count` epochs.
 
         Within this loop the loader gives this learner's part of the epoch, so every sample is trained once in each.
-        After an epoch, `len(loader)` is the number of batches that it has given. The last epoch's batches leave the
-        final weights in the model. Everything else is as for `steps()`.
+        After an epoch, `len(loader)` is the number of batches that it has given. Everything else is as for
+        `steps()`, and the last pass is the last batch of the last epoch.
 
         Args:
             count: The epochs that the script would make alone.

@@ -89,13 +89,13 @@ class LoopInRun(Loop):
             return min(count - 1, self._position_of_run() // length if plan.budget else plan.whole_epochs)
 
         def of_epoch(plain: Iterator[Any]) -> Iterator[Any]:
-            if self._learner.closed:
-                self._begin_idle_pass()
-                yield next(plain)
-                return
-            yield from self._real_passes(samples_of, lambda: of_run() > number)
+            if not self._learner.closed:
+                yield from self._real_passes(samples_of, lambda: of_run() > number)
             if plan.is_done:
                 self._end()
+                if number == count - 1 and not plan.early_stop.is_due:
+                    self._begin_idle_pass()
+                    yield next(plain)
 
         def numbers() -> Iterator[int]:
             nonlocal number
@@ -155,6 +155,8 @@ class LoopInRun(Loop):
         paces = {f"schedule {at}": one for at, one in enumerate(self._schedules)}
         shared = paces | {f"plateau {at}": one for at, one in enumerate(self._by_metric)}
         optimizer.learner.recover(data=[*data, plan.loader], shared=shared, own={**paces, **self._keep})
+        if self._schedules:  # The recovered rates may be those of another stage.
+            first.restore_once()
         plan.begin(learner)
         dataset = data[0].dataset if data else plan.dataset
         seeds.of_loop().set_apart(plan.text_for_seeds, self._ranks[0], dataset, self._generators)

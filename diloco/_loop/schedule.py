@@ -148,8 +148,9 @@ class LoopSchedule(Schedule):
         """Makes up for the calls after the epochs that this learner has missed, and whose loop it does not run."""
         if after_another:
             self._epoch, self._per_epoch = self._epoch + 1, self._epoch_calls - self._at_entry
-        self._epoch_calls += max(0, number - self._epoch) * self._per_epoch
-        self._epoch, self._at_entry = max(self._epoch, number), self._epoch_calls
+        # The number is lower than a stored one if the run has other data now, or has lost work.
+        self._epoch_calls = max(0, self._epoch_calls + (number - self._epoch) * self._per_epoch)
+        self._epoch, self._at_entry = number, self._epoch_calls
         if self._epoch_calls and not (self.calls or self._per_batch):
             self.go_to(self._epoch_calls)
 

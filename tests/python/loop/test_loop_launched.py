@@ -160,6 +160,28 @@ fact(ended=epoch)
 
 
 @warm
+def test_further_stages_follow_their_own_schedule_and_pause_at_their_end(site):
+    run = site("""
+epochs, samples = map(int, os.environ["STAGE"].split())
+optimizer = wrapped()
+scheduler = lr_scheduler.CosineAnnealingLR(optimizer, epochs)
+for epoch in optimizer.epochs(epochs, loader := DataLoader(table(samples, 0), 16)):
+    fact(epoch=epoch, of=epochs, rate=optimizer.param_groups[0]["lr"])
+    for batch in loader:
+        train(batch)
+        for _ in optimizer.pause(every=1000):
+            fact(paused=optimizer.position)
+    scheduler.step()
+""")
+    for stage in "2 160", "4 160", "3 240":
+        run.launch("--learners 1", STAGE=stage, PACE=0.01).end()
+    assert [one["epoch"] for one in run.facts("epoch")] == [0, 1, 2, 3, 0, 1, 2]
+    for one in run.facts("epoch"):
+        assert one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["epoch"] / one["of"])))
+    assert [one["paused"] for one in run.facts("paused")] == [0, 19, 39, 0, 44]
+
+
+@warm
 def test_skipped_steps_and_two_steps_in_a_pass_do_not_shorten_the_loop(site):
     run = site("""
 optimizer, skips = wrapped(), 3 * (os.environ["DILOCO_SHARE"] == "0/2")
