@@ -41,7 +41,7 @@ def share() -> tuple[int, int]:
     """Returns this learner's `(index, count)` from `DILOCO_SHARE`, which `diloco launch` sets, or else `(0, 1)`.
 
     In a run with several sites the numbers count only this site's learners. A ShareLoader that is given them leases
-    its samples instead, and a script that reads them and has no such loader is warned.
+    its samples instead, and a script that reads them and has no such loader is warned or refused.
     """
     given = variable("DILOCO_SHARE", "0/1")
     found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)

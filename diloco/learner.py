@@ -131,7 +131,7 @@ class Learner:
         """
         tokens, budget = self._runtime.scheduled_tokens()
         if budget:
-            self._runtime.starting_over.note_reading(self._runtime.replica.state.optimizer)
+            self._runtime.starting_over.note_reading()
         return min(1.0, tokens / budget) if budget else 0.0
 
     @property

@@ -12,6 +12,11 @@ _T = TypeVar("_T")
 
 logger = logging.getLogger("diloco")
 Warn = Callable[[str, str], None]  # It takes a code and a text.
+THREE_LINES = """\
+    import diloco
+    optimizer = diloco.DiLoCoOptimizer(optimizer, model)
+    for step in optimizer.steps(STEPS):  # or, with a DataLoader: for epoch in optimizer.epochs(EPOCHS, loader):
+See docs/guides/training.md"""
 
 
 class Advised(str):
@@ -60,6 +65,11 @@ def refused(code: str, text: str) -> Exception:
     """Returns the ValueError with which a learner refuses to go on, and tells a launcher not to restart it."""
     report("refused")
     return with_code(code, ValueError(coded(code, text)))
+
+
+def refused_script(text: str, code: str = "refused-loop") -> Exception:
+    """Returns the refusal of a script whose loop would give a wrong model. It shows the lines that are right."""
+    return refused(code, Advised(f"{text}.", f" These lines take care of it:\n{THREE_LINES}"))
 
 
 def counted(count: int, one: str, several: str = "") -> str:

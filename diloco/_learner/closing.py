@@ -184,7 +184,7 @@ class Closing:
             if not weights.may_use("the steps since the last contribution are not delivered"):
                 return
             if self._loads.due:
-                self._loads.settle()
+                self._loads.settle(closes=True)
             weights.trust()  # the adoptions that follow are not a swap
             merged = False
             try:

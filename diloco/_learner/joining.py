@@ -79,8 +79,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         if island:
             island.joined()
         runtime.may_lack_weights = config.launched() and not waits_for_all
-        session.progress.trained_before = tokens_before_restart(session)
-        runtime.starting_over.suspect(session.progress.trained_before)
+        session.progress.trained_before = runtime.starting_over.tokens = tokens_before_restart(session)
         constants.joined(session, replica.buffers, context.uploader, fixed, has_weights=has_weights)
         if (of_run := session.ranks.of_leader(session.fixed_of_run)) is not None:
             fixed |= _take_frozen(session, untrained, of_run)

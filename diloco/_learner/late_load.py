@@ -2,7 +2,7 @@
 
 Their difference to the global weights would count as the learner's update, and set the run back. The decision is made
 at the next step, because a script may load other weights for an evaluation and then put the trained ones back, or load
-the learner's own state next.
+the learner's own state next. A launched script that loads them before the first step of a new run is refused.
 """
 
 from __future__ import annotations
@@ -13,14 +13,17 @@ from typing import Any
 
 from torch import nn
 
+from diloco._base.config import launched
+from diloco._base.errors import refused_script
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._model.values.jumps import JumpWatch
 from diloco._model.values.swapped import EDITS_SHOW_WITHIN
 
-_ORDER = "Load the model first, then wrap the optimizer"
+_ORDER = "Load the model before the training loop and before recover()"
 # An optimizer's modes or a constraint may change this share of a parameter's norm before the first step.
 _ROUNDING = 1e-2
+_LONGEST_STEP = 0.5  # as a share of the model's norm, where a load cannot be told from the step that follows it
 
 
 class LateLoads:
@@ -59,7 +62,7 @@ class LateLoads:
         if module is replica.model:
             replica.watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
         replica.weights.loaded_by_user()
-        if not self.loaded:
+        if not (self.loaded or self._would_refuse()):
             session.warn(
                 "weights-loaded-late",
                 "weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
@@ -67,7 +70,7 @@ class LateLoads:
             )
         self.loaded = self.due = True
 
-    def settle(self) -> None:
+    def settle(self, *, closes: bool = False) -> None:
         """Looks for loaded weights, and undoes a load that would set the run back.
 
         Call while the parameters should be as the last step or the learner left them. Before the first step this also
@@ -79,16 +82,17 @@ class LateLoads:
         pairs = [(then[at], now[at]) for at in then if len(then[at]) and then[at].shape == now[at].shape]
         changed = sum(not (new - old).norm() <= (0 if loaded else _ROUNDING) * old.norm() for old, new in pairs)
         if changed > (0 if loaded else len(pairs) / 2):
-            self._undo()
+            self._undo(is_load=not closes and (loaded or not weights.was_trusted))
 
     def before_boundary(self) -> None:
         """Undoes a load in a loop without an optimizer object, unless that load was the step itself."""
         loaded, self.loaded, self.due = self.loaded, False, False
         if not loaded:
             return
-        back = self._jumps.stepped(self._expected, self._replica.weights.sample()) or self._jumps.evaluate()
-        if back or self._session.progress.steps == 0:
-            self._undo()
+        then, now = self._expected, self._replica.weights.sample()
+        if self._jumps.stepped(then, now) or self._jumps.evaluate() or self._session.progress.steps == 0:
+            old, new = then.flat(), now.flat()
+            self._undo(is_load=old.shape == new.shape and bool(0 < _LONGEST_STEP * old.norm() < (new - old).norm()))
 
     def stepped(self) -> None:
         """Warns if the weights have jumped back. Call it when Weights has seen the step, before the adoptions."""
@@ -113,8 +117,19 @@ class LateLoads:
         if self._jumps.evaluate() or self._jumped_at < math.inf:
             self._warn_of_jump()
 
-    def _undo(self) -> None:
+    def _would_refuse(self) -> bool:
+        session = self._session
+        return launched() and not (self._merged_before or session.progress.steps) and session.ever_adopted()
+
+    def _undo(self, *, is_load: bool) -> None:
+        """`is_load` is False if the change may be training, or if no step follows."""
         session, replica = self._session, self._replica
+        if is_load and self._would_refuse():
+            self.loaded = self.due = True  # A script that catches the error is refused again.
+            raise refused_script(
+                "expected the weights that the run has begun with, but the script has loaded others since its learner "
+                f"joined, and their difference would count as an update. {_ORDER}"
+            )
         joined = session.ever_adopted()
         if self._merged_before or (joined and session.progress.steps > 0):
             self._take_global()

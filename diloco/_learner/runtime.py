@@ -101,7 +101,7 @@ class Runtime:
             elif variable("DILOCO_SITE") and "," in session.syncer:  # Other sites may come to host shards.
                 self.closing.keeper = LastCopyKeeper(session, replica, run)
         self.completed_sync = self.is_mid_step = self.may_lack_weights = False
-        self.starting_over, self.expects_steps = StartingOver(session), True
+        self.starting_over, self.expects_steps = StartingOver(session, replica.state), True
         self._script, self._constants = ScriptReporter(session, replica.state), constants
         self._placement = DevicePlacement(session, replica, ring)
         self.inner_step = InnerStep(  # A refusal can replace the native learner.
@@ -124,6 +124,7 @@ class Runtime:
         self.replica.state.optimizer = optimizer
         self.replica.weights.attach(optimizer, masters)
         self._script.attach(optimizer)
+        self.starting_over.note_optimizer(optimizer)
         self.find_optimizers()
 
     def find_optimizers(self) -> None:
@@ -247,11 +248,12 @@ class Runtime:
             return
         self.context.telemetry.report_batches()
         if not self._has_trained:
+            has_loader, restarted = bool(session.readers.attached), session.progress.trained_before > 0
+            unattached.check_first_step(has_loader=has_loader, restarted=restarted and launched())
             self._has_trained = True
             self._warn_of_state()
-            has_loader, restarted = bool(session.readers.attached), session.progress.trained_before > 0
-            unattached.at_first_step(session.learner_id, has_loader=has_loader, restarted=restarted)
-            self.starting_over.check_first_step(self.replica.state.optimizer)
+        if self.starting_over.tokens:
+            self.starting_over.check_step()
         session.readers.after_step()
 
     def _needs_early_report(self) -> bool:
@@ -417,11 +419,10 @@ class Runtime:
         continue_loaders(session, self.replica.state.own)
         timing.recovered(time.perf_counter() - timing.blocked_s - start)
         if result.source != "fresh" or result.step:
-            self.starting_over.dismiss()
             session.progress.before.steps = result.step - session.progress.steps
             whose = name_list(result.learners)
             logger.info("[%s] recovered at step %d (%s: %s)", session.learner_id, result.step, result.source, whose)
-        return result
+        return self.starting_over.watch(result)
 
     def _replay(self, replay: Replay) -> None:
         """Counts the steps of restored unmerged work once more, without training, so that this work gets merged."""

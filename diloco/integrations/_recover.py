@@ -10,6 +10,12 @@ from diloco.data import ShareLoader
 from diloco.optimizer import DiLoCoOptimizer
 
 
+def note_option(optimizer: DiLoCoOptimizer, recover: bool | None) -> None:
+    """Tells the learner of `recover=False`, so that it only warns of a schedule that begins again."""
+    if recover is False:
+        LearnerHandle(optimizer).describe("recover", "False")
+
+
 def first_step(
     optimizer: DiLoCoOptimizer,
     schedulers: Sequence[Stateful],

@@ -24,7 +24,7 @@ from diloco.integrations._averages import AVERAGES, Averages, by_class
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.accelerate import parallel_size
 from diloco.integrations._outside import with_outside_parameters
-from diloco.integrations._recover import first_step
+from diloco.integrations._recover import first_step, note_option
 from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -109,7 +109,7 @@ class JoinedTrainer:
         `wrap(optimizer, model)` makes the learner, and `wrap(None, engine)` does under DeepSpeed.
         """
         self.trainer, self._wrap, self._schedule = trainer, wrap, schedule
-        self._patience_s = patience_s
+        self._recover, self._patience_s = recover, patience_s
         # A script that has made the learner itself may also have recovered it.
         is_ours = not isinstance(unwrapped(trainer.optimizer), DiLoCoOptimizer)
         self._recovers = launched() and is_ours if recover is None else recover
@@ -133,6 +133,7 @@ class JoinedTrainer:
         """Joins the run, recovers and attaches the data, before the first step."""
         trainer, optimizer = self.trainer, self.wrapper()
         data = [] if self._loader is None else [self._loader]
+        note_option(optimizer, self._recover)
         if self._recovers:
             own: dict[str, FrameworkState] = {PROGRESS: TrainerProgress(trainer), "trainer log": TrainerLog(trainer)}
             self.averages = own[AVERAGES] = Averages(self._holders, trainer.model, optimizer)

@@ -32,7 +32,7 @@ from diloco.integrations._frameworks.library import missing
 from diloco.integrations._lightning_state import CallbackStates
 from diloco.integrations._output import claim_folder
 from diloco.integrations._outside import with_outside_parameters
-from diloco.integrations._recover import first_step
+from diloco.integrations._recover import first_step, note_option
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -161,6 +161,7 @@ class DiLoCoCallback(Callback):
         loaders = self._shares(trainer)
         placed = self._has_position or any(loader.moved for loader in loaders)  # by a checkpoint, or by the user
         _take_back_read_ahead(trainer, loaders)
+        note_option(self.optimizer, self._recover)
         if self._recovers:
             self._take_donors_step(trainer, loaders)
         self._continue_shares(trainer, loaders, placed=placed)

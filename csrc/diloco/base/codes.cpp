@@ -75,7 +75,7 @@ std::span<const CodeInfo> codes_table() {
       {"no-global-weights", kQuality, "A learner uses its own weights, because the global ones have not arrived.",
        "A learner that trains joins when they arrive. For one that only evaluates, raise `join_timeout_s`."},
       {"weights-loaded-late", kQuality, "Weights were loaded into a model that had already joined a run.",
-       "Load the model before you wrap the optimizer, or under `--trainer` before the training loop. To take a whole run back, [use a "
+       "Load the model before the training loop and before `recover()`. To take a whole run back, [use a "
        "snapshot](../guides/stages.md#go-back-after-a-divergence)."},
       {"weights-swapped", kQuality, "Parameters were changed between two steps.",
        "Put the trained weights back before the next step. To change weights as part of training, do so in a step post hook of the inner "
@@ -259,7 +259,11 @@ std::span<const CodeInfo> codes_table() {
        "Change what the message names. [Added parameters](learners.md#added-parameters) and [frozen "
        "tensors](learners.md#frozen-tensors) have the rules."},
       {"refused-loop", kOther, "The script's loop cannot be divided among the learners, so its model would be wrong.",
-       "Change the line that the message names."},
+       "Write the loop with [`optimizer.steps()` or `optimizer.epochs()`](../guides/training.md), or change the line that the message "
+       "names. [Refused scripts](#refused-scripts) lists the cases."},
+      {"refused-batches", kOther, "Launched learners train on the same batches, so together they would learn no more than one.",
+       "Write the loop with [`optimizer.steps()` or `optimizer.epochs()`](../guides/training.md), or give each learner [its own "
+       "data](../guides/data.md) in another way."},
       {"refused-loss", kQuality, "The learner's loss has stayed several times that of most others, so it has been taken out of the run.",
        "Check its tokenizer and files. If its data or the scale of its loss differ by design, give `diloco ctl run1 set outliers=warn`. "
        "Then give `diloco ctl run1 readmit ID`, and start it again."},

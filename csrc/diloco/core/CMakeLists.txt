@@ -48,7 +48,6 @@ diloco_layer(core
     syncer/pacer.cpp
     syncer/payload_memory.cpp
     syncer/presence.cpp
-    syncer/same_batches.cpp
     syncer/distant_losses.cpp
     syncer/probes.cpp
     syncer/publisher.cpp

@@ -7,7 +7,10 @@ from collections.abc import Hashable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from diloco._base.errors import Advised
+import torch
+
+from diloco._base.config import launched
+from diloco._base.errors import Advised, refused_script
 from diloco._learner.data import unattached
 from diloco._learner.data.cutter import Cutter, Position
 from diloco._learner.data.journal import Cursor
@@ -63,12 +66,13 @@ class FixedShare(Source):
                 self._target, self._untrained, has_jumped = None, False, True
                 self._go_to(target)
             for batch in super().batches(cutter):
-                if not (self.moved or self.attached):
-                    unattached.note_start()
+                if not (self.moved or self.attached) and torch.is_grad_enabled():
+                    unattached.seen.started.add(id(self))
                 yield batch
                 if self._target:
                     break
             if not (self._target or (has_jumped and self.epoch <= epoch)):
+                unattached.seen.started.discard(id(self))  # A whole pass before the first step is an evaluation.
                 return
 
     def after_step(self) -> None:
@@ -177,12 +181,12 @@ class FixedShare(Source):
             reports.add(0, start)
         reports.add(reports.client.next_token(), self._cursor())
         for other_learner in reports.take_reply():
-            self._session.warn(
-                "shares-overlap",
-                Advised(
-                    f"its share {self._share} overlaps that of '{other_learner}'. Give all learners one count and "
-                    "each its own index",
-                    ', or share="lease"',
-                ),
+            text = Advised(
+                f"expected a share of its own, but its share {self._share} overlaps that of '{other_learner}'. Give "
+                "all learners one count and each its own index",
+                ', or share="lease"',
             )
+            if launched():
+                raise refused_script(text.statement, "refused-batches")
+            self._session.warn("shares-overlap", text)
         reports.ask()

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any, Literal
 
 from diloco._base.arguments import index_and_count
-from diloco._learner.data.unattached import note_numbers
+from diloco._learner.data import unattached
 
 
 class SiteCount(int):
@@ -17,11 +17,11 @@ class SiteShare(tuple[int, int]):
     """An `(index, count)` that notices when a script reads the numbers, since other sites have the same ones."""
 
     def __iter__(self) -> Iterator[int]:
-        note_numbers()
+        unattached.seen.numbers = True
         return super().__iter__()
 
     def __getitem__(self, at: Any) -> Any:
-        note_numbers()
+        unattached.seen.numbers = True
         return super().__getitem__(at)
 
 

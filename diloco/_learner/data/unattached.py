@@ -2,47 +2,45 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import gc
+from dataclasses import dataclass, field
 
-from diloco._base.errors import log_warning
+from torch.utils.data import IterableDataset
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from diloco._base.errors import log_warning, refused_script
+from diloco._checkpoint.run_directory import of_this_learner
 
 
 @dataclass
 class _Seen:
-    start: bool = False  # A loader that no learner follows has given its first batch.
+    # The ids of the sources that are in their first epoch, and have begun it without a learner or a position.
+    started: set[int] = field(default_factory=set)
     numbers: bool = False  # The script has read the numbers of one site's share.
-    trains_without_loader: bool = False
-    warned: bool = False
 
 
-_seen = _Seen()
+seen = _Seen()
 
 
-def note_start() -> None:
-    _seen.start = True
+def is_looping_over_dataset() -> bool:
+    """Returns whether the script is within a loop over a DataLoader. A stream may be endless, and does not count."""
+    loops = (one for one in gc.get_objects() if _BaseDataLoaderIter in type(one).__mro__)
+    return any(not isinstance(one._dataset, IterableDataset) and 0 < one._num_yielded < len(one) for one in loops)
 
 
-def note_numbers() -> None:
-    _seen.numbers = True
-    _warn_of_equal_numbers()
-
-
-def at_first_step(learner_id: str, *, has_loader: bool, restarted: bool) -> None:
-    _seen.trains_without_loader = not has_loader
-    _warn_of_equal_numbers()
-    if _seen.start and restarted and not has_loader:
+def check_first_step(*, has_loader: bool, restarted: bool) -> None:
+    """Refuses a launched script that would read the data of another site, or its own once more."""
+    if seen.numbers and not has_loader:
         text = (
-            "[%s] was restarted, and its ShareLoader begins again. Call optimizer.recover(data=loader) before the loop"
+            "expected a division of the data among all sites, but the script reads the numbers of share(), which "
+            "other sites have too. Give them to a ShareLoader, or use shard_seed() for generated data"
         )
-        log_warning("data-position", text, learner_id)
-    _seen.start = False
-
-
-def _warn_of_equal_numbers() -> None:
-    if _seen.numbers and _seen.trains_without_loader and not _seen.warned:
-        _seen.warned = True
-        log_warning(
-            "shares-overlap",
-            "share() numbers only the learners of this site, so other sites get the same data if the script selects it "
-            "by these numbers. A ShareLoader that is given them avoids that, as does shard_seed() for generated data",
+        if (run := of_this_learner()) and run.is_of_a_joined_site and is_looping_over_dataset():
+            raise refused_script(text)
+        log_warning("shares-overlap", text)  # It may only print them, or no other site may come.
+    if seen.started and restarted and not has_loader:
+        raise refused_script(
+            "expected a restarted learner to continue its data, but its ShareLoader begins again. Call "
+            "optimizer.recover(data=loader) before the loop"
         )
+    seen.started.clear()

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from diloco._base.config import launched
-from diloco._base.errors import code_of
+from diloco._base.errors import code_of, refused_script
 from diloco._base.patience import PAUSE_S
 from diloco._checkpoint.export.uploader import Uploader
 from diloco._checkpoint.run_directory import of_this_learner
@@ -92,6 +92,8 @@ class LearnerContext:
         return self.rejoin is not None and not self.session.native.stats()["adoptions"]
 
     def _rejoin_or_raise(self, refusal: ValueError) -> None:
+        if code_of(refusal) == "refused-batches":
+            raise refused_script(str(refusal).removesuffix(" [refused-batches]"), "refused-batches") from None
         if not (self.rejoin and code_of(refusal) == _LACKS_BUFFERS and self._may_rejoin()):
             raise refusal
         self.rejoin(self, refusal)

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from torch import Tensor
 
+from diloco._base.config import launched, variable
 from diloco._learner.parts.first_inputs import FirstInputs
 from diloco._learner.parts.loss import LossMean
 from diloco._learner.parts.metrics import Metric, Metrics, send_metrics
 from diloco._learner.parts.session import Session
 from diloco._model.parameters import Named
+
+_COMPARISON_S = 5.0
 
 
 class Telemetry:
@@ -21,6 +26,7 @@ class Telemetry:
         self._session, self._loss = session, LossMean()
         reports = bool(session.syncer) and session.ranks.rank == 0
         self.first_inputs = FirstInputs(model if reports else ())
+        self._digest_step = 0  # the step that has sent the digest, until the next one
         self.metrics = Metrics(session.learner_id, self._sender()) if reports else None
 
     def _sender(self) -> Callable[[list[Metric]], str]:
@@ -37,8 +43,26 @@ class Telemetry:
 
     def report_batches(self) -> None:
         """Sends the digest of the first batches once it is complete. Call it after each step."""
-        if self.first_inputs.active and (digest := self.first_inputs.after_step()):
+        if self._digest_step:
+            self._wait_for_comparison()
+        elif self.first_inputs.active and (digest := self.first_inputs.after_step()):
             self._session.native.report_batches(digest)
+            self._digest_step = self._session.progress.steps + 1
+
+    def _wait_for_comparison(self) -> None:
+        """Lets the other learners of a new launch send their digests, so that a refusal comes in the first steps.
+
+        A learner whose data the run divides does not wait.
+        """
+        session, step, self._digest_step = self._session, self._digest_step, 0
+        if not launched() or session.readers.attached or session.progress.trained_before:
+            return
+        learners, deadline = int(variable("DILOCO_SHARE", "0/1").rpartition("/")[2]), time.monotonic() + _COMPARISON_S
+        with suppress(ConnectionError, ValueError):
+            while learners > 1 and session.has_global_weights() and (left_s := deadline - time.monotonic()) > 0:
+                if sum(row["step"] >= step for row in session.status(left_s)["learners"]) >= learners:
+                    return
+                time.sleep(0.05)
 
     def weights_changed(self) -> None:
         """Dates later metrics at the run's present tokens."""

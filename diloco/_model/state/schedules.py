@@ -5,6 +5,7 @@ A stored schedule comes with the values that its own script had *given*. What st
 
 from __future__ import annotations
 
+import gc
 import warnings
 from collections.abc import Mapping
 from typing import Any
@@ -42,6 +43,14 @@ def step_counter(holder: Any) -> LRScheduler | None:
     """Returns the scheduler, if its rate follows from the number of its steps."""
     scheduler = getattr(holder, "scheduler", holder)  # accelerate wraps it
     return scheduler if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau) else None
+
+
+def schedulers_in(groups: list[Group]) -> list[Any]:
+    """Searches the process for the outermost schedulers that set the rates of these groups."""
+    found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__ and "optimizer" in vars(one)]
+    found = [one for one in found if not set(map(id, groups)).isdisjoint(map(id, one.optimizer.param_groups))]
+    parts = {part for one in found for part in getattr(one, "_schedulers", ())}
+    return [one for one in found if one not in parts]
 
 
 def restore(shared: Mapping[str, Any], groups: list[Group], schedule: dict[str, Any], *, is_fresh: bool) -> None:

@@ -62,6 +62,7 @@ class Weights:
         self._joined: Sample | None = None  # the values that the next step must start from
         self._refusal = ""
         self.replays = False
+        self.was_trusted = False  # whether trust() has been called, as after a step of the inner optimizer alone
         self._steps = 0  # since the last rewritten()
         self._versions: list[int] = []
         self._aside: _Kept | None = None  # the local weights, while the model has the global ones
@@ -169,7 +170,7 @@ class Weights:
 
     def trust(self) -> None:
         """Counts whatever the parameters hold until the next boundary as trained."""
-        self._guard.trained = None
+        self._guard.trained, self.was_trusted = None, True
 
     def before_boundary(self) -> None:
         if self._aside is not None:

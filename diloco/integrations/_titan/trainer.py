@@ -82,6 +82,7 @@ class LearnerTrainer(Trainer):
         self.optimizers.recover(
             data=self.dataloader.loaders if self._leases else (), own=self._own, patience_s=patience_s
         )
+        learner.follow_run()  # It comes after recovery, because a donor may be waiting for this learner's first step.
         self._catch_up(learner.earlier_tokens())
         learner.resume_at(self.step)
         if learner.ranks.rank == 0 and not self.optimizers.learner.max_tokens:

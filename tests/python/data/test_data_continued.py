@@ -235,6 +235,13 @@ def test_a_late_learner_with_a_taken_share_is_named(syncer, life, caplog, shares
     assert caplog.text.count("overlaps that of 'early'") == overlap
 
 
+def test_a_launched_learner_with_a_taken_share_is_refused(syncer, life, monkeypatch):
+    monkeypatch.setattr("diloco._learner.data.fixed.launched", lambda: True)
+    life(run := syncer(), "early", ShareLoader(numbers("indexed"), (0, 2))).train(50)
+    with pytest.raises(ValueError, match=r"(?s)overlaps that of 'early'.*optimizer\.epochs.*\[refused-batches\]"):
+        life(run, "late", ShareLoader(numbers("indexed"), (0, 2))).train(3)
+
+
 class Augmented:
     def __init__(self, draw, site, shift=0):
         self.draw, self.site, self.shift = draw, site, shift
@@ -345,10 +352,6 @@ def test_what_cannot_continue_is_said(syncer, life, caplog, monkeypatch):
     first.train(5)
     first.stop()
     monkeypatch.setattr("diloco._learner.starting_over.launched", lambda: True)
-    forgetful = life(run, "a", ShareLoader(numbers("files"), (0, 1)), lambda *_: None)
-    assert forgetful.train(1) == [0] and "Call optimizer.recover(data=loader)" in caplog.text
-    forgetful.stop()
-    caplog.clear()
     life(run, "a", ShareLoader(numbers("files"), "lease")).train(1)
     assert "in fixed shares so far" in caplog.text and "at step 0" not in caplog.text
 

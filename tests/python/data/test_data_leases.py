@@ -292,11 +292,14 @@ def test_the_syncer_bounds_requests_and_serves_only_its_learners(syncer, reader)
     assert "only a learner that is connected" in until(lambda: not ask(good) and client.trouble)
 
 
-@pytest.mark.parametrize("with_loader", [False, True])
-def test_the_numbers_of_one_site_never_divide_data_silently(syncer, monkeypatch, caplog, with_loader) -> None:
+@pytest.mark.parametrize(("with_loader", "has_joined"), [(False, False), (False, True), (True, True)])
+def test_the_numbers_of_one_site_never_divide_the_data_of_several(
+    syncer, monkeypatch, caplog, with_loader, has_joined
+) -> None:
     assert not ShareLoader(range(9), diloco.data.share()).leases
     monkeypatch.setenv("DILOCO_SITE", "lyon")
-    monkeypatch.setattr(unattached, "_seen", unattached._Seen())
+    monkeypatch.setattr(unattached, "seen", unattached._Seen())
+    monkeypatch.setattr(unattached, "of_this_learner", lambda: SimpleNamespace(is_of_a_joined_site=has_joined))
     index, count = diloco.data.share()
     loader = ShareLoader(range(9), (index, count))
     assert loader.leases and ShareLoader(Stream(9), diloco.data.share()).leases
@@ -305,9 +308,13 @@ def test_the_numbers_of_one_site_never_divide_data_silently(syncer, monkeypatch,
         list(loader)
     with diloco.Learner(small_model(), syncer().endpoint) as learner:
         learner.recover(data=[loader] * with_loader)
-        learner.step()
-    assert diloco.data.share()[0] == 0
-    assert caplog.text.count("numbers only the learners of this site") == (not with_loader)
+        next(batches := iter(torch.utils.data.DataLoader(range(index, 9, count))))
+        if has_joined and not with_loader:
+            with pytest.raises(ValueError, match=r"(?s)reads the numbers of share.*optimizer\.epochs"):
+                learner.step()
+        else:
+            learner.step()
+    assert next(batches) == 1 and caplog.text.count("[shares-overlap]") == (not has_joined)
 
 
 @pytest.mark.timeout(300)

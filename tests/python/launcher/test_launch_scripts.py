@@ -3,8 +3,13 @@
 import pytest
 import torch
 from launched import SMALL, logs, status_of, training, until
+from torch.optim.lr_scheduler import LambdaLR, LinearLR
+from torch.utils.data import DataLoader
 
 import diloco
+from diloco._base.errors import THREE_LINES
+from diloco._learner.data import unattached
+from diloco.data import ShareLoader
 
 pytestmark = [pytest.mark.usefixtures("warm_starts"), pytest.mark.timeout(300)]
 
@@ -37,18 +42,32 @@ for step in itertools.count(first):
     (model(inputs) - inputs.roll(1, 1)).square().mean().backward()
     optimizer.add_tokens(8)
     optimizer.step()
-    if step == first + 8:  # The heartbeat that has this loss has the digest too.
+    if step == first + 8:  # The syncer has the digest before this loss.
         optimizer.report_loss(1.0)
     time.sleep(0.03 if late else 0.02)
 """
 
 
-@pytest.mark.parametrize("mended", [False, True])
-def test_same_batches_and_a_start_from_step_0_are_in_the_display_and_the_summary(mended, program, tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
-    out = tmp_path / "run"
+def launch_script(program, folder, *, mended):
+    (folder / "train.py").write_text(SCRIPT)
     words = ["--preset", "auto", *SMALL, "--out", "run", "train.py", "--out={learner_dir}", mended]
-    launcher = program("launch", *words, module="diloco", cwd=tmp_path)
+    return program("launch", *words, module="diloco", cwd=folder)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_learners_with_the_same_batches_end_the_launch(is_late, program, tmp_path):
+    launcher, out = launch_script(program, tmp_path, mended=False), tmp_path / "run"
+    if is_late:
+        training(out, "learner-0")
+    (tmp_path / "go").touch()
+    assert launcher.wait() == 1, launcher.tail() + logs(out)
+    assert "'learner-0' and 'learner-1' train on the same batches" in logs(out)
+    assert f"{THREE_LINES} [refused-batches]" in logs(out)
+    assert [file.read_text() for file in out.glob("learners/*/starts")] == ["0\n", "0\n"]
+
+
+def test_a_script_with_its_own_seed_and_the_recovered_step_is_left_alone(program, tmp_path):
+    launcher, out = launch_script(program, tmp_path, mended=True), tmp_path / "run"
     training(out, "learner-0")
     (tmp_path / "go").touch()
     training(out, "learner-1")
@@ -57,54 +76,144 @@ def test_same_batches_and_a_start_from_step_0_are_in_the_display_and_the_summary
     training(out, "learner-1", life=2)
     (tmp_path / "end").touch()
     assert launcher.wait() == 0, launcher.tail() + logs(out)
-    display, _, summary = "\n".join(launcher.stdout_lines).partition("The run has trained on")
-    for warning in ("'learner-0' and 'learner-1' train on the same batches", "starts again at step 0"):
-        assert display.count(warning) == summary.count(warning) == (not mended), display + summary
-    assert ("the model's quality" in summary) != mended and "no preset" not in display
+    said = "\n".join(launcher.stdout_lines)
+    assert not [text for text in ("same batches", "at step 0", "the model's quality", "no preset") if text in said]
     _, restarted_at = map(int, (out / "learners/learner-1/starts").read_text().split())
-    assert (restarted_at > 0) == mended
+    assert restarted_at > 0
 
 
-STARTS_OVER = ["nothing", "logging", "logging and a scheduler", "no donor"]
+class Restarted:
+    """The second life of a launched learner. Each method is what a script does before its loop."""
+
+    def __init__(self, syncer):
+        self.model = torch.nn.Linear(4, 4)
+        self.optimizer, self.batches, self.rate = self.wrap(syncer), None, None
+        self.optimizer.recover()
+        self.train(3)
+        self.saved, self.plain = self.optimizer.state_dict(), self.optimizer.inner.state_dict()
+        self.optimizer.close(finish=True)
+        self.optimizer = self.wrap(syncer)
+
+    def wrap(self, syncer):
+        inner = torch.optim.AdamW(self.model.parameters())
+        return diloco.DiLoCoOptimizer(inner, self.model, syncer.endpoint, learner_id="a")
+
+    def train(self, steps):
+        for step, batch in zip(range(steps), self.batches or torch.randn(steps, 4), strict=False):
+            if self.rate:
+                self.optimizer.param_groups[0]["lr"] = self.rate(step)
+            self.optimizer.zero_grad()
+            self.model(batch).square().mean().backward()
+            self.optimizer.step()
+
+    def nothing(self):
+        pass
+
+    def logging(self):
+        assert self.optimizer.progress > 0
+
+    def recover(self):
+        self.optimizer.recover()
+
+    def step(self):
+        assert self.optimizer.recover().step == 3
+
+    def scheduler(self):
+        self.kept = LinearLR(self.optimizer)
+
+    def shared(self):
+        self.optimizer.recover(shared={"scheduler": self.kept})
+
+    def function(self):
+        self.kept = LambdaLR(self.optimizer, lambda step: 1 / (step + 3))
+
+    def loader(self):
+        self.batches = DataLoader(torch.randn(9, 4))
+
+    def share(self):
+        self.batches = ShareLoader(torch.randn(9, 4), (0, 1))
+
+    def data(self):
+        self.optimizer.recover(data=self.batches)
+
+    def evaluation(self):
+        assert len(list(ShareLoader(torch.randn(9, 4), (0, 1)))) == 9
+
+    def by_hand(self):
+        self.rate = lambda step: 0.001 / (step + 1)
+
+    def checkpoint(self):
+        self.optimizer.load_state_dict(self.saved)
+
+    def plain_checkpoint(self):
+        self.optimizer.load_state_dict(self.plain)
+
+    def budget(self):
+        self.kept = diloco.ProgressLR(self.optimizer)
+
+    def own_rate(self):
+        self.rate = lambda _: 0.01 * (1 - self.optimizer.progress)
+
+    def own_schedule(self):  # It is on its plateau.
+        self.kept = LambdaLR(self.optimizer, lambda _: min(1, 5 * (1 - self.optimizer.progress)))
+
+
+@pytest.fixture
+def restarted(monkeypatch, tmp_path):
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    monkeypatch.setattr(DataLoader, "__iter__", DataLoader.__iter__)
+    monkeypatch.setattr(unattached, "seen", unattached._Seen())
+    with diloco.Syncer(preset="none", max_tokens=1000, shutdown_s=0.1) as syncer:
+        life = Restarted(syncer)
+        with life.optimizer:
+            yield life
 
 
 @pytest.mark.parametrize(
-    "knows", [*STARTS_OVER, "checkpoint", "plain checkpoint", "budget", "own rate", "own schedule"]
+    ("script", "fault", "steps"),
+    [
+        ("scheduler", "its LinearLR begins again", 0),
+        ("logging scheduler", "its LinearLR begins again", 0),
+        ("recover function", "its LambdaLR begins again", 0),
+        ("step scheduler", "its LinearLR begins again", 0),
+        ("loader recover scheduler", "its LinearLR begins again", 0),
+        ("share data scheduler", "its LinearLR begins again", 0),
+        ("loader recover", "its DataLoader begins again", 0),
+        ("share recover budget", "its ShareLoader begins again", 0),
+        ("recover by_hand", "it sets its learning rate without", 1),
+        ("share data by_hand", "it sets its learning rate without", 1),
+    ],
 )
-def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, caplog):
-    def step(optimizer):
-        optimizer.zero_grad()
-        model(torch.randn(2, 4)).square().mean().backward()
-        optimizer.step()
+def test_a_restarted_script_that_would_repeat_itself_is_refused(script, fault, steps, restarted):
+    for line in script.split():
+        getattr(restarted, line)()
+    for _ in range(2):  # A script may catch the error.
+        with pytest.raises(ValueError, match=fault) as refusal:
+            restarted.train(3)
+    assert str(refusal.value).endswith(f"{THREE_LINES} [refused-loop]")
+    assert restarted.optimizer.stats()["steps"] == steps
 
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
-    model = torch.nn.Linear(4, 4)
-    first, second = (torch.optim.AdamW(model.parameters()) for _ in range(2))
-    with diloco.Syncer(preset="none", max_tokens=1000, shutdown_s=0.1) as syncer:
-        optimizer = diloco.DiLoCoOptimizer(first, model, syncer.endpoint, learner_id="a")
-        step(optimizer)
-        saved = optimizer.state_dict()
-        optimizer.close(finish=True)
-        if knows == "plain checkpoint":
-            second.load_state_dict(first.state_dict())
-        with diloco.DiLoCoOptimizer(second, model, syncer.endpoint, learner_id="a") as optimizer:
-            if knows.startswith("logging"):
-                assert optimizer.progress > 0
-            if knows == "logging and a scheduler":
-                torch.optim.lr_scheduler.LinearLR(optimizer)
-            if knows == "own rate":
-                optimizer.param_groups[0]["lr"] = 0.01 * (1 - optimizer.progress)
-            if knows == "own schedule":  # It is on its plateau.
-                torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: min(1, 5 * (1 - optimizer.progress)))
-                assert optimizer.progress > 0
-            if knows == "no donor":
-                assert optimizer.recover().step == 0
-            if knows == "checkpoint":
-                optimizer.load_state_dict(saved)
-            if knows == "budget":
-                diloco.ProgressLR(optimizer)
-            step(optimizer)
-    assert ("[schedule-restarts]" in caplog.text) == (knows in STARTS_OVER)
+
+WARNED = ["nothing", "logging"]
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        *WARNED,
+        *("recover", "recover evaluation", "share data", "loader step by_hand", "step function"),
+        *("scheduler checkpoint loader", "scheduler plain_checkpoint", "recover scheduler plain_checkpoint loader"),
+        *("budget loader", "recover own_rate", "recover own_schedule loader", "scheduler shared"),
+    ],
+)
+def test_a_restarted_script_that_knows_where_it_was_goes_on(script, restarted, caplog):
+    for line in script.split():
+        getattr(restarted, line)()
+    restarted.train(3)
+    assert restarted.optimizer.stats()["steps"] >= 3
+    if script != "scheduler shared":  # The first life had no scheduler to store.
+        assert ("[schedule-restarts]" in caplog.text) == (script in WARNED)
 
 
 REFUSED = """

@@ -103,6 +103,36 @@ def test_a_new_run_takes_loaded_weights_and_a_swap_for_evaluation_loses_nothing(
     assert REPLACED not in caplog.text and "jumped" not in caplog.text
 
 
+@pytest.mark.parametrize("how", ["load", "load_one_layer", "copy", "copy_with_optimizer", "load_and_recover"])
+def test_a_launched_script_that_loads_after_joining_a_new_run_is_refused(how, monkeypatch):
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    with alone(4) as syncer, (life := Life(syncer)).learner as optimizer:
+        assert optimizer.learner.stats()["steps"] == 0
+        with pytest.raises(ValueError, match=r"(?s)would count as an update.*optimizer\.steps.*\[refused-loop\]"):
+            getattr(life, how)(), life.train(1)
+        with pytest.raises(ValueError, match="would count as an update"):
+            life.train(1)
+        assert life.finish() and syncer.status()["rounds_merged"] == 0
+
+
+def test_a_launched_bare_learner_is_refused_for_such_a_load(monkeypatch):
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    with alone(4) as syncer, diloco.Learner(model := nn.Linear(9, 9), syncer.endpoint) as learner:
+        model.load_state_dict(nn.Linear(9, 9).state_dict())
+        with pytest.raises(ValueError, match="would count as an update"):
+            learner.step()
+
+
+@pytest.mark.parametrize(("how", "end"), [("the same weights", 8), ("a warm-up", 9)])
+def test_a_launched_script_may_load_the_runs_weights_or_warm_its_kernels_up(how, end, monkeypatch, caplog):
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    with alone(4) as syncer:
+        (life := Life(syncer)).learner.recover()
+        life.learner.inner.step() if how == "a warm-up" else life.model.load_state_dict(snapshot(life.model))
+        assert life.train(8).finish() == [end]
+    assert "[weights-loaded-late]" not in caplog.text
+
+
 def test_weights_that_are_loaded_before_the_global_ones_arrive_are_not_added_to_them(tmp_path, caplog):
     settings = {"preset": "finetune", "wire_dtype": "f32", "state_dir": tmp_path}
     with diloco.Syncer(**settings) as syncer:

@@ -163,7 +163,7 @@ def test_loading_the_model_after_wrapping_is_warned_of(nobody: str, caplog: pyte
         pickle.loads(pickle.dumps(model)).load_state_dict(saved)
         assert not caplog.records
         model.load_state_dict(saved)
-        assert "Load the model first, then wrap" in caplog.text
+        assert "Load the model before the training loop" in caplog.text
     caplog.clear()
     model.load_state_dict(saved)
-    assert "Load the model first" not in caplog.text
+    assert "Load the model before" not in caplog.text

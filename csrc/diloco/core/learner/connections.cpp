@@ -146,8 +146,17 @@ void Connections::on_optimizer(const OptimizerReported& optimizer) {
   }
 }
 
+void Connections::on_batches(std::uint64_t digest) {
+  counters().batches = digest;
+  beat_now();
+}
+
 void Connections::stop_early() {
   counters().stops_early = true;
+  beat_now();
+}
+
+void Connections::beat_now() {
   for (auto& link : links_) {
     if (link.welcomed() && !context().closing()) beat(link);
   }

@@ -24,6 +24,7 @@ class Connections : LearnerComponent {
   void refuse(Reject reject);
   const std::string& welcome() const { return welcome_body_; }
   void on_optimizer(const OptimizerReported& optimizer);
+  void on_batches(std::uint64_t digest);
   void stop_early();
 
  private:
@@ -33,6 +34,7 @@ class Connections : LearnerComponent {
   Heartbeat heartbeat_for(const ShardLink& link) const;
   bool steps_suffice(const ShardLink& link, Heartbeat next) const;
   void beat(ShardLink& link);
+  void beat_now();
   void drop(ShardLink& link);
   void leave();
 

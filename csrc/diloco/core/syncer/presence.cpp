@@ -53,8 +53,7 @@ bool Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
     if (refuses_constants(session)) return false;
   }
   check_lr(session);
-  const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
-  if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, "same-data", same);
+  if (refuses_batches(session, heartbeat.batches)) return false;
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
   return is_news || heartbeat.stopped_early;
 }
@@ -130,6 +129,30 @@ bool Presence::refuses_constants(const Session& session) {
     return true;
   }
   return false;
+}
+
+// Finds learners that train on the same batches, by digests that depend neither on their speed and weights nor on the codec. Launched
+// ones are refused, unless the later one may have got the lost leases of the earlier. An invited site cannot end another's learner.
+bool Presence::refuses_batches(const Session& session, std::uint64_t digest) {
+  constexpr std::size_t kMostDigests = 1 << 14;  // Every restart can bring a new one.
+  constexpr std::uint64_t kFirstSteps = 32;      // A digest that comes later is one that a reconnected learner repeats.
+  if (digest == 0 || options().shard != 0) return false;
+  if (by_batches_.size() >= kMostDigests) by_batches_.clear();
+  const std::string& learner = session.account->learner;
+  FirstWithBatches& first = by_batches_.try_emplace(digest, FirstWithBatches{learner, session.id}).first->second;
+  if (first.learner == learner) return false;
+  const std::string same = fmt::format("learners '{}' and '{}' train on the same batches, and together learn no more than one",
+                                       std::min(first.learner, learner), std::max(first.learner, learner));
+  const Session* other = sessions_.find_live(first.session);
+  if (session.source < Source::kLaunchedBare || session.pace.steps() > kFirstSteps || !(other || first.is_refused)) {
+    if (!std::exchange(warned_of_batches_, true)) log(LogLevel::kWarning, "same-data", same + ". Give each its own data");
+    return false;
+  }
+  first.is_refused = true;
+  const Reject reject{"batches", "expected other data in each learner, but " + same};
+  if (other && !session.account->invited) verdicts_.expel(*other, reject, "it has the batches of another learner");
+  verdicts_.expel(session, reject, "it has the batches of another learner");
+  return true;
 }
 
 // Which of the learner, its ranks and their connections has been silent for too long; "" if none.

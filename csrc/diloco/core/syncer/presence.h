@@ -5,7 +5,6 @@
 #include <string>
 
 #include "diloco/core/syncer/publisher.h"
-#include "diloco/core/syncer/same_batches.h"
 #include "diloco/core/syncer/verdicts.h"
 
 namespace diloco::syncer_core {
@@ -25,13 +24,20 @@ class Presence : Component {
 
  private:
   bool refuses_constants(const Session& session);
+  bool refuses_batches(const Session& session, std::uint64_t digest);
   void check_lr(Session& session);
   std::string silence_of(const Session& session) const;
   void beat(Session& session);
 
   Publisher& publisher_;
   Verdicts& verdicts_;
-  SameBatches same_batches_;
+  struct FirstWithBatches {
+    std::string learner;
+    SessionId session = 0;
+    bool is_refused = false;
+  };
+  std::map<std::uint64_t, FirstWithBatches> by_batches_;  // by the digest of a learner's first inputs
+  bool warned_of_batches_ = false;
 };
 
 }  // namespace diloco::syncer_core
