@@ -7,7 +7,7 @@ import os
 import runpy
 import sys
 
-from diloco._base.errors import logger, without_api_advice
+from diloco._base.errors import THREE_LINES, logger, without_api_advice
 from diloco._loop.peers import leads_run
 from diloco.integrations._unchanged.devices import explain_wrapper, fit_devices
 from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
@@ -62,7 +62,7 @@ def main() -> None:
         sys.exit(
             "--trainer expected the script to call train() of a Hugging Face Trainer or fit() of Lightning's, or to "
             "train on what accelerate has prepared, and it has ended without that. If it starts another program that "
-            "trains, launch that one. For any other loop, leave out --trainer and follow docs/guides/training.md"
+            f"trains, launch that one. For any other loop, leave out --trainer, and write these lines:\n{THREE_LINES}"
         )
     loops.close()
     script.close()

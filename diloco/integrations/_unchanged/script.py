@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 import os
+import sys
+import sysconfig
 import threading
+import tokenize
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from diloco._base.around import around_all, undo_with
 from diloco._base.config import variable
-from diloco._base.errors import log_warning
+from diloco._base.errors import THREE_LINES, log_warning, refused
 from diloco._checkpoint.atomic import replace_text
 from diloco._loop.handle import Ranks
 from diloco._loop.peers import leads_site, mark_finished, mark_unfinished, site_directory
@@ -23,7 +27,10 @@ from diloco._loop.seeds import Seeds
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.turns import Turns
+from diloco.optimizer import in_a_step
 
+_TRAINER_MODULES = ("transformers.trainer", "lightning.pytorch", "pytorch_lightning")
+_TRAINER_NAMES = ("Trainer", "Accelerator", "LightningCLI")
 _SAVERS = {
     "torch": ["save"],
     "safetensors.torch": ["save_file"],
@@ -71,7 +78,7 @@ class UnchangedScript:
         self._turns = Turns(records, self.folder.name, is_leader=self._is_leader, goes_last=leads_site())
         self._result_file = records / f"{self.folder.name}.json"
         self._result: dict[str, Any] = {}
-        self.until_training.enter_context(register_optimizer_step_pre_hook(self._warn_of_another_loop))
+        self.until_training.enter_context(register_optimizer_step_pre_hook(self._check_another_loop))
         for module, names in _SAVERS.items():
             after_import(module, partial(self._watch_savers, names))
         self.seeds = Seeds()
@@ -169,12 +176,41 @@ class UnchangedScript:
         self.publish()
         return result
 
-    def _warn_of_another_loop(self, *_: Any) -> None:
-        """Warns once of a step that is not joined. The error comes at the script's end, since a Trainer may follow."""
-        if not self._has_warned:
-            self._has_warned = True
-            log_warning(
-                "never-joined",
-                "the script steps an optimizer that neither a Trainer nor accelerate has prepared, so --trainer does "
-                "not join that training to the run",
+    def _check_another_loop(self, *_: Any) -> None:
+        """Refuses a step that is not joined. If a Trainer may follow, it warns, and the error waits for the end."""
+        if in_a_step():
+            raise refused(
+                "refused-loop",
+                "--trainer expected a Trainer or a loop around accelerate, and the script has a DiLoCoOptimizer in a "
+                "loop of its own. That needs no help, so leave out --trainer",
             )
+        if self._has_warned:
+            return
+        text = "the script steps an optimizer that neither a Trainer nor accelerate has prepared"
+        if not _may_have_trainer():
+            raise refused(
+                "refused-loop",
+                f"--trainer expected a Trainer or a loop around accelerate, but {text}. If one follows, import it "
+                f"before this step. Otherwise leave out --trainer, and write these lines:\n{THREE_LINES}",
+            )
+        self._has_warned = True
+        log_warning("never-joined", "%s, so --trainer does not join that training to the run", text)
+
+
+def _may_have_trainer() -> bool:
+    """Returns whether a Trainer's module is imported, or the script or one of its own modules has a name for one.
+
+    That accelerate is imported says nothing, since the models of transformers import it.
+    """
+    if not sys.modules.keys().isdisjoint(_TRAINER_MODULES):
+        return True
+    libraries = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + os.sep)
+    for name, module in list(sys.modules.items()):
+        file = str(vars(module).get("__file__") or "") if isinstance(module, ModuleType) else ""
+        is_own = name == "__main__" or not (file.startswith(libraries) or "-packages" + os.sep in file)
+        if is_own and file.endswith(".py"):
+            with suppress(OSError, SyntaxError, tokenize.TokenError), open(file, "rb") as source:
+                names = (one.string for one in tokenize.tokenize(source.readline) if one.type == tokenize.NAME)
+                if any(one.endswith(_TRAINER_NAMES) for one in names):
+                    return True
+    return False

@@ -18,6 +18,7 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, PreTraine
 from unchanged_script import SAMPLES, make
 from warm_starts import relayed_to
 
+from diloco._base.errors import THREE_LINES
 from diloco._model.state.serialise import unpack
 from diloco.integrations._frameworks.transformers import TRL
 from diloco.integrations._trainer_state import PROGRESS, TrainerProgress
@@ -465,9 +466,39 @@ def test_a_script_that_joins_is_not_joined_again(run):
     assert len(events(run.out, "join")) == 1 and run.seen("learner-0").total() == SAMPLES // 2
 
 
-def test_a_script_without_a_trainer_fails(run):
-    said = run_text(run, "torch.optim.SGD([torch.zeros(1)]).step(); raise SystemExit", 1)
-    assert "expected the script to call train() of a Hugging Face Trainer" in said and "[never-joined]" in said
+PROBE = "torch.optim.SGD([torch.zeros(1)]).step()\nopen('went on', 'w')\n"
+
+
+@pytest.mark.parametrize(
+    ("script", "advice"),
+    [
+        (PROBE, THREE_LINES),
+        (f"from transformers import AutoModel  # and no Trainer\n{PROBE}", THREE_LINES),
+        (
+            "import diloco\nmodel = torch.nn.Linear(1, 1)\n"
+            "optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters()), model)\n"
+            "for step in optimizer.steps(9):\n    optimizer.step()\n    open('went on', 'w')",
+            "That needs no help",
+        ),
+    ],
+    ids=["plain", "a model of transformers", "three lines"],
+)
+def test_a_script_without_a_trainer_fails_at_its_first_step(script, advice, tmp_path):
+    (tmp_path / "train.py").write_text(f"import torch\n{script}")
+    done = run_diloco("launch", "--trainer", "--learners", 1, "--out", "run", "train.py", cwd=tmp_path)
+    said = (tmp_path / "run/logs/learner-0.log").read_text()
+    assert done.returncode == 1 and advice in said and "leave out --trainer" in said, said
+    assert not (tmp_path / "went on").exists()
+
+
+@pytest.mark.parametrize("script", [f"{PROBE}if False:\n    from transformers import Trainer", f"import own\n{PROBE}"])
+def test_a_script_whose_trainer_may_follow_fails_only_at_its_end(script, tmp_path):
+    (tmp_path / "own.py").write_text("def train():\n    from accelerate import Accelerator")
+    (tmp_path / "train.py").write_text(f"import torch\n{script}")
+    done = run_diloco("launch", "--trainer", "--learners", 1, "--out", "run", "train.py", cwd=tmp_path)
+    said = (tmp_path / "run/logs/learner-0.log").read_text()
+    assert done.returncode == 1 and "it has ended without that" in said and "[never-joined]" in said, said
+    assert (tmp_path / "went on").exists()
 
 
 def test_a_launch_without_the_option_names_it(run):
