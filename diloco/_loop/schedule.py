@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
 import inspect
 import math
 from collections.abc import Callable, Iterable
@@ -12,21 +11,17 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from diloco._base.around import around_all
-from diloco._model.state.schedules import SCHEDULED, step_together
+from diloco._model.state.schedules import SCHEDULED, schedulers_in, step_together
 
 
 def schedulers_of(optimizer: Any, others: Iterable[Any] = ()) -> list[Any]:
     """Finds the outermost schedulers that set the rates of an optimizer, in the same order in every process."""
-    groups = set(map(id, optimizer.param_groups))
-    found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__ and "optimizer" in vars(one)]
-    found = [one for one in found if not groups.isdisjoint(map(id, one.optimizer.param_groups))] + list(others)
-    parts = {part for one in found for part in getattr(one, "_schedulers", ())}
     places = {id(group): at for at, group in enumerate(optimizer.param_groups)}
 
     def order(one: Any) -> tuple[int, str]:
         return places.get(id(one.optimizer.param_groups[0]), 0), type(one).__name__
 
-    return sorted((one for one in dict.fromkeys(found) if one not in parts), key=order)
+    return sorted(dict.fromkeys([*schedulers_in(optimizer.param_groups), *others]), key=order)
 
 
 def follows_metric(scheduler: Any) -> bool:

@@ -149,9 +149,7 @@ std::span<const CodeInfo> codes_table() {
       {"stopped-within-sync", kQuality, "A script's own loop has stopped early after a plateau that was shorter than a sync.",
        "Begin a new run with more patience, or with a `sync_every` below the steps that a learner makes between two evaluations."},
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",
-       "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
-       "[`recover(shared=...).step`](../guides/training.md#count-steps-instead-of-tokens). Without the launcher, a Trainer needs "
-       "`recover=True`. Add the first step to the seed of random batches, or they repeat."},
+       "Write the loop with [`optimizer.steps()`](../guides/training.md). Without the launcher, a Trainer needs `recover=True`."},
       {"script-changed", kOther, "The script has other settings, constants, frozen weights or data than before, and they take effect.",
        "No action is needed if you meant to begin [another stage](../guides/stages.md)."},
       {"no-donor", kQuality, "No other learner gave its optimizer state, so this one's is older or fresh.",
