@@ -73,9 +73,10 @@ class LaneWatch {
     return std::nullopt;
   }
   // Whether the peer's watch needs heartbeats on the lanes now. They share a narrow link with the chunks, so there are four in a limit.
-  bool take_turn(TimePoint now, Seconds heartbeat_timeout_s) {
+  // A long limit does not make them rarer than every eighth interval, because middle boxes forget an idle connection.
+  bool take_turn(TimePoint now, Seconds heartbeat_interval_s, Seconds heartbeat_timeout_s) {
     if (now < turn_at_) return false;
-    turn_at_ = now + limit_s(heartbeat_timeout_s) / 4;
+    turn_at_ = now + std::min(limit_s(heartbeat_timeout_s) / 4, 8 * heartbeat_interval_s);
     return true;
   }
 

@@ -115,7 +115,8 @@ class KernelParser {
     } else if (word == ".shared" || word == ".local") {
       read_variable(word == ".shared" ? kernel_.shared : kernel_.local);
     } else if (word == ".pragma") {
-      tokens_.take();  // It is a hint for ptxas.
+      std::string hint = tokens_.take();  // It is a quoted text for ptxas, which may have several words.
+      while (!hint.ends_with('"')) hint = tokens_.take();
     } else {
       read_instruction(word);
     }

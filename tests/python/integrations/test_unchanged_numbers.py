@@ -29,7 +29,7 @@ def draws(learner, rank, seed=None):
         seeds, dataset = Seeds(), SimpleNamespace(rng=random.Random(0) if seed else np.random.default_rng())
         generators = (random, np.random, np.random.default_rng(seed and seed()), dataset.rng)
         before = [torch.rand(()).item(), *(one.random() for one in generators)]
-        seeds.set_apart(learner, rank, dataset)
+        seeds.set_apart(learner, rank, dataset, generators)
         return before, [torch.rand(()).item(), *(one.random() for one in generators)]
 
 

@@ -100,9 +100,10 @@ if os.environ["WORLD_SIZE"] != "1":
     torch.distributed.init_process_group("gloo")
     fully_shard(model)
 optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), 0.01), model)
+learner = optimizer.learner
 weights = {name: getattr(one, "full_tensor", one.clone)() for name, one in model.state_dict().items()}
 if os.environ["RANK"] == "0":
-    torch.save((weights, optimizer.stats()["bytes_in"]), "draft")
+    torch.save((weights, learner.stats()["bytes_in"]), "draft")
     os.replace("draft", "start")
 for parameter in model.parameters():
     parameter.grad = parameter.detach().sin()

@@ -73,7 +73,7 @@ def test_a_learner_is_back_within_120_steps_and_the_others_keep_their_interval(f
     assert halves(cluster.records()) == rounded > 0 and cluster.check() == []
 
 
-@pytest.mark.parametrize("options", [{"model_steps": 4}, {"min_quorum": 4}], ids=str)
+@pytest.mark.parametrize("options", [{"model_steps": 1}, {"min_quorum": 4}], ids=str)
 def test_nothing_is_rounded_on_a_fast_link_or_while_rounds_need_the_learner(options):
     cluster = slow_cluster(**options)
     restart(cluster)

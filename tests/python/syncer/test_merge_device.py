@@ -65,7 +65,7 @@ change, u, v = with_singular_values(values, 40, 130)
 
 def merged(codec, **more):
     weight = torch.zeros(40, 130, requires_grad=True)
-    settings = dict(preset="auto", num_fragments=1, wire_dtype=codec, downlink_dtype="f32", shutdown_s=0.1)
+    settings = dict(preset="auto", fit=False, num_fragments=1, wire_dtype=codec, downlink_dtype="f32", shutdown_s=0.1)
     with diloco.Syncer(merge_device=sys.argv[1], **settings, **more) as syncer:
         with diloco.Learner({"w": weight}, syncer.endpoint) as learner:
             weight.data += change

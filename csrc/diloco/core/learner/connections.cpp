@@ -404,7 +404,7 @@ void Connections::beat(ShardLink& link) {
     link.last_beat = std::move(next);
     link.beat_at = now();
   }
-  if (!link.up() || !link.lane_watch.take_turn(now(), settings().heartbeat_timeout_s)) return;
+  if (!link.up() || !link.lane_watch.take_turn(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s)) return;
   for (std::uint16_t lane = 0; lane < link.lanes; ++lane) links_.send(link, bulk_channel(lane), {.type = MessageType::kHeartbeat});
 }
 

@@ -149,7 +149,7 @@ bool Presence::refuses_batches(const Session& session, std::uint64_t digest) {
     return false;
   }
   first.is_refused = true;
-  const Reject reject{"batches", "expected other data in each learner, but " + same};
+  const auto reject = Reject{"batches", "expected other data in each learner, but " + same};
   if (other && !session.account->invited) verdicts_.expel(*other, reject, "it has the batches of another learner");
   verdicts_.expel(session, reject, "it has the batches of another learner");
   return true;
@@ -188,7 +188,8 @@ void Presence::beat(Session& session) {
       heartbeat.rule_state = context().rule_state();
     }
     send(session.control, MessageType::kHeartbeat, &session, heartbeat.rule_state ? encode(heartbeat) : "");
-    if (BulkLane& first = session.lanes.front(); first.watch.take_turn(now(), settings().heartbeat_timeout_s)) beat_on(first);
+    BulkLane& first = session.lanes.front();
+    if (first.watch.take_turn(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s)) beat_on(first);
   }
   for (std::size_t part = 1; part < session.lanes.size(); ++part) {
     BulkLane& lane = session.lanes[part];

@@ -78,7 +78,7 @@ class LightningDriver(DiLoCoCallback):
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         super().on_fit_start(trainer, pl_module)
-        firsts = {optimizer: FirstValues(optimizer) for optimizer in trainer.optimizers}
+        firsts = {one.scheduler.optimizer: FirstValues(one.scheduler.optimizer) for one in trainer.lr_scheduler_configs}
         for config in trainer.lr_scheduler_configs:
             is_torchs = isinstance(config.scheduler, LRScheduler)
             if is_a(config.scheduler, "ReduceLROnPlateau") or (config.interval == "epoch" and not is_torchs):
