@@ -20,6 +20,7 @@ from diloco._base.safetensors import read_head
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, WEIGHTS, Checkpoint, Manifest, Object, read_fields
 
 _RECENT = ".recent.safetensors"
+_STAND_INS = ("Stretched", "Schedule")
 
 
 def files_beside(store: Path) -> list[Path]:
@@ -42,6 +43,15 @@ def read(path: Path) -> Checkpoint:
         return Checkpoint(path, _of_single_files(path) if path.is_file() else _of_parts(path))
     except (LookupError, TypeError, ValueError, OverflowError) as error:
         raise ValueError(f"'{path}' cannot be used: {error}") from None
+
+
+def with_kinds(outline: dict[str, Any], kinds: dict[str, str]) -> dict[str, Any]:
+    """Returns a stored outline in which the shared objects of --trainer have the present `kinds`, by their names.
+
+    Up to release 0.5.0 it named two classes of diloco that stood in for the script's schedulers.
+    """
+    renamed = {name: kinds.get(name, kind) for name, kind in outline["shared"].items() if kind in _STAND_INS}
+    return outline | {"shared": outline["shared"] | renamed}
 
 
 def own_states(content: Any, rank: int, unpack: Callable[[bytes], Any]) -> tuple[dict[str, Any], int]:

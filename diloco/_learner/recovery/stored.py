@@ -157,7 +157,7 @@ class StateLoader:
 
     def _own_share(self, parts: list[dict[str, Any]]) -> Moments:
         """Returns what this rank holds of the moments. Raises ValueError if they do not fit."""
-        self._state.check_outline(parts[0]["outline"])
+        self._state.check_outline(released.with_kinds(parts[0]["outline"], self._state.outline()["shared"]))
         moments: Moments = {}
         for name in (parameter.name for parameter in self._state.parameters):  # one whole tensor at a time
             if (found := joined([part["moments"].get(name) for part in parts])) is not None:
