@@ -27,7 +27,7 @@ ClusterOptions two_sites(double parameters, Seconds step_s) {
   options.training.begin = [](std::size_t, Tensors& tensors) {
     for (auto& tensor : tensors) std::ranges::fill(tensor, 1.0F);
   };
-  std::vector<float> noise(2 * 8192);  // Updates that are mostly zeros would take next to nothing on the link.
+  std::vector<float> noise(2UL * 8192);  // Updates that are mostly zeros would take next to nothing on the link.
   for (std::size_t i = 0; i < noise.size(); ++i) noise[i] = 1e-3F * static_cast<float>(unit(mix(i)) - 0.5);
   options.training.step = [noise, draws = std::uint64_t{0}](std::size_t, Tensors& tensors) mutable {
     for (auto& tensor : tensors) {
@@ -253,7 +253,7 @@ TEST(FarSite, HeartbeatsAndReportsTakeLittleOfASlowLink) {
   constexpr double kLinkBytesPerS = 10e6 / 8, kMeasuredS = 160.0, kEncryption = 35.0;  // ZeroMQ adds that to the header, and to a body
   ClusterOptions options = cluster_of(std::vector(16, 1.0), 16, 8);
   options.settings.set("preset", "auto");
-  options.settings.max_tokens = 16 * 100 * 5000;
+  options.settings.max_tokens = 16UL * 100 * 5000;
   options.layout = small_layout(8);
   options.shards = 8;
   for (LearnerSpec& learner : options.learners) {
@@ -265,7 +265,8 @@ TEST(FarSite, HeartbeatsAndReportsTakeLittleOfASlowLink) {
   std::array<double, 2> shares{};  // down, and up
   options.hooks.tamper = [&](bool up, std::uint32_t, Header& header, std::string& body) {
     if (header.type != MessageType::kHeartbeat && header.type != MessageType::kStep) return;
-    shares[up] += (kHeaderBytes + kEncryption + (body.empty() ? 0.0 : kEncryption + body.size())) / kMeasuredS / kLinkBytesPerS;
+    shares[up] +=
+        (kHeaderBytes + kEncryption + (body.empty() ? 0.0 : kEncryption + static_cast<double>(body.size()))) / kMeasuredS / kLinkBytesPerS;
   };
   Cluster cluster(options);
   cluster.run_until(kMeasuredS);
