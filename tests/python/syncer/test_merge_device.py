@@ -87,7 +87,7 @@ def row_factors(name, device):
     torch.manual_seed(0)
     table, change = torch.zeros(4096, 24, requires_grad=True), torch.ones(4096, 24)
     change[:8] = torch.randn(8, 24)  # Only these rows are used, and the others drift.
-    settings = dict(preset="auto", wire_dtype="f32", downlink_dtype="f32", merge_device=device, shutdown_s=0.1)
+    settings = dict(fit=False, wire_dtype="f32", downlink_dtype="f32", merge_device=device, shutdown_s=0.1)
     with diloco.Syncer(**settings) as syncer, diloco.Learner({name: table}, syncer.endpoint) as learner:
         table.data += change
         learner.step(1)
