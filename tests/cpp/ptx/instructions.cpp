@@ -184,6 +184,7 @@ void define_conversions(Opcodes& opcodes) {
   define_cast<uint32_t, uint64_t>(opcodes, "cvt.u32.u64");
   define_cast<uint64_t, uint32_t>(opcodes, "cvt.u64.u32");
   define_cast<float, int32_t>(opcodes, "cvt.rn.f32.s32");
+  define_cast<float, uint16_t>(opcodes, "cvt.rn.f32.u16");
   define_cast<float, uint32_t>(opcodes, "cvt.rn.f32.u32");
   define_cast<double, float>(opcodes, "cvt.f64.f32");
   define_cast<uint64_t, uint64_t>(opcodes, "cvta.to.global.u64");
@@ -238,6 +239,8 @@ Opcodes all_opcodes() {
   define(opcodes, "not.pred", [](bool a) { return !a; });
   define(opcodes, "mov.b64.pack", [](uint32_t low, uint32_t high) { return uint64_t{high} << 32 | low; });
   define(opcodes, "prmt.b32", [](uint32_t a, uint32_t b, uint32_t selector) { return permuted(a, b, selector); });
+  define(opcodes, "bfe.u32",
+         [](uint32_t a, uint8_t first, uint8_t length) { return first < 32 ? with_field(a >> first, 0U, 0, length) : 0U; });
   return opcodes;
 }
 
