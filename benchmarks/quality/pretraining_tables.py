@@ -83,14 +83,6 @@ def by_traffic(results: Results) -> Table:
         yield [name, f"{outcome.less_traffic:.0f}", beside(outcome.loss, baseline.loss)]
 
 
-def by_link(results: Results) -> Table:
-    yield ["steps for the model", "loss", "steps between syncs"]
-    runs = [replace(SMALL, model_steps=steps) for steps in (0.0, 24.0, 48.0, 96.0)]
-    outcomes = results.of(*runs)
-    for run, one in zip(runs, outcomes, strict=True):
-        yield [f"{run.model_steps:g}", beside(one.loss, outcomes[0].loss), f"{one.steps_between_syncs:.0f}"]
-
-
 def by_setting(results: Results) -> Table:
     yield ["change", "loss", "times less traffic"]
     runs = {

@@ -56,6 +56,7 @@ class Outcome:
     steps_between_syncs: float = 1.0
     less_traffic: float = 0.0  # times, than the whole model in bf16 both ways at every step; 0: not recorded
     trails: float = 0.0  # the largest share by which that loss exceeded a learner's, at CHECKS
+    duration: float = 1.0  # from the start to the last merge, over the time of an equal share of the steps
     commit: str = ""
 
 

@@ -8,20 +8,24 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LambdaLR
 
-from benchmarks.quality.run import DATA_PARALLEL, STEP_JITTER, Outcome, checked_merges, link, settings_in
+from benchmarks.peers.race.inner import outer_optimizer
+from benchmarks.quality.run import DATA_PARALLEL, STEP_JITTER, TORCHFT, Outcome, checked_merges, link, settings_in
 from benchmarks.quality.scripts import SCRIPTS, Loss
-from benchmarks.quality.traffic import less_traffic
+from benchmarks.quality.traffic import bf16_bytes, less_traffic
+from benchmarks.quality.trainer import Muon
 from diloco.sim import LearnerSpec, VirtualCluster
 
 LAST_SYNC_STEPS = 40
+PAPERS_OUTER_LR, PAPERS_MOMENTUM = 0.7, 0.9
 
 
 @dataclass(frozen=True)
 class ScriptRun:
     """Time is counted in steps of the fastest learner. Every learner or rank has the script's batch size."""
 
-    method: str  # DATA_PARALLEL, which with one learner is the script alone, or settings such as "preset=auto"
+    method: str  # as in Run. DATA_PARALLEL with one learner is the script alone.
     script: str
     learners: int = 1
     length: float = 1.0  # times the script's own number of samples
@@ -32,6 +36,8 @@ class ScriptRun:
     slowest: float = 1.0  # The learners' step times rise evenly from 1 to this.
     late: float = 0.0  # The second half of the learners starts after this share of the samples.
     model_steps: float = 0.0  # the time that the trained weights need over a link in bf16; 0 is a free link
+    up_steps: float = 0.0  # the same for an uplink, if that is slower
+    headers: bool = False  # whether headers and control messages take time on a link
 
     def alone(self, share: float = 1.0) -> ScriptRun:
         """Returns the script alone on that share of the samples, with a schedule of that length."""
@@ -103,33 +109,63 @@ class Loop:
     def __init__(self, job: Job, model: nn.Module, ranks: int = 1) -> None:
         self._job, self._model, self._ranks = job, model, ranks
         self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        self._optimizer = job.script.optimizer(self._trained, lr=job.lr)
-        self._scheduler = torch.optim.lr_scheduler.LambdaLR(self._optimizer, lambda _: job.share_of_rate())
+        matrices = _hidden_matrices(model) if job.script.muon else []
+        others = [one for one in self._trained if not any(one is matrix for matrix in matrices)]
+        self._optimizers = [job.script.optimizer(others, lr=job.lr), *([Muon(matrices, job.lr)] if matrices else [])]
+        self._schedulers = [LambdaLR(one, lambda _: job.share_of_rate()) for one in self._optimizers]
+        self._has_begun = False
 
     def step(self) -> int:
-        """Returns the number of samples, or 0 if none are left. The optimizer then still shows this step's rate."""
+        """Returns the number of samples, or 0 if none are left. The optimizers then still show this step's rate."""
         if self._job.is_done:
             return 0
-        if self._optimizer.state:
-            self._scheduler.step()
-        else:  # A scheduler may not step yet, and other learners have moved the schedule since it was made.
-            self._optimizer.param_groups[0]["lr"] = self._job.lr * self._job.share_of_rate()
+        for optimizer, scheduler in zip(self._optimizers, self._schedulers, strict=True):
+            if self._has_begun:
+                scheduler.step()
+            else:  # A scheduler may not step yet, and other learners have moved the schedule since it was made.
+                optimizer.param_groups[0]["lr"] = self._job.lr * self._job.share_of_rate()
+        self._has_begun = True
         self._model(batch := self._job.take(self._ranks)).backward()
         nn.utils.clip_grad_norm_(self._trained, 1.0, foreach=True)
-        self._optimizer.step()
-        self._optimizer.zero_grad()
+        for optimizer in self._optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
         return len(batch)
+
+
+def _hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
+    tables = "embed_tokens.weight", "lm_head.weight"
+    return [one for name, one in model.named_parameters() if one.dim() == 2 and not name.endswith(tables)]
 
 
 def train_script(run: ScriptRun) -> Outcome:
     torch.set_num_threads(1)
     job = Job(run)
     if run.method != DATA_PARALLEL:
-        return _divided(run, job)
+        return _in_lockstep(run, job) if run.method.startswith(TORCHFT) else _divided(run, job)
     loop = Loop(job, job.model, run.learners)
     while loop.step():
         pass
     return Outcome(job.held_out_loss(), less_traffic=1.0)
+
+
+def _in_lockstep(run: ScriptRun, job: Job) -> Outcome:
+    """The arithmetic of torchft's DiLoCo with one fragment and no delay, in so many equal rounds."""
+    rounds, models = int(settings_in(run.method)["rounds"]), [job.replica() for _ in range(run.learners)]
+    loops = [Loop(job, model) for model in models]
+    weights, *local = ([one for one in model.parameters() if one.requires_grad] for model in (job.model, *models))
+    outer = outer_optimizer(list(weights), PAPERS_OUTER_LR, PAPERS_MOMENTUM)
+    steps = math.ceil(job.steps / run.learners)
+    for done in range(rounds):
+        for loop in loops * ((done + 1) * steps // rounds - done * steps // rounds):
+            loop.step()
+        with torch.no_grad():
+            for weight, *own in zip(weights, *local, strict=True):
+                weight.grad = weight - torch.stack(own).mean(0)
+            outer.step()
+            for own in local:
+                torch._foreach_copy_(list(own), list(weights))
+    return Outcome(job.held_out_loss(), less_traffic=steps / rounds / 2)
 
 
 def _divided(run: ScriptRun, job: Job) -> Outcome:
@@ -140,6 +176,8 @@ def _divided(run: ScriptRun, job: Job) -> Outcome:
             step_s,
             start_s=i / run.learners + (i >= first_site) * run.late * job.steps / first_site,
             jitter=STEP_JITTER,
+            bytes_per_s=None if i else 0.0,  # The first learner is beside the syncer.
+            up_bytes_per_s=bf16_bytes(job.model) / run.up_steps if i and run.up_steps else None,
         )
         for i, step_s in enumerate(torch.linspace(1, run.slowest, run.learners).tolist())
     ]
@@ -151,12 +189,14 @@ def _divided(run: ScriptRun, job: Job) -> Outcome:
         step=lambda i, _: loops[i].step(),
         settings=settings,
         seed=run.seed + 1,
+        framing=run.headers,
         **link(job.model, run.model_steps),
     )
     while not job.is_done:
         cluster.run_until(cluster.now + 1)
-    cluster.run_until(cluster.now + LAST_SYNC_STEPS + 2 * run.model_steps)
+    cluster.run_until(cluster.now + LAST_SYNC_STEPS + 2 * max(run.model_steps, run.up_steps))
     merges = checked_merges(cluster, run)
     job.load(cluster.global_parameters())
     traffic = less_traffic(job.model, settings, merges, run.learners, job.steps / run.learners)
-    return Outcome(job.held_out_loss(), less_traffic=traffic)
+    end = max(merge.at for merge in cluster.merges() if any(one.end > one.start for one in merge.members))
+    return Outcome(job.held_out_loss(), less_traffic=traffic, duration=end / (job.steps / run.learners))

@@ -9,9 +9,9 @@ from statistics import fmean
 
 from benchmarks.quality.launched import LaunchedRun
 from benchmarks.quality.results import Results
-from benchmarks.quality.run import DATA_PARALLEL
+from benchmarks.quality.run import DATA_PARALLEL, Outcome
 from benchmarks.quality.script_run import ScriptRun
-from benchmarks.quality.scripts import HELD_OUT, PANEL, SCRIPTS, SHORT
+from benchmarks.quality.scripts import HELD_OUT, PANEL, SCRIPTS, SHORT, WITH_MUON
 from benchmarks.quality.speed_up import LEAST_SHARE, MOST_SHARE, equal_share
 
 Table = Iterator[list[str]]  # the header, then the rows
@@ -19,8 +19,6 @@ Table = Iterator[list[str]]  # the header, then the rows
 AUTO = "preset=auto"
 LEARNERS, TUNED_RANKS = (2, 8, 16), (8, 16)
 CONDITIONS = {
-    "three times the length": [ScriptRun(AUTO, script, 8, length=3.0) for script in ("short-lora", "lstm", "convnet")],
-    "slow links": [ScriptRun(AUTO, script, 8, model_steps=24.0) for script in ("lstm", "convnet", "denoiser")],
     "bf16": [ScriptRun(AUTO, script, 8, weights="bfloat16") for script in ("short-lora", "short-full")],
     "unequal speeds": [ScriptRun(AUTO, script, 8, slowest=2.0) for script in ("bert", "lstm", "convnet")],
     "a late site": [ScriptRun(AUTO, script, 8, late=0.25) for script in ("bert", "lstm", "convnet")],
@@ -42,7 +40,11 @@ class SpeedUp:
 
 def speed_up_of(results: Results, run: ScriptRun, recorded_in: Results | None = None) -> SpeedUp:
     """The script alone is always that of `results`."""
-    (outcome,) = (recorded_in or results).of(run)
+    return speed_up_at(results, (recorded_in or results).of(run)[0], run)
+
+
+def speed_up_at(results: Results, outcome: Outcome, run: ScriptRun) -> SpeedUp:
+    """Returns what that outcome is worth against the script of this run alone."""
     share = equal_share(outcome.loss, lambda share: results.losses(run.alone(share))[0])
     bound = {0.0: "≤", MOST_SHARE: "≥"}.get(share, "")
     return SpeedUp(run.learners * (share or LEAST_SHARE), bound, outcome.less_traffic)
@@ -64,14 +66,8 @@ def at_root_rule(script: str, ranks: int) -> ScriptRun:
     return ScriptRun(DATA_PARALLEL, script, ranks, ddp_rate=math.sqrt(ranks))
 
 
-def on_the_panel(method: str, rate: float = 1.0) -> list[ScriptRun]:
-    return [ScriptRun(method, script, 8, rate=rate) for script in PANEL]
-
-
-def panel_row(results: Results, runs: Sequence[ScriptRun]) -> list[str]:
-    results.of(*runs)  # They train side by side.
-    speed_ups = [speed_up_of(results, run) for run in runs]
-    return [str(one) for one in (*speed_ups, mean_of(speed_ups))]
+def on_the_panel(method: str) -> list[ScriptRun]:
+    return [ScriptRun(method, script, 8) for script in PANEL]
 
 
 def speed_ups_of(results: Results, script: str) -> list[SpeedUp]:
@@ -98,10 +94,14 @@ def speed_up(results: Results) -> Table:
         yield [f"**mean of {group}**", *(f"**{mean_of(column)}**" for column in zip(*rows, strict=True))]
 
 
-def at_higher_rates(results: Results) -> Table:
-    yield ["rate", *map(named, PANEL), "mean"]
-    for name, rate in {"the script's": 1.0, "three times that": 3.0}.items():
-        yield [name, *panel_row(results, on_the_panel(AUTO, rate))]
+def at_best_rates(results: Results) -> Table:
+    yield ["script", "its best rate, over its own", "4 learners", "8 learners", "DDP 8, best rate"]
+    for script in *PANEL, *WITH_MUON:
+        rate = results.at_best(ScriptRun(DATA_PARALLEL, script), "rate").rate
+        runs = [ScriptRun(AUTO, script, learners, rate=rate) for learners in (4, 8)]
+        ddp = results.at_best(at_root_rule(script, 8), "ddp_rate")
+        speed_ups = [speed_up_of(results, run) for run in runs] + [speed_up_at(results, *results.of(ddp), runs[-1])]
+        yield [named(script), f"{rate:g}", *map(str, speed_ups)]
 
 
 def conditions(results: Results) -> Table:

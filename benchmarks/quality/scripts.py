@@ -41,6 +41,7 @@ class Script:
     held_out_rows: int = 256  # These are the first rows of the data.
     warm_up: float = 0.0  # as a share of the steps
     optimizer: Optimizer = ADAM
+    muon: bool = False  # Muon trains the matrices other than the embedding and the head, at the same rate.
 
 
 _PERL = partial(data.passages, PYTHIA, perl_manual)
@@ -165,4 +166,8 @@ SHORT = {
     ),
 }
 HELD_OUT = "pythia-70m", "reranker"  # These must have no part in choosing the preset's rule or its constants.
-SCRIPTS = PANEL | SHORT
+WITH_MUON = {
+    "llama-muon": replace(_LLAMA, description="`llama` with Muon beside AdamW", lr=4e-3, muon=True),
+    "denoiser-muon": replace(PANEL["denoiser"], description="`denoiser` with Muon beside AdamW", lr=8e-3, muon=True),
+}
+SCRIPTS = PANEL | SHORT | WITH_MUON

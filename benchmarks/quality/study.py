@@ -18,7 +18,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 import torch
 
 from benchmarks.pages import filled
-from benchmarks.quality import ablation, pretraining_tables, script_tables
+from benchmarks.quality import ablation, link_tables, pretraining_tables, script_tables
 from benchmarks.quality.picture import PICTURE, picture
 from benchmarks.quality.results import FILE, PAGE, VARIANTS, Results, every, is_baseline, none, uses_diloco
 
@@ -28,7 +28,10 @@ TABLES: dict[str, Callable[[Results], script_tables.Table]] = {
     for table in (
         script_tables.scripts,
         script_tables.speed_up,
-        script_tables.at_higher_rates,
+        link_tables.by_link,
+        link_tables.against_rivals,
+        link_tables.longer_runs,
+        script_tables.at_best_rates,
         script_tables.conditions,
         script_tables.islands,
         ablation.ablation,
@@ -36,7 +39,6 @@ TABLES: dict[str, Callable[[Results], script_tables.Table]] = {
         pretraining_tables.usual_recipe,
         pretraining_tables.wider_model,
         pretraining_tables.by_traffic,
-        pretraining_tables.by_link,
         pretraining_tables.by_setting,
     )
 }

@@ -17,17 +17,19 @@ IN_A_BLOCK = re.compile(r"\.\d+\.")
 class Muon(torch.optim.Optimizer):
     """torch.optim.Muon with adjust_lr_fn="match_rms_adamw", in f32, because bf16 is slow on a CPU."""
 
-    MOMENTUM, WEIGHT_DECAY, ITERATIONS, COEFFICIENTS = 0.95, 0.01, 5, (3.4445, -4.7750, 2.0315)
+    WEIGHT_DECAY, ITERATIONS, COEFFICIENTS = 0.01, 5, (3.4445, -4.7750, 2.0315)
 
-    def __init__(self, matrices: list[nn.Parameter]) -> None:
-        super().__init__(matrices, {"lr": 0.0})
-        self._momenta = [torch.zeros_like(matrix) for matrix in matrices]
+    def __init__(self, matrices: list[nn.Parameter], lr: float = 0.0) -> None:
+        super().__init__(matrices, {"lr": lr, "momentum": 0.95})
+        for matrix in matrices:
+            self.state[matrix]["momentum_buffer"] = torch.zeros_like(matrix)
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:
-        lr, (a, b, c) = self.param_groups[0]["lr"], self.COEFFICIENTS
-        for matrix, momentum in zip(self.param_groups[0]["params"], self._momenta, strict=True):
-            update = matrix.grad.lerp(momentum.lerp_(matrix.grad, 1 - self.MOMENTUM), self.MOMENTUM)
+        (group,), (a, b, c) = self.param_groups, self.COEFFICIENTS
+        lr, momentum = group["lr"], group["momentum"]
+        for matrix in group["params"]:
+            update = matrix.grad.lerp(self.state[matrix]["momentum_buffer"].lerp_(matrix.grad, 1 - momentum), momentum)
             tall = matrix.shape[0] > matrix.shape[1]
             x = (update.T if tall else update) / update.norm().clamp(min=1e-7)
             for _ in range(self.ITERATIONS):
