@@ -1,4 +1,4 @@
-"""The tables of the panel on slow links. A link's speed is the number of steps that the trained weights need in bf16."""
+"""The tables of the panel on slow links. A link's speed is the steps that the trained weights need in bf16."""
 
 from __future__ import annotations
 

@@ -33,6 +33,7 @@ from benchmarks.peers.race.rules import (
     REFERENCE_STEPS,
     SCENARIOS,
     SEEDS,
+    SLOW_MODEL_STEPS,
     STEP_S,
     TORCHFT,
     Heat,
@@ -86,7 +87,9 @@ def new_race(found: Record) -> Record:
 def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
     kill_step = KILL_STEP if scenario == "kill" else None
     lr = results["search"]["ddp"]["lr"]
-    one = Heat(contestant, scenario, results["rate_mbit"], MOST_STEPS, lr, seed=seed, kill_step=kill_step)
+    slow_mbit = round(16 * results["parameters"] / (SLOW_MODEL_STEPS * STEP_S) / 1e6, 3)
+    rate_mbit = slow_mbit if scenario == "slow" else results["rate_mbit"]
+    one = Heat(contestant, scenario, rate_mbit, MOST_STEPS, lr, seed=seed, kill_step=kill_step)
     if one.decays:
         return with_decay(one, results["search"][scenario])
     if contestant == "ours":

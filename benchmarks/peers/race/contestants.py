@@ -30,7 +30,7 @@ class Seat:
 
 
 class Contestant(ABC):
-    """It is never closed, because a heat ends by killing its processes."""
+    """A heat ends by killing its processes."""
 
     LIBRARY = "torch.distributed"  # It is imported before the clock starts.
     SURVIVES = False  # whether the other learners can go on when one dies
@@ -47,6 +47,9 @@ class Contestant(ABC):
 
     def connect(self) -> None:  # noqa: B027
         """Is called once all learners exist, before the clock starts."""
+
+    def finish(self) -> None:  # noqa: B027
+        """Returns once the global weights hold the work of all steps."""
 
     def state_dict(self) -> Record:
         """What a checkpoint needs besides the state of Inner."""
@@ -80,8 +83,12 @@ class Ours(Contestant):
         self._optimizer.step()
         self._pace.resume()
 
+    def finish(self) -> None:
+        self._optimizer.close(finish=True)
+
     def global_weights(self) -> Weights:
-        return self._optimizer.learner.anchor_state_dict()
+        learner = self._optimizer.learner
+        return self._inner.model.state_dict() if learner.closed else learner.anchor_state_dict()
 
     def merged(self) -> bool:
         return self._optimizer.stats()["contributions_merged"] > 0

@@ -20,8 +20,7 @@ from benchmarks.peers.race.contestants import KINDS, Seat
 from benchmarks.peers.race.inner import WORKLOAD, held_out_loss
 from benchmarks.peers.race.rules import (
     LEARNERS,
-    LENGTH_STEPS,
-    MOST_STEPS,
+    MOST_LENGTHS,
     PRESET,
     ROOT,
     TORCHFT,
@@ -34,7 +33,7 @@ from benchmarks.peers.race.star import Star
 from diloco._lab.testing import Process, ProcessError, SyncerProcess
 
 PORT = 29400  # Every heat has hosts of its own, so the port is free.
-LONGEST_S = 600.0  # of a wait for many steps
+LONGEST_S = 1200.0  # of a wait for many steps
 # One thread evaluates for all heats. It gives up the raised priority of `make race`, so the learners go first.
 EVALUATOR = ThreadPoolExecutor(1, initializer=lambda: os.nice(max(0, -os.nice(0))))
 
@@ -144,6 +143,7 @@ def run(heat: Heat, target: float = -math.inf) -> Record:
         training, _ = EVALUATOR.map(WORKLOAD.rows, (False, True))  # Both texts are tokenized before the clock starts.
         torch.save(training, directory / "rows.pt")
         star = Star(heat.learners, heat.rate_mbit, stack)
+        launched = time.monotonic()
         servers = start_servers(heat, star, stack)
         learners = [stack.enter_context(start_learner(heat, rank, star, directory)) for rank in range(heat.learners)]
         # The spares load now, because importing torch during the heat would make the steps of the others late.
@@ -156,7 +156,7 @@ def run(heat: Heat, target: float = -math.inf) -> Record:
             pass_on_priority(process)
         for stage in ("loaded", "built", "connected"):
             advance(learners, stage)
-        began = learners[0].wait_for("started")["t"]
+        began = launched if heat.is_whole else learners[0].wait_for("started")["t"]
         if spares:
             record["kill"] = kill_and_restart(heat, learners, spares)
         record["curve"] = follow(heat, learners[0], directory, target, began)
@@ -178,10 +178,10 @@ def run_lengths(heat: Heat, target: float) -> Record:
     """
     runs: dict[int, Record] = {}
     steps = heat.steps
-    while steps not in runs and 0 < steps <= MOST_STEPS:
+    while steps not in runs and 0 < steps <= MOST_LENGTHS * heat.length_steps:
         runs[steps] = run(replace(heat, steps=steps, save_every=steps))
         ((_, loss, _),) = runs[steps]["curve"]
-        steps += -LENGTH_STEPS if loss <= target else LENGTH_STEPS
+        steps += -heat.length_steps if loss <= target else heat.length_steps
     return runs[heat.steps] | {
         "heat": asdict(heat),
         "curve": [runs[length]["curve"][0] for length in sorted(runs)],

@@ -50,6 +50,8 @@ def train(heat: Heat, seat: Seat, directory: Path) -> None:
     returning = seat.restarted
     for step in range(inner.steps + 1, heat.steps + 1):
         contestant.step()
+        if step == heat.steps and heat.is_whole:
+            contestant.finish()
         if seat.rank == 0 and step % heat.save_every == 0:
             torch.save((time.monotonic(), contestant.global_weights()), directory / f"weights-{step}.pt")
         if step == heat.kill_step:

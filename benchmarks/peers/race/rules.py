@@ -12,14 +12,16 @@ TORCHFT = ROOT / "build" / "peers" / "bin"
 TORCHFT_HEARTBEAT_TIMEOUT_S = 2  # with a kill. A heartbeat may wait for half of that in the queue of a link.
 
 LEARNERS = 4
-DECAYS = {"decay": LEARNERS, "eight": 8}  # the scenarios with a decaying rate, and their learners
+DECAYS = {"decay": LEARNERS, "eight": 8, "slow": 8}  # the scenarios with a decaying rate, and their learners
+SLOW_MODEL_STEPS = 64  # that the model needs in bf16 over the links of the scenario "slow"
 VICTIM = LEARNERS - 1  # the rank that is slowed down or killed
 SEED = 0  # of the search and the plot
 SEEDS = (SEED, 1, 2)
 COMMUNICATION_SHARE = 0.9  # of DDP's wall time with equal learners
 REFERENCE_STEPS = 600  # The target is DDP's loss after this many steps.
 MOST_STEPS = 4 * REFERENCE_STEPS
-LENGTH_STEPS = 96  # The lengths of runs with a decaying rate differ by this.
+LENGTH_STEPS = 96  # The lengths of runs with a decaying rate differ by this, or by two longer intervals of torchft.
+MOST_LENGTHS = 25
 STEP_S = 0.07
 KILL_STEP = 192  # Every interval that the search tries divides it, so each rival has just completed a sync.
 DOWN_S = 5.0  # from the kill until the new process begins to connect
@@ -87,6 +89,15 @@ class Heat:
     @property
     def decays(self) -> bool:
         return self.scenario in DECAYS
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the clock runs from the launch to the saved model, and not only during the steps."""
+        return self.scenario == "slow"
+
+    @property
+    def length_steps(self) -> int:
+        return max(LENGTH_STEPS, 2 * self.torchft.sync_every if self.torchft else 0)
 
     def slowdown(self, rank: int) -> int:
         return SLOWDOWNS[SCENARIOS[self.scenario]] if rank == VICTIM else 1

@@ -28,7 +28,7 @@ from benchmarks.peers.race.simulation import (
 )
 
 RATES = (3e-3, 4.5e-3, 6e-3, 9e-3, 12e-3)
-DECAYED_TRIAL_STEPS = {"decay": 864, "eight": 1440}  # a little fewer than torchft needs for the target
+DECAYED_TRIAL_STEPS = {"decay": 864, "eight": 1440, "slow": 3840}  # a little fewer than torchft needs for the target
 
 
 def lowest(trials: list[Record]) -> Record:
@@ -154,8 +154,10 @@ def descend(start: Torchft, loss_of: Callable[[Torchft], float]) -> list[Record]
 
 
 def search_decay(start: Torchft, scenario: str) -> Record:
-    """Tunes the rivals again for a decaying rate. torchft keeps its interval and delay, which suit the link."""
+    """Tunes the rivals again for a decaying rate. torchft has the interval and the delay that suit the link."""
     count = DECAYS[scenario]
+    if scenario == "slow":  # The ring takes 224 steps for the model in f32, so a shorter interval would only wait.
+        start = replace(start, sync_every=240, delay=59)
     ddp = [{"lr": lr, "loss": ddp_loss(lr, REFERENCE_STEPS, decay=True, count=count)} for lr in RATES[1:]]
     loss_of = partial(torchft_loss, adam=Adam.decaying(DECAYED_TRIAL_STEPS[scenario]), count=count)
     return {"ddp": ddp, "torchft": descend(start, loss_of)}

@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Sequence
 
 from benchmarks.peers.race.curves import time_to_target
-from benchmarks.peers.race.rules import SEED, SLOWDOWNS, Record
+from benchmarks.peers.race.rules import SEED, SLOW_MODEL_STEPS, SLOWDOWNS, Record
 
 NAMES = {"ours": "diloco", "torchft": "torchft DiLoCo", "by_hand": "DiLoCo by hand", "ddp": "DDP"}
 TITLES = {
@@ -15,8 +15,9 @@ TITLES = {
     "kill": "One learner killed",
     "decay": "Decaying rate",
     "eight": "Decaying rate, eight learners",
+    "slow": f"Eight learners, {SLOW_MODEL_STEPS} steps for the model",
 }
-TARGETS = {"decay": "decayed_target", "eight": "target_of_eight"}  # the keys, where that is not "target"
+TARGETS = {"decay": "decayed_target", "eight": "target_of_eight", "slow": "target_of_eight"}  # or else "target"
 
 
 def by_seed(results: Record) -> dict[int, Record]:
