@@ -10,7 +10,7 @@ from benchmarks.quality.script_run import ScriptRun
 from benchmarks.quality.script_tables import AUTO, Table, mean_of, on_the_panel, speed_up_of
 from benchmarks.quality.scripts import SHORT
 
-BY_SETTING = AUTO, f"{AUTO} scale_inner=false", f"{AUTO} fit=false"
+BY_SETTING = AUTO, f"{AUTO} scale_inner=false"
 
 
 def short_runs(method: str) -> list[ScriptRun]:

@@ -2,7 +2,6 @@
 
 import json
 import math
-import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -13,12 +12,12 @@ import pytest
 sys.path.append(str(Path(__file__).parents[3]))
 
 from benchmarks.quality import ablation, results
+from benchmarks.quality.link_tables import against_rivals
 from benchmarks.quality.picture import picture
 from benchmarks.quality.results import Results, is_baseline, uses_diloco
 from benchmarks.quality.run import DATA_PARALLEL, Outcome
 from benchmarks.quality.script_run import ScriptRun
-from benchmarks.quality.script_tables import AUTO, LEARNERS, SpeedUp, mean_of, speed_up
-from benchmarks.quality.scripts import PANEL
+from benchmarks.quality.script_tables import AUTO, SpeedUp, mean_of
 from benchmarks.quality.speed_up import equal_share
 
 OURS = ScriptRun(AUTO, "lstm", 8)
@@ -99,14 +98,10 @@ def test_a_variants_file_is_a_row_of_the_ablation(tmp_path, monkeypatch, trained
     assert all("nan" in cell for cell in unchanged[1:])
 
 
-def test_the_picture_shows_the_table_of_the_speed_up():
+def test_the_picture_shows_the_table_against_the_rivals():
     recorded = Results()
-    _, *rows = speed_up(recorded)
-    groups = rows[: len(PANEL) + 1], rows[len(PANEL) + 1 :]
-    for axes, group in zip(picture(recorded).axes, groups, strict=True):
-        *scripts, means = ([float(re.search(r"[\d.]+", cell)[0]) for cell in row[1:]] for row in group)
-        *drawn, ideal = (list(line.get_ydata()) for line in axes.lines)
-        assert [round(value, 1) for line in drawn for value in line] == means and ideal == list(LEARNERS)
-        band = {(x, round(y, 1)) for x, y in axes.collections[0].get_paths()[0].vertices}
-        columns = zip(LEARNERS, zip(*scripts, strict=True), strict=False)
-        assert band == {(learners, end(column)) for learners, column in columns for end in (min, max)}
+    (_, _, *names), *rows = against_rivals(recorded)
+    lines = picture(recorded).axes[0].lines[: len(names)]
+    assert [line.get_label() for line in lines] == names
+    for column, line in enumerate(lines, 2):
+        assert [f"{value:.1f}" for value in line.get_ydata()] == [row[column].split()[-1] for row in rows]
