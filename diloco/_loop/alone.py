@@ -8,9 +8,11 @@ import math
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, TypeVar
 
 from diloco._loop.taken_over import taken_over
+
+_T = TypeVar("_T")
 
 
 def has_left_by_break() -> bool:
@@ -81,6 +83,12 @@ class Loop:
 
     def batches_of_epochs(self, loader: Any, count: int) -> Generator[tuple[int, Any]]:
         yield from self.batches(loader, count * len(loader))
+
+    def to_its_end(self, passes: Iterator[_T]) -> Generator[_T]:
+        try:
+            yield from passes
+        finally:
+            self._last = self.position = self._highest + 1
 
     def every(self, steps: int) -> bool:
         return self._before // steps < self._highest // steps

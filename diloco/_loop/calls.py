@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -14,7 +14,7 @@ from diloco._loop.alone import Loop
 from diloco._model.state.state import Stateful
 
 _T = TypeVar("_T")
-Kept: TypeAlias = Stateful | Sequence[Stateful] | Mapping[str, Stateful]
+Kept: TypeAlias = Stateful | dict[Any, Any] | Sequence[Stateful | dict[Any, Any]]
 _DATA_OPTIONS = ("name", "identity", "ranks")
 
 
@@ -41,8 +41,8 @@ class LoopCalls(ABC):
         Args:
             count: The steps that the script would make alone.
             start: The step of a checkpoint that the script has loaded, at which a new run begins.
-            keep: Further objects that a restart must not lose, such as a moving average of the model. Give one, a
-                list or a dictionary of them. Each needs `state_dict()` and `load_state_dict()`.
+            keep: Further objects that a restart must not lose, such as a moving average of the model. Give one or
+                a list. Each needs `state_dict()` and `load_state_dict()`, or is a dictionary, whose values are kept.
         """
         count, start = _whole("count", count), _whole("start", start, 0)
         return self._looping(lambda loop: loop.steps(count, start), keep, {})
@@ -98,7 +98,10 @@ class LoopCalls(ABC):
 
     @property
     def position(self) -> int:
-        """The run's step in the present pass of the loop. Under `epochs()` it counts the batches of all epochs."""
+        """The run's step in the present pass, from 0. Under `epochs()` it counts the batches of all epochs.
+
+        After the loop it is the number of steps that the run has made.
+        """
         return self._running("position").position
 
     def every(self, steps: int) -> bool:
@@ -130,7 +133,7 @@ class LoopCalls(ABC):
                 )
             self._loop = self._make_loop(named, options, variables[:])
             variables.clear()
-            return passes(self._loop)
+            return self._loop.to_its_end(passes(self._loop))
 
         return _Passes(begin)
 
@@ -161,13 +164,35 @@ def _whole(name: str, value: Any, least: int = 1) -> int:
     return number
 
 
+class _KeptDictionary:
+    """Keeps the values of a script's dictionary, such as its best loss, and the states of objects among them."""
+
+    def __init__(self, values: dict[Any, Any]) -> None:
+        self._values = values
+
+    def state_dict(self) -> dict[Any, Any]:
+        return {key: one.state_dict() if hasattr(one, "state_dict") else one for key, one in self._values.items()}
+
+    def load_state_dict(self, state: dict[Any, Any], /) -> None:
+        for key, saved in state.items():
+            if hasattr(own := self._values.get(key), "load_state_dict"):
+                own.load_state_dict(saved)  # type: ignore[union-attr]
+            else:
+                self._values[key] = saved
+
+
 def _named(keep: Any) -> dict[str, Stateful]:
-    ones = [keep] if hasattr(keep, "state_dict") or not isinstance(keep, Mapping | Sequence) else keep
-    named = {f"kept {name}": one for name, one in (ones.items() if isinstance(ones, Mapping) else enumerate(ones))}
-    for one in named.values():
+    ones = [
+        _KeptDictionary(one) if isinstance(one, dict) else one
+        for one in (keep if isinstance(keep, list | tuple) else [keep])
+    ]
+    for one in ones:
         if not (hasattr(one, "state_dict") and hasattr(one, "load_state_dict")):
-            raise TypeError(f"keep: expected objects with state_dict() and load_state_dict(), got {type(one).__name__}")
-    return named
+            raise TypeError(
+                f"keep: expected objects with state_dict() and load_state_dict(), got {type(one).__name__}. Put a "
+                "plain value into a dictionary, and keep that"
+            )
+    return {f"kept {at}": one for at, one in enumerate(ones)}
 
 
 def _check(loader: Any, options: dict[str, Any], *, has_epochs: bool) -> None:

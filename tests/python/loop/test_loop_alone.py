@@ -36,7 +36,7 @@ def test_epochs_count_the_batches_of_their_loader_and_give_it_back(optimizer):
     for epoch in optimizer.epochs(3, loader, start=1):
         seen += [(epoch, optimizer.position) for _ in loader]
         assert len(list(loader)) == len(loader) == 2 and optimizer.position == seen[-1][1]
-    assert seen == [(1, 2), (1, 3), (2, 4), (2, 5)] and type(loader) is DataLoader
+    assert seen == [(1, 2), (1, 3), (2, 4), (2, 5)] and type(loader) is DataLoader and optimizer.position == 6
 
 
 def test_a_break_in_a_pause_ends_the_loop_after_its_pass(optimizer):

@@ -46,15 +46,21 @@ def test_a_scheduler_and_a_kept_average_continue_after_a_stop(site):
 average = torch.optim.swa_utils.AveragedModel(model)
 optimizer = wrapped()
 scheduler = lr_scheduler.CosineAnnealingLR(optimizer, 300)
-for step in optimizer.steps(300, keep=average):
+first = {"pid": os.getpid()}
+for step in optimizer.steps(300, keep=[average, first]):
+    fact(first=first["pid"])
     fact(step=step, rate=optimizer.param_groups[0]["lr"], averaged=int(average.n_averaged), due=optimizer.every(50))
     train()
     scheduler.step()
     average.update_parameters(model)
+fact(ended=optimizer.position)
 """).launch("--learners 2", MEET=2, PACE=0.03)
     run.wait_for("step", 150)
     run.stop(), run.end()
     assert "Warning" not in run.launch("--learners 2", PACE=0.03).end()
+    assert len({one["first"] for one in run.facts("first")}) == 2 and [one["ended"] for one in run.facts("ended")] == [
+        300
+    ]
     steps = run.facts("step")
     assert 298 <= len(steps) <= 320 and [one["who"] for one in steps if one["step"] == 299] == ["learner-0 0"]
     for who in "learner-0 0", "learner-1 0":
