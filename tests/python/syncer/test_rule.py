@@ -338,6 +338,13 @@ def test_the_stored_sample_of_the_state_opens(tmp_path):
     assert rule["factors"] == {"0": pytest.approx(1.7857, abs=1e-4)}
 
 
+def test_the_stored_sample_with_coarse_links_opens(tmp_path):
+    state = shutil.copytree(RELEASED / "rule-2", tmp_path / "state")
+    with diloco.Syncer(num_fragments=1, wire_bits=2, downlink_bits=2, state_dir=state) as syncer:
+        rule = syncer.status()["rule"]
+    assert (rule["coarse_up"], rule["coarse_down"], rule["peak_stride"]) == (10, 10, 1e-3)
+
+
 def test_a_released_run_keeps_its_rule_until_the_radius_is_given(tmp_path):
     state = shutil.copytree(RELEASED / "c6fbc99" / "a" / "state", tmp_path / "state")
     stored = light.stored_settings(str(state))
