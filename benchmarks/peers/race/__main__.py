@@ -28,7 +28,6 @@ from benchmarks.peers.race.rules import (
     ENTRIES,
     KILL_STEP,
     LEARNERS,
-    LENGTH_STEPS,
     MOST_STEPS,
     REFERENCE_STEPS,
     SCENARIOS,
@@ -105,7 +104,8 @@ def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
 def with_decay(one: Heat, found: Record) -> Heat:
     """Its steps are the length that is tried first."""
     if one.contestant == "ours":
-        return replace(one, lr=search.lowest(found["ddp"])["lr"], steps=REFERENCE_STEPS // LENGTH_STEPS * LENGTH_STEPS)
+        lengths = 5 if one.scenario == "slow" else REFERENCE_STEPS // one.length_steps
+        return replace(one, lr=search.lowest(found["ddp"])["lr"], steps=lengths * one.length_steps)
     settings = Torchft(**search.lowest(found["torchft"])["settings"])
     return replace(one, lr=settings.lr, torchft=settings, steps=search.DECAYED_TRIAL_STEPS[one.scenario])
 

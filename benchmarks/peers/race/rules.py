@@ -20,7 +20,7 @@ SEEDS = (SEED, 1, 2)
 COMMUNICATION_SHARE = 0.9  # of DDP's wall time with equal learners
 REFERENCE_STEPS = 600  # The target is DDP's loss after this many steps.
 MOST_STEPS = 4 * REFERENCE_STEPS
-LENGTH_STEPS = 96  # The lengths of runs with a decaying rate differ by this, or by two longer intervals of torchft.
+LENGTH_STEPS, SLOW_LENGTH_STEPS = 96, 480  # The lengths of runs with a decaying rate differ by this.
 MOST_LENGTHS = 25
 STEP_S = 0.07
 KILL_STEP = 192  # Every interval that the search tries divides it, so each rival has just completed a sync.
@@ -97,7 +97,7 @@ class Heat:
 
     @property
     def length_steps(self) -> int:
-        return max(LENGTH_STEPS, 2 * self.torchft.sync_every if self.torchft else 0)
+        return SLOW_LENGTH_STEPS if self.scenario == "slow" else LENGTH_STEPS
 
     def slowdown(self, rank: int) -> int:
         return SLOWDOWNS[SCENARIOS[self.scenario]] if rank == VICTIM else 1
