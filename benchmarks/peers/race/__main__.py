@@ -103,11 +103,12 @@ def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
 
 def with_decay(one: Heat, found: Record) -> Heat:
     """Its steps are the length that is tried first."""
+    usual = REFERENCE_STEPS if one.contestant == "ours" else search.DECAYED_TRIAL_STEPS[one.scenario]
+    one = replace(one, steps=(MOST_STEPS if one.scenario == "slow" else usual) // one.length_steps * one.length_steps)
     if one.contestant == "ours":
-        lengths = 5 if one.scenario == "slow" else REFERENCE_STEPS // one.length_steps
-        return replace(one, lr=search.lowest(found["ddp"])["lr"], steps=lengths * one.length_steps)
+        return replace(one, lr=search.lowest(found["ddp"])["lr"])
     settings = Torchft(**search.lowest(found["torchft"])["settings"])
-    return replace(one, lr=settings.lr, torchft=settings, steps=search.DECAYED_TRIAL_STEPS[one.scenario])
+    return replace(one, lr=settings.lr, torchft=settings)
 
 
 def records_beside(results: Record, one: Heat) -> Record:
