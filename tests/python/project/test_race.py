@@ -112,7 +112,7 @@ def test_a_missed_pace_is_named() -> None:
 def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     results: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    compute_s, ran = {"equal": 0.5, "straggler": 1.5, "kill": 0.5, "decay": 0.5, "eight": 0.5}, []
+    compute_s, ran = dict.fromkeys(("equal", "kill", "decay", "eight", "slow"), 0.5) | {"straggler": 1.5}, []
 
     def run(one: Heat, target: float) -> Record:
         ran.append(one.scenario)
@@ -132,7 +132,7 @@ def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     assert f"| {standings.TITLES['straggler']} | diloco | not run |" in text
     compute_s["straggler"] = 0.5
     assert command.main() == 0
-    assert ran == ["equal", "straggler", "kill", "decay", "eight", "straggler"]
+    assert ran == ["equal", "straggler", "kill", "decay", "eight", "slow", "straggler"]
     file.write_text(json.dumps(results | {"parameters": 7}))
     with pytest.raises(SystemExit, match="has 7"):
         command.main()
