@@ -28,7 +28,7 @@ from benchmarks.peers.race.simulation import (
 )
 
 RATES = (3e-3, 4.5e-3, 6e-3, 9e-3, 12e-3)
-DECAYED_TRIAL_STEPS = {"decay": 864, "eight": 1440, "slow": 3840}  # roughly what torchft needs for the target
+DECAYED_TRIAL_STEPS = {"decay": 864, "eight": 1440, "slow": 3840}  # the length of each trial of torchft's settings
 
 
 def lowest(trials: list[Record]) -> Record:
