@@ -8,6 +8,7 @@ from tqdm import tqdm
 
 import diloco
 from diloco._loop.alone import has_left_by_break
+from diloco._loop.calls import _named
 
 
 @pytest.fixture
@@ -70,6 +71,13 @@ def test_a_break_is_told_from_an_error(around, leave, by_break):
     except (ZeroDivisionError, SystemExit):
         assert not by_break
     assert found == [by_break]
+
+
+def test_a_kept_dictionary_gets_its_values_back_and_its_objects_their_states():
+    before, after = ({"loss": loss, "average": nn.Linear(2, 1)} for loss in (0.5, 9.0))
+    average = after["average"]
+    _named(after)["kept 0"].load_state_dict(_named(before)["kept 0"].state_dict())
+    assert after == {"loss": 0.5, "average": average} and torch.equal(average.weight, before["average"].weight)
 
 
 class Stream(IterableDataset):

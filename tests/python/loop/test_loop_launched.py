@@ -58,9 +58,8 @@ fact(ended=optimizer.position)
     run.wait_for("step", 150)
     run.stop(), run.end()
     assert "Warning" not in run.launch("--learners 2", PACE=0.03).end()
-    assert len({one["first"] for one in run.facts("first")}) == 2 and [one["ended"] for one in run.facts("ended")] == [
-        300
-    ]
+    assert len({one["first"] for one in run.facts("first")}) == 2
+    assert [one["ended"] for one in run.facts("ended")] == [300]
     steps = run.facts("step")
     assert 298 <= len(steps) <= 320 and [one["who"] for one in steps if one["step"] == 299] == ["learner-0 0"]
     for who in "learner-0 0", "learner-1 0":

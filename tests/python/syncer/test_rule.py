@@ -339,6 +339,7 @@ def test_the_stored_sample_of_the_state_opens(tmp_path):
 
 
 def test_the_stored_sample_with_coarse_links_opens(tmp_path):
+    """The rule chooses the coarseness again at once, so only the stride shows that the state has been read."""
     state = shutil.copytree(RELEASED / "rule-2", tmp_path / "state")
     with diloco.Syncer(num_fragments=1, wire_bits=2, downlink_bits=2, state_dir=state) as syncer:
         rule = syncer.status()["rule"]
