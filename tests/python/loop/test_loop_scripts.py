@@ -92,14 +92,30 @@ def test_a_script_like_nanogpt_ends_at_least_as_low_as_alone(program, tmp_path):
     )
 
 
+def alone_on(steps):
+    """Returns the classifier's loss if it trains alone on these batches.
+
+    The order of the samples moves that loss by as much as the learners do, so the control has the run's order.
+    """
+    inputs, classes, _ = common.table(9600, 0).tensors
+    torch.manual_seed(0)
+    optimizer = torch.optim.AdamW((model := common.classifier()).parameters())
+    for one in steps:
+        optimizer.param_groups[0]["lr"] = one["rate"]
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs[one["samples"]]), classes[one["samples"]]).backward()
+        optimizer.step()
+    return common.table_loss(model)
+
+
 def test_a_classifier_trains_every_sample_in_each_epoch_and_ends_at_least_as_low_as_alone(program, tmp_path):
     first, lyon = at_two_sites(program, tmp_path, CLASSIFIER, "samples")
-    steps, (alone,) = first.facts("samples"), Site(program, tmp_path / "alone", CLASSIFIER).alone().facts("ended")
+    alone = alone_on(steps := first.facts("samples"))
     counts = Counter(sample for one in steps for sample in one["samples"])
     assert len(counts) == 9600 and min(counts.values()) == 6 and len(steps) <= 660  # Lost work is trained again.
     assert all(one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["epoch"] / 6))) for one in steps)
     assert {one["mean"] for one in first.facts("mean")} == {1.0}
     for site in first, lyon:
         (model := common.classifier()).load_state_dict(torch.load(site.folder / "classifier.pt"))
-        assert common.table_loss(model) <= alone["ended"]
+        assert common.table_loss(model) <= alone
     torch.testing.assert_close(torch.load(first.folder / "classifier.pt"), load_file(first.out / "model.safetensors"))

@@ -70,5 +70,5 @@ def classifier():
 
 @torch.no_grad()
 def table_loss(model):
-    inputs, classes, _ = table(2000, 9).tensors
+    inputs, classes, _ = table(50_000, 9).tensors
     return functional.cross_entropy(model(inputs), classes).item()
