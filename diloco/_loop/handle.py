@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
 from typing import Any, Protocol
@@ -133,9 +133,13 @@ class LearnerHandle:
         return {name: one for name, one in self._state.own.items() if isinstance(one, FrameworkState)}
 
     def save_framework_states(self) -> None:
-        """Stores them at once, so that a kill cannot outdate them. All ranks call it together."""
-        if (checkpointer := self._runtime.closing.checkpointer) and self.framework_states() and not self.closed:
-            checkpointer.save_own(list(self.framework_states()), wait=True)
+        if not self.closed:
+            self.save_own(self.framework_states())
+
+    def save_own(self, names: Collection[str]) -> None:
+        """Stores these `own` objects at once, so that a kill cannot outdate them. All ranks call it together."""
+        if names and (checkpointer := self._runtime.closing.checkpointer):
+            checkpointer.save_own(names, wait=True)
 
     def save_with(self, copies: Copies) -> None:
         """Chooses which copies of the weights the optimizer's `state_dict()` and `outer_state()` contain."""

@@ -56,7 +56,7 @@ class LoopInRun(Loop):
         self._ranks = self._options.pop("ranks", (self._learner.ranks.rank, self._learner.ranks.size))
         self._own = self._tokens = 0  # the passes of this process, and the tokens that no step has taken
         self._stepped = 0, 0  # the learner's steps, and `_own` after the last of them
-        self._is_in_pass = False
+        self._is_in_pass = self._has_paused = False
         self._calls: dict[LoopSchedule, int] = {}  # of each, until the last step
         self._unstepped: set[LoopSchedule] = set()  # These have missed one of the optimizer's steps.
 
@@ -211,6 +211,7 @@ class LoopInRun(Loop):
         self._plan.early_stop.is_wished = self._is_told_to_stop
         self._plan.after_step()
         self._check_schedules(is_first=not steps)
+        self._keep_results_of_pause()
         if steps:
             wanted = min(self._position_of_run(), int(self._last) - passes)
             self._next = max(0, self._next + max(-1, (wanted - self._next) // passes) * passes)
@@ -247,7 +248,7 @@ class LoopInRun(Loop):
 
     @contextmanager
     def _for_a_pause(self) -> Iterator[None]:
-        before = [one.last_epoch for one in self._by_metric]
+        before, self._has_paused = [one.last_epoch for one in self._by_metric], True
         with on_global_weights(self._optimizer, self._model):
             yield
         if before != [one.last_epoch for one in self._by_metric] and not self._learner.closed:
@@ -255,6 +256,15 @@ class LoopInRun(Loop):
                 "all learners to step a scheduler that follows a metric, and only one runs a pause(). Evaluate inside "
                 "`with optimizer.global_weights():` instead, and step the scheduler after that"
             )
+
+    def _keep_results_of_pause(self) -> None:
+        """Stores the kept objects, or a restart would bring back an older best loss, and overwrite a better model.
+
+        A pause itself cannot do that, because only one rank may run it.
+        """
+        if self._keep and any(self._learner.ranks.gather(self._has_paused)):
+            self._learner.save_own(self._keep)
+        self._has_paused = False
 
     def _look_for_stop(self) -> None:
         if not self._learner.closed:
@@ -277,6 +287,7 @@ class LoopInRun(Loop):
 
     def _leave_to_script(self) -> None:
         self._end()
+        self._keep_results_of_pause()
         self.is_idle = False
         for schedule in self._schedules:
             schedule.release()

@@ -225,7 +225,8 @@ class Checkpointer:
             "step": session.progress.total_steps(),
             "version": run_version(session.native.stats()["versions"]),
         }
-        trained = {"trained": self._trained + tokens_of_incarnation(session)} if OPTIMIZER in contents else {}
+        is_last = OPTIMIZER in contents or session.closed  # A loop's last pass comes after the exit checkpoint.
+        trained = {"trained": self._trained + tokens_of_incarnation(session)} if is_last else {}
         state = self._replica.state
         position |= {"step_offset": state.step_offset, "scheduler_steps": scheduler_steps(state.shared)}
         return {**self._origin, **position, **trained}

@@ -71,6 +71,29 @@ fact(ended=optimizer.position)
 
 
 @warm
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_what_a_pause_notes_outlasts_a_kill_and_the_end_of_a_stage(site, ranks):
+    run = site("""
+if int(os.environ["WORLD_SIZE"]) > 1:
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
+optimizer, best, is_first = wrapped(), {"at": None}, os.environ["RANK"] == "0"
+for own, step in enumerate(optimizer.steps(int(os.environ["STEPS"]), keep=best)):
+    if is_first and not own:
+        fact(found=best["at"])
+    if is_first and best["at"] == 8 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+    train()
+    for _ in optimizer.pause(every=8, only_if=is_first):
+        best["at"] = step
+""")
+    for steps in 20, 24:
+        run.launch(f"--learners 1 --ranks {ranks} --setting sync_every=6", STEPS=steps, PACE=0.1).end()
+    assert [one["found"] for one in run.facts("found")] == [None, 8, 19]
+
+
+@warm
 def test_weights_that_are_loaded_after_the_wrapping_are_the_first_ones(site):
     run = site("""
 optimizer = wrapped(1e-6)
