@@ -12,7 +12,6 @@ from pathlib import Path
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
-import diloco
 from diloco.integrations.transformers import join
 
 LENGTH = 64
@@ -60,6 +59,6 @@ with tempfile.TemporaryDirectory() as folder:
     )
     trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[Report()])
     trainer.remove_callback(PrinterCallback)
-    join(trainer, options.syncer, learner_id=options.learner_id, share=diloco.data.share(), recover=True)
+    join(trainer, options.syncer, learner_id=options.learner_id)
     trainer.train()
     trainer.save_model()  # train() has left the global weights in the model

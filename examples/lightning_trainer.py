@@ -13,7 +13,6 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.utils.data import DataLoader, TensorDataset
 
-import diloco
 from diloco.integrations.lightning import DiLoCoCallback
 
 LENGTH, WIDTH = 16, 512
@@ -59,7 +58,7 @@ class Report(Callback):
 
 rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH + 1, 1)
 data = DataLoader(TensorDataset(rows), batch_size=256, shuffle=True)
-learner = DiLoCoCallback(options.syncer, learner_id=options.learner_id, share=diloco.data.share(), recover=True)
+learner = DiLoCoCallback(options.syncer, learner_id=options.learner_id)
 trainer = Trainer(
     max_steps=options.steps,
     gradient_clip_val=1.0,

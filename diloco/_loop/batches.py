@@ -1,10 +1,9 @@
-"""A ShareLoader in the form that a plan or Hugging Face's Trainer reads."""
+"""A ShareLoader in the form that a plan reads."""
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from itertools import chain, islice, repeat
 from typing import Any
 
 from diloco._base.errors import Advised
@@ -59,19 +58,6 @@ class Batches:
         loader = self.loader
         size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else 0
         return size * self.repeats / (loader.batch_size * loader.ranks[1])
-
-    def __len__(self) -> int:
-        return len(self.loader) * self.repeats
-
-    def __iter__(self) -> Iterator[Any]:
-        """Yields the batches of one epoch.
-
-        The Trainer expects len() batches in every epoch, so one that starts in mid-share continues into the next.
-        """
-        endless = chain.from_iterable(map(Batches.rest_of_epoch, repeat(self)))
-        if self.loader.leases:
-            return endless
-        return islice(endless, len(self)) if hasattr(self.dataset, "__len__") else self.rest_of_epoch()
 
     def rest_of_epoch(self) -> Iterator[Any]:
         yield from self._repeated()

@@ -11,7 +11,9 @@ from diloco._base.around import around
 from diloco._learner.parts.ranks import Ranks as Ranks
 from diloco._learner.parts.trained import earlier_tokens
 from diloco._learner.recovery.save import Copies as Copies
-from diloco._model.state.state import FrameworkState, Stateful
+from diloco._model.state.state import FrameworkState as FrameworkState
+from diloco._model.state.state import Recovery as Recovery
+from diloco._model.state.state import Stateful as Stateful
 from diloco.learner import Learner, runtime_of
 
 

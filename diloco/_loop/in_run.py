@@ -13,7 +13,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from diloco._base.errors import refused
-from diloco._loop import seeds
 from diloco._loop.alone import Loop, endless, has_left_by_break
 from diloco._loop.batches import Batches
 from diloco._loop.evaluation import on_global_weights
@@ -21,7 +20,8 @@ from diloco._loop.finish import finish, prepare_end
 from diloco._loop.handle import LearnerHandle, Wrapper
 from diloco._loop.peers import is_next_in_line, leads_run, leads_site, mark_finished, mark_unfinished
 from diloco._loop.plan import Plan
-from diloco._loop.schedule import FirstValues, LoopSchedule, follows_metric, schedulers_of
+from diloco._loop.schedule import FirstValues, LoopSchedule, follows_metric, follows_run, schedulers_of
+from diloco._loop.seeds import seeds_of_process
 from diloco._loop.share import share_of
 from diloco._loop.taken_over import taken_over
 from diloco._loop.tokens import tokens_or_samples
@@ -148,7 +148,7 @@ class LoopInRun(Loop):
         learner.follow_run()
         if start:
             learner.resume_at(start)
-        found = [one for one in schedulers_of(optimizer) if not hasattr(one, "_follows_the_run")]
+        found = [one for one in schedulers_of(optimizer) if not follows_run(one)]
         first = FirstValues(optimizer)
         self._by_metric = list(filter(follows_metric, found))
         self._schedules = [LoopSchedule(one, first, 0, self._counts) for one in found if one not in self._by_metric]
@@ -159,7 +159,7 @@ class LoopInRun(Loop):
             first.restore_once()
         plan.begin(learner)
         dataset = data[0].dataset if data else plan.dataset
-        seeds.of_loop().set_apart(plan.text_for_seeds, self._ranks[0], dataset, self._generators)
+        seeds_of_process().set_apart(plan.text_for_seeds, self._ranks[0], dataset, self._generators)
         self._generators = ()
         self._last = count - 1
         self._next = self._position_of_run()

@@ -33,7 +33,9 @@ def mark_finished() -> None:
 
 
 def data_of_run() -> list[dict[str, Any]]:
-    """Asks the syncer for its records of datasets. It needs no learner."""
+    """Asks the syncer for its records of datasets. It needs no learner, but knows only a launcher's syncer."""
+    if not launched():
+        return []
     answers = shard_status.ask(variable("DILOCO_SYNCER"), RECOVERY_S, key_files(None, None), need_all=True)
     return list(shard_status.joined(answers).get("data", ()))
 

@@ -21,7 +21,7 @@ from diloco._loop.batches import Batches
 from diloco._loop.first_learner import FirstLearner
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import EarlyStop, data_of_run
-from diloco._loop.seeds import Seeds
+from diloco._loop.seeds import seeds_of_process
 from diloco._loop.share import LoaderShare
 from diloco.data import begin_at, description_of, ends_epoch, expect_read_ahead, origin_of, share
 
@@ -40,15 +40,16 @@ def share_for(dataset: Any) -> LoaderShare:
     return share() if node_of(dataset) is not None or any(at >> 32 for at in places) else "lease"
 
 
-def batches_of(plain: Any, ranks: tuple[int, int]) -> Batches:
+def batches_of(plain: Any, ranks: tuple[int, int], given: LoaderShare | None = None) -> Batches:
     dataset = getattr(plain, "dataset", None)
-    return Batches(plain, dataset, getattr(plain, "sampler", None), share_for(dataset), 0, ranks)
+    return Batches(plain, dataset, getattr(plain, "sampler", None), given or share_for(dataset), 0, ranks)
 
 
 class Plan:
     """Gives a script its batches, and measures the run's progress.
 
-    It counts in batches of this learner's size. Every answer is the same on all ranks.
+    It counts in batches of this learner's size. Every answer is the same on all ranks. A learner with a fixed share of
+    a map-style dataset does its own part of the work, so it takes all others to have come as far as it has.
 
     Attributes:
         steps: How many the script would make alone. They may be infinite.
@@ -71,6 +72,7 @@ class Plan:
         self.dataset, self.per_epoch = batches.dataset, batches.per_epoch
         self._samples = self.loader.batch_size * self.loader.ranks[1]  # of a batch
         self._stream = copy.copy(self.dataset) if isinstance(self.dataset, IterableDataset) else None  # at its start
+        self._shares = 0 if self.loader.leases or self._stream is not None else self.loader.state_dict()["share"][1]
         if epochs <= 0 or (steps == math.inf and not self.per_epoch):
             raise ValueError("expected max_steps, or epochs of a dataset with a length; limit the script's steps")
         of_epochs = epochs * math.ceil(self.per_epoch / accumulated) if self.per_epoch else math.inf
@@ -101,6 +103,11 @@ class Plan:
         if self._has_resumed:
             samples = round(batches * self._samples / self._batches.repeats)
             begin_at(self.loader, Origin(samples, batches / self._total))
+            if self._shares and not self.loader.moved:
+                epoch, rest = divmod(samples, len(self.loader.dataset))
+                self.loader.load_state_dict(
+                    self.loader.state_dict() | {"epoch": epoch, "position": rest // self._shares}
+                )
 
     def begin(self, learner: LearnerHandle) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
@@ -140,9 +147,9 @@ class Plan:
         """It differs between learners, and after a restart."""
         return f"{self._learner.learner_id} {self._first_tokens}"
 
-    def set_apart(self, seeds: Seeds) -> None:
+    def set_apart(self) -> None:
         """Gives this learner random numbers of its own."""
-        seeds.set_apart(self.text_for_seeds, self._batches.rank, self.dataset)
+        seeds_of_process().set_apart(self.text_for_seeds, self._batches.rank, self.dataset)
 
     def _check_start(self) -> None:
         if self.is_done:
@@ -286,7 +293,7 @@ class Plan:
 
     def _measure(self, tokens: int) -> None:
         """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""
-        since = (tokens - self._first_tokens) * self._own / self._tokens if self._tokens else 0
+        since = (tokens - self._first_tokens) * self._own / self._tokens if self._tokens and not self._shares else 0
         read = max(self._read(), self._first_read + since)
         if self._stream_tokens:
             read = self._skipped + tokens / self._stream_tokens
@@ -318,7 +325,9 @@ class Plan:
     def _read(self) -> float:
         if self._stream is not None:
             return self._skipped
-        return self._in_batches(len(Spans(self._batches.loader.state_dict()["read"]))) - self._batches.owed
+        state, size = self.loader.state_dict(), len(self.loader.dataset)
+        read = state["epoch"] * size + state["position"] * self._shares if self._shares else len(Spans(state["read"]))
+        return self._in_batches(read) - self._batches.owed * (self._shares or 1)
 
     def _measure_stream(self) -> float:
         """Estimates the tokens of a batch.

@@ -28,6 +28,10 @@ def follows_metric(scheduler: Any) -> bool:
     return "metrics" in inspect.signature(scheduler.step).parameters
 
 
+def follows_run(scheduler: Any) -> bool:
+    return hasattr(scheduler, "_follows_the_run")
+
+
 class FirstValues:
     """What the schedulers of an optimizer have written into its groups before any of them is moved."""
 

@@ -106,8 +106,12 @@ def seed_for_loop() -> None:
     # An unseeded torch has drawn 64 bits, and numpy's seed() drops the sequence.
     is_seeded = torch.initial_seed() < 2**32 or np.random.mtrand._rand._bit_generator.seed_seq is None
     if has_loop and not is_seeded and multiprocessing.current_process().name == "MainProcess":
-        _of_script.append(Seeds())
+        seed_like_the_others()
 
 
-def of_loop() -> Seeds:
-    return _of_script[0] if _of_script else Seeds(are_common=False)
+def seed_like_the_others() -> None:
+    _of_script.append(Seeds())
+
+
+def seeds_of_process() -> Seeds:
+    return _of_script[-1] if _of_script else Seeds(are_common=False)

@@ -1,4 +1,4 @@
-"""A DataLoader becomes a ShareLoader, and a learner that lacks a share is refused."""
+"""Makes a ShareLoader of a script's DataLoader."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from diloco._base.config import variable
 from diloco._base.errors import Advised
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import fixed_or_leased
 from diloco.data import ShareLoader
 
 LoaderShare: TypeAlias = tuple[int, int] | Literal["lease"]
-# False: the learners' data differ already; None: the user has not said.
+# With False the script has divided its data itself, and with None the run chooses how to.
 Share: TypeAlias = LoaderShare | Literal[False] | None
 
 _OPTIONS = (
@@ -97,13 +96,3 @@ def _has_plain_order(loader: Any) -> bool:
     if _plain_type(sampler) in (RandomSampler, SequentialSampler):
         return len(sampler) == len(loader.dataset) and not getattr(sampler, "replacement", False)
     return _plain_type(sampler) is DistributedSampler
-
-
-def refuse_equal_batches(where: str) -> None:
-    """Raises ValueError if the launcher may start other learners. Call it for one that was given no `share`."""
-    if variable("DILOCO_SITE") or not variable("DILOCO_SHARE", "0/1").endswith("/1"):
-        raise ValueError(
-            "expected a share of the data for this learner, because learners with the same dataset and seed would "
-            f"train on the same batches. Pass share=diloco.data.share() to {where}, or share=False if the learners' "
-            "data differ already"
-        )

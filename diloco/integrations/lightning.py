@@ -1,6 +1,6 @@
 """The Trainer of Lightning as a learner.
 
-learner = diloco.integrations.lightning.DiLoCoCallback(syncer="127.0.0.1:29400", learner_id="a", share=(0, 2))
+learner = diloco.integrations.lightning.DiLoCoCallback(syncer="127.0.0.1:29400", learner_id="a")
 trainer = Trainer(callbacks=[learner])
 trainer.fit(module, data)
 """
@@ -11,6 +11,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -19,26 +20,27 @@ from torch.optim.lr_scheduler import LRScheduler
 from diloco._base.around import around
 from diloco._base.config import launched
 from diloco._base.errors import Advised
-from diloco._learner.parts.loss import is_loss
+from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import checked_limit, finish
 from diloco._loop.handle import Copies, LearnerHandle
-from diloco._loop.share import LoaderShare, Share, checked, refuse_equal_batches, share_of
+from diloco._loop.share import Share, checked
 from diloco._loop.tokens import count_tokens as count_tokens
-from diloco._model.dtensor import reshard
+from diloco._loop.toolkit import is_loss, reshard
 from diloco.data import ShareLoader, expect_read_ahead
-from diloco.integrations._averages import AVERAGES, Averages, by_class
 from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._frameworks.library import missing
-from diloco.integrations._lightning_state import CallbackStates
-from diloco.integrations._output import claim_folder
-from diloco.integrations._outside import with_outside_parameters
-from diloco.integrations._recover import first_step, note_option
+from diloco.integrations._lightning.plan import FitPlan
+from diloco.integrations._lightning.state import CallbackStates
+from diloco.integrations._lightning.trainer import data_ranks, is_a, set_global_step
+from diloco.integrations._shared.averages import AVERAGES, Averages, by_class
+from diloco.integrations._shared.output import claim_folder
+from diloco.integrations._shared.outside import with_outside_parameters
+from diloco.integrations._shared.recover import first_step, note_option
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer
-    from lightning.pytorch.trainer.states import RunningStage
     from lightning.pytorch.utilities.exceptions import SIGTERMException
     from lightning.pytorch.utilities.types import LRSchedulerConfig
 except ModuleNotFoundError as error:
@@ -51,17 +53,20 @@ _OUTER_STATE = "diloco_outer_state"  # in a checkpoint of ModelParallelStrategy:
 class DiLoCoCallback(Callback):
     """Makes a Lightning Trainer a learner, without changes to the module.
 
-    It wraps the optimizer from `configure_optimizers()` after a checkpoint's weights are loaded, counts tokens, and
-    stops at the token budget. It sends diloco's metrics to every logger each `log_every_n_steps` steps. When `fit()`
-    returns, this learner's updates are merged and the module has the global weights. After an exception or SIGTERM the
-    learner leaves without waiting for a merge. FSDPStrategy and DeepSpeedStrategy raise ValueError.
+    The Trainer's steps and epochs are then the work of all learners together. They divide its dataset, and its
+    schedulers follow the run. Validations and checkpoints use the global weights, and every logger gets diloco's
+    metrics each `log_every_n_steps` steps.
+
+    When `fit()` returns, this learner's updates are merged and the module has the global weights. After an exception or
+    SIGTERM the learner leaves without waiting for a merge. FSDPStrategy and DeepSpeedStrategy raise ValueError.
 
     Args:
         syncer: The syncer's address, as for `Learner`.
-        tokens: A function that returns the number of tokens in a batch. The default is `count_tokens`.
-        share: `(index, count)` trains on that share of the dataset, and continues it after a restart. False states that
-            the learners' data already differ. A launch of several learners needs one of the two, or a ShareLoader.
-            `"lease"` leases the samples from the run.
+        tokens: A function that returns the number of tokens in a batch. The default is `count_tokens`, or else the
+            batch's size.
+        share: By default the samples are leased from the run. `(index, count)` takes a fixed share instead. False
+            states that each learner has data of its own, as a ShareLoader does. The steps, epochs and schedulers are
+            then this learner's alone.
         schedule: A function that creates a per-step scheduler from the wrapper, such as `diloco.ProgressLR`.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
         recover: Whether a learner that joins a run under way copies the optimizer state, the schedulers and
@@ -75,7 +80,7 @@ class DiLoCoCallback(Callback):
         self,
         syncer: str | None = None,
         *,
-        tokens: Callable[[Any], int] = count_tokens,
+        tokens: Callable[[Any], int] | None = None,
         share: Share = None,
         schedule: Callable[[DiLoCoOptimizer], LRScheduler] | None = None,
         finish_s: float | None = None,
@@ -87,6 +92,7 @@ class DiLoCoCallback(Callback):
         self._tokens, self._recover, self._patience_s = tokens, recover, patience_s
         self._share, self._schedule, self._finish_s = checked(share), schedule, checked_limit(finish_s)
         self._optimizer: DiLoCoOptimizer | None = None
+        self._plan: FitPlan | None = None  # unless the script has divided its data itself
         self._logged = 0
         self._averages: Averages | None = None  # until they have begun
         self._loaded: dict[str, Any] = {}  # what a checkpoint has for a wrapper that is made after it was loaded
@@ -108,12 +114,19 @@ class DiLoCoCallback(Callback):
         _refuse_unsupported(trainer.strategy)
         self._loaded, self._has_position = {}, False
         self._unnamed_savers = [one for one in trainer.checkpoint_callbacks if not getattr(one, "dirpath", None)]
-        if self._share and not isinstance(trainer._data_connector._prepare_dataloader, _IntoShare):
-            trainer._data_connector._prepare_dataloader = _IntoShare(trainer, self._share)
+        self._leave()
+        self._plan = None if self._share is False else FitPlan(trainer, self._share, self._tokens)
+
+    def _leave(self) -> None:
+        """Gives the Trainer its own limits and loader back, for another fit()."""
+        if self._plan:
+            self._plan.leave()
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if not trainer.strategy.restore_checkpoint_after_setup:
             self._join(trainer, pl_module)
+        if self._plan:
+            self._plan.note_schedulers()
 
     def _join(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if len(trainer.optimizers) != 1:
@@ -158,8 +171,12 @@ class DiLoCoCallback(Callback):
         if trainer.strategy.restore_checkpoint_after_setup:
             self._join(trainer, pl_module)
             self._load_late(trainer)
-        loaders = self._shares(trainer)
-        placed = self._has_position or any(loader.moved for loader in loaders)  # by a checkpoint, or by the user
+        if self._plan and not self._plan.has_data:
+            self._leave()
+            self._plan = None
+        loaders = [self._plan.prepare(self.optimizer)] if self._plan else self._shares(trainer)
+        # The position is the run's, a checkpoint's or the user's.
+        placed = bool(self._plan) or self._has_position or any(loader.moved for loader in loaders)
         _take_back_read_ahead(trainer, loaders)
         note_option(self.optimizer, self._recover)
         if self._recovers:
@@ -169,6 +186,10 @@ class DiLoCoCallback(Callback):
         for saver in savers:
             argument = None if saver in self._unnamed_savers else "ModelCheckpoint's dirpath"
             saver.dirpath = claim_folder(LearnerHandle(self.optimizer), saver.dirpath, argument)
+        around(trainer.fit_loop.epoch_loop.val_loop, "run", partial(self._validate, pl_module))
+        around(trainer, "save_checkpoint", partial(self._save, pl_module))
+        if self._plan:
+            self._plan.begin(partial(self._finish, trainer, pl_module))
 
     def _take_donors_step(self, trainer: Trainer, data: list[ShareLoader]) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
@@ -176,7 +197,6 @@ class DiLoCoCallback(Callback):
         self._averages = Averages(lambda: by_class([module, *trainer.callbacks]), module, self.optimizer)
         own = {"trainer callbacks": CallbackStates(trainer), AVERAGES: self._averages}
         set_global_step(trainer, first_step(self.optimizer, schedulers, data, own, resumed_at, self._patience_s))
-        around(trainer, "save_checkpoint", self._save_and_remember)
 
     def _shares(self, trainer: Trainer) -> list[ShareLoader]:
         loaders = trainer.fit_loop._combined_loader.flattened
@@ -185,10 +205,8 @@ class DiLoCoCallback(Callback):
             if loader.ranks != data_ranks(trainer):
                 raise ValueError(
                     f"the ShareLoader has ranks={loader.ranks}; expected {data_ranks(trainer)}, this rank among the "
-                    "data-parallel ones. Pass that, or give share= and a plain DataLoader"
+                    "data-parallel ones. Pass that, or use a plain DataLoader"
                 )
-        if not shared and self._share is None:
-            refuse_equal_batches("DiLoCoCallback()")
         return shared
 
     def _continue_shares(self, trainer: Trainer, loaders: list[ShareLoader], *, placed: bool) -> None:
@@ -196,18 +214,21 @@ class DiLoCoCallback(Callback):
             if placed or len(trainer.fit_loop._combined_loader.flattened) > 1:
                 loader.attach(self.optimizer)
             else:
-                loader.resume(self.optimizer, self._tokens)
+                loader.resume(self.optimizer, self._tokens_of)
         if loaders:
             iter(trainer.fit_loop._data_fetcher)  # Lightning has begun to read at the former position
 
     # ---- checkpoints ----
 
-    def _save_and_remember(self, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
-        """Saves a checkpoint, and stores which is the best before Lightning deletes the one that was."""
-        save(*arguments, **options)
+    def _save(self, module: LightningModule, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        """Saves the global weights, and stores which checkpoint is the best before Lightning deletes the former."""
+        with on_global_weights(self.optimizer, module):
+            save(*arguments, **options)
         LearnerHandle(self.optimizer).save_framework_states()
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        if self._plan:
+            self._plan.on_save_checkpoint(checkpoint)
         _take_back_prefetched(trainer, checkpoint)
         if not is_a(trainer.strategy, "ModelParallelStrategy") or self._optimizer is None:
             return
@@ -224,6 +245,8 @@ class DiLoCoCallback(Callback):
         if trainer.strategy.restore_checkpoint_after_setup:
             self._loaded = {key: checkpoint.get(key) for key in (_OUTER_STATE, "lr_schedulers")}
         self._has_position = bool(_loader_states(checkpoint))
+        if self._plan:
+            self._plan.on_load_checkpoint(checkpoint)
 
     def _load_late(self, trainer: Trainer) -> None:
         if self._schedule is not None and (schedulers := self._loaded.pop("lr_schedulers", None)):
@@ -244,7 +267,18 @@ class DiLoCoCallback(Callback):
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         self._begin_averages()
         ranks_per_batch = trainer.world_size // data_ranks(trainer)[1]  # tensor-parallel ranks are neighbours
-        self.optimizer.add_tokens(self._tokens(batch) if trainer.global_rank % ranks_per_batch == 0 else 0)
+        self.optimizer.add_tokens(self._tokens_of(batch) if trainer.global_rank % ranks_per_batch == 0 else 0)
+
+    def _tokens_of(self, batch: Any) -> int:
+        return self._plan.tokens_of(batch) if self._plan else (self._tokens or count_tokens)(batch)
+
+    def _validate(self, module: LightningModule, validate: Callable[[], Any]) -> Any:
+        with on_global_weights(self.optimizer, module):
+            results = validate()
+        for metrics in results:
+            for name, value in metrics.items():
+                self.optimizer.report(name, float(value))
+        return results
 
     def _begin_averages(self) -> None:
         if self._averages:
@@ -254,6 +288,8 @@ class DiLoCoCallback(Callback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
+        if self._plan:
+            self._plan.on_train_batch_end()
         if isinstance(outputs, Mapping) and is_loss(loss := outputs.get("loss")):
             # Lightning has divided it by the number of accumulated batches.
             self.optimizer.report_loss(loss * trainer.accumulate_grad_batches)
@@ -274,14 +310,20 @@ class DiLoCoCallback(Callback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._begin_averages()  # No step may have been left.
         self._finish(trainer, pl_module)
+        if self._plan:
+            self._plan.on_train_end()
 
     def _finish(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._plan:
+            self._plan.before_finish()
         with _ended_by_sigterm():
             within_s = _AFTER_SIGTERM_S if trainer.received_sigterm else self._finish_s
             finish(self.optimizer, pl_module, within_s, is_interrupted=trainer.received_sigterm)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Closes the learner, because a fit() that has no step left to make does not call on_train_end()."""
+        if self._plan:
+            self._plan.conclude()
         if self._optimizer is not None:
             self._optimizer.close()
 
@@ -312,11 +354,6 @@ def _ended_by_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, former)
 
 
-def is_a(one: object, kind: str) -> bool:
-    """Compares classes by name, because `lightning` and `pytorch_lightning` each have their own."""
-    return any(base.__name__ == kind for base in type(one).__mro__)
-
-
 def _refuse_unsupported(strategy: Any) -> None:
     if is_a(strategy, "DeepSpeedStrategy"):
         what = "DeepSpeedStrategy, whose engine steps its own flat copies of the parameters"
@@ -327,42 +364,6 @@ def _refuse_unsupported(strategy: Any) -> None:
     raise ValueError(
         f"a Trainer cannot be a learner with {what}. Use ModelParallelStrategy with fully_shard() (FSDP2), or DDP"
     )
-
-
-def set_global_step(trainer: Trainer, step: int) -> None:
-    """Moves the counters from which `global_step` is read, since that has no setter."""
-    loop, skipped = trainer.fit_loop.epoch_loop, step - trainer.global_step
-    loop._batches_that_stepped += skipped
-    if trainer.lightning_module.automatic_optimization:
-        steps = loop.automatic_optimization.optim_progress.optimizer.step.total
-    else:
-        steps = loop.manual_optimization.optim_step_progress.total
-    steps.ready += skipped
-    steps.completed += skipped
-
-
-def data_ranks(trainer: Trainer) -> tuple[int, int]:
-    place = trainer.distributed_sampler_kwargs or {"rank": 0, "num_replicas": 1}
-    return place["rank"], place["num_replicas"]
-
-
-class _IntoShare:
-    """Makes a ShareLoader of a training loader at the point where Lightning would give it a DistributedSampler."""
-
-    def __init__(self, trainer: Trainer, share: LoaderShare) -> None:
-        self._trainer, self._share, self._prepare = trainer, share, trainer._data_connector._prepare_dataloader
-
-    def __call__(self, loader: Any, shuffle: bool, mode: RunningStage) -> Any:
-        if mode != RunningStage.TRAINING:
-            return self._prepare(loader, shuffle=shuffle, mode=mode)
-        # Not the seed of seed_everything(): learners may differ in that, and they must agree on the order.
-        shared = share_of(loader, self._share, 0, data_ranks(self._trainer))
-        if shared.leases and self._trainer.reload_dataloaders_every_n_epochs:
-            raise ValueError(
-                "leased data expected one loader for the whole of fit(), got reload_dataloaders_every_n_epochs; set "
-                "that to 0, or pass share=(index, count)"
-            )
-        return shared
 
 
 def _loader_states(checkpoint: dict[str, Any]) -> list[dict[str, Any]]:

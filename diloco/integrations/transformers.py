@@ -1,7 +1,7 @@
 """The Trainer of Hugging Face transformers as a learner.
 
 trainer = Trainer(model=model, args=args, train_dataset=data)
-diloco.integrations.transformers.join(trainer, syncer="127.0.0.1:29400", learner_id="a", share=(0, 2))
+diloco.integrations.transformers.join(trainer, syncer="127.0.0.1:29400", learner_id="a")
 trainer.train()
 trainer.save_model()
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable
+from functools import partial
 from numbers import Real
 from typing import Any
 
@@ -22,11 +23,11 @@ from diloco._base.errors import Advised, log_warning
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import checked_limit, finish
 from diloco._loop.handle import LearnerHandle
-from diloco._loop.share import Share, checked, refuse_equal_batches
+from diloco._loop.share import Share, checked
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.library import missing
-from diloco.integrations._output import claim_folder
-from diloco.integrations._trainer import JoinedTrainer, refuse_unsupported, unwrapped
+from diloco.integrations._hugging_face.trainer import JoinedTrainer, refuse_unsupported, unwrapped
+from diloco.integrations._shared.output import claim_folder
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -43,6 +44,8 @@ try:
 except ModuleNotFoundError as error:
     raise missing("transformers", error) from None
 
+from diloco.integrations._hugging_face.plan import TrainerPlan
+
 _TRAINER_LOG = logging.getLogger("transformers.trainer")
 _PRINTED = ("sync/connected", "sync/contributions_merged", "goodput/fraction")
 _NO_METRIC = re.compile(r"^epoch$|_(runtime|time|per_second|num_tokens|tokens_seen)$|_mem_[cg]pu")
@@ -57,21 +60,20 @@ def join(
     finish_s: float | None = None,
     recover: bool | None = None,
     patience_s: float | None = None,
-    evaluate_global: bool = False,
+    evaluate_global: bool = True,
     **options: Any,
 ) -> DiLoCoCallback:
     """Makes `trainer` a learner from its next `train()` on, and returns the callback that it adds.
 
-    The Trainer's optimizer is wrapped once `train()` has sharded the model and loaded its checkpoint. When `train()`
-    returns, this learner's updates are merged and the model has the global weights. Another `train()` joins the run
-    again. After an exception the learner leaves without waiting for a merge.
+    The Trainer's steps and epochs are then the work of all learners together. They divide its dataset, and its schedule
+    follows the run. When `train()` returns, this learner's updates are merged and the model has the global weights.
+    Another `train()` continues the run. After an exception the learner leaves without waiting for a merge.
 
     Args:
         trainer: The Trainer.
         syncer: The syncer's address, as for `Learner`.
-        share: `(index, count)` trains on that share of the dataset, and continues it after a restart. It turns on
-            `ignore_data_skip`. False states that the learners' data already differ. A launch of several learners
-            needs one of the two. `"lease"` leases the samples from the run, and needs `max_steps`.
+        share: By default the samples are leased from the run. `(index, count)` takes a fixed share instead. False
+            states that each learner has data of its own. The steps, epochs and schedule are then this learner's alone.
         schedule: A function that creates a scheduler from the wrapper, such as `diloco.ProgressLR`. That scheduler
             replaces the Trainer's.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
@@ -89,8 +91,6 @@ def join(
     """
     framework.check(trainer)
     refuse_unsupported(trainer)
-    if share is None:
-        refuse_equal_batches("join()")
     plugin = trainer.accelerator.state.deepspeed_plugin if trainer.is_deepspeed_enabled else None
     if plugin and schedule and "scheduler" in plugin.deepspeed_config:
         raise ValueError("expected one schedule, got schedule= and a 'scheduler' in DeepSpeed's config; remove one")
@@ -111,7 +111,9 @@ def join(
         callback._has_run_weights = False
         load()
 
-    callback.joined = JoinedTrainer(trainer, wrap, schedule, share, recover, patience_s)
+    callback.joined = JoinedTrainer(trainer, wrap, schedule, recover, patience_s)
+    callback._plan = None if share is False else TrainerPlan(callback.joined, share)
+    around(trainer, "train", callback._train)
     around(trainer, "_load_best_model", load_best_model)
     if evaluate_global:
         around(trainer, "evaluate", callback._evaluate_global)
@@ -121,10 +123,11 @@ def join(
 
 
 class DiLoCoCallback(TrainerCallback):
-    """Counts tokens, logs diloco's metrics, stops at the token budget, and ends with the global weights in the model.
+    """Counts tokens, logs diloco's metrics, follows the run to its end, and leaves the global weights in the model.
 
     `join` adds this callback. You can also add it yourself to a Trainer that was given a `DiLoCoOptimizer` in
-    `optimizers=`. That Trainer cannot be sharded or resumed, and its reporting callbacks do not see the metrics.
+    `optimizers=`. That Trainer trains as with `share=False`. It cannot be sharded or resumed, and its reporting
+    callbacks do not see the metrics.
 
     The Trainer counts the tokens, so `include_num_input_tokens_seen` becomes "all" if it was off. If a batch has no
     main input, samples are counted, with a warning. The metrics are added to every logged training loss and to
@@ -134,6 +137,7 @@ class DiLoCoCallback(TrainerCallback):
     def __init__(self, *, finish_s: float | None = None) -> None:
         self._finish_s = checked_limit(finish_s)
         self.joined: JoinedTrainer | None = None
+        self._plan: TrainerPlan | None = None
         self._optimizer: DiLoCoOptimizer | None = None
         self._model: Any = None
         self._counted = self._batches = self._generates_every = 0
@@ -149,6 +153,10 @@ class DiLoCoCallback(TrainerCallback):
             raise RuntimeError("the Trainer has no DiLoCoOptimizer yet; expected a call of train() before")
         return self._optimizer
 
+    def _train(self, train: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        assert self.joined is not None
+        return self.joined.train(partial(self._plan.train, train) if self._plan else train, *arguments, **options)
+
     def on_train_begin(
         self,
         args: TrainingArguments,
@@ -158,6 +166,8 @@ class DiLoCoCallback(TrainerCallback):
         model: Any = None,
         **_: Any,
     ) -> None:
+        if self._plan:
+            self._plan.on_train_begin(state)
         self._batches, self._generates_every = 0, self.joined.generates_every if self.joined else 0
         if not self._generates_every:
             framework.count_tokens(args)
@@ -177,6 +187,8 @@ class DiLoCoCallback(TrainerCallback):
                 around(other, "on_log", self._print)
 
     def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        if self._plan:
+            self._plan.on_epoch_begin(state)
         if not self._batches:  # A callback may have restored the count of an earlier launch.
             self._counted = state.num_input_tokens_seen
             if self.joined and self.joined.averages:
@@ -220,6 +232,8 @@ class DiLoCoCallback(TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Finishes right after the last step, so that the last evaluation and checkpoint have the global weights."""
+        if self._plan:
+            self._plan.on_step_end(args, state, control)
         if self.optimizer.finished:  # what the Trainer does by itself at max_steps
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
@@ -228,11 +242,15 @@ class DiLoCoCallback(TrainerCallback):
             self._finish()
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        if self._plan:
+            self._plan.on_epoch_end(args, state, control)
         if control.should_training_stop:
             self._finish()
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Stores which checkpoint is the best, since the Trainer may just have deleted the one that was."""
+        if self._plan:
+            self._plan.on_save(args, state)
         if self._optimizer is not None:
             LearnerHandle(self._optimizer).save_framework_states()
 

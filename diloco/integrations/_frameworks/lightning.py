@@ -13,7 +13,7 @@ _PRIVATE = {
     ".callbacks:ModelCheckpoint": "_find_last_checkpoints _monitor_candidates _save_last_checkpoint "
     "_save_topk_checkpoint",
     ".loggers:CSVLogger": "_root_dir _save_dir",
-    ".loops.fit_loop:_FitLoop": "_combined_loader _data_fetcher _should_accumulate",
+    ".loops.fit_loop:_FitLoop": "_combined_loader _combined_loader_states_to_load _data_fetcher _should_accumulate",
     ".loops.training_epoch_loop:_TrainingEpochLoop": "_batches_that_stepped",
     ".strategies:ModelParallelStrategy": "_save_distributed_checkpoint",
     ".trainer.call": "_call_callback_hooks _call_lightning_module_hook",

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from diloco._learner.data.strand import collated
+from diloco._loop.toolkit import collated
 from diloco.data import ShareLoader
 
 _MOST_PARTS, _DOCUMENTS_OF_A_PART = 4096, 256  # of a dataset that is no stream

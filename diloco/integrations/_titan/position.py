@@ -10,7 +10,7 @@ from typing import Any
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchtitan.components.dataloader import ParallelAwareDataloader
 
-from diloco._model.state.serialise import pack
+from diloco._loop.toolkit import pack
 
 
 class Position:

@@ -9,9 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from diloco._checkpoint.export.template import Entry, Template
-from diloco._learner.template.subject import Subject
-from diloco._model.parameters import without_wrappers
+from diloco._loop.toolkit import Entry, Subject, Template, without_wrappers
 
 
 def describe(subject: Subject, _: Path) -> Template:

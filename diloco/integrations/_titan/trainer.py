@@ -13,10 +13,10 @@ from torchtitan.trainer import Trainer
 from diloco._base.around import around
 from diloco._base.config import variable
 from diloco._base.errors import logger
-from diloco._learner.template.hints import hints_of
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import finish
 from diloco._loop.handle import LearnerHandle
+from diloco._loop.toolkit import hints_of
 from diloco.integrations._titan.checkpoints import load_newest
 from diloco.integrations._titan.data import data_ranks
 from diloco.integrations._titan.leased import LeasedData

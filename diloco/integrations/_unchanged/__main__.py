@@ -10,8 +10,8 @@ import sys
 from diloco._base.errors import THREE_LINES, logger, without_api_advice
 from diloco._loop.peers import leads_run
 from diloco.integrations._unchanged.devices import explain_wrapper, fit_devices
-from diloco.integrations._unchanged.hugging_face.hooks import HuggingFaceHooks
-from diloco.integrations._unchanged.lightning.hooks import LightningHooks
+from diloco.integrations._unchanged.hugging_face_hooks import HuggingFaceHooks
+from diloco.integrations._unchanged.lightning_hooks import LightningHooks
 from diloco.integrations._unchanged.loop.hooks import LoopHooks
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import group_wandb_runs

@@ -14,8 +14,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from diloco._checkpoint.atomic import move, replace_text, replacing
-from diloco._checkpoint.run_directory import of_this_learner
+from diloco._loop.toolkit import move, of_this_learner, replace_text, replacing
 
 _SMALL_BYTES = 16 << 20
 _CHECKPOINT = re.compile(r"checkpoint-\d+|.*\.ckpt")

@@ -20,10 +20,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from diloco._base.around import around_all, undo_with
 from diloco._base.config import variable
 from diloco._base.errors import THREE_LINES, log_warning, refused
-from diloco._checkpoint.atomic import replace_text
 from diloco._loop.handle import Ranks
 from diloco._loop.peers import leads_site, mark_finished, mark_unfinished, site_directory
-from diloco._loop.seeds import Seeds
+from diloco._loop.seeds import seed_like_the_others, seeds_of_process
+from diloco._loop.toolkit import replace_text
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.turns import Turns
@@ -81,7 +81,7 @@ class UnchangedScript:
         self.until_training.enter_context(register_optimizer_step_pre_hook(self._check_another_loop))
         for module, names in _SAVERS.items():
             after_import(module, partial(self._watch_savers, names))
-        self.seeds = Seeds()
+        seed_like_the_others()
 
     def begin_training(self, what: str, *, joins: bool = True) -> bool:
         """Notes that a training begins, and returns whether to join it. Only the first one is joined.
@@ -92,7 +92,7 @@ class UnchangedScript:
         if self._has_joined:
             self._begin_later_training(what)
             return False
-        self.has_trained, self._has_joined, self.seeds.are_common = True, joins, False
+        self.has_trained, self._has_joined, seeds_of_process().are_common = True, joins, False
         self.until_training.close()
         if joins:
             undo_with(self.until_next_training)

@@ -10,13 +10,18 @@ import torch.distributed as dist
 from torch import Tensor
 
 from diloco._base.around import around
-from diloco._learner.options import Selection
-from diloco._learner.parts.first_inputs import FirstInputs
-from diloco._model.dtensor import like, local
-from diloco._model.optim.inner_state import InnerReset, reset_inner_state
-from diloco._model.optim.kinds import ADAM, KINDS
-from diloco._model.parameters import Parameter
-from diloco._model.state.state import Recovery
+from diloco._loop.handle import Recovery
+from diloco._loop.toolkit import (
+    ADAM,
+    KINDS,
+    FirstInputs,
+    InnerReset,
+    Parameter,
+    Selection,
+    like,
+    local,
+    reset_inner_state,
+)
 from diloco.integrations._zero.partitions import Partitions
 from diloco.integrations._zero.rows import Rows
 from diloco.integrations._zero.views import model_view, optimizer_view

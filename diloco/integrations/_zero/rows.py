@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from diloco._model.span import Span, device_of_collectives
+from diloco._loop.toolkit import Span, device_of_collectives
 
 
 class ZeroPiece(NamedTuple):

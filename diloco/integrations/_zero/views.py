@@ -10,10 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from diloco._learner.template.hints import hints_of
-from diloco._model.dtensor import local
-from diloco._model.nested_optimizers import tensors_of
-from diloco._model.span import Span
+from diloco._loop.toolkit import Span, hints_of, local, tensors_of
 from diloco.integrations._zero.partitions import Partitions, untrained_piece
 from diloco.integrations._zero.rows import Rows
 

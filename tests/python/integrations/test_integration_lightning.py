@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import logging
+import math
 import os
 import signal
 import threading
@@ -74,7 +75,7 @@ def test_wraps_counts_and_leaves() -> None:
         assert syncer.status()["rounds_merged"] == 4
     stats = callback.optimizer.stats()
     assert (stats["state"], stats["steps"], stats["tokens"]) == ("closed", 20, 80 * BATCH)
-    assert callback.optimizer.param_groups[0]["lr"] == pytest.approx(0.0, abs=1e-9)
+    assert callback.optimizer.param_groups[0]["lr"] == pytest.approx(0.005 * (1 + math.cos(math.pi * 19 / 20)))
 
 
 def test_the_best_checkpoint_outlives_an_error_but_not_the_end_of_training(syncer, tmp_path, monkeypatch) -> None:
@@ -98,7 +99,7 @@ def test_the_best_checkpoint_outlives_an_error_but_not_the_end_of_training(synce
 
 def test_trains_as_a_bare_trainer_does(nobody: str) -> None:
     _, bare = fit(gradient_clip_val=1.0)
-    _, joined = fit(DiLoCoCallback(nobody), gradient_clip_val=1.0)
+    _, joined = fit(DiLoCoCallback(nobody, share=False), gradient_clip_val=1.0)
     assert joined.losses == bare.losses
 
 
@@ -117,12 +118,12 @@ def test_its_update_is_scaled_and_its_training_step_sees_the_scripts_settings(no
 
     _, bare = fit(module=WithSettings(lr=0.01 * SCALE.rate, betas=BETAS))
     with told():
-        _, joined = fit(DiLoCoCallback(nobody), module=WithSettings(lr=0.01, betas=(0.9, 0.999)))
+        _, joined = fit(DiLoCoCallback(nobody, share=False), module=WithSettings(lr=0.01, betas=(0.9, 0.999)))
     assert joined.losses == bare.losses
 
 
 def test_our_metrics_reach_its_loggers(nobody: str, tmp_path: Path) -> None:
-    fit(DiLoCoCallback(nobody), logger=CSVLogger(tmp_path, name="run", version=0), log_every_n_steps=5)
+    fit(DiLoCoCallback(nobody, share=False), logger=CSVLogger(tmp_path, name="run", version=0), log_every_n_steps=5)
     with open(tmp_path / "run" / "version_0" / "metrics.csv") as file:
         lines = [line for line in csv.DictReader(file) if line["train/steps"]]
     assert [float(line["train/steps"]) for line in lines] == [5, 10, 15, 20]
@@ -133,7 +134,7 @@ def test_our_metrics_reach_its_loggers(nobody: str, tmp_path: Path) -> None:
 def test_the_loss_is_reported_undivided(nobody: str, monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[float] = []
     monkeypatch.setattr(diloco.Learner, "report_loss", lambda _, loss: reported.append(float(loss)))
-    _, module = fit(DiLoCoCallback(nobody), max_steps=2, accumulate_grad_batches=3)
+    _, module = fit(DiLoCoCallback(nobody, share=False), max_steps=2, accumulate_grad_batches=3)
     assert len(reported) == 6 and reported == pytest.approx(module.losses)
 
 
@@ -141,7 +142,7 @@ def test_the_loss_is_reported_undivided(nobody: str, monkeypatch: pytest.MonkeyP
 def test_a_returning_learner_goes_on_at_the_donors_step(syncer: Any, tmp_path: Path, resumed: bool) -> None:
     live, saved, ends = syncer(sync_every=4, num_fragments=2), str(tmp_path / "saved.ckpt"), []
     fit(max_steps=6)[0].save_checkpoint(saved)
-    donor, back = (DiLoCoCallback(live.endpoint, learner_id=name, recover=True) for name in "ab")
+    donor, back = (DiLoCoCallback(live.endpoint, learner_id=name, share=False, recover=True) for name in "ab")
     returns = Ends(12, lambda: ends.extend(while_it_stands(donor.optimizer, lambda: fit(back))))
     fit(donor, returns, ckpt_path=saved if resumed else None)
     trainer, module = ends
@@ -172,14 +173,23 @@ def test_save_and_resume(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> No
     assert "weights were loaded into a model that is in a run" not in caplog.text
 
 
-def test_fit_may_be_called_again() -> None:
+@pytest.mark.parametrize(("share", "steps"), [(False, 5), (None, 10)])
+def test_fit_may_be_called_again(share: bool | None, steps: int) -> None:
     with alone(sync_every=5) as syncer:
-        callback = DiLoCoCallback(syncer.endpoint, learner_id="a")
+        callback = DiLoCoCallback(syncer.endpoint, learner_id="a", share=share)
         module = Module()
-        for _ in range(2):
-            fit(callback, module=module, max_steps=5)
+        for limit in 5, steps:
+            fit(callback, module=module, max_steps=limit)
             assert callback.optimizer.stats()["state"] == "closed"
-        assert syncer.status()["rounds_merged"] == 2
+        assert (syncer.status()["rounds_merged"], len(module.losses)) == (2, 10)
+
+
+def test_a_trainer_goes_on_with_more_epochs() -> None:
+    with alone(sync_every=5) as syncer:
+        trainer, module = fit(DiLoCoCallback(syncer.endpoint), max_steps=-1, max_epochs=1)
+        trainer.fit_loop.max_epochs = 2
+        trainer.fit(module, DataLoader(data(1, 1000), batch_size=BATCH))
+    assert (len(module.losses), trainer.current_epoch) == (250, 2)
 
 
 def test_an_exception_ends_in_a_goodbye(syncer: Callable[..., Any]) -> None:
@@ -252,7 +262,7 @@ def test_refuses_what_cannot_be_one_learner(nobody: str) -> None:
     module = Two()
     module.automatic_optimization = False
     with pytest.raises(ValueError, match="expected one optimizer from configure_optimizers"):
-        fit(DiLoCoCallback(nobody), module=module)
+        fit(DiLoCoCallback(nobody, share=False), module=module)
 
     class Wrapped(Module):
         def configure_optimizers(self) -> Any:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -100,17 +99,37 @@ def assert_equal(found: Any, expected: Any) -> None:
 # ---- data ----
 
 FILES = Files(SAMPLES)
-FILES.files = [[row] for row in ROWS]
-DATA = pytest.mark.parametrize("data", [ROWS, Stream(), FILES], ids=["map", "iterable", "files"])
+FILES.samples, FILES.files = ROWS, [[row] for row in ROWS]
+DATA = pytest.mark.parametrize("data", [Stream(), FILES], ids=["iterable", "files"])
 
 
 @DATA
-def test_two_shares_cover_each_epoch_once(train: Train, data: Any, nobody: str) -> None:
+def test_two_shares_of_a_stream_cover_each_epoch_once(train: Train, data: Any, nobody: str) -> None:
     models = [Model(), Model()]
     for index, model in enumerate(models):
         train(model, nobody, 10, data, share=(index, 2))
     for epoch in (slice(0, 20), slice(20, 40)):
         assert sorted(models[0].seen[epoch] + models[1].seen[epoch]) == list(range(SAMPLES))
+
+
+def test_two_fixed_shares_make_half_of_the_steps_each_and_a_checkpoint_continues_one(train: Train, nobody: str) -> None:
+    first, second, resumed = Model(), Model(), Model()
+    train(first, nobody, 20, share=(0, 2))
+    train(second, nobody, 20, share=(1, 2))
+    for epoch in (slice(0, 20), slice(20, 40)):
+        assert sorted(first.seen[epoch] + second.seen[epoch]) == list(range(SAMPLES))
+    with alone(sync_every=3) as syncer:
+        train(resumed, syncer.endpoint, 20, resume=6, share=(1, 2))
+    assert len(second.seen) == 10 * BATCH and resumed.seen == second.seen[6 * BATCH :]
+
+
+def test_a_fixed_share_continues_without_a_checkpoint(train: Train, nobody: str) -> None:
+    whole, parts = Model(), [Model(), Model(), Model()]
+    train(whole, nobody, 24, share=(1, 2))
+    with alone(sync_every=3) as syncer:
+        for model, steps in zip(parts, (6, 18, 24), strict=True):
+            train(model, syncer.endpoint, steps, share=(1, 2))
+    assert [sample for model in parts for sample in model.seen] == whole.seen
 
 
 def test_a_second_learner_in_one_directory_is_refused_before_the_first_step(train: Train, nobody: str) -> None:
@@ -119,17 +138,21 @@ def test_a_second_learner_in_one_directory_is_refused_before_the_first_step(trai
             train(Model(fails_at=1), nobody, 3, learner_id=name)
 
 
-@pytest.mark.parametrize(
-    ("share", "given", "refused"),
-    [(None, "0/2", True), (None, "0/1", False), (False, "0/2", False), ((0, 2), "0/2", False)],
-)
-def test_one_of_several_learners_is_refused_without_a_share(
-    train: Train, share: Any, given: str, refused: bool, nobody: str, monkeypatch: Any
-) -> None:
-    monkeypatch.setenv("DILOCO_SHARE", given)
-    with pytest.raises(ValueError, match="Pass share=") if refused else nullcontext():
-        train(model := Model(), nobody, 1, share=share)
-    assert bool(model.seen) != refused
+@pytest.mark.parametrize("share", [None, "lease"])
+def test_the_steps_the_samples_and_the_schedule_are_those_of_the_run(train: Train, share: Any, tmp_path: Path) -> None:
+    models, rates = [Model(fails_at=4), Model()], []
+
+    def schedule(optimizer: diloco.DiLoCoOptimizer) -> ExponentialLR:
+        optimizer.register_step_post_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
+        return ExponentialLR(optimizer, 0.5)
+
+    with alone(sync_every=3) as syncer:
+        with pytest.raises(KeyError, match="mine"):
+            train(models[0], syncer.endpoint, 10, share=share, schedule=schedule)
+        (tmp_path / ".diloco-learner-a").unlink()
+        train(models[1], syncer.endpoint, 10, share=share, schedule=schedule, learner_id="b")
+    assert sorted(models[0].seen + models[1].seen) == list(range(SAMPLES))
+    assert rates == pytest.approx([0.01 * 0.5**step for step in range(10)])
 
 
 def test_a_second_learner_gets_a_folder_inside_the_one_that_lightning_has_chosen(nobody: str, tmp_path: Path) -> None:
@@ -145,14 +168,15 @@ def test_a_second_learner_gets_a_folder_inside_the_one_that_lightning_has_chosen
 
 @DATA
 @pytest.mark.parametrize("checkpoint", [False, True])
-def test_a_restarted_learner_continues_its_share(train: Train, data: Any, checkpoint: bool, nobody: str) -> None:
+def test_a_restarted_learner_continues_its_share_of_a_stream(
+    train: Train, data: Any, checkpoint: bool, nobody: str
+) -> None:
     """It stops after 3 steps and after 6 more, and an epoch has 5."""
     whole, parts = Model(), [Model(), Model(), Model()]
     train(whole, nobody, 12, data, share=(1, 2))
     with alone(sync_every=3) as syncer:
         for model, (first, last) in zip(parts, [(0, 3), (3, 9), (9, 12)], strict=True):
-            steps, resume = (last, first) if checkpoint else (last - first, 0)
-            train(model, nobody if checkpoint else syncer.endpoint, steps, data, resume, share=(1, 2))
+            train(model, syncer.endpoint, last, data, first * checkpoint, share=(1, 2))
     assert [sample for model in parts for sample in model.seen] == whole.seen
 
 
@@ -165,18 +189,10 @@ def test_a_site_leases_its_data_and_continues_it(
     before, after = Model(), Model()
     with alone(sync_every=3) as first, alone(sync_every=3) as second:
         train(before, first.endpoint, 3, share=diloco.data.share())
-        at, steps, resume = (second, 12, 3) if checkpoint else (first, 9, 0)
+        at, steps, resume = (second, 12, 3) if checkpoint else (first, 12, 0)
         train(after, at.endpoint, steps, ROWS, resume, share=diloco.data.share())
     seen = before.seen + after.seen
-    once = SAMPLES if checkpoint else SAMPLES - BATCH  # Only a checkpoint takes back what Lightning has prefetched.
-    assert len(seen) == 12 * BATCH and len(set(seen[:once])) == once
-
-
-def test_the_trainer_refuses_to_count_the_epochs_of_leased_data(nobody: str, tmp_path: Path) -> None:
-    trainer = hf_trainer(Model(), tmp_path, max_steps=-1)
-    diloco.integrations.transformers.join(trainer, nobody, share="lease")
-    with pytest.raises(ValueError, match="expected max_steps"):
-        trainer.train()
+    assert len(seen) == 12 * BATCH and len(set(seen[:SAMPLES])) == SAMPLES
 
 
 def test_lightning_takes_a_share_loader_and_refuses_what_it_cannot_share(
@@ -319,7 +335,7 @@ def test_a_callback_saves_the_global_weights_in_mid_run(tmp_path: Path) -> None:
 
     trainer.add_callback(Saves())
     with alone(sync_every=4) as syncer:
-        learner = diloco.integrations.transformers.join(trainer, syncer.endpoint)
+        learner = diloco.integrations.transformers.join(trainer, syncer.endpoint, evaluate_global=False)
         trainer.train()
     assert_equal(load_file(tmp_path / "global" / "model.safetensors"), merged)
     assert load_file(tmp_path / "checkpoint-6" / "model.safetensors")["net.bias"] > merged["net.bias"]
@@ -412,11 +428,11 @@ def test_a_launched_trainer_recovers_its_steps_and_rates_by_default(
 ) -> None:
     monkeypatch.setenv("DILOCO_LAUNCHED", "1")
     monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
-    models, options = [Model(), Model()], options | {"schedule": lambda one: ExponentialLR(one, 0.5), "share": (0, 1)}
+    models, options = [Model(), Model()], options | {"schedule": lambda one: ExponentialLR(one, 0.5), "share": False}
     with alone(sync_every=5) as syncer:
         train(models[0], syncer.endpoint, 5, **options)
         again = train(models[1], syncer.endpoint, steps, **options).optimizer
-    assert sorted(models[0].seen + models[1].seen) == list(range(SAMPLES))
+    assert len(models[1].seen) == 5 * BATCH
     assert {int(state["step"]) for state in again.state.values()} == {steps}
     assert again.param_groups[0]["lr"] == pytest.approx(0.01 * 0.5**steps)
     assert ("[schedule-restarts]" in caplog.text) == ("recover" in options)

@@ -23,7 +23,7 @@ from toys import alone
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
 import diloco
-from diloco.integrations._unchanged.hugging_face.driver import uses_epochs
+from diloco.integrations._hugging_face.plan import uses_epochs
 from diloco.integrations.transformers import DiLoCoCallback, join
 
 FEATURES = 6  # numbers in one sample of the toy: what Trainer counts as its tokens
@@ -83,7 +83,7 @@ def test_trains_as_a_bare_trainer_does(make: Callable[..., Trainer], nobody: str
     bare = make(gradient_accumulation_steps=2, logging_steps=1)
     bare.train()
     joined = make(gradient_accumulation_steps=2, logging_steps=1)
-    join(joined, nobody)
+    join(joined, nobody, share=False)
     joined.train()
     for name in ("loss", "learning_rate", "grad_norm"):
         assert [line.get(name) for line in joined.state.log_history] == [
@@ -94,7 +94,7 @@ def test_trains_as_a_bare_trainer_does(make: Callable[..., Trainer], nobody: str
 def test_its_update_is_scaled_and_its_logs_have_the_scripts_rate(make: Callable[..., Trainer], nobody: str) -> None:
     bare = make(learning_rate=0.05 * SCALE.rate, adam_beta1=BETAS[0], adam_beta2=BETAS[1])
     bare.train()
-    join(joined := make(), nobody)
+    join(joined := make(), nobody, share=False)
     with told():
         joined.train()
     for ours, theirs in zip(joined.state.log_history[:-1], bare.state.log_history[:-1], strict=True):
@@ -109,7 +109,7 @@ def test_our_metrics_are_in_its_logs_and_reports(make: Callable[..., Trainer], n
             reported.append(dict(logs))
 
     trainer = make(callbacks=[Reporter()])
-    join(trainer, nobody)
+    join(trainer, nobody, share=False)
     trainer.train()
     lines = [line for line in trainer.state.log_history if "loss" in line]
     assert [line["train/steps"] for line in lines] == [5, 10, 15, 20]
@@ -122,15 +122,15 @@ def test_the_logged_loss_is_reported(make: Callable[..., Trainer], nobody: str, 
     reported: list[float] = []
     monkeypatch.setattr(diloco.Learner, "report_loss", lambda _, loss: reported.append(loss))
     trainer = make()
-    join(trainer, nobody)
+    join(trainer, nobody, share=False)
     trainer.train()
     assert len(reported) == 4 and reported == [line["loss"] for line in trainer.state.log_history if "loss" in line]
 
 
 def test_a_returning_learner_goes_on_at_the_donors_step(make: Callable[..., Trainer], syncer: Any) -> None:
     live, first, second = syncer(sync_every=4, num_fragments=2), make(logging_steps=1), make(logging_steps=1)
-    donor = join(first, live.endpoint, learner_id="a", recover=True)
-    back = join(second, live.endpoint, learner_id="b", recover=True)
+    donor = join(first, live.endpoint, learner_id="a", share=False, recover=True)
+    back = join(second, live.endpoint, learner_id="b", share=False, recover=True)
     losses: list[float] = []
     second.model.register_forward_hook(lambda _, __, out: losses.append(out["loss"].item()))
 
@@ -181,17 +181,21 @@ def test_save_and_resume(make: Callable[..., Trainer], caplog: pytest.LogCapture
     assert "weights were loaded into a model that is in a run" not in caplog.text
 
 
-def test_train_may_be_called_again(make: Callable[..., Trainer]) -> None:
+@pytest.mark.parametrize(("share", "steps"), [(False, 5), (None, 10)])
+def test_train_may_be_called_again(make: Callable[..., Trainer], share: bool | None, steps: int) -> None:
     with alone(sync_every=5) as syncer:
         trainer = make(max_steps=5)
-        learner = join(trainer, syncer.endpoint, learner_id="a")
+        learner = join(trainer, syncer.endpoint, learner_id="a", share=share)
         trainer.train()
-        first = learner.optimizer
+        first, trainer.args.max_steps = learner.optimizer, steps
         trainer.train()
         assert learner.optimizer is not first
         assert learner.optimizer.stats()["steps"] == 5
         assert syncer.status()["rounds_merged"] == 2
         assert syncer.status()["learners"][0]["lives"] == 2
+        if share is None:
+            with pytest.raises(ValueError, match="expected more than 10 steps"):
+                trainer.train()
 
 
 def test_unwraps_and_saves(make: Callable[..., Trainer], tmp_path: Path) -> None:
@@ -318,8 +322,8 @@ def test_optimizers_argument_and_callback_by_hand(
 def test_a_share_reaches_the_device_before_the_trainer_counts_it(make: Callable[..., Trainer], nobody: str) -> None:
     """Some versions gather the number of labels among the ranks, which NCCL can do only on the GPU."""
     trainer = make()
-    join(trainer, nobody, share=(0, 2))
-    loader = trainer.get_train_dataloader()
+    join(trainer, nobody)
+    loader = [rows(1, 1)[0]]
     with mock.patch.object(type(trainer.accelerator), "device", torch.device("meta")):
         (batch,), _ = trainer.get_batch_samples(iter(loader), 1, torch.device("meta"))
     assert batch and all(one.is_meta for one in batch.values())

@@ -21,7 +21,7 @@ from warm_starts import relayed_to
 from diloco._base.errors import THREE_LINES
 from diloco._model.state.serialise import unpack
 from diloco.integrations._frameworks.transformers import TRL
-from diloco.integrations._trainer_state import PROGRESS, TrainerProgress
+from diloco.integrations._hugging_face.state import PROGRESS, TrainerProgress
 
 SCRIPT = SUPPORT / "unchanged_script.py"
 SMALL = "--preset finetune --setting sync_every=4 --setting num_fragments=2"

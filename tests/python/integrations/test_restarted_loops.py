@@ -19,7 +19,7 @@ from launched import has_merged_all, logs
 from safetensors.torch import load_file
 
 from diloco._learner.parts.ranks import Ranks
-from diloco.integrations._unchanged.evaluations import SyncMark
+from diloco.integrations._shared.evaluations import SyncMark
 from diloco.integrations._unchanged.loop.catch_up import _Record
 from diloco.integrations._unchanged.loop.file_calls import FileCalls
 from diloco.integrations._unchanged.loop.files import Files

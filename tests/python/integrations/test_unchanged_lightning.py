@@ -1,12 +1,12 @@
-"""What --trainer refuses of a Lightning script, before it looks for a syncer."""
+"""What the run refuses to divide of a Lightning script."""
 
 import pytest
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LearningRateMonitor, StochasticWeightAveraging
 from lightning.pytorch.demos.boring_classes import BoringModel
 
-from diloco.integrations._unchanged.lightning.driver import LightningDriver
-from diloco.integrations._unchanged.manual_rates import methods_that_set_rate
+from diloco.integrations._shared.manual_rates import methods_that_set_rate
+from diloco.integrations.lightning import DiLoCoCallback
 
 pytestmark = pytest.mark.frameworks
 
@@ -31,8 +31,8 @@ class Prints(BoringModel):
         (BoringModel, {}, [StochasticWeightAveraging(0.1)], "StochasticWeightAveraging"),
     ],
 )
-def test_what_cannot_follow_the_run_is_refused_before_the_first_step(kind, options, callbacks, why, tmp_path):
-    callbacks = [LightningDriver(script=None), *callbacks]
+def test_what_cannot_follow_the_run_is_refused_before_the_first_step(kind, options, callbacks, why, nobody, tmp_path):
+    callbacks = [DiLoCoCallback(nobody), *callbacks]
     trainer = Trainer(callbacks=callbacks, max_epochs=1, logger=False, default_root_dir=tmp_path, **options)
     with pytest.raises(ValueError, match=why):
         trainer.fit(kind())

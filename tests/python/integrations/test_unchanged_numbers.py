@@ -15,11 +15,11 @@ from torch import nn
 from diloco._base.around import undo_with
 from diloco._loop.seeds import Seeds
 from diloco._model.state.serialise import as_bytes, pack, unpack
-from diloco.integrations._averages import Averages
-from diloco.integrations._outside import with_outside_parameters
+from diloco.integrations._shared.averages import Averages
+from diloco.integrations._shared.outside import with_outside_parameters
+from diloco.integrations._shared.run_step import RunStep
 from diloco.integrations._unchanged.loop.source import training_loops
 from diloco.integrations._unchanged.loop.sums import EpochSums
-from diloco.integrations._unchanged.run_step import RunStep
 
 
 def draws(learner, rank, seed=None):

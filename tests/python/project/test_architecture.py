@@ -109,3 +109,9 @@ def test_the_loops_and_the_integrations_reach_a_learner_through_one_interface():
     modules = [module for module in FILES if within(module, ["diloco.integrations", "diloco._loop"])]
     found = [one for one in modules if "runtime_of" in FILES[one].read_text() or insides & set(imports(one))]
     assert found == ["diloco._loop.handle"]
+
+
+def test_the_integrations_import_nothing_below_the_loop():
+    below = ["diloco._learner", "diloco._model", "diloco._checkpoint"]
+    integrations = [module for module in FILES if within(module, ["diloco.integrations"])]
+    assert integrations and not [(a, b) for a in integrations for b in imports(a) if within(b, below)]

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import torch
 
 from diloco._base.errors import name_list
-from diloco._checkpoint.atomic import replacing
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.plan import Plan
+from diloco._loop.toolkit import replacing
 from diloco.data import share
-from diloco.integrations._averages import Averages
+from diloco.integrations._shared.averages import Averages
 from diloco.integrations._unchanged.loop.files import Files
 from diloco.integrations._unchanged.loop.source import Statement
 from diloco.integrations._unchanged.loop.variables import PLAIN_TYPES, Variables

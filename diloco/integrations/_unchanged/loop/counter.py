@@ -11,9 +11,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
+from diloco.integrations._shared.step_uses import Use, uses_of
 from diloco.integrations._unchanged.loop.dataflow import assigned
 from diloco.integrations._unchanged.loop.source import Statement, called, exits, index_of, mentions
-from diloco.integrations._unchanged.step_uses import Use, uses_of
 
 
 class RunCounter(NamedTuple):

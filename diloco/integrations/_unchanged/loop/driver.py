@@ -14,7 +14,6 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from diloco._base.around import around
 from diloco._base.errors import coded
 from diloco._base.rank_reports import report
-from diloco._learner.parts.loss import is_loss
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import finish, prepare_end
 from diloco._loop.handle import Copies, LearnerHandle
@@ -22,13 +21,12 @@ from diloco._loop.peers import is_next_in_line, leads_run, leads_site, mark_unfi
 from diloco._loop.plan import Plan, batches_of
 from diloco._loop.schedule import FirstValues, LoopSchedule, schedulers_of
 from diloco._loop.tokens import tokens_or_samples
-from diloco._model.dtensor import local, reshard
-from diloco._model.nested_optimizers import tensors_of
-from diloco.integrations._averages import AVERAGES, Averages
+from diloco._loop.toolkit import is_loss, local, reshard, tensors_of
 from diloco.integrations._frameworks import accelerate as framework
-from diloco.integrations._trainer import unwrap_in_place, wrap_in_place
+from diloco.integrations._hugging_face.trainer import unwrap_in_place, wrap_in_place
+from diloco.integrations._shared.averages import AVERAGES, Averages
+from diloco.integrations._shared.evaluations import SyncMark
 from diloco.integrations._unchanged.devices import ranks_of_learner
-from diloco.integrations._unchanged.evaluations import SyncMark
 from diloco.integrations._unchanged.loop.catch_up import CatchUp
 from diloco.integrations._unchanged.loop.counter import refuse_annealing_by_index, run_counter
 from diloco.integrations._unchanged.loop.files import Files
@@ -100,7 +98,7 @@ class LoopDriver:
         own = {AVERAGES: averages} if any(self._learner.ranks.gather(averages.exist())) else {}
         self._optimizer.recover(data=batches.loader, shared=shared, own=own)
         self._plan.begin(self._learner)
-        self._plan.set_apart(script.seeds)
+        self._plan.set_apart()
         self._follow()
         self._plateau = Plateau(self._variables.history)
         self._catch_up = CatchUp(

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import IO, Any
 from weakref import WeakKeyDictionary
 
-from diloco._checkpoint.run_directory import RunDirectory
 from diloco._loop.handle import Ranks
+from diloco._loop.toolkit import RunDirectory
 from diloco.integrations._unchanged.loop.overlay import Overlay
 
 # The libraries' own folders and files, which native code reads too.

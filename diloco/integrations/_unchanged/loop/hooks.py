@@ -11,7 +11,7 @@ import torch
 from diloco._base.around import around_all
 from diloco._base.config import variable
 from diloco._loop.peers import leads_site
-from diloco.integrations._trainer import unwrapped
+from diloco.integrations._hugging_face.trainer import unwrapped
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.loop.driver import LoopDriver
 from diloco.integrations._unchanged.loop.file_calls import FileCalls

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from diloco.integrations._unchanged.evaluations import SyncMark
+from diloco.integrations._shared.evaluations import SyncMark
 
 _ENTRIES_PER_BATCH = 50
 

@@ -13,7 +13,6 @@ import linecache
 import math
 import re
 import sys
-import sysconfig
 import textwrap
 import threading
 import traceback
@@ -25,7 +24,8 @@ from itertools import takewhile
 from types import FrameType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
-from diloco.integrations._unchanged.manual_rates import sets_rate
+from diloco.integrations._shared.manual_rates import sets_rate
+from diloco.integrations._shared.step_uses import is_installed
 
 FORM = "`for batch in loader`, alone or inside `for epoch in range(...)`"
 _LIMIT = "a limit such as `if steps >= max_steps: break`"
@@ -292,11 +292,6 @@ def _epochs_of(loop: Statement) -> range:
 def _only_computes(call: ast.Call) -> bool:
     """Returns whether a call is arithmetic, or looks up a key like `config.get("epochs")` and unlike `queue.get()`."""
     return called(call) in _PURE or (called(call) == "get" and bool(call.args))
-
-
-def is_installed(file: str) -> bool:
-    """Returns whether a source file belongs to Python or to an installed package."""
-    return file.startswith(("<", sysconfig.get_path("stdlib"))) or bool(re.search("/(site|dist)-packages/", file))
 
 
 @cache

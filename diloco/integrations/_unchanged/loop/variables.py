@@ -15,9 +15,10 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from diloco._model.dtensor import is_sharded
+from diloco._loop.toolkit import is_sharded
+from diloco.integrations._shared.step_uses import is_installed
 from diloco.integrations._unchanged.loop.dataflow import Dataflow, assigned
-from diloco.integrations._unchanged.loop.source import Extent, Statement, is_installed
+from diloco.integrations._unchanged.loop.source import Extent, Statement
 
 _DEPTH = 2  # of attributes, as in self.stopper.best
 _MODULE = "#module"  # the key of a module's state_dict() among the plain values

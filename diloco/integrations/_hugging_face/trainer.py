@@ -1,31 +1,25 @@
-"""What join() changes in one Hugging Face Trainer: when its optimizer is wrapped, its data, and its checkpoints."""
+"""What join() changes in one Hugging Face Trainer: when its optimizer is wrapped, and its checkpoints."""
 
 from __future__ import annotations
 
-import functools
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset
 
-from diloco._base.around import around, replace
+from diloco._base.around import around
 from diloco._base.config import launched
-from diloco._learner.template.hints import hints_of
-from diloco._loop.batches import Batches
-from diloco._loop.handle import Copies, LearnerHandle
-from diloco._loop.share import LoaderShare, Share
-from diloco._model.dtensor import reshard
-from diloco._model.state.state import FrameworkState
+from diloco._loop.handle import Copies, FrameworkState, LearnerHandle
+from diloco._loop.toolkit import hints_of, reshard
 from diloco.data import ShareLoader
-from diloco.integrations._averages import AVERAGES, Averages, by_class
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._frameworks.accelerate import parallel_size
-from diloco.integrations._outside import with_outside_parameters
-from diloco.integrations._recover import first_step, note_option
-from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
+from diloco.integrations._hugging_face.state import PROGRESS, TrainerLog, TrainerProgress
+from diloco.integrations._shared.averages import AVERAGES, Averages, by_class
+from diloco.integrations._shared.outside import with_outside_parameters
+from diloco.integrations._shared.recover import first_step, note_option
 from diloco.optimizer import DiLoCoOptimizer
 
 _OUTER_STATE = "diloco_outer_state"  # a directory of torch.distributed.checkpoint
@@ -100,7 +94,6 @@ class JoinedTrainer:
         trainer: Any,
         wrap: Callable[[Any, Any], DiLoCoOptimizer],
         schedule: Callable[[DiLoCoOptimizer], Any] | None,
-        share: Share,
         recover: bool | None,
         patience_s: float | None,
     ) -> None:
@@ -114,35 +107,27 @@ class JoinedTrainer:
         is_ours = not isinstance(unwrapped(trainer.optimizer), DiLoCoOptimizer)
         self._recovers = launched() and is_ours if recover is None else recover
         self._optimizer: DiLoCoOptimizer | None = None
-        self._loader: ShareLoader | None = None
-        self.has_position = False
+        self.loader: ShareLoader | None = None  # unless the script has divided its data itself
         self.averages: Averages | None = None
         self.generates_every = 0  # batches, if the Trainer generates its text and counts the tokens then
         framework.report_own_mean_loss(trainer)
-        around(trainer, "train", self.train)
         around(trainer, "_load_optimizer_and_scheduler", self._load)
         around(trainer, "_save_optimizer_and_scheduler", self._save)
         if trainer.is_deepspeed_enabled:
             around(trainer, "training_step", self._count_and_step)
-        if share:
-            around(trainer, "get_train_dataloader", functools.partial(self._make_loader, share))
-            around(trainer, "get_batch_samples", self._take_to_device)
-            replace(trainer.args, "ignore_data_skip", True)  # The loader starts at its position without reading.
 
     def begin(self, state: Any) -> DiLoCoOptimizer:
         """Joins the run, recovers and attaches the data, before the first step."""
         trainer, optimizer = self.trainer, self.wrapper()
-        data = [] if self._loader is None else [self._loader]
+        data = [] if self.loader is None else [self.loader]
         note_option(optimizer, self._recover)
         if self._recovers:
             own: dict[str, FrameworkState] = {PROGRESS: TrainerProgress(trainer), "trainer log": TrainerLog(trainer)}
             self.averages = own[AVERAGES] = Averages(self._holders, trainer.model, optimizer)
             step = first_step(optimizer, [trainer.lr_scheduler], data, own, state.global_step, self._patience_s)
             framework.go_to_step(trainer, max(step, state.best_global_step or 0))  # It must not overwrite that one.
-        if self._loader is not None and not self.has_position:
-            self._loader.resume(optimizer, self.tokens_of)
-        elif self._loader is not None:
-            self._loader.attach(optimizer)
+        if self.loader is not None:
+            self.loader.attach(optimizer)
         return optimizer
 
     def _holders(self) -> dict[str, Any]:
@@ -155,6 +140,7 @@ class JoinedTrainer:
             self._optimizer = self._wrapped()
             if self._schedule is not None:
                 self.trainer.lr_scheduler = self.trainer.callback_handler.lr_scheduler = self._schedule(self._optimizer)
+                self.trainer._created_lr_scheduler = False
         return self._optimizer
 
     def _wrapped(self) -> DiLoCoOptimizer:
@@ -195,15 +181,14 @@ class JoinedTrainer:
             save_shards({"outer": optimizer.outer_state()}, checkpoint_id=Path(output_dir, _OUTER_STATE))
         if self.trainer.is_deepspeed_enabled:
             torch.save(optimizer.state_dict(), Path(output_dir, _RANK_STATE.format(self.trainer.args)))
-        if self._loader is not None and self.trainer.args.should_save:
-            Path(output_dir, POSITION).write_text(json.dumps(self._loader.state_dict()))
+        if self.loader is not None and self.trainer.args.should_save:
+            Path(output_dir, POSITION).write_text(json.dumps(self.loader.state_dict()))
 
     def _load(self, load: Callable[[str | None], None], checkpoint: str | None) -> None:
         if checkpoint is None:
             return
-        if self._loader is not None and (position := Path(checkpoint, POSITION)).exists():
-            self._loader.load_state_dict(json.loads(position.read_text()))
-            self.has_position = True
+        if self.loader is not None and (position := Path(checkpoint, POSITION)).exists():
+            self.loader.load_state_dict(json.loads(position.read_text()))
         # DeepSpeed has loaded its groups already, and a new scheduler would leave its first rate in them.
         groups = self.trainer.optimizer.param_groups if self.trainer.is_deepspeed_enabled else []
         loaded = [dict(group) for group in groups]
@@ -216,46 +201,6 @@ class JoinedTrainer:
             optimizer.load_state_dict(torch.load(own, map_location="cpu", weights_only=True))
         if (outer := Path(checkpoint, _OUTER_STATE)).exists():
             _load_outer_state(optimizer, outer)
-
-    # ---- data ----
-
-    def _make_loader(self, share: LoaderShare, make: Callable[[], Any]) -> Batches:
-        trainer, args = self.trainer, self.trainer.args
-        if trainer.accelerator.split_batches:
-            raise ValueError("divided data expected split_batches to be off; give the batch size of one device instead")
-        # The ShareLoader divides the batches among the ranks, so it needs the DataLoader before accelerate does that.
-        trainer.accelerator.prepare_data_loader = lambda loader, **_: loader
-        try:
-            plain = make()
-        finally:
-            del trainer.accelerator.prepare_data_loader
-        together = framework.ranks_per_batch(trainer)
-        ranks = (args.process_index // together, args.world_size // together)
-        dataset: Any = getattr(plain, "dataset", None)
-        sampler = getattr(plain, "sampler", None)
-        # Those of TRL's Trainers that generate their text keep it there. They put the copies into the stream itself.
-        if hasattr(trainer, "_buffered_inputs") and isinstance(trainer.train_dataset, IterableDataset):
-            dataset, sampler = trainer.train_dataset, trainer._get_train_sampler(range(0))
-            dataset = dataset.shuffle(seed=args.seed) if sampler.shuffle else dataset
-        seed = args.seed if args.data_seed is None else args.data_seed
-        batches = Batches(plain, dataset, sampler, share, seed, ranks)
-        self._loader, self.generates_every = batches.loader, batches.repeats if batches.are_prompts else 0
-        if self._loader.leases and args.max_steps <= 0:
-            raise ValueError(
-                "a learner's part of an epoch is unknown with leased data, which share() stands for in a run with "
-                "several sites; expected max_steps in the TrainingArguments, got only num_train_epochs"
-            )
-        self.has_position = False
-        return batches
-
-    def _take_to_device(self, take: Callable[..., Any], /, batches: Iterator[Any], *more: Any, **named: Any) -> Any:
-        """Moves a step's batches to the device, as the loader that accelerate prepares would."""
-        from accelerate.utils import send_to_device
-
-        accelerator = self.trainer.accelerator
-        if accelerator.device_placement:
-            batches = (send_to_device(one, accelerator.device, accelerator.non_blocking) for one in batches)
-        return take(batches, *more, **named)
 
     def tokens_of(self, batch: Any) -> int:
         """Counts the tokens of a batch as DiLoCoCallback does."""

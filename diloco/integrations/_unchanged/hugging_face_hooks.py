@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sized
+from collections.abc import Callable
 from typing import Any
 
 from diloco._base import config
 from diloco._base.around import around_all
-from diloco._base.errors import log_warning
 from diloco._loop.handle import LearnerHandle
-from diloco._loop.peers import data_of_run, leads_site
-from diloco._loop.plan import share_for
+from diloco._loop.peers import leads_site
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
-from diloco.integrations._unchanged.run_step import RunStep
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import keep_apart, skip_pushes
 
@@ -53,7 +50,7 @@ class HuggingFaceHooks:
 
     def _train(self, train: Callable[..., Any], trainer: Any, /, *arguments: Any, **options: Any) -> Any:
         framework.check(trainer)  # before the imports, which an older version may fail
-        from diloco.integrations._unchanged.hugging_face.driver import HuggingFaceDriver
+        from diloco.integrations._hugging_face.trainer import unwrap_in_place
         from diloco.integrations.transformers import DiLoCoCallback, join
 
         script, args = self._script, trainer.args
@@ -67,14 +64,10 @@ class HuggingFaceHooks:
                 f"expected the Trainer to divide its batches among {ranks_of_learner()} ranks, and it trains on each "
                 "alone. Without GPUs, set use_cpu=True in its arguments"
             )
-        _keep_the_runs_order(args, trainer.train_dataset)
-        share = share_for(trainer.train_dataset)
-        step = RunStep([trainer, *trainer.model.modules(), *trainer.callback_handler.callbacks])
-        callback = join(trainer, share=share, recover=True, evaluate_global=True, split_replicas=None)
-        assert callback.joined is not None
-        trainer.callback_handler.callbacks.insert(0, driver := HuggingFaceDriver(callback.joined, script, step))
-        script.until_next_training.callback(driver.leave, callback)
-        result = driver.train(train, trainer, *arguments, **options)
+        callback = join(trainer, recover=True, split_replicas=None)
+        script.until_next_training.callback(trainer.remove_callback, callback)
+        script.until_next_training.callback(lambda: unwrap_in_place(trainer.optimizer))
+        result = callback._train(train, trainer, *arguments, **options)
         if args.load_best_model_at_end and (best := trainer.state.best_model_checkpoint):
             metric, value = "eval_" + args.metric_for_best_model.removeprefix("eval_"), float(trainer.state.best_metric)
             script.note_best(best, metric, value, greater_is_better=args.greater_is_better)
@@ -101,14 +94,3 @@ def _refuse_common_server(args: Any) -> None:
             "expected a vLLM server for each learner, and those of this site would overwrite each other's policy in "
             "one. Set vllm_mode to colocate, or launch with --learners 1 and give each site its own server"
         )
-
-
-def _keep_the_runs_order(args: Any, dataset: Any) -> None:
-    """Keeps the random order in which the run has begun this dataset, as earlier releases did with any strategy."""
-    strategy = getattr(args, "train_sampling_strategy", "")
-    if strategy not in ("group_by_length", "batch_rebalance") or not isinstance(dataset, Sized):
-        return
-    if any((one["name"], one["size"]) == ("", len(dataset)) for one in data_of_run()):
-        args.train_sampling_strategy = "random"
-        text = "the run has begun these data in a random order, which therefore replaces train_sampling_strategy=%r"
-        log_warning("argument-replaced", text, strategy)

@@ -12,11 +12,8 @@ from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
 from diloco._base.errors import log_warning
-from diloco._model.dtensor import local
-from diloco._model.nested_optimizers import tensors_of
-from diloco._model.parameters import has_plain_storage
-from diloco._model.state.placing import placed_like
-from diloco._model.state.state import FrameworkState
+from diloco._loop.handle import FrameworkState
+from diloco._loop.toolkit import has_plain_storage, local, placed_like, tensors_of
 
 AVERAGES = "averages"  # its name among the own objects
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from diloco._loop.handle import LearnerHandle
-from diloco._model.state.state import FrameworkState, Stateful
+from diloco._loop.handle import FrameworkState, LearnerHandle, Stateful
 from diloco.data import ShareLoader
 from diloco.optimizer import DiLoCoOptimizer
 

@@ -9,7 +9,7 @@ import torch
 
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import last_metrics
-from diloco.integrations.lightning import is_a
+from diloco.integrations._lightning.trainer import is_a
 
 
 def end_missed_epoch(trainer: Any, learner: LearnerHandle) -> None:

@@ -6,8 +6,8 @@ import os
 from typing import Any
 
 from diloco._base.errors import log_warning
-from diloco._model.state.serialise import as_bytes, pack, unpack
-from diloco._model.state.state import FrameworkState
+from diloco._loop.handle import FrameworkState
+from diloco._loop.toolkit import as_bytes, pack, unpack
 
 
 class CallbackStates(FrameworkState):

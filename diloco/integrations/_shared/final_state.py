@@ -6,11 +6,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from diloco._checkpoint.atomic import move, replacing
+from diloco._base.config import launched
 from diloco._loop.handle import LearnerHandle
+from diloco._loop.peers import site_directory
 from diloco._loop.plan import Plan
-from diloco._model.state.serialise import as_bytes, pack, unpack
-from diloco.integrations._averages import AVERAGES
+from diloco._loop.toolkit import as_bytes, move, pack, replacing, unpack
+from diloco.integrations._shared.averages import AVERAGES
 
 _MISSED = (
     "training has ended without this learner. It evaluates and saves the last weights, but the script's folders lack "
@@ -28,8 +29,8 @@ class FinalState:
         is_extended: Whether it is from a training with another number of steps, which this one continues.
     """
 
-    def __init__(self, folder: Path, learner: LearnerHandle, plan: Plan) -> None:
-        self._learner, self._file = learner, folder / f"{learner.learner_id}.final"
+    def __init__(self, learner: LearnerHandle, plan: Plan) -> None:
+        self._learner, self._file = learner, site_directory().script_results / f"{learner.learner_id}.final"
         self._holders = {name: one for name, one in learner.framework_states().items() if name != AVERAGES}
         self._plan, self._stage = plan.name, plan.stage
         earlier = self._file.with_suffix(".earlier")  # It counts until the learner has stored a newer state.
@@ -46,10 +47,11 @@ class FinalState:
 
     def store(self, metrics: dict[str, Any] | None = None) -> None:
         """Stores it. Without `metrics`, the last evaluation and checkpoint are still to come."""
-        if self._learner.ranks.rank > 0 or self.metrics is not None:
+        if self._learner.ranks.rank > 0 or self.metrics is not None or not launched():
             return
         try:
             own = {name: one.capture() for name, one in self._holders.items()}
+            self._file.parent.mkdir(exist_ok=True)
             with replacing(self._file) as draft:
                 draft.write_bytes(as_bytes(pack({"plan": self._plan, "own": own, "metrics": metrics})))
         except Exception as error:  # of the disk, or of the script's callbacks
@@ -74,7 +76,7 @@ class FinalState:
     def _read(self, file: Path) -> dict[str, Any]:
         try:
             found: dict[str, Any] = unpack(file.read_bytes())
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             return {}
         except (OSError, ValueError) as error:
             self._learner.warn("state-not-restored", f"the Trainer's final state in {file} is unreadable: {error}")

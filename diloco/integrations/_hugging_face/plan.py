@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -14,54 +14,73 @@ from typing import Any
 from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_utils import TrainOutput
 
-from diloco._base.around import around
-from diloco._checkpoint.atomic import replacing
-from diloco._loop.batches import Batches
+from diloco._base.around import around, replace
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.plan import Plan
-from diloco._loop.schedule import FirstValues, Schedule, follows_metric
+from diloco._loop.schedule import FirstValues, Schedule, follows_metric, follows_run
+from diloco._loop.share import LoaderShare
+from diloco._loop.toolkit import replacing
 from diloco.integrations._frameworks import transformers as framework
-from diloco.integrations._trainer import POSITION, JoinedTrainer, unwrap_in_place
-from diloco.integrations._unchanged.finale import TrainerFinale
-from diloco.integrations._unchanged.run_step import RunStep
-from diloco.integrations._unchanged.script import UnchangedScript
+from diloco.integrations._hugging_face.batches import divided_batches, on_device
+from diloco.integrations._hugging_face.trainer import POSITION, JoinedTrainer
+from diloco.integrations._shared.finale import TrainerFinale
+from diloco.integrations._shared.run_step import RunStep
 
 
-class HuggingFaceDriver(TrainerCallback):
-    """Moves the Trainer's schedule and ends its training by the run's progress.
+class TrainerPlan:
+    """Gives the Trainer its batches, moves its schedule, and ends its training by the run's progress.
 
-    It comes before all other callbacks. `global_step` still counts one learner's steps.
+    The callback passes its events on before it handles them itself. `global_step` still counts one learner's steps.
     """
 
-    def __init__(self, joined: JoinedTrainer, script: UnchangedScript, step: RunStep) -> None:
-        self._joined, self._script, self._step = joined, script, step
+    def __init__(self, joined: JoinedTrainer, share: LoaderShare | None) -> None:
+        self._joined, self._share, trainer = joined, share, joined.trainer
+        self._step = RunStep([trainer, *trainer.model.modules(), *trainer.callback_handler.callbacks])
+        self._is_in_train = self._trains = self._is_repeat = False
+        framework.make_short_steps(trainer)
+        around(trainer, "evaluate", self._evaluate)
+        around(trainer, "get_train_dataloader", self._make_plan)
+        around(trainer, "get_batch_samples", self._take_batches)
+        around(trainer.callback_handler, "on_step_end", self._end_step)
+        around(trainer, "_load_optimizer_and_scheduler", self._load)
+        around(trainer, "_load_rng_state", self._load_random_state)
+        around(trainer, "_maybe_log_save_evaluate", self._unless_repeat)
+        replace(trainer.args, "ignore_data_skip", True)  # The loader starts at its position without reading.
+
+    def train(self, train: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        args = self._joined.trainer.args
         self._counted_at: int | None = -1  # the step of the last evaluation, if that has counted for the patience
         self._best_to_beat: float | None = None
         self._schedule: Schedule | None = None
         self._own_step: int | None = None  # of a checkpoint that a learner has written
-        self._max_steps, self._trains = joined.trainer.args.max_steps, False
-        framework.make_short_steps(joined.trainer)
-        around(joined.trainer, "evaluate", self._evaluate)
-        around(joined.trainer, "get_train_dataloader", self._make_plan)
-        around(joined.trainer, "get_batch_samples", self._take_batches)
-        around(joined.trainer.callback_handler, "on_step_end", self._end_step)
-        around(joined.trainer, "_load_optimizer_and_scheduler", self._load)
-        around(joined.trainer, "_load_rng_state", self._load_random_state)
+        self._max_steps, self._is_in_train = args.max_steps, True
+        try:
+            return self._conclude(train(*arguments, **options))
+        finally:
+            args.max_steps, self._is_in_train, self._trains, self._is_repeat = self._max_steps, False, False, False
+            if self._schedule:
+                self._schedule.release()
 
-    def _make_plan(self, make: Callable[[], Batches]) -> Plan:
-        args = self._joined.trainer.args
-        args.max_steps = sys.maxsize  # join() leases data only with a number of steps
+    def _make_plan(self, make: Callable[[], Any]) -> Any:
+        if not self._is_in_train:
+            return make()
+        joined, args = self._joined, self._joined.trainer.args
+        batches = divided_batches(joined.trainer, make, self._share)
         steps, epochs = (self._max_steps, math.inf) if self._max_steps > 0 else (math.inf, args.num_train_epochs)
-        self._plan = Plan(make(), steps, epochs, args.gradient_accumulation_steps, self._joined.tokens_of)
+        self._plan = Plan(batches, steps, epochs, args.gradient_accumulation_steps, joined.tokens_of)
         args.max_steps = self._plan.steps  # It stays until train() returns, since some versions read it in each epoch.
-        self._joined.has_position = True  # The run has it, so none is derived from tokens.
+        joined.loader, joined.generates_every = batches.loader, batches.repeats if batches.are_prompts else 0
         return self._plan
 
-    def _take_batches(self, take: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    def _take_batches(self, take: Callable[..., Any], /, source: Iterator[Any], *more: Any, **named: Any) -> Any:
         """Takes a step's batches, and ends the epoch if there are none, or the Trainer would ask at every step."""
-        batches, items = take(*arguments, **options)
+        batches, items = take(on_device(source, self._joined.trainer.accelerator), *more, **named)
         self._joined.trainer.control.should_epoch_stop |= not batches
         return batches, items
+
+    def _unless_repeat(self, call: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        if not self._is_repeat:
+            call(*arguments, **options)
 
     def _load(self, load: Callable[[str | None], None], checkpoint: str | None) -> None:
         """Loads a checkpoint without its scheduler's position.
@@ -78,9 +97,9 @@ class HuggingFaceDriver(TrainerCallback):
     def _load_random_state(self, load: Callable[[str | None], None], checkpoint: str | None) -> None:
         load(checkpoint)  # All learners may have the same one.
         if self._plan.has_begun:
-            self._plan.set_apart(self._script.seeds)
+            self._plan.set_apart()
 
-    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_save(self, args: Any, state: Any) -> None:
         """Gives the checkpoint the run's step, so that the script resumes at the right place without diloco."""
         file = Path(args.output_dir, f"checkpoint-{state.global_step}", "trainer_state.json")
         if self._plan.has_begun and args.should_save and file.exists():
@@ -90,34 +109,25 @@ class HuggingFaceDriver(TrainerCallback):
             with replacing(file, durable=False) as draft:
                 shown.save_to_json(draft)
 
-    def leave(self, callback: TrainerCallback) -> None:
-        """Takes the callbacks, the learner and the stretched schedule out of the Trainer."""
-        trainer = self._joined.trainer
-        for one in (self, callback):
-            trainer.remove_callback(one)
-        unwrap_in_place(trainer.optimizer)
-        if self._schedule:
-            self._schedule.release()
-
     def _take_schedule(self) -> None:
         trainer = self._joined.trainer
         own = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)  # accelerate wraps DeepSpeed's
-        if not (follows_metric(own) or (self._schedule and self._schedule.moved is own)):
+        if not (follows_metric(own) or follows_run(own) or (self._schedule and self._schedule.moved is own)):
             self._schedule = Schedule(own, FirstValues(trainer.optimizer), is_smooth=trainer._created_lr_scheduler)
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_train_begin(self, state: Any) -> None:
         steps, own = state.global_step, self._own_step
         if steps_of_epoch := math.ceil(self._plan.per_epoch / self._plan.accumulated):
             state.num_train_epochs = math.ceil(self._plan.steps / steps_of_epoch)  # The Trainer sees only a stream.
-        self._take_schedule()
         self._learner = LearnerHandle(self._joined.wrapper())
+        self._take_schedule()
         self._learner.follow_run()
         self._plan.resume(_epochs_read(state.epoch or 0.0, self._plan.per_epoch), steps)
         self._plan.uses_epochs = uses_epochs(self._joined.trainer)
         if own is not None:
             framework.go_to_step(self._joined.trainer, own)
 
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_epoch_begin(self, state: Any) -> None:
         if not self._plan.has_begun:
             self._begin(state)
         self._epoch = self._plan.whole_epochs
@@ -125,14 +135,13 @@ class HuggingFaceDriver(TrainerCallback):
     def _begin(self, state: Any) -> None:
         learner, self._trains = self._learner, True
         self._plan.begin(learner)
-        self._plan.set_apart(self._script.seeds)
+        self._plan.set_apart()
         self._step.follow(
             lambda: self._plan.steps_done, lambda: state.global_step, partial(setattr, state, "global_step")
         )
-        self.finale = TrainerFinale(self._script, self._plan, learner)
-        if self.finale.state.metrics is not None:
-            around(self._joined.trainer, "_maybe_log_save_evaluate", lambda *_, **__: None)
-            self._final_log = state.log_history[:]
+        self._finale = TrainerFinale(self._plan, learner)
+        if self._finale.state.metrics is not None:
+            self._is_repeat, self._final_log = True, state.log_history[:]
         elif self._plan.is_done:  # Its last checkpoint must not replace its best one.
             least = max(self._plan.steps_per_learner, (state.best_global_step or 0) + 1)
             framework.go_to_step(self._joined.trainer, max(state.global_step, least))
@@ -142,7 +151,7 @@ class HuggingFaceDriver(TrainerCallback):
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):
                 around(callback, "on_evaluate", self._count_patience)
-                if self.finale.state.is_extended:
+                if self._finale.state.is_extended:
                     callback.early_stopping_patience_counter = 0
         self._follow(state)
 
@@ -155,7 +164,7 @@ class HuggingFaceDriver(TrainerCallback):
         state.epoch = float(int(state.epoch))
         return handler.on_epoch_begin(args, state, handler.on_epoch_end(args, state, control))
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_step_end(self, args: Any, state: Any, control: Any) -> None:
         before = self._plan.progress
         self._plan.after_step()
         self._follow(state)
@@ -164,31 +173,25 @@ class HuggingFaceDriver(TrainerCallback):
                 setattr(state, name, 1 if self._plan.progress // part > before // part else sys.maxsize)
         self._end_if_done(args, state, control)
 
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_epoch_end(self, args: Any, state: Any, control: Any) -> None:
         if self._trains and not self._learner.closed:
             if self._plan.whole_epochs > self._epoch and not control.should_training_stop:
                 state.epoch = float(self._plan.whole_epochs)  # Scripts name their files by it.
             self._end_if_done(args, state, control)
-
-    def train(self, train: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        try:
-            return self._conclude(self._joined.train(train, *arguments, **options))
-        finally:
-            self._joined.trainer.args.max_steps = self._max_steps
 
     def _conclude(self, result: Any) -> Any:
         """Returns the result of train(). A repeat of a complete training has the result and the log of that one."""
         if not (self._plan.has_begun and isinstance(result, TrainOutput)):
             return result
         log = self._joined.trainer.state.log_history
-        if (metrics := self.finale.state.metrics) is None:
+        if (metrics := self._finale.state.metrics) is None:
             metrics = result.metrics
             if not self._learner.steps:  # The Trainer would report a loss of 0.
                 losses = [entry["loss"] for entry in log if "loss" in entry]
-                of_others = self._learner.ranks.of_leader(self.finale.state.metrics_of_others)
+                of_others = self._learner.ranks.of_leader(self._finale.state.metrics_of_others)
                 loss = of_others.get("train_loss", fmean(losses) if losses else math.nan)
                 metrics["train_loss"] = log[-1]["train_loss"] = loss
-            self.finale.state.store(metrics)
+            self._finale.state.store(metrics)
         else:
             log[:] = self._final_log
         return result._replace(training_loss=metrics.get("train_loss", result.training_loss), metrics=metrics)
@@ -197,7 +200,7 @@ class HuggingFaceDriver(TrainerCallback):
         """Shows EarlyStoppingCallback only the evaluations that count, and the best metric as of the previous one."""
         if self._counted_at not in (None, state.global_step):
             self._best_to_beat = state.best_metric
-        self._counted_at = None if self.finale.evaluations.is_too_early else state.global_step
+        self._counted_at = None if self._finale.evaluations.is_too_early else state.global_step
         if self._counted_at is not None:
             (shown := copy.copy(state)).best_metric = self._best_to_beat
             count(args, shown, *more, **named)
@@ -213,12 +216,12 @@ class HuggingFaceDriver(TrainerCallback):
         trainer = self._joined.trainer
         was_stopping = trainer.control.should_training_stop
         if self._trains:
-            self.finale.evaluations.begin()
+            self._finale.evaluations.begin()
         metrics = evaluate(*arguments, **options)
         if self._trains and not self._learner.closed and trainer.control.should_training_stop:
-            if self.finale.may_stop_early():
+            if self._finale.may_stop_early():
                 self._trains = False
-                self.finale.prepare(early=True)
+                self._finale.prepare(early=True)
             else:
                 trainer.control.should_training_stop = was_stopping
         return metrics
@@ -231,7 +234,7 @@ class HuggingFaceDriver(TrainerCallback):
             state.max_steps = state.global_step
         control.should_evaluate |= args.eval_strategy == "steps"
         control.should_save |= args.save_strategy == "steps"
-        self.finale.prepare(early=False)
+        self._finale.prepare(early=False)
 
 
 def _epochs_read(epoch: float, per_epoch: float) -> float:

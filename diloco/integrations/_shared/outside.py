@@ -7,8 +7,7 @@ import copy
 from torch import nn
 from torch.optim import Optimizer
 
-from diloco._learner.template.hints import OUTSIDE, hints_of
-from diloco._model.nested_optimizers import tensors_of
+from diloco._loop.toolkit import OUTSIDE, hints_of, tensors_of
 
 
 def with_outside_parameters(model: nn.Module, optimizer: Optimizer) -> nn.Module:

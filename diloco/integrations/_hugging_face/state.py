@@ -11,9 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from diloco._base.errors import log_warning
-from diloco._checkpoint.atomic import move
-from diloco._checkpoint.run_directory import of_this_learner
-from diloco._model.state.state import FrameworkState
+from diloco._loop.handle import FrameworkState
+from diloco._loop.toolkit import move, of_this_learner
 
 PROGRESS = "trainer progress"
 

@@ -5,15 +5,19 @@ Lightning's entry point for callbacks would load diloco into every program, and 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any
 
-from diloco._base.around import around_all
+from diloco._base.around import around, around_all
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import leads_site
 from diloco.integrations._frameworks import lightning as framework
+from diloco.integrations._lightning.missed_epoch import savers_of
 from diloco.integrations._unchanged.devices import ranks_of_learner
 from diloco.integrations._unchanged.imports import after_import
 from diloco.integrations._unchanged.script import UnchangedScript
@@ -65,7 +69,6 @@ class LightningHooks:
 
     def _fit(self, fit: Callable[..., None], trainer: Any, /, *arguments: Any, **options: Any) -> None:
         framework.check(trainer)  # before the imports, which an older version may fail
-        from diloco.integrations._unchanged.lightning.driver import LightningDriver
         from diloco.integrations.lightning import DiLoCoCallback
 
         joins = not any(isinstance(one, DiLoCoCallback) for one in trainer.callbacks)
@@ -76,20 +79,33 @@ class LightningHooks:
             self._keep_apart(saver, trainer)
         if not joins:
             return fit(trainer, *arguments, **options)
-        trainer.callbacks.insert(0, driver := LightningDriver(self._script))
-        self._script.until_next_training.callback(driver.leave)
+        trainer.callbacks.insert(0, callback := DiLoCoCallback(recover=True, split_replicas=None))
+        self._script.until_next_training.callback(lambda: trainer.callbacks.remove(callback))
+        self._script.until_next_training.callback(callback._leave)
+        around(callback, "on_load_checkpoint", partial(self._name_folders, own=True))
+        around(callback, "on_save_checkpoint", partial(self._name_folders, own=False))
         fit(trainer, *arguments, **options)
-        driver.conclude()
         saver = trainer.checkpoint_callback
         if getattr(saver, "monitor", None) and saver.best_model_score is not None:
             best = saver.best_model_path, saver.monitor, float(saver.best_model_score)
             self._script.note_best(*best, greater_is_better=saver.mode == "max")
-        learner = LearnerHandle(driver.optimizer)
+        learner = LearnerHandle(callback.optimizer)
         if not (learner.steps or leads_site()):
             self._script.view = str(self._script.folder)
             raise SystemExit  # It came too late, and may lack checkpoints that the rest of the script expects.
         self._script.end_training(learner.ranks)
-        driver.borrow_metrics()
+        if callback._plan:
+            callback._plan.borrow_metrics()
+
+    def _name_folders(
+        self, hook: Callable[..., None], trainer: Any, module: Any, checkpoint: Any, *, own: bool
+    ) -> None:
+        """Puts the learner's `own` folders into the states of the ModelCheckpoints, or else the script's."""
+        hook(trainer, module, checkpoint)
+        for saver in savers_of(trainer):
+            if (folder := saver.dirpath) and "://" not in folder:
+                wanted = os.path.realpath(self._script.outputs.place_of_copy(Path(folder)))
+                _move_paths(checkpoint, *((wanted, folder) if own else (folder, wanted)))
 
     def _set_up_checkpoints(
         self, set_up: Callable[..., None], saver: Any, /, trainer: Any, *more: Any, **named: Any
@@ -110,3 +126,16 @@ class LightningHooks:
         elif folder and not (is_named and script.outputs.is_own(folder)):
             script.outputs.redirect(folder, name := f"checkpoints-{trainer.checkpoint_callbacks.index(saver)}")
             saver.dirpath = str(script.folder / name)
+
+
+def _move_paths(checkpoint: dict[str, Any], old: str, new: str) -> None:
+    """Changes the folder in the state of the ModelCheckpoint that has the old one."""
+
+    def moved(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {moved(key): moved(one) for key, one in value.items()}
+        return new + value.removeprefix(old) if isinstance(value, str) and value.startswith(old) else value
+
+    for key, state in checkpoint.get("callbacks", {}).items():
+        if state.get("dirpath") == old:
+            checkpoint["callbacks"][key] = moved(state)

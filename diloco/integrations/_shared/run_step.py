@@ -15,8 +15,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from diloco._base.around import replace
-from diloco.integrations._unchanged.loop.source import is_installed
-from diloco.integrations._unchanged.step_uses import Use, uses_of
+from diloco.integrations._shared.step_uses import Use, is_installed, uses_of
 
 _FRAMEWORKS = ("builtins", "diloco", "lightning", "pytorch_lightning", "torch", "transformers")
 _TRAINS = re.compile("compute_loss|forward|training_step|step_begin|batch_start")
@@ -49,7 +48,7 @@ def _classified(kind: type, name: str) -> Iterator[_Method]:
         uses = dict(uses_of(ast.parse(source), lambda node: getattr(node, "attr", "") == "global_step"))
         if Use.ANNEALS in uses and Use.COUNTS in uses and not is_installed(code.co_filename):
             raise ValueError(
-                f"--trainer cannot divide among learners a script whose {kind.__name__}.{name}() needs the run's step "
+                f"the run cannot divide among learners a script whose {kind.__name__}.{name}() needs the run's step "
                 f"in `{ast.unparse(uses[Use.ANNEALS])}`, and one learner's in `{ast.unparse(uses[Use.COUNTS])}`. Move "
                 "the first into a method of its own, which reads global_step itself"
             )

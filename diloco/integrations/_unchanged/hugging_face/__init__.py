@@ -1,1 +1,0 @@
-"""Joins a script around the Trainer of Hugging Face."""
