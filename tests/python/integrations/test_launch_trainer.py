@@ -251,6 +251,7 @@ def test_two_sites_share_an_epoch_and_a_wandb_group_and_only_one_pushes(run, mon
     hub = cleanup.enter_context(mock_hub())
     variables = {"HF_HUB_DISABLE_XET": "1", "HF_HOME": str(run.folder)}
     variables |= {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "HF_ENDPOINT": hub.url, "PUSH": "1"}
+    variables["HF_HUB_ETAG_TIMEOUT"] = "60"  # The client fails on a very large one in the environment.
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     (run.folder / "train.py").write_text(ONLINE)
