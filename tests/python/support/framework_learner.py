@@ -91,7 +91,7 @@ def lightning(syncer: str, learner_id: str) -> tuple[DiLoCoOptimizer, nn.Module]
         def configure_optimizers(self) -> DiLoCoOptimizer:
             return make(self.net, syncer, learner_id)
 
-    module, callback = Module(), DiLoCoCallback()
+    module, callback = Module(), DiLoCoCallback(share=False)
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     Trainer(
         max_steps=STEPS, accumulate_grad_batches=ACCUMULATE, callbacks=[callback], accelerator="cpu", devices=1, **quiet
