@@ -35,17 +35,25 @@ double matrix_gain_for(double learners, const RunFacts& run, const RuleState& st
   return share * isotropic_gain_for(learners);
 }
 
+bool is_young(const RunFacts& run, const RuleState& state) {
+  return static_cast<double>(run.clock) < std::max(kWarmUpSteps, kSyncsPerDoubling * state.round_steps);
+}
+
+// In its first syncs a run moves fast, and a learner covers much of the way by itself in a long round. So such a round gets only this
+// share of the gains and of the factor's trust region.
+double lowering(const Settings& settings, const RunFacts& run, const RuleState& state, const RoundFacts& round) {
+  return is_young(run, state) ? std::min(1.0, settings.sync_every / std::max(1.0, round.steps)) : 1.0;
+}
+
 // A factor below 1 shortens the step down to that of the plain mean. Tables have no factor, so their row ranges stay consistent.
-// In its first syncs a run moves fast, and a learner covers much of the way by itself in a long round. So such a round gets lower gains.
 StepNumbers adapted_step(const Settings& settings, const RunFacts& run, const RuleState& state, const RoundFacts& round, double learners,
                          double factor) {
-  const bool is_young = static_cast<double>(run.clock) < std::max(kWarmUpSteps, kSyncsPerDoubling * state.round_steps);
-  const double lower = is_young ? std::min(1.0, settings.sync_every / std::max(1.0, round.steps)) : 1.0;
+  const double lower = lowering(settings, run, state, round);
   const auto lowered = [lower](double gain) { return std::max(std::min(1.0, gain), lower * gain); };
   const double leading = kLeadingGain * std::max(1.0, factor);
   const double vectors = std::max({1.0, leading, lowered(std::min(kVectorGain, learners / round.rate_scale) * std::min(1.0, factor))});
   StepNumbers step;
-  step.momentum = is_young ? 0.0 : std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps));
+  step.momentum = is_young(run, state) ? 0.0 : std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps));
   step.lr = vectors * (1.0 - step.momentum);
   step.gain = std::max(leading, lowered(factor * matrix_gain_for(learners, run, state))) / vectors;
   step.floor = leading / vectors;
@@ -69,7 +77,8 @@ double follow(double factor, double agreement) {
 // A long inner momentum agrees with the last steps by itself, and shows an overshoot only when it is too late.
 double highest_factor(const Settings& settings, const RunFacts& run, const RuleState& state, const RoundFacts& round, double learners) {
   const double age = round.is_first ? 1.0 : std::max(1.0, static_cast<double>(run.clock) - static_cast<double>(state.warmed_at));
-  const double trusted = kOuterRadii * room(settings, run, state) * std::min(1.0, age / kWarmUpSteps);
+  const double usual = kOuterRadii * room(settings, run, state) * std::min(1.0, age / kWarmUpSteps);
+  const double trusted = usual * lowering(settings, run, state, round);
   const double factor = std::min(learners, trusted) / (round.rate_scale * kLeadingGain);
   return std::max(1.0, round.momentum_lags ? std::min(factor, kLaggingFactor) : factor);
 }

@@ -167,6 +167,20 @@ TEST(RuleStep, AgreementLeadsToTheSumOrToTheEdgeOfTheTrustRegion) {
   }
 }
 
+TEST(RuleStep, ALongRoundOfAYoungRunIsExtrapolatedOnlyWithMuchRoom) {
+  const auto leading = [](double room) {
+    RunFacts run = learners_with_room(8, room, 200);
+    run.down_steps = 200.0;
+    StepResult last{{}, planned(run)};
+    RoundFacts round = complete_round(run, last.state, 0.9);
+    round.steps = 128.0;
+    for (int i = 0; i < 5; ++i) last = step(auto_with(), run, round, last.state);
+    return of_leading(last.outer) * last.state.inner.rate;
+  };
+  EXPECT_NEAR(leading(1.0), 0.8, 1e-6);
+  EXPECT_NEAR(leading(50.0), 8.0, 1e-6);
+}
+
 TEST(RuleStep, TheFirstStepsOfPretrainingAreNotAddedUpHoweverWellTheyAgree) {
   const auto leading = [](Clock clock) {
     RuleState state;
