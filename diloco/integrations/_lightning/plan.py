@@ -79,7 +79,9 @@ class FitPlan:
         self.tokens_of = self._tokens or tokens_or_samples(plain.batch_size)
         self._plan = Plan(batches, steps, epochs, accumulated, self.tokens_of, limit)
         self._epochs, self.has_data = _Epochs(self._plan, plain, trainer.fit_loop), True
-        trainer.fit_loop._combined_loader_states_to_load = []  # The run has the position, and not the checkpoint.
+        while states := trainer.fit_loop._combined_loader_states_to_load:  # Lightning would find no loader for them.
+            if "share" in (state := states.pop()):  # It is that of a ShareLoader.
+                batches.loader.load_state_dict(state)
         return self._epochs
 
     def note_schedulers(self) -> None:

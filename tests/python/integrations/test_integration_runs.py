@@ -215,6 +215,18 @@ def test_lightning_takes_a_share_loader_and_refuses_what_it_cannot_share(
         fit(ShareLoader(ROWS, (1, 2), ranks=(1, 2)))
 
 
+def test_lightning_continues_the_position_of_a_share_loader_in_its_checkpoint(tmp_path: Path) -> None:
+    """Checkpoints of 0.5.0 have one wherever the callback had a share."""
+    loaders = {None: ShareLoader(ROWS, (1, 2), BATCH, shuffle=False), (1, 2): DataLoader(ROWS, BATCH)}
+    model, saved = Model(), tmp_path / "saved.ckpt"
+    for (share, loader), steps in zip(loaders.items(), (3, 10), strict=True):
+        with alone(sync_every=3) as syncer:
+            learner = diloco.integrations.lightning.DiLoCoCallback(syncer.endpoint, share=share)
+            (trainer := lightning_trainer(learner, max_steps=steps)).fit(model, loader, ckpt_path=share and saved)
+            trainer.save_checkpoint(saved)
+    assert model.seen == list(range(1, SAMPLES, 2))
+
+
 def test_lightning_begins_at_the_users_position_and_does_not_return_to_it() -> None:
     models, loader = [Model(), Model()], ShareLoader(ROWS, (0, 1), BATCH, shuffle=False)
     with alone(sync_every=2) as syncer:
