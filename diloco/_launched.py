@@ -5,10 +5,10 @@ from __future__ import annotations
 import atexit
 import faulthandler
 import logging
-import os
 import sys
 
 from diloco._base import config, own_gpus
+from diloco._base.launch import this_launch
 from diloco._base.log_lines import print_lines
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._learner import exit, loader_workers, lone_rank
@@ -25,7 +25,7 @@ def prepare_process() -> None:
     print_lines(logging.WARNING)  # in the form that the launcher reads, however the script formats its own log
     own_gpus.translate()
     lone_rank.hide_rank()
-    grace_s = int(os.environ.get(config.GRACE_VARIABLE, 0))
+    grace_s = this_launch().grace_s
     stretch = max(1.0, grace_s / _DEFAULT_STOP_S)
     loader_workers.shield()
     seed_for_loop()

@@ -16,15 +16,15 @@ from typing import Any, Literal
 import torch.distributed as dist
 
 from diloco._base.arguments import index_and_count
-from diloco._base.config import variable
 from diloco._base.errors import Advised, logger
+from diloco._base.launch import this_launch
+from diloco._C_light import DataOrigin
 from diloco._learner.data import stream_traits
 from diloco._learner.data.by_file import ByFile
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.indexed import IndexedLease, IndexedShare
 from diloco._learner.data.leased_files import LeasedFiles
 from diloco._learner.data.leased_sequence import LeasedSequence
-from diloco._learner.data.origin import Origin
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import SiteCount, SiteShare, fixed_or_leased
 from diloco._learner.data.source import Data, Kind, Source, Tokens
@@ -43,11 +43,11 @@ def share() -> tuple[int, int]:
     In a run with several sites the numbers count only this site's learners. A ShareLoader that is given them leases
     its samples instead, and a script that reads them and has no such loader is warned or refused.
     """
-    given = variable("DILOCO_SHARE", "0/1")
+    given = this_launch().share or "0/1"
     found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
     if not found or int(found[1]) >= int(found[2]):
         raise ValueError(f"DILOCO_SHARE: expected INDEX/COUNT with INDEX below COUNT, such as 0/2; got {given!r}")
-    if variable("DILOCO_SITE", ""):
+    if this_launch().site:
         return SiteShare((int(found[1]), SiteCount(found[2])))
     return int(found[1]), int(found[2])
 
@@ -254,16 +254,22 @@ def ends_epoch(loader: ShareLoader) -> bool:
     return isinstance(loader._source, IndexedLease) and loader._source.ends_epoch()
 
 
-def begin_at(loader: ShareLoader, origin: Origin) -> None:
+def begin_at(loader: ShareLoader, origin: DataOrigin) -> None:
     """For the integrations: lets a new run begin at a checkpoint's place. Call it before the loader is attached."""
     loader._source.origin = origin
 
 
-def origin_of(loader: ShareLoader) -> Origin:
+def origin_of(loader: ShareLoader) -> DataOrigin:
     """For the integrations: where the run has begun, once the loader is attached."""
-    return loader._source.origin or Origin()
+    return loader._source.origin or DataOrigin()
 
 
 def description_of(loader: ShareLoader) -> str:
-    """For the integrations: a text for the dataset as the run knows it, once the loader is attached."""
-    return repr(loader._source.described)
+    """For the integrations: a text for the dataset as the run knows it, once the loader is attached.
+
+    Stored states are compared with it, so its wording must not change.
+    """
+    described = dict(loader._source.described)
+    if any(origin := described.pop("origin", ())):
+        described["order"] += f", after {origin.samples} samples and {origin.progress:.9f} of the schedule"
+    return repr(described)

@@ -14,8 +14,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from diloco._base.arguments import token_count
-from diloco._base.config import launched, setting_texts, variable
+from diloco._base.config import launched, setting_texts
 from diloco._base.errors import counted, log_warning, name_list, refused
+from diloco._base.launch import this_launch
 from diloco._learner.eager import eager
 from diloco._learner.options import OPTIONS, LearnerOptions, Selection, takes_options
 from diloco._learner.recovery.positions import Loader
@@ -95,7 +96,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
     ) -> None:
         given = LearnerOptions.of(syncer, options)
         setting_texts(given.settings, "a learner", OPTIONS)
-        has_address = syncer is not None or bool(variable("DILOCO_SYNCER"))
+        has_address = syncer is not None or bool(this_launch().syncer)
         joins_later = given.join_timeout_s is None and (launched() or not has_address)
         self._wrap(
             optimizer,

@@ -20,7 +20,7 @@ from typing import Any
 
 from diloco._lab.testing import Host, Process, connect
 from diloco._lab.workload.tail import Tail
-from diloco._launcher.state.moving import marked
+from diloco._launcher.hosting.moving import marked
 
 MATRICES, SHAPE, STEP_S, LINK_STEPS = 64, (64, 256), 0.1, 8
 INT4_BITS = 4.125
@@ -92,7 +92,7 @@ class Run:
 
     def _hosts(self) -> dict[str, int]:
         """Returns a shard of each host."""
-        return {term.site: term.shard for term in map(marked, self._folder.glob("s0/state/shard-*")) if term}
+        return {one.site: one.shard for one in map(marked, self._folder.glob("s0/state/shard-*")) if one}
 
     def _has_merged_all(self, log: Tail) -> bool:
         return any(len(one["members"]) == self._sites for one in self._merges(log))

@@ -23,7 +23,7 @@ foreach(module IN ITEMS _C _C_lab)
 endforeach()
 
 # What the command line needs. It takes headers from torch and none of its libraries, so it loads in milliseconds.
-Python3_add_library(_C_light MODULE WITH_SOABI light.cpp bind_copies.cpp bind_objects.cpp bind_settings.cpp cuda_kernels.cpp)
+Python3_add_library(_C_light MODULE WITH_SOABI light.cpp bind_control.cpp bind_copies.cpp bind_objects.cpp bind_settings.cpp cuda_kernels.cpp)
 set_source_files_properties(cuda_kernels.cpp PROPERTIES COMPILE_DEFINITIONS DILOCO_CUDA_KERNELS=$<BOOL:${DILOCO_USE_CUDA}>)
 set_target_properties(_C_light PROPERTIES UNITY_BUILD ON)
 target_include_directories(_C_light PRIVATE ${PROJECT_SOURCE_DIR}/csrc)

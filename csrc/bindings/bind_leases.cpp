@@ -46,6 +46,8 @@ Lease lease_in(const py::dict& given) {
   take("samples", request.dataset.samples);
   take("order", request.dataset.order);
   take("kind", kind);
+  auto origin = request.dataset.origin.fields();
+  if (given.contains("origin")) origin = given["origin"].cast<std::tuple<std::uint64_t, double>>();
   take("tokens", request.tokens);
   take("want", request.want);
   take("connected", request.connected);

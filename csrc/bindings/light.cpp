@@ -15,6 +15,7 @@
 #include <utility>
 #include <vector>
 
+#include "bind_control.h"
 #include "bind_copies.h"
 #include "bind_objects.h"
 #include "bindings.h"
@@ -52,8 +53,6 @@ std::string order(const std::string& endpoint, const std::string& name, std::map
     if (ctl.order == kLastOrder) throw ConfigError("unknown order '" + name + "'");
     ctl.order = static_cast<Order>(static_cast<int>(ctl.order) + 1);
   }
-  if (ctl.order == Order::kConfirm && ctl.settings.contains("weights")) ctl.weights = ctl.settings.extract("weights").mapped();
-  if (ctl.order > Order::kConfirm && ctl.settings.contains("text")) ctl.text = ctl.settings.extract("text").mapped();
   return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
 }
 
@@ -167,6 +166,7 @@ void bind_light(py::module_& m) {
   m.attr("RECENT_FIGURES") = kRecentFigures;
   bind_settings(m);
   bind_codes(m);
+  bind_control(m);
   bind_copies(m);
   bind_objects(m);
   m.def("parse_endpoints", &parse_endpoints, py::arg("list"));

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import TypeAlias
 
+from diloco._base import launch
 from diloco._base.arguments import path
 from diloco._base.errors import log_warning
 from diloco._base.light import light
@@ -18,26 +19,12 @@ SettingValue: TypeAlias = str | int | float | bool | enum.Enum
 
 DEFAULT_SYNCER = "127.0.0.1:29400"
 OWN_SETTINGS = ("staging_bytes", "staging_threads", "device_buffer_bytes")  # Learners do not get them from the syncer.
-GRACE_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"  # the seconds that torchrun leaves between SIGTERM and SIGKILL
-GPUS_VARIABLE = "LEARNER_GPUS"  # those that the launcher has given to a learner on this host, as CUDA names them
-LOCKSTEP_VARIABLE = "LEARNER_IN_LOCKSTEP"  # The launcher sets it from the status with which it starts a script.
-JOINED_VARIABLE = "LEARNER_AT_JOINED_SITE"
 STACKS_SIGNAL = signal.SIGRTMIN + 7  # makes a launched process log its stacks; scripts use SIGUSR1 and SIGUSR2
 # Variables that are no settings: the arguments of a learner, and what the build and the tests read.
 _OTHER_VARIABLES = (
-    "DILOCO_SYNCER",
-    "DILOCO_SYNCER_KEY_FILE",
-    "DILOCO_KEY_FILE",
+    *(name for name in launch.VARIABLES if name != "DILOCO_RUN_ID"),
     "DILOCO_PROXY_PASSWORD",
-    "DILOCO_LEARNER_ID",
-    "DILOCO_LEARNER_DIR",
-    "DILOCO_SHARE",
-    "DILOCO_LAUNCHED",
-    "DILOCO_RUN_DIR",
-    "DILOCO_SITE",
-    "DILOCO_TIMELINE",
     "DILOCO_AWAIT_WEIGHTS",
-    "DILOCO_LEDGER_DIR",
     "DILOCO_LOG_LEVEL",
     "DILOCO_BUILD_DIR",
     "DILOCO_SANITIZE",
@@ -98,18 +85,20 @@ def torchrun_hint(port: int) -> str:
 
 def launched() -> bool:
     """Returns whether `diloco launch` has started this process."""
-    return variable("DILOCO_LAUNCHED") == "1"
+    return launch.this_launch().is_launched
 
 
-def argument(value: str | None, name: str, default: str) -> str:
-    """Returns the given value, or else the variable `name`, or else the default.
+def argument(value: str | None, field: str, default: str) -> str:
+    """Returns the given value, or else that field of the launch's description, or else the default.
 
-    Under `diloco launch` the variable wins, so that a script with a fixed address or id runs unchanged.
+    Under `diloco launch` the description wins, so that a script with a fixed address or id runs unchanged.
     """
-    if value is not None and launched() and (imposed := variable(name, value)) != value:
-        log_warning("argument-replaced", "diloco launch replaces the script's %r by %s=%s", value, name, imposed)
-        return imposed
-    return value if value is not None else variable(name, default)
+    described: str = getattr(launch.this_launch(), field)
+    if value is not None and launched() and described not in ("", value):
+        text = "diloco launch replaces the script's %r by DILOCO_%s=%s"
+        log_warning("argument-replaced", text, value, field.upper(), described)
+        return described
+    return value if value is not None else described or default
 
 
 def key_files(
@@ -117,8 +106,8 @@ def key_files(
 ) -> tuple[str, str]:
     """Returns the client's .secret file and the syncer's .public file, with "" for one that is not given."""
     return (
-        light.link_target(path("key_file", key_file, variable("DILOCO_KEY_FILE"))),
-        light.link_target(path("syncer_key_file", syncer_key_file, variable("DILOCO_SYNCER_KEY_FILE"))),
+        light.link_target(path("key_file", key_file, launch.this_launch().key_file)),
+        light.link_target(path("syncer_key_file", syncer_key_file, launch.this_launch().syncer_key_file)),
     )
 
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import Event, report
 
 _T = TypeVar("_T")
 
@@ -63,7 +63,7 @@ def with_code(code: str, error: Exception) -> Exception:
 
 def refused(code: str, text: str) -> Exception:
     """Returns the ValueError with which a learner refuses to go on, and tells a launcher not to restart it."""
-    report("refused")
+    report(Event.REFUSED)
     return with_code(code, ValueError(coded(code, text)))
 
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 import sys
 
-from diloco._base.config import GPUS_VARIABLE, variable
 from diloco._base.errors import log_warning
+from diloco._base.launch import this_launch
 
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def of_learner() -> list[str]:
     """Returns the GPUs that the launcher has given to this learner on this host."""
-    return _listed(variable(GPUS_VARIABLE))
+    return _listed(this_launch().gpus)
 
 
 def are_in_use() -> bool:

@@ -1,36 +1,64 @@
 """Under `diloco launch`, a rank tells the launcher's process on its host how far it has come.
 
-Each report is a line "PID WORD DETAIL" in a named pipe, which keeps their order and works on a full disk.
+Each report is one line in a named pipe, which keeps their order and works on a full disk.
 """
 
 from __future__ import annotations
 
 import ctypes
+import enum
 import os
 import threading
 import time
 from contextlib import suppress
 from functools import cache
-from typing import Literal
+from typing import NamedTuple
 
-PIPE_VARIABLE = "LEARNER_REPORTS"
+from diloco._base.launch import this_launch
+
 _PULSE_S = 0.5
 _semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the thread, which a forked child lacks.
 
-# "waits" says that a transfer which the rank waits for is making progress, and "halts" that it gives up a step.
-# "left" says that all ranks have left the training loop, and "undelivered" that no syncer took the last work.
-# "refused" says that the script would spoil the model, which a restart would not change.
-Word = Literal[
-    "trains", "finished", "left", "undelivered", "spent", "stopped", "halts", "closes", "closed", "pulse", "waits",
-    "refused",
-]  # fmt: skip
+
+class Event(enum.StrEnum):
+    TRAINS = enum.auto()  # The learner has made its first step.
+    PULSE = enum.auto()  # The main thread has run Python again.
+    WAITS = enum.auto()  # A transfer that the rank waits for is making progress.
+    LEFT = enum.auto()  # All ranks have left the training loop.
+    FINISHED = enum.auto()  # The script has closed the learner of its own accord.
+    SPENT = enum.auto()  # The learner has seen that the budget is spent.
+    STOPPED = enum.auto()  # It was drained.
+    HALTS = enum.auto()  # It gives up the step under way.
+    CLOSES = enum.auto()  # It delivers its work and stores its state.
+    CLOSED = enum.auto()
+    UNDELIVERED = enum.auto()  # No syncer took its last work.
+    REFUSED = enum.auto()  # The script would spoil the model, which a restart would not change.
+    ENDED = enum.auto()  # The rank's process has ended. Its witness in `node/tied.py` reports that.
+    SIGNALLED = enum.auto()  # The launcher's process on this host has got a signal that stops it.
 
 
-def report(word: Word, learner: object = None) -> None:
-    if pipe := os.environ.get(PIPE_VARIABLE):
+class RankReport(NamedTuple):
+    """For ENDED, `who` is a rank and `detail` its return code. Otherwise they are a process and its learner."""
+
+    event: Event
+    who: int = 0
+    detail: int = 0
+
+    def line(self) -> bytes:
+        return f"{self.who} {self.event} {self.detail}\n".encode()
+
+    @classmethod
+    def of_line(cls, line: bytes) -> RankReport:
+        """Raises ValueError for a line that is no report."""
+        who, event, detail = line.decode().split()
+        return cls(Event(event), int(who), int(detail))
+
+
+def report(event: Event, learner: object = None) -> None:
+    if pipe := this_launch().reports:
         with suppress(OSError), open(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK), "wb", buffering=0) as file:
-            file.write(f"{os.getpid()} {word} {id(learner)}\n".encode())
-        if word == "trains":
+            file.write(RankReport(event, os.getpid(), id(learner)).line())
+        if event is Event.TRAINS:
             _start_pulse()
 
 
@@ -47,7 +75,7 @@ def _pulse() -> None:
     libc = ctypes.CDLL(None)
     libc.sem_init(_semaphore, 0, 0)
     while True:
-        report("pulse")
+        report(Event.PULSE)
         time.sleep(_PULSE_S)
         if ctypes.pythonapi.Py_AddPendingCall(libc.sem_post, _semaphore) == 0:
             libc.sem_wait(_semaphore)

@@ -33,17 +33,34 @@ def ask(
     """Asks all shards for their status at once, except those whose answers are `known`.
 
     Raises ValueError if the list is not that of one run, and ConnectionError if no shard answers, or with `need_all` if
-    one does not. A shard that refuses the caller tells more than a silent one, so its code is preferred.
+    one does not.
     """
     shards, known = dict(enumerate(addresses(syncer))), known or {}
     calls = {at: started(partial(light.query_status, shards[at], timeout_s, keys)) for at in shards.keys() - known}
     answers = [known[at] if at in known else _answer(address, calls[at]) for at, address in shards.items()]
     check(answers)
-    failed = [(index, answer) for index, answer in enumerate(answers) if answer.error]
-    if len(failed) == len(answers) or (failed and need_all):
-        index, (_, _, error, code) = min(failed, key=lambda one: one[1].code == "no-answer")
-        raise with_code(code, ConnectionError(f"shard {index}: {error}" if len(answers) > 1 else error))
+    check_answered([(answer.error, answer.code) for answer in answers], need_all=need_all)
     return answers
+
+
+def check_answered(errors: Sequence[tuple[str, str]], *, need_all: bool) -> None:
+    """Takes each shard's error and its code, and raises ConnectionError if too few have answered.
+
+    A shard that refuses the caller tells more than a silent one, so its code is preferred.
+    """
+    failed = [(index, error, code) for index, (error, code) in enumerate(errors) if error]
+    if len(failed) == len(errors) or (failed and need_all):
+        index, error, code = min(failed, key=lambda one: one[2] == "no-answer")
+        raise with_code(code, ConnectionError(f"shard {index}: {error}" if len(errors) > 1 else error))
+
+
+def check_place(address: str, own: tuple[int, int], listed: tuple[int, int]) -> None:
+    """Raises ValueError unless a shard's own index and count are those of its place in the list."""
+    if own != listed:
+        raise ValueError(
+            f"{address} is shard {own[0]} of {own[1]}, and stands for shard {listed[0]} of {listed[1]} in this list; "
+            f"expected the addresses of all {own[1]} shards in order, separated by commas"
+        )
 
 
 def _answer(address: str, call: Future[str]) -> Answer:
@@ -57,12 +74,7 @@ def check(answers: Sequence[Answer]) -> None:
     """Raises ValueError for the first shard that is out of place or of another run."""
     here = [(index, answer) for index, answer in enumerate(answers) if answer.status]
     for index, (address, status, *_) in here:
-        own, count = status["shard"]
-        if (own, count) != (index, len(answers)):
-            raise ValueError(
-                f"{address} is shard {own} of {count}, and stands for shard {index} of {len(answers)} in this list; "
-                f"expected the addresses of all {count} shards in order, separated by commas"
-            )
+        check_place(address, tuple(status["shard"]), (index, len(answers)))
     for index, answer in here[1:]:
         if why := _why_foreign(here[0][1].status, answer.status):
             raise ValueError(

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diloco._base import config
+from diloco._base.launch import this_launch
 from diloco._checkpoint.atomic import replace_text
 
 RECEIVED = "received"  # While this folder exists, it has the extra files, and learners may send new ones into it.
@@ -60,7 +61,7 @@ class RunDirectory:
     @property
     def is_of_a_joined_site(self) -> bool:
         """Whether this directory, which a learner was given, belongs to a joined site."""
-        return self == RunDirectory(self.path.parent).of_timeline(config.variable("DILOCO_RUN_ID"))
+        return self == RunDirectory(self.path.parent).of_timeline(this_launch().run_id)
 
     @property
     def weights(self) -> Path:
@@ -226,5 +227,5 @@ class RunDirectory:
 
 def of_this_learner() -> RunDirectory | None:
     """Returns the run's directory, if `diloco launch` has started this process with access to it."""
-    given = config.variable("DILOCO_RUN_DIR")
+    given = this_launch().run_dir
     return RunDirectory(Path(given)) if given else None

@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import AllgatherOptions
 from diloco._base.config import launched
 from diloco._base.errors import logger, with_code
 from diloco._base.patience import PAUSE_S, WHILE_PROGRESSING_S
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import Event, report
 from diloco._learner import exit
 from diloco._learner.halting import halt_together
 from diloco._learner.late_load import LateLoads
@@ -54,9 +54,9 @@ class Closing:
         with exit.closing(), ExitStack() as afterwards:  # It runs in reverse order.
             if not self._session.closed:
                 if self._session.syncer and "[refused-loss]" in self._session.native.refusal():
-                    report("refused")
-                report("closes", self._session)
-                afterwards.callback(report, "closed", self._session)
+                    report(Event.REFUSED)
+                report(Event.CLOSES, self._session)
+                afterwards.callback(report, Event.CLOSED, self._session)
                 if self.keeper:
                     afterwards.callback(self.keeper.close)
                 afterwards.callback(self._store_state)
@@ -76,7 +76,7 @@ class Closing:
         freely = not (session.closed or sys.exc_info()[1] or self._leave_within_s is not None)
         tells = freely and launched() and not self.budget_is_spent()
         if tells and (finish or (session.progress.steps and not session.budget()[1])):
-            report("finished", session)
+            report(Event.FINISHED, session)
         self.close(flush_s, finish)
         # A wrong count may end the script's loop before a step can raise.
         if freely and finish and session.syncer and "[refused-tokens]" in (refusal := session.native.refusal()):
@@ -86,7 +86,7 @@ class Closing:
         """Returns whether the budget is spent. What a script does once it knows that is no hang."""
         tokens, budget = self._session.budget()
         if spent := 0 < budget <= tokens:
-            report("spent")
+            report(Event.SPENT)
         return spent
 
     def leave(self, within_s: float) -> None:
@@ -116,7 +116,7 @@ class Closing:
         session = self._session
         if session.ranks.rank == 0 and session.progress.steps and not session.closed:
             if launched():
-                report("halts", session)
+                report(Event.HALTS, session)
             else:
                 logger.info("[%s] it stops without finishing the step under way", session.learner_id)
 
@@ -147,7 +147,7 @@ class Closing:
             while session.readers.unsent_reports and not _is_away(session):
                 session.readers.unsent_reports.popitem()[1]()
         if session.syncer and session.ranks.rank == 0 and _is_away(session) and _has_much_unmerged(session):
-            report("undelivered")
+            report(Event.UNDELIVERED)
         stays, follows_progress = finish and self._leave_within_s is None, flush_s == WHILE_PROGRESSING_S
         if finish:
             flush_s = _REST_S if follows_progress else max(_GOODBYE_S, flush_s - (time.perf_counter() - start))

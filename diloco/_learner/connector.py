@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from diloco._base import config, shard_status
+from diloco._base import config, run_state
 from diloco._base.arguments import address, path, seconds, text
+from diloco._base.launch import this_launch
 from diloco._base.patience import RECOVERY_S
 from diloco._learner.closing import EXIT_FLUSH_S
 from diloco._learner.default_id import default_learner_id
@@ -21,25 +22,26 @@ SPLIT_FROM_BYTES = 8e9  # of host memory. Split ranks cannot halt in mid-step, s
 
 
 class Connector:
-    """It checks the options and reads the environment once, so that it can connect again later."""
+    """It checks the options and reads the launch's description once, so that it can connect again later."""
 
     def __init__(self, selection: Selection, options: LearnerOptions, *, has_optimizer: bool) -> None:
         self._model, parameters = selection
+        launch = this_launch()
         self.parameters = list(parameters)  # without those that are added later
         self._options, self._has_optimizer = options, has_optimizer
         self.keys = config.key_files(options.key_file, options.syncer_key_file)
         self._give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)
-        self._ledger_dir = path("ledger_dir", options.ledger_dir, config.variable("DILOCO_LEDGER_DIR"))
+        self._ledger_dir = path("ledger_dir", options.ledger_dir, launch.ledger_dir)
         texts = config.environment_settings() | config.setting_texts(options.settings, "a learner", OPTIONS)
         from_environment = texts.pop("run_id", "")
         named = None if options.run_id is None else text("run_id", options.run_id)
-        self._run_id = config.argument(named, "DILOCO_RUN_ID", from_environment)
-        self._timeline, self._launched = config.variable("DILOCO_TIMELINE"), config.launched()
+        self._run_id = config.argument(named, "run_id", from_environment)
+        self._timeline, self._launched = launch.run_id if launch.site else "", launch.is_launched
         self.ring = RingOptions(texts, options.device_kernels)
-        self.syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
-        unnamed = options.learner_id is None and not config.variable("DILOCO_LEARNER_ID")
+        self.syncer = address("syncer", config.argument(options.syncer, "syncer", config.DEFAULT_SYNCER))
+        unnamed = options.learner_id is None and not launch.learner_id
         default_id = default_learner_id(self.syncer) if unnamed else ""
-        self.name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
+        self.name = text("learner_id", config.argument(options.learner_id, "learner_id", default_id))
         for switch in ("split_replicas", "device_kernels"):
             if not isinstance(value := getattr(options, switch), bool) and (switch, value) != ("split_replicas", None):
                 raise TypeError(f"{switch}: expected True or False, got {value!r}")
@@ -69,8 +71,8 @@ class Connector:
         saved = (ranks - 1) * 4 * sum(parameter.tensor.numel() for parameter in self.parameters)
         if self._launched and saved >= SPLIT_FROM_BYTES:
             with suppress(ConnectionError):
-                status = shard_status.joined(shard_status.ask(self.syncer, RECOVERY_S, self.keys, need_all=False))
-                return bool(status["settings"]["error_feedback"] == "false")  # which refuses split ranks
+                run = run_state.ask(self.syncer, RECOVERY_S, self.keys, need_all=False)
+                return not run.first.error_feedback  # which refuses split ranks
         return False
 
     def native(

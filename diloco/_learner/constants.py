@@ -142,6 +142,6 @@ def _of_run(session: Session, has_weights: bool) -> tuple[list[str], dict[str, s
 def _has_merged(session: Session) -> bool:
     """Asks the syncer whether all fragments are trained, for a learner whose first weights are on their way."""
     try:
-        return all(fragment["version"][1] for fragment in session.status()["fragments"])
+        return all(outer_steps for _, outer_steps in session.run_state().versions.values())
     except (ConnectionError, ValueError):
         return True

@@ -50,11 +50,11 @@ def _has_trained_apart(session: Session) -> bool:
     The core drops such work too, but the global weights may reach it before it has heard of all the steps.
     """
     try:
-        status = session.status()
+        run = session.run_state()
     except ConnectionError:
         return False
-    has_merged = any(fragment["version"][1] for fragment in status["fragments"])
-    return has_merged and session.progress.crossed.steps > int(status["settings"]["sync_every"])
+    has_merged = any(outer_steps for _, outer_steps in run.versions.values())
+    return has_merged and session.progress.crossed.steps > run.first.sync_every
 
 
 @contextmanager

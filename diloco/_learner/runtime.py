@@ -11,11 +11,12 @@ from typing import Any, NamedTuple, NoReturn
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._base.config import launched, variable
+from diloco._base.config import launched
 from diloco._base.errors import logger, name_list
+from diloco._base.launch import this_launch
 from diloco._base.light import light
 from diloco._base.patience import RECOVERY_S
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import Event, report
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner import exit
 from diloco._learner.closing import Closing
@@ -98,7 +99,7 @@ class Runtime:
         if donor and (run := of_this_learner()):
             if run.is_of_a_joined_site:
                 self.closing.keeper = SiteCopyKeeper(session, replica, donor, run)
-            elif variable("DILOCO_SITE") and "," in session.syncer:  # Other sites may come to host shards.
+            elif this_launch().site and "," in session.syncer:  # Other sites may come to host shards.
                 self.closing.keeper = LastCopyKeeper(session, replica, run)
         self.completed_sync = self.is_mid_step = self.may_lack_weights = False
         self.starting_over, self.expects_steps = StartingOver(session, replica.state), True
@@ -216,7 +217,7 @@ class Runtime:
     def _before_first_step(self) -> None:
         session = self.session
         refuse_claimed(parameter.in_model for parameter in self.replica.parameters)
-        report("trains", session)
+        report(Event.TRAINS, session)
         self._placement.warn_of_idle_gpus()
         if session.syncer and not session.closed:
             if self.may_lack_weights:
@@ -335,7 +336,7 @@ class Runtime:
 
     def _leave_on_request(self, within_s: float) -> NoReturn:
         if not self.closing.budget_is_spent():
-            report("stopped", self.session)
+            report(Event.STOPPED, self.session)
         self.closing.leave(within_s)
         who = "diloco launch or `diloco ctl drain`" if launched() else "`diloco ctl drain`"
         who += " or SIGTERM to another rank" if self.session.ranks.size > 1 else ""

@@ -9,12 +9,12 @@ from torch import nn
 from diloco._base.arguments import seconds
 from diloco._base.display.waiting import WaitLine
 from diloco._base.patience import PAUSE_S, Patience
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import Event, report
 from diloco._loop.handle import LearnerHandle, Wrapper
 from diloco._loop.plan import Plan
 from diloco._model.dtensor import reshard
 
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 10.0  # between two requests for the status, which may cross a slow link
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 10.0  # between two requests for the run's state, which may cross a slow link
 
 
 def checked_limit(finish_s: float | None) -> float | None:
@@ -50,17 +50,17 @@ def _wait_for_the_others(learner: LearnerHandle) -> None:
 
     def they_train() -> bool:
         try:
-            status = learner.status()
+            run = learner.run_state()
         except ConnectionError:
             return False
-        others = [row for row in status["learners"] if row["id"] != learner.learner_id and row["state"] != "gone"]
-        late = [row["id"] for row in others if row["step"] and not row["finished"]]
+        others = [one for one in run.learners.values() if one.id != learner.learner_id and one.connected]
+        late = [one.id for one in others if one.step and not one.delivered]
         line.show()
-        if late and not patience.lasts(time.monotonic(), late, max(row["step_s"] for row in others)):
+        if late and not patience.lasts(time.monotonic(), late, max(one.step_s for one in others)):
             learner.warn("finished-late", f"'{late[0]}' still trains, so what this script saves lacks its last steps")
             return False
-        report("waits")
-        return bool(late) and status["mode"] != "lockstep"  # where they would wait for this one
+        report(Event.WAITS)
+        return bool(late) and not run.first.lockstep  # where they would wait for this one
 
     pause_s = _FIRST_PAUSE_S
     while learner.ranks.of_leader(they_train):

@@ -6,9 +6,10 @@ import math
 import time
 from contextlib import suppress
 
-from diloco._base.config import LOCKSTEP_VARIABLE, variable
+from diloco._base.config import variable
 from diloco._base.display.waiting import WaitLine
-from diloco._base.rank_reports import report
+from diloco._base.launch import this_launch
+from diloco._base.rank_reports import Event, report
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import leads_site, site_directory
 
@@ -43,7 +44,7 @@ class FirstLearner:
 
     def wait_if_ahead(self, epoch: float, learner: LearnerHandle) -> None:
         """Pauses if that is due. All ranks call it together after a step, with the epochs that the run has read."""
-        if leads_site() or variable(LOCKSTEP_VARIABLE):
+        if leads_site() or this_launch().lockstep:
             return
         if int(epoch) > self._number:
             self._look_at = min(self._look_at, epoch + _HEAD_START)
@@ -58,7 +59,7 @@ class FirstLearner:
             if all(learner.ranks.gather(time.monotonic() > asked_at + _DONOR_STEP_S)):
                 return  # A donor needs steps to adopt the run's weights, and to collect state that its ranks divide.
             line.show()
-            report("waits")
+            report(Event.WAITS)
             time.sleep(_ASK_EVERY_S)
         self._look_at = math.inf
 

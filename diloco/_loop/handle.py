@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any, Protocol
 
 from diloco._base.around import around
+from diloco._base.run_state import RunState
 from diloco._learner.parts.ranks import Ranks as Ranks
 from diloco._learner.parts.trained import earlier_tokens
 from diloco._learner.recovery.save import Copies as Copies
@@ -91,6 +92,10 @@ class LearnerHandle:
     def status(self) -> dict[str, Any]:
         """Asks the syncer for the run's status. Raises ConnectionError if it does not answer."""
         return self._session.status()
+
+    def run_state(self) -> RunState:
+        """Asks the shards for their typed state. Raises ConnectionError if one does not answer."""
+        return self._session.run_state()
 
     def stop_early(self) -> None:
         """Tells all learners that the script has ended the run. It does not wait, and only rank 0's call counts."""

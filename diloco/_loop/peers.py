@@ -5,18 +5,19 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from diloco._base import shard_status
-from diloco._base.config import JOINED_VARIABLE, key_files, launched, variable
+from diloco._base import run_state
+from diloco._base.config import key_files, launched
+from diloco._base.launch import this_launch
 from diloco._base.patience import RECOVERY_S
+from diloco._C_light import DatasetState
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._loop.handle import LearnerHandle
 
 
 def site_directory() -> RunDirectory:
     """Returns the directory that has the folders of this site's learners. Without the launcher, none can be written."""
-    own = variable("DILOCO_LEARNER_DIR")
+    own = this_launch().learner_dir
     return RunDirectory(Path(own).parents[1] if own else Path(os.devnull))
 
 
@@ -32,20 +33,21 @@ def mark_finished() -> None:
         site_directory().unfinished_script.unlink()
 
 
-def data_of_run() -> list[dict[str, Any]]:
+def data_of_run() -> tuple[DatasetState, ...]:
     """Asks the syncer for its records of datasets. It needs no learner."""
-    answers = shard_status.ask(variable("DILOCO_SYNCER"), RECOVERY_S, key_files(None, None), need_all=True)
-    return list(shard_status.joined(answers).get("data", ()))
+    syncer, keys = this_launch().syncer, key_files(None, None)
+    return run_state.ask(syncer, RECOVERY_S, keys, need_all=True, with_datasets=True).first.datasets
 
 
 def leads_site() -> bool:
     """Returns whether this is the first learner of its site. One that no launcher has started is."""
-    return variable("DILOCO_SHARE").startswith("0/") or not variable("DILOCO_LEARNER_DIR")
+    launch = this_launch()
+    return launch.share.startswith("0/") or not launch.learner_dir
 
 
 def leads_run() -> bool:
     """Returns whether this is the first learner of the first site, which finishes last."""
-    return launched() and leads_site() and not variable(JOINED_VARIABLE)
+    return launched() and leads_site() and not this_launch().is_joined
 
 
 def is_next_in_line(learner: LearnerHandle) -> bool:
@@ -53,8 +55,9 @@ def is_next_in_line(learner: LearnerHandle) -> bool:
     stem, _, index = learner.learner_id.rpartition("-")
     earlier = {f"{stem}-{one}" for one in range(int(index))}
     with suppress(OSError, ValueError):
-        rows = learner.status()["learners"]
-        return all(row["state"] == "gone" and not row["finished"] for row in rows if row["id"] in earlier)
+        return not any(
+            one.connected or one.delivered for one in learner.run_state().learners.values() if one.id in earlier
+        )
     return False
 
 

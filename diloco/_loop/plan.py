@@ -11,9 +11,9 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from diloco._base.config import variable
+from diloco._base.launch import this_launch
+from diloco._C_light import DataOrigin
 from diloco._checkpoint.run_directory import of_this_learner
-from diloco._learner.data.origin import Origin
 from diloco._learner.data.spans import Spans
 from diloco._learner.data.stream_traits import files_of, node_of
 from diloco._loop.attendance import Attendance
@@ -36,8 +36,10 @@ def share_for(dataset: Any) -> LoaderShare:
     if not isinstance(dataset, IterableDataset):
         return "lease"
     order = f"{files_of(dataset)} files"
-    places = (at for one in data_of_run() if one["order"].startswith(order) for at, *_ in one["places"])
-    return share() if node_of(dataset) is not None or any(at >> 32 for at in places) else "lease"
+    has_shares = node_of(dataset) is not None or any(
+        one.order == order and one.has_fixed_shares for one in data_of_run()
+    )
+    return share() if has_shares else "lease"
 
 
 def batches_of(plain: Any, ranks: tuple[int, int]) -> Batches:
@@ -86,7 +88,7 @@ class Plan:
         self._epoch_of_held: int | None = None  # while a batch is read ahead
         self._endless = self._without_end()
         self.has_begun, self._first = False, FirstLearner()
-        begin_at(self.loader, Origin())
+        begin_at(self.loader, DataOrigin())
 
     def resume(self, epochs: float, steps: float) -> None:
         """Lets a new run begin where the script's checkpoint stands. Call it before the learner recovers.
@@ -100,7 +102,7 @@ class Plan:
             batches = epochs * self.per_epoch
         if self._has_resumed:
             samples = round(batches * self._samples / self._batches.repeats)
-            begin_at(self.loader, Origin(samples, batches / self._total))
+            begin_at(self.loader, DataOrigin(samples, batches / self._total))
 
     def begin(self, learner: LearnerHandle) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
@@ -214,7 +216,7 @@ class Plan:
     @property
     def stage(self) -> str:
         """A text that changes with the dataset and when the run goes back, but not when it is taken over."""
-        timeline, run = variable("DILOCO_RUN_ID").partition(".")[0], of_this_learner()  # Only --listen makes one.
+        timeline, run = this_launch().run_id.partition(".")[0], of_this_learner()  # Only --listen makes one.
         return f"{timeline or (run.returns() if run else '')} {description_of(self.loader)}"
 
     @property

@@ -14,8 +14,8 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from diloco._base.config import variable
 from diloco._base.errors import Advised
+from diloco._base.launch import this_launch
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import fixed_or_leased
 from diloco.data import ShareLoader
@@ -101,7 +101,7 @@ def _has_plain_order(loader: Any) -> bool:
 
 def refuse_equal_batches(where: str) -> None:
     """Raises ValueError if the launcher may start other learners. Call it for one that was given no `share`."""
-    if variable("DILOCO_SITE") or not variable("DILOCO_SHARE", "0/1").endswith("/1"):
+    if this_launch().site or this_launch().learners > 1:
         raise ValueError(
             "expected a share of the data for this learner, because learners with the same dataset and seed would "
             f"train on the same batches. Pass share=diloco.data.share() to {where}, or share=False if the learners' "

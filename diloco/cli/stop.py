@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from diloco._base import run_state
 from diloco._base.display.command import CommandError, exits
 from diloco._base.errors import coded
 from diloco._checkpoint.run_directory import RunDirectory
@@ -15,7 +16,8 @@ from diloco._launcher.core.ranks import CUT_SHORT
 from diloco._launcher.core.view import view_of
 from diloco._launcher.state.presence import ask_to_stop, await_result
 from diloco.cli import target
-from diloco.status import status
+
+_ANSWER_S = 5.0
 
 
 def _is_paused(out: Path) -> bool:
@@ -25,8 +27,8 @@ def _is_paused(out: Path) -> bool:
     """
     with suppress(ConnectionError, ValueError):
         syncer = target.find(str(out), None, None)
-        view = view_of(status(syncer.address, key_file=syncer.key_file, syncer_key_file=syncer.syncer_key_file))
-        return view.paused and bool(view.connected) and not (view.final or view.stopping)
+        view = view_of(run := run_state.ask(syncer.address, _ANSWER_S, syncer.keys, need_all=False))
+        return any(shard.paused for shard in run.shards) and bool(view.connected) and not (view.final or view.stopping)
     return False
 
 

@@ -35,14 +35,13 @@ std::string text_of_status(const InFrame& reply) {
   throw TransportError(fmt::format("expected a packed status of {} bytes, got something else", text.size()));
 }
 
-}  // namespace
-
-std::string query_status(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
+// Sends a request without a body, and returns the unpacked body of the reply.
+std::string query(const std::string& endpoint, const Header& request, MessageType answer, Seconds timeout, const KeyFiles& keys) {
   const TimePoint deadline = monotonic_now() + timeout;
   MonitorLine line(endpoint, deadline, keys);
-  line.send(Header{.type = MessageType::kStatus, .codec = kPackedChunk});
+  line.send(request);
   try {
-    if (const auto reply = line.next({MessageType::kStatusReply}, deadline)) return text_of_status(*reply);
+    if (const auto reply = line.next({answer}, deadline)) return text_of_status(*reply);
   } catch (const TransportError&) {
     throw_if_other_protocol(line.endpoint(), deadline, keys);
     throw;
@@ -51,19 +50,14 @@ std::string query_status(const std::string& endpoint, Seconds timeout, const Key
                                    line.endpoint()));
 }
 
-std::string give_order(const std::string& endpoint, Ctl order, Seconds timeout, const KeyFiles& keys) {
-  if (order.id.empty()) {
-    std::random_device random;
-    order.id = fmt::format("{:08x}{:08x}", random(), random());
-  }
+// Returns the text of the reply. `if_silent` completes the error for a missing one.
+std::string command(const std::string& endpoint, MessageType type, std::string body, Seconds timeout, const KeyFiles& keys,
+                    const std::string& if_silent) {
   const TimePoint deadline = monotonic_now() + timeout;
   MonitorLine line(endpoint, deadline, keys);
-  line.send(Header{.type = MessageType::kCtl}, encode(order));
+  line.send(Header{.type = type}, std::move(body));
   const auto answer = line.next({MessageType::kCtlReply, MessageType::kReject}, deadline);
-  if (!answer) {
-    throw TransportError(fmt::format("no answer within {:g} s from {}: the order may have been carried out; give it again with "
-                                     "id {}, which does nothing twice", timeout, line.endpoint(), order.id));
-  }
+  if (!answer) throw TransportError(fmt::format("no answer within {:g} s from {}{}", timeout, line.endpoint(), if_silent));
   std::string why;
   if (answer->header.type == MessageType::kReject) {
     const auto reject = decode_reject(answer->payload, &why);
@@ -73,6 +67,35 @@ std::string give_order(const std::string& endpoint, Ctl order, Seconds timeout, 
   if (!reply) throw TransportError(why);
   if (!reply->done) throw ConfigError(reply->text);
   return reply->text;
+}
+
+}  // namespace
+
+std::string query_status(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
+  return query(endpoint, {.type = MessageType::kStatus, .codec = kPackedChunk}, MessageType::kStatusReply, timeout, keys);
+}
+
+std::pair<control::ShardState, std::size_t> query_state(const std::string& endpoint, bool with_datasets, Seconds timeout,
+                                                        const KeyFiles& keys) {
+  const Header request{.type = MessageType::kState, .flags = with_datasets ? kStateDatasets : std::uint8_t{0}};
+  const std::string body = query(endpoint, request, MessageType::kStateReply, timeout, keys);
+  std::string why;
+  auto state = control::decode_shard_state(std::as_bytes(std::span(body)), &why);
+  if (!state) throw TransportError(why);
+  return {*std::move(state), body.size()};
+}
+
+void send_site_message(const std::string& endpoint, const control::SiteMessage& message, Seconds timeout, const KeyFiles& keys) {
+  command(endpoint, MessageType::kSite, encode(message), timeout, keys, "");
+}
+
+std::string give_order(const std::string& endpoint, Ctl order, Seconds timeout, const KeyFiles& keys) {
+  if (order.id.empty()) {
+    std::random_device random;
+    order.id = fmt::format("{:08x}{:08x}", random(), random());
+  }
+  return command(endpoint, MessageType::kCtl, encode(order), timeout, keys,
+                 fmt::format(": the order may have been carried out; give it again with id {}, which does nothing twice", order.id));
 }
 
 }  // namespace diloco

@@ -29,6 +29,7 @@ const Layout& SyncerCore::layout() const {
   return layout ? *layout : none;
 }
 std::uint64_t SyncerCore::epoch() const { return impl_->tables.context.epoch(); }
+bool SyncerCore::is_paused() const { return impl_->tables.context.paused(); }
 std::map<std::string, std::string> SyncerCore::ordered_settings() const { return impl_->machine.ordered_settings(); }
 std::string SyncerCore::data_records() const { return impl_->machine.data_records(); }
 void SyncerCore::recall_figures(const FigureReport& earlier) { impl_->machine.recall_figures(earlier); }

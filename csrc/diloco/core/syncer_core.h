@@ -151,6 +151,7 @@ class SyncerCore {
   const Plan& plan() const;  // of all shards
   const Layout& layout() const;
   std::uint64_t epoch() const;
+  bool is_paused() const;
   std::map<std::string, std::string> ordered_settings() const;  // those that orders have changed, as they are now
   std::string data_records() const;                             // for SavedRun::data
   std::uint64_t payload_bytes_held() const;

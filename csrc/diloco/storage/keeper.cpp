@@ -15,6 +15,7 @@
 #include "diloco/base/clock.h"
 #include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
+#include "diloco/wire/control_messages.h"
 
 namespace diloco {
 namespace {
@@ -250,6 +251,13 @@ void Keeper::say_budget(const RunModel& model, std::uint32_t shard) {
 bool Keeper::failing() const {
   const std::lock_guard lock(mutex_);
   return !error_.empty();
+}
+
+void Keeper::add_to(control::ShardState& state) const {
+  const std::lock_guard lock(mutex_);
+  state.storing = !waiting_.empty() || !held_.empty() || writing_;
+  state.storage_error = error_;
+  state.rounds_wait = durability_ == Durability::kMerge && !error_.empty();
 }
 
 std::string Keeper::status_json() const {

@@ -23,6 +23,9 @@
 #include "diloco/storage/state_directory.h"
 
 namespace diloco {
+namespace control {
+struct ShardState;
+}
 
 class Keeper {
  public:
@@ -49,6 +52,7 @@ class Keeper {
   void rescue(const std::vector<std::string>& folders, const Settings& settings);
   // `storage` of `diloco status`, as JSON text.
   std::string status_json() const;
+  void add_to(control::ShardState& state) const;
   bool failing() const;  // the last write did not succeed
 
  private:

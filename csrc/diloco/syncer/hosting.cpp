@@ -41,25 +41,31 @@ HostingGate::HostingGate(HostingOptions options, const std::string& key_file) : 
 std::optional<OutFrame> HostingGate::intercept(const InFrame& frame, Seconds now) {
   if (!options_.is_active() || is_for_files(frame)) return std::nullopt;
   const MessageType type = frame.header.type;
-  if (!options_.parked && type == MessageType::kCtl) return take_permit(frame, now);
-  if (!options_.parked && (permitted_until_ || type == MessageType::kStatus)) return std::nullopt;
+  if (!options_.parked && type == MessageType::kSite) return take_lease(frame, now);
+  const bool needs_no_lease = type == MessageType::kStatus || type == MessageType::kState || type == MessageType::kCtl;
+  if (!options_.parked && (leased_until_ || needs_no_lease)) return std::nullopt;
   return frame_with(MessageType::kReject, encode(Reject{kMoved, place_}));
 }
 
-// A permit names a time of this machine's clock, which the first site has read in a status. So no delay on its way can lengthen it.
-std::optional<OutFrame> HostingGate::take_permit(const InFrame& frame, Seconds now) {
-  std::string why;
-  const auto order = decode_ctl(frame.payload, &why);
-  if (!order || order->order != Order::kPermit || frame.admitted_as != kOperator || order->text != options_.term) return std::nullopt;
-  const bool is_in_time = order->within_s > now;
-  if (is_in_time) permitted_until_ = std::max(permitted_until_.value_or(0.0), order->within_s);
-  return frame_with(MessageType::kCtlReply, encode(CtlReply{is_in_time, is_in_time ? "this shard may merge" : "the permit has expired"}));
+// A lease names a time of this machine's clock, which the first site has read in this shard's state. So no delay can lengthen it.
+std::optional<OutFrame> HostingGate::take_lease(const InFrame& frame, Seconds now) {
+  const auto given = control::decode_site_message(frame.payload, nullptr).value_or(control::SiteMessage{}).lease;
+  if (!given || frame.admitted_as != kOperator || given->assignment != options_.assignment) return std::nullopt;
+  const bool is_in_time = given->until_s > now;
+  if (is_in_time) leased_until_ = std::max(leased_until_.value_or(0.0), given->until_s);
+  return frame_with(MessageType::kCtlReply, encode(CtlReply{is_in_time, is_in_time ? "this shard may merge" : "the lease has expired"}));
+}
+
+std::optional<control::LeaseState> HostingGate::lease(Seconds now) const {
+  if (!options_.assignment) return std::nullopt;
+  return control::LeaseState{*options_.assignment, now, leased_until_.value_or(now) - now};
 }
 
 std::string HostingGate::completed(const std::string& status, Seconds now) const {
-  if (options_.term.empty()) return status;
+  const auto held = lease(now);
+  if (!held) return status;
   auto fields = nlohmann::json::parse(status);
-  fields["hosted"] = {{"term", options_.term}, {"clock_s", now}, {"permit_s", permitted_until_.value_or(now) - now}};
+  fields["hosted"] = {{"term", held->assignment.name()}, {"clock_s", held->clock_s}, {"permit_s", held->remaining_s}};
   return fields.dump();
 }
 

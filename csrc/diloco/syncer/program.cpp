@@ -45,8 +45,7 @@ constexpr int kNoSignal = 0;
 const std::vector<std::string> kOtherVariables = {
     "DILOCO_BUILD_DIR", "DILOCO_KEY_FILE", "DILOCO_LEARNER_ID", "DILOCO_LEDGER_DIR", "DILOCO_LOG_LEVEL",
     "DILOCO_SANITIZE",  "DILOCO_SOAK",     "DILOCO_SYNCER",     "DILOCO_SYNCER_KEY_FILE", "DILOCO_LEARNER_DIR",
-    "DILOCO_LAUNCHED",  "DILOCO_SHARE",    "DILOCO_RUN_DIR",    "DILOCO_SITE",       "DILOCO_TIMELINE",
-    "DILOCO_AWAIT_WEIGHTS", "DILOCO_PROXY_PASSWORD"};
+    "DILOCO_LAUNCH",    "DILOCO_SHARE",    "DILOCO_AWAIT_WEIGHTS", "DILOCO_PROXY_PASSWORD"};
 const std::vector<std::string> kLevels = {"debug", "info", "warning", "error"};
 
 struct Arguments {
@@ -209,11 +208,15 @@ void describe(CLI::App& app, Arguments& arguments) {
       ->type_name(fmt::format("{}", fmt::join(kLevels, "|")))
       ->transform(CLI::IsMember(kLevels, CLI::ignore_case));
   app.add_flag("--die-with-parent", arguments.die_with_parent, "Shut down, as after SIGTERM, when the parent process exits");
-  // The launcher alone gives these five, so --help leaves them out.
+  // The launcher alone gives these, so --help leaves them out.
+  app.add_flag("--launched", syncer.launched)->group("");
+  app.add_option("--site", syncer.site)->group("");
+  app.add_option("--timeline", syncer.timeline)->group("");
   app.add_flag("--parked", syncer.hosting.parked)->group("");
   app.add_option("--moved-to", syncer.hosting.moved_to)->group("");
   app.add_option("--host-key-file", syncer.hosting.host_key_file)->group("");
-  app.add_option("--hosted", syncer.hosting.term)->group("");
+  const auto assign = [&syncer](const std::string& name) { syncer.hosting.assignment = control::Assignment::named(name); };
+  app.add_option_function<std::string>("--hosted", assign)->group("");
   app.add_option("--spare-dir", syncer.hosting.spare_dirs)->group("");
   app.set_version_flag("--version", fmt::format("diloco {}, protocol {}, libzmq {}", kVersion, kProtocolVersion,
                                                 zmq_version_text()),
@@ -254,9 +257,6 @@ void resolve(Arguments& arguments) {
   apply_environment(settings, variables, kOtherVariables);
   for (const auto& [name, value] : arguments.settings) settings.set(name, value);
   complete_settings(arguments.syncer);
-  if (variables.contains("DILOCO_TIMELINE")) arguments.syncer.timeline = variables.at("DILOCO_TIMELINE");
-  if (variables.contains("DILOCO_SITE")) arguments.syncer.site = variables.at("DILOCO_SITE");
-  arguments.syncer.launched = variables.contains("DILOCO_LAUNCHED") && variables.at("DILOCO_LAUNCHED") == "1";
   if (const auto given = variables.find("DILOCO_AWAIT_WEIGHTS"); given != variables.end() && !given->second.empty()) {
     if (given->second != "0" && given->second != "1") {
       throw ConfigError(fmt::format("DILOCO_AWAIT_WEIGHTS is '{}'; expected 1, or 0 to let a new run begin", given->second));
@@ -290,7 +290,8 @@ std::function<std::string()> status_of_host(const SyncerOptions& options) {
 }
 
 int serve(Arguments arguments) {
-  second_signal_ends = !arguments.syncer.launched;
+  const bool is_launched = arguments.syncer.launched;
+  second_signal_ends = !is_launched;
   const SignalGuard signals;
   raise_open_files_limit();
   if (arguments.die_with_parent) {
@@ -301,7 +302,7 @@ int serve(Arguments arguments) {
   const Seconds shutdown_s = arguments.syncer.shutdown_s;
   const auto log = logger(arguments.log_level);
   arguments.syncer.log = log;
-  if (arguments.syncer.launched) arguments.syncer.restart = [&signals] { signals.raise_now(kNoSignal); };
+  if (is_launched) arguments.syncer.restart = [&signals] { signals.raise_now(kNoSignal); };
   watch::DashboardPort http = watch::open_dashboard_port(arguments.http, arguments.syncer.shard.count);
   const std::string endpoint_file = arguments.syncer.endpoint_file;
   if (http.server && !endpoint_file.empty()) write_endpoint_file(endpoint_file + ".http", http.server->url());
@@ -319,7 +320,9 @@ int serve(Arguments arguments) {
   }
   std::fflush(stdout);
   const int number = signals.wait();
-  if (number != kNoSignal) {
+  if (number == SIGINT && is_launched) {
+    log(LogLevel::kInfo, "the launcher ends the syncer");
+  } else if (number != kNoSignal) {
     log(LogLevel::kInfo, fmt::format("received {}{}", number == SIGINT ? "SIGINT" : number == SIGTERM ? "SIGTERM" : "its parent's death signal",
                                      second_signal_ends ? "; a second signal ends the syncer at once" : ""));
   }

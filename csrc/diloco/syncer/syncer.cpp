@@ -1,7 +1,6 @@
 #include "diloco/syncer/syncer.h"
 
 #include <fmt/format.h>
-#include <nlohmann/json.hpp>
 #include <pthread.h>
 #include <unistd.h>
 
@@ -47,7 +46,7 @@ namespace diloco {
 namespace {
 
 constexpr Seconds kStopSlack = 1.0;       // past the time stop() allows, the loop ends whatever the core says
-constexpr Seconds kPermitLook = 1.0;      // an idle hosted shard looks at its permit this often
+constexpr Seconds kLeaseLook = 1.0;       // an idle hosted shard looks at its lease this often
 constexpr std::uint64_t kControlBytes = 16 << 20;  // unsent beside chunks: a WELCOME is about as long as a HELLO
 
 std::string checked_bind(const SyncerOptions& options) {
@@ -249,15 +248,15 @@ struct Syncer::Impl {
     while (!stopped) {
       const Seconds wait = clock.begin_wait(core->next_deadline(), tick_served, slack);
       events.clear();
-      guarded("poll", [&] { transport->poll(options.hosting.term.empty() ? wait : std::min(wait, kPermitLook), &events); });
+      guarded("poll", [&] { transport->poll(options.hosting.assignment ? std::min(wait, kLeaseLook) : wait, &events); });
       clock.works(slack);
       if (gate.has_expired(time_since_boot())) {
-        end_without_permit();
+        end_without_lease();
         break;
       }
       for (TransportEvent& event : events) take(event);
       take_posted();
-      if (keeper) keeper->set_urgent(is_paused || core->parts_of_learners().empty());
+      if (keeper) keeper->set_urgent(core->is_paused() || core->parts_of_learners().empty());
       tick_served = clock.now() >= core->next_deadline();
       if (tick_served) handle(Tick{});
       if (monotonic_now() > force_stop_at && !stopped) {
@@ -306,8 +305,8 @@ struct Syncer::Impl {
   }
 
   // No open round is finished, because the first site may be about to start this shard itself.
-  void end_without_permit() {
-    log(LogLevel::kInfo, "the first site has not renewed this shard's permit, so it stores its state and exits");
+  void end_without_lease() {
+    log(LogLevel::kInfo, "the first site has not renewed this shard's lease, so it stores its state and exits");
     finish();
     if (options.restart) options.restart();
   }
@@ -332,7 +331,6 @@ struct Syncer::Impl {
   void store_orders() {
     if (!keeper) return;
     keeper->put_ordered(core->ordered_settings());
-    guarded("status", [&] { is_paused = nlohmann::json::parse(core->status_json(clock.now())).at("paused"); });
   }
 
   void take_posted() {
@@ -367,6 +365,7 @@ struct Syncer::Impl {
       frame.header.total = frame.body.size();
       if (frame.header.codec == kPackedChunk) frame.body = pack_text(frame.body);
     }
+    if (action.frame.header.type == MessageType::kStateReply) complete_state(action.frame);
     if (action.frame.header.type == MessageType::kWelcome) transport->set_max_peers(most_connections(core->parts_of_learners()));
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
@@ -457,6 +456,17 @@ struct Syncer::Impl {
     }
   }
 
+  // Adds what only the shell knows to the core's reply, and packs it.
+  void complete_state(OutFrame& reply) const {
+    control::ShardState state = control::decode_shard_state(reply.payload(), nullptr).value();
+    if (keeper) keeper->add_to(state);
+    state.lease = gate.lease(time_since_boot());
+    const std::string body = encode(state);
+    reply.header.total = body.size();
+    reply.header.codec = kPackedChunk;
+    reply.body = pack_text(body);
+  }
+
   std::string status_of(const std::string& core_json) {
     return complete_status(core_json, transport->counters(), storage_status(), capture.status_json(), buffers.idle_bytes(),
                            offload.status_json());
@@ -526,7 +536,6 @@ struct Syncer::Impl {
   EventLog event_log;
   Disk disk;
   std::unique_ptr<Keeper> keeper;              // null without a state directory
-  bool is_paused = false;                      // as of the last order
   Capture capture;
   Offload offload;
   std::unique_ptr<ServerTransport> transport;  // I/O thread, but for wake(), until `ended`

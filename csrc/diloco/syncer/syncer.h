@@ -44,7 +44,7 @@ struct SyncerOptions {
   // Given every log line (level, text), on the I/O thread; null = stderr in one line format.
   std::function<void(LogLevel, const std::string&)> log;
   // Called at most once, on the I/O thread, when only a new process can get the merge device back and the state is being stored, or when
-  // a hosted shard's permit has expired. It must not wait. Null where nothing would start that process.
+  // a hosted shard's lease has expired. It must not wait. Null where nothing would start that process.
   std::function<void()> restart;
 };
 

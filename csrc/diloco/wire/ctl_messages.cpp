@@ -6,14 +6,11 @@ namespace diloco {
 using namespace wire_detail;
 
 const char* order_name(Order order) {
-  static constexpr std::array kNames = {"set", "pause", "resume", "drain", "readmit", "stop", "finalise", "confirm", "post", "permit"};
-  static_assert(kNames.size() == static_cast<std::size_t>(kLastOrder) + 1);
-  return order <= kLastOrder ? kNames[static_cast<std::size_t>(order)] : "unknown";
+  static_assert(value_names(kLastOrder).size() == static_cast<std::size_t>(kLastOrder) + 1);
+  return order <= kLastOrder ? value_names(order)[static_cast<std::size_t>(order)] : "unknown";
 }
 
 namespace {
-
-constexpr std::size_t kMaxPost = 60 << 10;
 
 constexpr auto kCtlFields = [](auto& io, auto& m) {
   io.field("id", m.id, text_form(kMaxLearnerId));
@@ -22,10 +19,6 @@ constexpr auto kCtlFields = [](auto& io, auto& m) {
   io.field("settings", m.settings);
   io.field("learner", m.learner, text_form(kMaxLearnerId));
   io.field("within_s", m.within_s);
-  if (m.order == Order::kPost || m.order == Order::kPermit) io.field("text", m.text, text_form(kMaxPost));
-  if (m.order != Order::kConfirm) return;
-  io.field("weights", m.weights, text_form(kMaxName, true));
-  io.require(!m.weights.empty() && m.settings.empty(), "expected weights and no setting in a confirmation; give weights=TEXT");
 };
 
 constexpr auto kCtlReplyFields = [](auto& io, auto& m) {

@@ -189,6 +189,7 @@ class FieldWriter {
 class FieldReader {
  public:
   explicit FieldReader(const Map& map) : map_(map) {}
+  const Map& map() const { return map_; }
 
   template <class T, class... Named>
   void field(const char* key, T& value, const Named&... named) {

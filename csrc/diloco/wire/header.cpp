@@ -101,6 +101,9 @@ constexpr MessageInfo kMessages[] = {
     {MessageType::kLease, "LEASE", kMiB},
     {MessageType::kLeaseReply, "LEASE_REPLY", 4 * kMiB},  // a line per learner
     {MessageType::kFigures, "FIGURES", 64 * kKiB},
+    {MessageType::kState, "STATE", 0},
+    {MessageType::kStateReply, "STATE_REPLY", 32 * kMiB},
+    {MessageType::kSite, "SITE", 64 * kKiB},
 };
 
 MessageInfo info_of(MessageType type) {

@@ -49,7 +49,11 @@ enum class MessageType : std::uint8_t {
   kLease = 39,       // learner -> shard 0, on a connection of its own, msgpack Lease: samples for `incarnation` to read
   kLeaseReply = 40,  // the way back, msgpack LeaseGrant
   kFigures = 41,     // learner -> shard 0, on a connection of its own, msgpack FigureReport of `incarnation`; back: kCtlReply
+  kState = 42,       // launcher or learner -> syncer, header only: asks for what its decisions need; needs no HELLO
+  kStateReply = 43,  // the way back, msgpack control::ShardState as one zstd frame of `total` bytes
+  kSite = 44,        // launcher -> syncer, msgpack control::SiteMessage; needs no HELLO; back: kCtlReply
 };
+constexpr std::uint8_t kStateDatasets = 1;  // Header::flags of kState: the reply lists the run's datasets
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings
 constexpr std::uint8_t kProbeRefused = 2;  // reply: the body is a text, why; `offset` = ms until asking again makes sense

@@ -61,6 +61,8 @@ constexpr auto kLeaseFields = [](auto& io, auto& m) {
   io.field("samples", m.dataset.samples, uint_form(kLastPosition));
   io.field("order", m.dataset.order, text_form(kLongestLeaseText));
   io.field("kind", m.dataset.kind, enum_form(DatasetKind::kSequence));
+  io.field("origin_samples", m.dataset.origin.samples, uint_form(kLastPosition));
+  io.field("origin_progress", m.dataset.origin.progress);
   io.require(m.dataset.samples != 0, "samples is 0");
   io.field("tokens", m.tokens);
   io.field("want", m.want, uint_form(kLargestLease));

@@ -6,7 +6,7 @@
 #include <string>
 #include <vector>
 
-#include "diloco/wire/messages.h"
+#include "diloco/wire/control_messages.h"
 
 namespace diloco {
 
@@ -51,6 +51,7 @@ struct DatasetKey {
   std::uint64_t samples = 0;
   std::string order;
   DatasetKind kind = DatasetKind::kIndexed;
+  control::DataOrigin origin = {};
   bool operator==(const DatasetKey&) const = default;
 };
 

@@ -3,6 +3,7 @@
 // values, missing or mistyped keys; unknown extra keys are ignored.
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <map>
 #include <optional>
@@ -206,17 +207,16 @@ struct Verdict {
 
 // An operator's order to a running syncer. Each is complete by itself, so their sequence has no numbers; one that is repeated
 // because no answer came does nothing twice.
-enum class Order : std::uint8_t { kSet = 0, kPause, kResume, kDrain, kReadmit, kStop, kFinalise, kConfirm, kPost, kPermit };
-constexpr Order kLastOrder = Order::kPermit;
+enum class Order : std::uint8_t { kSet = 0, kPause, kResume, kDrain, kReadmit, kStop, kFinalise };
+constexpr Order kLastOrder = Order::kFinalise;
+constexpr auto value_names(Order) { return std::array{"set", "pause", "resume", "drain", "readmit", "stop", "finalise"}; }
 const char* order_name(Order order);
 struct Ctl {
   std::string id;  // of this order, 1..64 bytes of text; random from `diloco ctl`
   Order order = Order::kSet;
   std::map<std::string, std::string> settings;  // set: all of them or none
   std::string learner;                          // drain, readmit
-  Seconds within_s = 0.0;                       // drain: how long it may take to bring the rest of its work; permit: its end
-  std::string weights = {};                     // confirm: names the weights that the site has saved
-  std::string text = {};                        // post: what the status is to show for the sender; permit: the hosted shard's term
+  Seconds within_s = 0.0;                       // drain: how long it may take to bring the rest of its work
   bool operator==(const Ctl&) const = default;
 };
 struct CtlReply {

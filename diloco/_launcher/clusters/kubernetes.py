@@ -19,7 +19,6 @@ from diloco._base.display.command import CommandError
 from diloco._launcher.clusters import pods
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import (
-    OWN_VOLUME_VARIABLE,
     Placement,
     ShardHost,
     dialled_as,
@@ -255,8 +254,7 @@ def _learners(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
         went_back = options.keys / "went-back-to"
         folder = _OWN / f"from-{went_back.read_text()}" if went_back.exists() else _OWN
         for index, claim in enumerate(claims):
-            variables = variables_of_learner(options, index, address, SECRETS, None)
-            variables[OWN_VOLUME_VARIABLE] = str(folder).replace("$", "$$")
+            variables = variables_of_learner(options, index, address, SECRETS, None, str(folder).replace("$", "$$"))
             items.append(_learner_job(options, run, image, f"{run}-learner-{index}", 1, variables))
             pods.mount(items[-1]["spec"]["template"], "own", {"persistentVolumeClaim": {"claimName": claim}}, _OWN)
         return items

@@ -8,12 +8,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from diloco._base.config import OWN_SETTINGS
+from diloco._base.launch import Launch
 from diloco._launcher.clusters.cores import Cores
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.invitation import FIRST_SITE
 from diloco._launcher.sites.keys import LEARNER_FILES
-
-OWN_VOLUME_VARIABLE = "LEARNER_VOLUME"  # the folder for the files of a pod that does not share the run's directory
 
 
 @dataclass(frozen=True)
@@ -66,29 +65,31 @@ def dialled_as(node: str) -> str:
 
 
 def variables_of_learner(
-    options: LaunchOptions, index: int | str, syncer: str, keys: Path, out: Path | None
+    options: LaunchOptions, index: int | str, syncer: str, keys: Path, out: Path | None, volume: str = ""
 ) -> dict[str, str]:
-    """Returns a learner's environment. `out` is the run's directory, if the learner can reach it."""
-    variables = options.accelerate | {
-        "DILOCO_LAUNCHED": "1",
-        "DILOCO_SYNCER": syncer,
-        "DILOCO_LEARNER_ID": learner_name(index, options.site),
-        "DILOCO_SHARE": f"{index}/{options.learners}",
-    }
+    """Returns a learner's environment. `out` is the run's directory. A pod that cannot reach it has a `volume`."""
+    key_file, syncer_key_file = (str(keys / name) for name in LEARNER_FILES)
+    launch = Launch(
+        syncer,
+        learner_name(index, options.site),
+        key_file,
+        syncer_key_file,
+        share=f"{index}/{options.learners}",
+        is_launched=True,
+        site=(options.site or FIRST_SITE) if options.listen or options.join else "",
+        is_joined=bool(options.join),
+        run_dir=str(out or ""),
+        volume=volume,
+    )
     given = options.given_settings
-    variables |= {f"DILOCO_{name.upper()}": given[name] for name in OWN_SETTINGS if name in given}
-    if options.listen or options.join:
-        variables["DILOCO_SITE"] = options.site or FIRST_SITE
-    if out:
-        variables["DILOCO_RUN_DIR"] = str(out)
-    own, syncers = (str(keys / name) for name in LEARNER_FILES)
-    return variables | {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncers}
+    own_settings = {f"DILOCO_{name.upper()}": given[name] for name in OWN_SETTINGS if name in given}
+    return options.accelerate | own_settings | launch.variables()
 
 
 def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False, patient: bool = False) -> list[str]:
     own = [f"--hang-s={options.hang_s}", f"--stop-s={options.stop_s}", *(["--in-pod"] if in_pod else [])]
     if options.join:
-        own += ["--joined", f"--proxy={options.proxy}", f"--alone-s={options.alone_s if in_pod else 0}"]
+        own += [f"--proxy={options.proxy}", f"--alone-s={options.alone_s if in_pod else 0}"]
     if patient:
         own.append("--patient")
     if options.nodes > 1:

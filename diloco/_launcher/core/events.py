@@ -8,12 +8,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from diloco._launcher.core.posts import Term
+from diloco._C_light import Assignment, Order, ShardConfig, ShardLease, SiteMessage
 from diloco._launcher.core.view import Steps, View
 
 FETCH = "fetch"  # the process that downloads the model at a joined site
-LEFT = "left"  # A joined site confirms this when it does not wait for the final model.
-STORING = "storing"  # It confirms this while its learners store their state, and while it fetches that model.
 
 
 class Outcome(enum.StrEnum):
@@ -118,13 +116,17 @@ class Kill:
 
 @dataclass(frozen=True)
 class Command:
-    """Send a control command to the syncer.
+    """Give an order to the syncer. Only a drain names a `learner`."""
 
-    `subject` is the learner of "drain", the label of "confirm", or the text of "post".
-    """
+    order: Order
+    learner: str = ""
 
-    verb: str
-    subject: str = ""
+
+@dataclass(frozen=True)
+class Send:
+    """Tell the other sites something, through the syncer."""
+
+    message: SiteMessage
 
 
 class Gpu(NamedTuple):
@@ -148,16 +150,16 @@ class SurveyGpus:
 
 
 class Role(NamedTuple):
-    """What a shard's process does. By default it merges, and at a host it needs a permit for its `term`."""
+    """What a shard's process does. By default it merges, and at a host it needs a lease for its assignment."""
 
     parked: bool = False  # It only serves the shard's files, and sends clients on to `moved_to` if that is set.
-    term: Term | None = None
+    assignment: Assignment | None = None
     moved_to: str = ""
     gpu: GpuShare | None = None  # that it has borrowed
 
 
 @dataclass(frozen=True)
-class Assign:
+class SetRole:
     """Give a shard's process this role from its next start on."""
 
     shard: int
@@ -168,27 +170,24 @@ class Assign:
 class Mark:
     """Record in the first site's folder of the shard that its weights there become outdated."""
 
-    term: Term
+    assignment: Assignment
 
 
 @dataclass(frozen=True)
 class Unmark:
-    term: Term
+    assignment: Assignment
 
 
 @dataclass(frozen=True)
-class Permit:
-    """Let a hosted shard merge until this time of its own clock."""
-
-    term: Term
-    until: float
+class GrantLease:
+    lease: ShardLease
 
 
 @dataclass(frozen=True)
 class CopyLog:
     """Append what a host has logged to the first site's event log of the shard."""
 
-    term: Term
+    assignment: Assignment
     address: str
 
 
@@ -196,7 +195,7 @@ class CopyLog:
 class FetchShard:
     """Copy a parked shard's weights, and the rest of its log, from its host to the first site."""
 
-    term: Term
+    assignment: Assignment
     address: str
 
 
@@ -204,7 +203,7 @@ class FetchShard:
 class RestoreShard:
     """Store the weights of the first site's own copy as those of a shard whose host is lost."""
 
-    term: Term
+    assignment: Assignment
 
 
 @dataclass(frozen=True)
@@ -216,14 +215,14 @@ class ExportCopy:
 class CopyShard:
     """Copy a parked shard's weights from the first site to this one."""
 
-    term: Term
+    assignment: Assignment
 
 
 @dataclass(frozen=True)
 class DropShard:
-    """Remove the files of a term that is over."""
+    """Remove the files of an assignment that is over."""
 
-    term: Term
+    assignment: Assignment
 
 
 @dataclass(frozen=True)
@@ -287,9 +286,9 @@ class Exit:
 
 _OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget
 _OfModel = WriteModel | ModelFromCopy | LeaveWithCopy | ExportCopy | WriteFolder
-_OfHosts = Assign | Mark | Unmark | Permit | CopyLog | FetchShard | RestoreShard | CopyShard | DropShard
+_OfHosts = SetRole | Mark | Unmark | GrantLease | CopyLog | FetchShard | RestoreShard | CopyShard | DropShard
 _OfProcesses = Open | Start | Terminate | Kill | SurveyGpus
-Action = _OfState | _OfModel | _OfHosts | _OfProcesses | Begin | Command | Cancel | Say | Exit
+Action = _OfState | _OfModel | _OfHosts | _OfProcesses | Begin | Command | Send | Cancel | Say | Exit
 
 
 class FoundOnDisk(NamedTuple):
@@ -329,9 +328,9 @@ class Observation(NamedTuple):
     gpus: Sequence[Gpu] = ()  # as last surveyed
     # These three are about hosted shards at the first site, and the last two at a host.
     hosts: Sequence[str] = ()  # the sites that may host
-    charter: str = ""  # as in the Roster
-    marked: Sequence[Term] = ()  # whose marks are in the shards' folders, while the launch is starting
-    held: Collection[Term] = ()  # whose files are here
+    shard_config: ShardConfig | None = None  # if this site can let others host
+    marked: Sequence[Assignment] = ()  # whose marks are in the shards' folders, while the launch is starting
+    held: Collection[Assignment] = ()  # whose files are here
     listening: Mapping[str, str] = {}  # by process, the address at which the other sites reach it
 
     def succeeded(self, action: Action) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from diloco._base.display import units
 from diloco._base.errors import Advised, counted
+from diloco._C_light import Assignment, Order
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.departure import Departure
@@ -11,15 +12,14 @@ from diloco._launcher.core.events import Begin, Command, ExportCopy, Forget, Ope
 from diloco._launcher.core.guests import SILENT_S, Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
-from diloco._launcher.core.lending import Lending
 from diloco._launcher.core.merge_gpus import MergeGpus
 from diloco._launcher.core.opening import Opening
 from diloco._launcher.core.outage import Outage
-from diloco._launcher.core.posts import Term
 from diloco._launcher.core.safekeeping import Safekeeping
 from diloco._launcher.core.shards import Shards
 from diloco._launcher.core.snapshots import SnapshotSchedule
 from diloco._launcher.core.view import Steps, View, lacking, site_of
+from diloco._launcher.hosting.placer import Placer
 
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
 _LAST_ROUNDS_S = 3.0  # The last rounds are over after this long, plus three merge times, without a merge.
@@ -33,7 +33,7 @@ class FirstSite:
     def __init__(self, context: Context, learners: Learners) -> None:
         self._context, self._learners, self._options = context, learners, context.options
         self._shards, self._guests = Shards(context), Guests(context)
-        self._safe, self._lending = Safekeeping(context, self._shards), Lending(context, self._shards)
+        self._safe, self._placer = Safekeeping(context, self._shards), Placer(context, self._shards)
         self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
         self._opening, self._snapshots = Opening(context), SnapshotSchedule(context)
         self._gpus = MergeGpus(context, self._shards)
@@ -60,7 +60,7 @@ class FirstSite:
 
     @property
     def moves_shards(self) -> bool:
-        return self._lending.is_moving
+        return self._placer.is_moving
 
     @property
     def gives_up(self) -> bool:
@@ -92,7 +92,7 @@ class FirstSite:
         self._opening.observe(self.trained)
         if context.seen.succeeded(Open()):
             shards.started()
-            self._lending.begin()
+            self._placer.begin()
             self._since_open.start()
         self._safe.observe()
         shards.observe(trains_on=phase is Phase.TRAINING and not (context.spent or context.stopping))
@@ -102,26 +102,27 @@ class FirstSite:
         trains = phase in (Phase.STARTING, Phase.TRAINING, Phase.DRAINING)
         self._away_at_end.run_while(not (trains or context.full_answer))
         shards.supervise(
-            wanted=trains or ((self._serves or self._lending.has_loans) and phase is not Phase.CLOSING),
+            wanted=trains or ((self._serves or self._placer.has_assignments) and phase is not Phase.CLOSING),
             patient=self.trained and self._away_at_end.elapsed_s < context.late_s,  # Other sites wait no longer.
             needed=trains and self.trained and self._learners.may_hold_newest_weights(),
         )
         goes_on = phase is Phase.TRAINING and not (context.spent or context.stopping)
         if self._opening.is_done and phase is not Phase.CLOSING and not shards.is_ending:
             may_move = goes_on and not self._snapshots.is_pending
-            self._gpus.advance(may_move=may_move and not self._lending.is_moving)
-            self._lending.advance(may_move=may_move)
+            self._gpus.advance(may_move=may_move and not self._placer.is_moving)
+            self._placer.advance(may_move=may_move)
         if self._opening.is_done and trains and shards.lost:
             context.fail("syncer-lost", "the syncer has no restart left", shards.lost[0])
             context.stop("the syncer is lost")
-        if terms := self._lending.stranded(_EXPLAIN_AFTER_S):
-            context.say_once(("stranded", terms[0]), f"The run waits, because {_about(terms[0])}.", "shard-stranded")
+        if stranded := self._placer.stranded(_EXPLAIN_AFTER_S):
+            text = f"The run waits, because {_about(stranded[0])}."
+            context.say_once(("stranded", stranded[0]), text, "shard-stranded")
         self._keep_paused(goes_on)
         if why := self._outage.verdict(runs=shards.running, ends=not goes_on and phase is not Phase.STARTING):
             self._has_given_up = True
             context.fail("syncer-lost", f"{why}, so it was ended. The same command continues from its stored weights")
             context.stop("the syncer is given up")
-        self._snapshots.advance(trains=goes_on, shards_move=self._lending.is_moving)
+        self._snapshots.advance(trains=goes_on, shards_move=self._placer.is_moving)
 
     def _keep_paused(self, trains: bool) -> None:
         """Pauses a shard again that has restarted during a user's pause, which may be keeping bad updates out."""
@@ -131,7 +132,7 @@ class FirstSite:
         was_paused = (has_ended and context.view.paused) or (self._owes_pause and not is_paused_again)
         self._owes_pause = trains and was_paused
         if self._owes_pause and context.answer and not context.answer.paused:
-            context.do(Command("pause"))
+            context.do(Command(Order.PAUSE))
 
     def dismiss_learners(self) -> None:
         """Makes the learners leave during a stop, unless they may hold newer weights than the syncer."""
@@ -148,7 +149,7 @@ class FirstSite:
         self._learners.dismiss_learners(by_user=by_user, reachable=not self._shards.lost)
         if context.seen.stop_asked and (view := context.full_answer):
             if not view.stopping:  # so that other sites and pods know why their learners leave
-                context.do(Command("stop"))
+                context.do(Command(Order.STOP))
             elif view.has_weights or not any(map(self._learners.may_give_weights, view.connected)):
                 self._learners.drain(name for name in view.connected if name not in self._learners.processes)
 
@@ -187,7 +188,7 @@ class FirstSite:
                 "If none is still running, stop this launch and give --take-over at one of those sites, or "
                 f"remove {self._options.directory.remembered_timeline} and launch again to begin anew."
             )
-            if not self._lending.has_loans:
+            if not self._placer.has_assignments:
                 context.say_once("awaits", text, "awaiting-weights")
             return
         self._started = True
@@ -230,7 +231,7 @@ class FirstSite:
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
             limit_s = options.stop_s + grace.WHEN_OVERDUE_S if context.stopping else BUSY_FACTOR * options.stop_s
             view = context.full_answer
-            vanished = set(map(site_of, self._guests.may_train())) - self._lending.lost_hosts
+            vanished = set(map(site_of, self._guests.may_train())) - self._placer.lost_hosts
             may_return = not (view and view.has_weights) and bool(vanished)
             present = not view or bool(view.connected) or may_return
             return self._others_leave.is_awaited(context.view.connected, limit_s) and present
@@ -260,23 +261,23 @@ class FirstSite:
     def finalise(self) -> Phase:
         """Waits for the last merges and then pauses the syncer, so that the weights change no more."""
         context, view = self._context, self._context.answer
-        if self._lending.stranded(SILENT_S if context.stopping else context.late_s):
+        if self._placer.stranded(SILENT_S if context.stopping else context.late_s):
             return self.close(at_once=False)
-        if self._lending.is_moving:  # The end of the run need not wait for another shard's whole journey.
-            self._lending.recall_all(only_leaving=True)
-        if self._lending.is_moving or not self._hears_syncer():
+        if self._placer.is_moving:  # The end of the run need not wait for another shard's whole journey.
+            self._placer.recall_all(only_leaving=True)
+        if self._placer.is_moving or not self._hears_syncer():
             return Phase.FINALISING
         is_open = self._rounds_at_end is None and not (context.spent or context.stopping or context.failures)
         if is_open and view and view.connected and self._others_train():  # A site has come at the last moment.
             return Phase.TRAINING
         if view and self._last_rounds_go_on(view):
             return Phase.FINALISING
-        if self._lending.has_loans:
-            self._lending.recall_all()
+        if self._placer.has_assignments:
+            self._placer.recall_all()
             self._has_recalled = True
             return Phase.FINALISING
         if view and not view.paused:
-            context.do(Command("pause"))
+            context.do(Command(Order.PAUSE))
             return Phase.FINALISING
         self._shards.settled = True
         return Phase.SAVING
@@ -317,7 +318,7 @@ class FirstSite:
             return Phase.SERVING
         has_newest = not (view.silent or lacking({**shards.stored, **view.steps}, shards.newest))
         if self._serves and has_newest and not view.final:
-            context.do(Command("finalise"))
+            context.do(Command(Order.FINALISE))
         return Phase.SERVING if self._safe.secure(view) else Phase.SAVING
 
     def serve(self) -> Phase:
@@ -342,12 +343,12 @@ class FirstSite:
         """Ends the shards, and then writes the model. With `at_once`, it kills them."""
         context = self._context
         self._opening.cancel()
-        self._lending.cancel()
+        self._placer.cancel()
         self._shards.end(at_once)
         if self._opening.changes_files or self._shards.running or self._learners.running or self._write_model():
             return Phase.CLOSING
-        if terms := self._lending.marked:
-            context.fail("shard-stranded", f"no model is written, because {_about(terms[0])}")
+        if assignments := self._placer.marked:
+            context.fail("shard-stranded", f"no model is written, because {_about(assignments[0])}")
             if context.seen.kept:
                 context.do(ExportCopy())
         elif self.is_current:
@@ -363,12 +364,13 @@ class FirstSite:
         return Phase.EXPORTING
 
     def _write_model(self) -> bool:
-        has_weights = self.trained and not self._lending.marked
+        has_weights = self.trained and not self._placer.marked
         return has_weights and (self._begun or self.merged) and self._safe.write_model()
 
 
-def _about(term: Term) -> str:
+def _about(assignment: Assignment) -> str:
+    site, shard, _ = assignment
     return (
-        f"only {term.site} has the newest weights of shard {term.shard}. Repeat that site's launch command while this "
+        f"only {site} has the newest weights of shard {shard}. Repeat that site's launch command while this "
         "one runs. If that site is lost, give --from-snapshot here, or --take-over at another site"
     )

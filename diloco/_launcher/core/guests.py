@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import LEFT, STORING
-from diloco._launcher.core.view import QUIET_S, Steps, site_of
+from diloco._launcher.core.view import LEFT, QUIET_S, STORING, Steps, site_of
 
 # A silent site is usually awaited for this long, so that a finished run still ends within a minute.
 SILENT_S = 40.0
@@ -40,10 +39,10 @@ class Guests:
         if not (view := context.full_answer):
             return
         self._expected |= view.asked_s.keys()
-        for site, label in view.confirmed.items():
-            if label == LEFT:
+        for site, confirmed in view.confirmed.items():
+            if confirmed == LEFT:
                 self._expected.discard(site)
-            elif label and label == view.label:
+            elif confirmed == view.saved:
                 self._has[site] = view_holds
         for name, member in view.members.items():
             if member.delivered and not member.connected:
@@ -60,7 +59,7 @@ class Guests:
         context = self._context
         recent = (name for name, at in self._vanished_at.items() if context.now - at < min(within_s, context.late_s))
         gone = self._ever_invited - set(context.seen.invited)  # They were revoked.
-        gone |= {site for site, label in context.view.confirmed.items() if label == LEFT}
+        gone |= {site for site, confirmed in context.view.confirmed.items() if confirmed == LEFT}
         return sorted(name for name in recent if site_of(name) not in gone)
 
     def is_silent(self, site: str) -> bool:
@@ -95,7 +94,7 @@ class Guests:
             silent_s = view.asked_s.get(site, view.uptime_s)
             may_return = self._silent_s(site) < self._patience_s(site)
             cut_off = site in self._expected and not has_it and may_return
-            if (silent_s < QUIET_S or cut_off) and view.confirmed.get(site) not in (LEFT, view.label):
+            if (silent_s < QUIET_S or cut_off) and view.confirmed.get(site) not in (LEFT, view.saved):
                 awaited.append(site)
         if awaited:
             text = f"The syncer stays so that {', '.join(awaited)} can fetch the model. Ctrl-C ends it now."

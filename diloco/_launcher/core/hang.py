@@ -1,9 +1,10 @@
-"""Decides whether a learner hangs, from the syncer's status and from whether the learner's processes are busy."""
+"""Decides whether a learner hangs, from the syncer's state and from whether the learner's processes are busy."""
 
 from __future__ import annotations
 
 from diloco._base.display import units
-from diloco._launcher.core.view import LearnerView, View
+from diloco._C_light import LearnerState
+from diloco._launcher.core.view import View
 
 BUSY_FACTOR = 12  # an evaluation, a checkpoint or a compilation may take this many times `hang_s`
 _SLOW_STEPS = 10
@@ -68,7 +69,7 @@ class HangJudge:
         return stepped or (view.lockstep and member.connected and not self.spent and _is_held(member, view))
 
 
-def _is_held(member: LearnerView, view: View) -> bool:
+def _is_held(member: LearnerState, view: View) -> bool:
     """Whether the learner waits in lockstep for the slowest one or for the syncer."""
     clocks = [one.clock for one in view.members.values() if one.connected]
     return view.paused or view.rounds_wait or len(clocks) < view.quorum or member.clock > min(clocks)

@@ -4,27 +4,26 @@ from __future__ import annotations
 
 from diloco._base.display import units
 from diloco._base.patience import PACES, PAUSE_S, Patience
+from diloco._C_light import Confirmation, SiteMessage
 from diloco._launcher.core.contact import TAKE_OVER, Contact, reason
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.departure import Departure
 from diloco._launcher.core.events import (
     FETCH,
-    LEFT,
-    STORING,
     Begin,
-    Command,
     LeaveWithCopy,
     ModelFromCopy,
     Outcome,
     Say,
+    Send,
     Silence,
     StepDown,
 )
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.opening import START_S
 from diloco._launcher.core.process import ProcessState, Supervised
-from diloco._launcher.core.tenancy import Tenancy
-from diloco._launcher.core.view import View, lacking
+from diloco._launcher.core.view import ACTIVE, LEFT, STORING, View, lacking
+from diloco._launcher.hosting.host import Host
 
 _FETCHES = 6  # So many downloads of the model may fail while the syncer answers.
 _FETCH_AGAIN_S = 2.0
@@ -40,7 +39,7 @@ class JoinedSite:
         self._context, self._learners, self._options = context, learners, context.options
         self.trained = self.merged = False  # whether this site has been merged in the run, and in this launch
         self.sites: dict[str, bool] = {}
-        self._contact, self._tenancy = Contact(), Tenancy(context)
+        self._contact, self._host = Contact(), Host(context)
         self._begun = self._lost = self._told_to_stop = self._has_model = False
         self._run_trained = False  # whether it has had a model, which a restarted syncer may have lost
         self._has_stepped_down = False
@@ -50,7 +49,8 @@ class JoinedSite:
         self._fetch, self._fetch_errors = Supervised(FETCH, context), 0
         self._fetch_patience = Patience(PAUSE_S)
         self._fetched_at = View()  # the answer with which the last fetch began
-        self._final_label = self._confirmed = ""
+        self._final_weights: Confirmation | None = None
+        self._confirmed = ACTIVE
         self._adopted: dict[str, int] = {}  # by timeline, the most outer steps that a learner of this launch has had
         self._from_copy: LeaveWithCopy | None = None
         self._writes_from_copy = False
@@ -65,11 +65,11 @@ class JoinedSite:
 
     @property
     def moves_shards(self) -> bool:
-        return self._tenancy.is_moving
+        return self._host.is_moving
 
     @property
     def gives_up(self) -> bool:
-        return self._tenancy.is_overdue
+        return self._host.is_overdue
 
     @property
     def _has_final(self) -> bool:
@@ -79,7 +79,7 @@ class JoinedSite:
     def _is_outdated(self) -> bool:
         """Whether the run has gone back since the last fetch began, or has declared other weights final."""
         went_back = self._fetched_at.timeline != self._context.view.timeline
-        return went_back or self._final_label not in ("", self._fetched_at.label)
+        return went_back or self._final_weights not in (None, self._fetched_at.saved)
 
     @property
     def _took_part(self) -> bool:
@@ -102,11 +102,11 @@ class JoinedSite:
     def observe(self, phase: Phase) -> None:
         context, view = self._context, self._context.full_answer
         self._follow_contact(phase)
-        self._tenancy.observe()
+        self._host.observe()
         if phase is not Phase.CLOSING:
-            self._tenancy.advance()
+            self._host.advance()
         members = list(filter(None, map(self._learners.member, self._options.names)))
-        if self._learners.running and (adopted := max((one.outer_steps for one in members), default=0)):
+        if self._learners.running and (adopted := max((sum(one.outer_steps) for one in members), default=0)):
             self._adopted[context.view.timeline] = max(adopted, self._adopted.get(context.view.timeline, 0))
         if self._from_copy and self._from_copy in context.seen.results:
             self._writes_from_copy = False
@@ -115,15 +115,15 @@ class JoinedSite:
         self.trained = self.trained or self.merged
         self._run_trained |= any(context.view.steps.values()) or context.view.awaits_weights
         for action in context.seen.results:
-            if isinstance(action, Command) and action.verb == "confirm" and context.seen.succeeded(action):
-                self._confirmed = action.subject
+            if isinstance(action, Send) and action.message.confirmation and context.seen.succeeded(action):
+                self._confirmed = action.message.confirmation
         if ending := context.seen.ended.get(FETCH):
             self._fetch_ended(ending.outcome)
         if not view or phase is Phase.CLOSING:
             return
         self._has_model = view.has_model
         self._run_trained |= self._has_model
-        self._final_label = view.label if view.final else ""
+        self._final_weights = view.saved if view.final else None
         if not self._begun:
             return
         self._compare_with_copy(view)
@@ -136,8 +136,8 @@ class JoinedSite:
         # The scripts may go on for longer than the syncer stays. After a stop, their state gets the disk first.
         if view.final and not self._stores_state(view):
             self._advance_fetch(view)
-        if view.confirmed.get(self._options.site, "") != (label := self._confirmation(phase)):
-            context.do(Command("confirm", label))
+        if view.confirmed.get(self._options.site, ACTIVE) != (confirmation := self._confirmation(phase)):
+            self._confirm(confirmation)
 
     def _stores_state(self, view: View) -> bool:
         learners = self._learners
@@ -169,16 +169,19 @@ class JoinedSite:
             context.fail("awaiting-weights", _WEIGHTS_LOST)
             context.stop("this site has lost the run")
 
-    def _confirmation(self, phase: Phase) -> str:
-        """Returns what this site confirms to the first: the label of its final model, STORING, LEFT or nothing.
+    def _confirm(self, confirmation: Confirmation) -> None:
+        self._context.do(Send(SiteMessage(confirmation=confirmation)))
+
+    def _confirmation(self, phase: Phase) -> Confirmation:
+        """Returns what this site confirms to the first.
 
         A site whose learners have failed does not confirm LEFT, so that the first site keeps waiting for its return.
         """
         if self._has_final:
-            return self._fetched_at.label
+            return self._fetched_at.saved
         if self._context.view.final and (self._stores_state(self._context.view) or self._fetch_gets_further()):
             return STORING
-        return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ""
+        return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ACTIVE
 
     def _follow_contact(self, phase: Phase) -> None:
         """Reports when the syncer falls silent or returns, and gives the run up after too long a silence."""
@@ -201,7 +204,7 @@ class JoinedSite:
             self._lost = True
             context.fail(silence.code, why)
             if silence.code == "other-history":  # That syncer would wait for this site when it is stopped.
-                context.do(Command("confirm", LEFT))
+                self._confirm(LEFT)
             if self._learners.running:
                 context.stop("this site has lost the run")
 
@@ -246,7 +249,7 @@ class JoinedSite:
             if obstacle and self._obstructed.elapsed_s > options.stop_s:
                 context.fail("cannot-join", obstacle)
                 if obstacle == _WEIGHTS_LOST:
-                    context.do(Command("confirm", LEFT))
+                    self._confirm(LEFT)
             return Phase.STARTING
         self._begun, self.trained = True, view.has_trained(options.site)
         context.do(Begin(trains=not over))
@@ -287,8 +290,8 @@ class JoinedSite:
         """Waits until the weights are final, if the whole run is ending, and until it has handed its shards back."""
         if self._awaits_the_end():
             return Phase.FINALISING
-        self._tenancy.withdraw()
-        return Phase.FINALISING if self._tenancy.is_needed and not self._lost else Phase.SAVING
+        self._host.withdraw()
+        return Phase.FINALISING if self._host.is_needed and not self._lost else Phase.SAVING
 
     def _awaits_the_end(self) -> bool:
         context, view = self._context, self._context.view
@@ -318,10 +321,10 @@ class JoinedSite:
 
     def serve(self) -> Phase:
         """Tells the first site which model this one has, so that it need not wait."""
-        context, label = self._context, self._confirmation(Phase.SERVING)
+        context, confirmation = self._context, self._confirmation(Phase.SERVING)
         if self._can_fetch and not self._lost:
             return Phase.SAVING
-        known = label in (self._confirmed, context.view.confirmed.get(self._options.site, ""))
+        known = confirmation in (self._confirmed, context.view.confirmed.get(self._options.site, ACTIVE))
         if not known:
             self._confirming.start()
         waits = not (known or self._lost) and self._confirming.elapsed_s < 2 * _BRIEF_S
@@ -329,8 +332,8 @@ class JoinedSite:
 
     def close(self, at_once: bool) -> Phase:
         self._fetch.kill()
-        self._tenancy.end(at_once)
-        if self._fetch.running or self._tenancy.running or self._writes_from_copy or self._learners.running:
+        self._host.end(at_once)
+        if self._fetch.running or self._host.running or self._writes_from_copy or self._learners.running:
             return Phase.CLOSING
         needs_copy = self._wants_model or self._lost or (self._begun and self._context.view.awaits_weights)
         if self._wants_model:
@@ -351,7 +354,7 @@ class JoinedSite:
         goes_on = not (view.final or view.spent or view.stopping)
         if self._leaves_alone and goes_on and view.timeline in self._adopted and not (self._from_copy or fetch.active):
             self._from_copy, self._writes_from_copy = LeaveWithCopy(self._adopted[view.timeline]), True
-            self._fetched_at = View(timeline=view.timeline)  # Its label matches no final weights.
+            self._fetched_at = View(timeline=view.timeline)  # It matches no final weights.
             self._context.do(self._from_copy)
             return
         self._context.say_once(FETCH, "Fetching the model from the syncer.")

@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Iterable
 
 from diloco._base.patience import Patience
+from diloco._C_light import LearnerState, Order
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Command, Outcome, Say
 from diloco._launcher.core.process import IN_A_ROW, ProcessState, Supervised
 from diloco._launcher.core.ranks import CUT_SHORT, HALTED
-from diloco._launcher.core.view import LearnerView
 
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _DRAIN_AGAIN_S = 5.0
@@ -38,7 +38,7 @@ class Learners:
         self._stopping = context.timer()
         self._patience: dict[str, Patience] = {}  # for each learner that is asked to leave
 
-    def member(self, name: str) -> LearnerView | None:
+    def member(self, name: str) -> LearnerState | None:
         """Returns what the syncer knows of the learner's present process."""
         member = self._context.view.members.get(name)
         return member if member and member.incarnation != self._earlier.get(name) else None
@@ -129,7 +129,7 @@ class Learners:
                 continue
             if context.now >= self.drained_at.get(member.incarnation, -_DRAIN_AGAIN_S) + _DRAIN_AGAIN_S:
                 self.drained_at[member.incarnation] = context.now
-                context.do(Command("drain", name))
+                context.do(Command(Order.DRAIN, name))
 
     def drain_past_budget(self, names: Iterable[str]) -> None:
         """Ends the loop of a script that does not ask whether the budget is spent."""
@@ -160,7 +160,7 @@ class Learners:
         if context.without_weights.elapsed_s < context.options.stop_s:
             return True
         needs_trained = context.full_answer and context.full_answer.awaits_weights
-        return bool(member and member.connected and (member.outer_steps or not needs_trained))
+        return bool(member and member.connected and (any(member.outer_steps) or not needs_trained))
 
     def dismiss_learners(self, *, by_user: bool, reachable: bool) -> None:
         """Drains, terminates and at last kills the learners. Only a user ends a script that has finished training."""

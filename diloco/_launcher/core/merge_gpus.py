@@ -66,7 +66,7 @@ class MergeGpus:
             if self._slow.elapsed_s >= SLOW_FOR_S:
                 self._borrow() if has_survey else self._survey()
         if self._has_borrowed:
-            shards.assign(0, Role())  # Lending assigns all others.
+            shards.assign(0, Role())  # The Placer assigns all others.
 
     def _all_train(self) -> bool:
         """Whether this site's learners have taken their memory, so that what is free now is really to spare."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 
+from diloco._base.rank_reports import Event, RankReport
 from diloco._launcher.core.events import Outcome
 
 CUT_SHORT = "was ended before it had closed, so its last steps and its optimizer state may be lost"
@@ -18,50 +19,48 @@ class RankTracker:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = self._have_left = self._undelivered = False
         self.signalled = self._is_stopped = self._halted = self._is_refused = False
-        self._learners: dict[tuple[int, int], str] = {}  # the last reported state, by process and Learner object
+        self._learners: dict[tuple[int, int], Event] = {}  # the last reported state, by process and Learner object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
         self._closing: set[tuple[int, int]] = set()
 
-    def take(self, who: int, word: str, detail: int) -> None:
-        """Records that the event `word` has happened.
-
-        For "ended", `who` is a rank and `detail` its return code. Otherwise `who` is a process, and `detail` identifies
-        a Learner object in it.
-        """
-        if word == "trains":
-            self._unclosed.add((who, detail))
-        if word == "closes":
-            self._closing.add((who, detail))
-        elif word == "closed":
-            self._closing.discard((who, detail))
-            self._unclosed.discard((who, detail))
-        elif word == "signalled":
-            self._is_stopped = self._is_stopped or not self.first_failure
-            self.signalled = True
-        elif word == "ended":
-            self.first_failure = self.first_failure or ((who, detail) if detail else None)
-        elif word == "halts":
-            self._halted = True
-        elif word == "refused":
-            self._is_refused = True
-        elif word == "spent":
-            self.saw_the_budget = True
-        elif word == "undelivered":
-            self._undelivered = True
-        elif word == "left":
-            self._have_left |= not (self.signalled or self.first_failure)
-        elif not (self.signalled or self.first_failure):  # after those, a script closes its learner because it must
-            self._learners[who, detail] = word
+    def take(self, report: RankReport) -> None:
+        learner, is_free = (report.who, report.detail), not (self.signalled or self.first_failure)
+        if report.event is Event.TRAINS:
+            self._unclosed.add(learner)
+        match report.event:
+            case Event.CLOSES:
+                self._closing.add(learner)
+            case Event.CLOSED:
+                self._closing.discard(learner)
+                self._unclosed.discard(learner)
+            case Event.SIGNALLED:
+                self._is_stopped = self._is_stopped or not self.first_failure
+                self.signalled = True
+            case Event.ENDED if report.detail:
+                self.first_failure = self.first_failure or (report.who, report.detail)
+            case Event.HALTS:
+                self._halted = True
+            case Event.REFUSED:
+                self._is_refused = True
+            case Event.SPENT:
+                self.saw_the_budget = True
+            case Event.UNDELIVERED:
+                self._undelivered = True
+            case Event.LEFT:
+                self._have_left |= is_free
+            # After a signal or a failure, a script closes its learner because it must.
+            case Event.TRAINS | Event.FINISHED | Event.STOPPED if is_free:
+                self._learners[learner] = report.event
 
     @property
     def finished(self) -> bool:
         """Whether the script has finished training. It may still be running."""
-        return self.saw_the_budget or self._have_left or set(self._learners.values()) == {"finished"}
+        return self.saw_the_budget or self._have_left or set(self._learners.values()) == {Event.FINISHED}
 
     @property
     def lost_work(self) -> bool:
         """Whether the ranks have left with undelivered work, without a stop, a failure or a spent budget."""
-        were_made_to = self.signalled or self.first_failure or "stopped" in self._learners.values()
+        were_made_to = self.signalled or self.first_failure or Event.STOPPED in self._learners.values()
         return self._undelivered and not (self.saw_the_budget or were_made_to)
 
     @property
@@ -89,7 +88,7 @@ class RankTracker:
         if succeeded and self.lost_work:
             return Outcome.FAILED
         if succeeded:
-            return Outcome.STOPPED if "stopped" in self._learners.values() else Outcome.FINISHED
+            return Outcome.STOPPED if Event.STOPPED in self._learners.values() else Outcome.FINISHED
         has_raised = self.first_failure and self.first_failure[1] > 0 and not self.signalled
         if has_raised and self._is_refused:
             return Outcome.REFUSED

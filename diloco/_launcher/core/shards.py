@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from diloco._base.errors import counted
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import Assign, GpuShare, Role, Say
+from diloco._launcher.core.events import GpuShare, Role, Say, SetRole
 from diloco._launcher.core.process import ProcessState, Supervised
 from diloco._launcher.core.view import Steps, lacking
 
@@ -49,7 +49,7 @@ class Shards:
 
     def started(self) -> None:
         """Notes that all have been opened. Those whose weights are at other sites begin parked."""
-        away = {term.shard for term in self._context.seen.marked}
+        away = {assignment.shard for assignment in self._context.seen.marked}
         self._roles = [Role(parked=index in away) for index in range(self.count)]
         for process in self._processes:
             process.state = ProcessState.RUNNING
@@ -68,7 +68,7 @@ class Shards:
             process.terminate()
         elif not process.running and (differs or process.terminated):
             self._roles[index], self.settled = role, False
-            self._context.do(Assign(index, role))
+            self._context.do(SetRole(index, role))
             process.start()
 
     def forgo(self, index: int) -> None:

@@ -1,4 +1,4 @@
-"""What the launcher's decisions need from one status of the syncer."""
+"""What the launcher's decisions need from the state of the syncer's shards."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import zlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from diloco._base.shard_status import Status
-from diloco._launcher.core.posts import Offer, Roster
+from diloco._base.run_state import RunState
+from diloco._C_light import Confirmation, HostReport, LearnerState, LeaseState, ShardPlacement, ShardState, SiteStage
 
 Steps = Mapping[int, int]  # the number of outer steps, by fragment
-NO_LABEL = "none"  # A site that returns confirms this, since the syncer takes no empty label.
-QUIET_S = 12.0  # A site's launcher asks for the status more often than this.
+ACTIVE, LEFT, STORING = map(Confirmation, (SiteStage.ACTIVE, SiteStage.LEFT, SiteStage.STORING))
+QUIET_S = 12.0  # A site's launcher asks for the state more often than this.
 REUSE_S = 16.0  # While nothing happens in a run with hosts, it asks the shards after the first only this often.
 
 
@@ -25,22 +25,6 @@ def site_of(learner: str) -> str:
     return learner.partition(".")[0] if "." in learner else ""
 
 
-class LearnerView(NamedTuple):
-    """The newest incarnation of a learner."""
-
-    incarnation: str
-    step: int
-    connected: bool
-    delivered: bool  # whether it has handed over its last work
-    merged: bool
-    silent_s: float = 0.0
-    host: str = ""
-    clock: int = 0
-    step_s: float = 0.0
-    upload_s: float = 0.0  # for the updates of one sync
-    outer_steps: int = 0  # of the weights that it has adopted, summed over fragments
-
-
 class ShardView(NamedTuple):
     """What one shard says, as far as the decisions about its host need that."""
 
@@ -50,14 +34,11 @@ class ShardView(NamedTuple):
     sites: frozenset[str] = frozenset()  # whose launchers have asked it lately
     upload_s: Mapping[str, float] = {}  # by learner, for its updates to this shard in one sync, once that is measured
     storage_error: str = ""
-    # Only a hosted shard has the rest.
-    term: str = ""
-    clock_s: float = 0.0
-    permit_s: float = 0.0  # that are left
+    lease: LeaseState | None = None  # of a hosted shard
 
 
 class View(NamedTuple):
-    members: Mapping[str, LearnerView] = {}
+    members: Mapping[str, LearnerState] = {}
     tokens: int = 0
     budget: int = 0
     quorum: int = 1
@@ -78,16 +59,17 @@ class View(NamedTuple):
     uptime_s: float = 0.0
     stopped_early: bool = False  # whether a script has decided so for all learners
     shard_lag: int = 0  # the most of the run's tokens that any shard has not counted
+    waiting: str = ""  # It tells a person why nothing is merged.
     # Only a run with --listen has the rest.
     timeline: str = ""  # it changes when the run goes back to a snapshot or begins anew
     awaits_weights: bool = False  # whether the syncer has lost its state, and takes only trained weights
     stopping: bool = False
     final: bool = False
     asked_s: Mapping[str, float] = {}  # by site, the time since its last request
-    confirmed: Mapping[str, str] = {}  # by site, the `label` of the weights that it has
+    confirmed: Mapping[str, Confirmation] = {}  # by site, unless it is ACTIVE
     shards: Mapping[int, ShardView] = {}  # those that have answered
-    roster: Roster | None = None
-    offers: Mapping[str, Offer] = {}  # by site
+    placement: ShardPlacement | None = None
+    hosts: Mapping[str, HostReport] = {}  # by site
 
     @property
     def spent(self) -> bool:
@@ -122,75 +104,75 @@ class View(NamedTuple):
         return not (self.silent or self.awaits_weights)
 
     @property
+    def assigned(self) -> set[int]:
+        """The shards that have an assignment."""
+        return {goal.assignment.shard for goal in self.placement.goals} if self.placement else set()
+
+    @property
     def awaits_hosts(self) -> bool:
         """Whether only shards that are with other sites or on their way are silent. The first site sees to those."""
-        return bool(self.silent and self.roster and self.silent <= {term.shard for term in self.roster.wants})
+        return bool(self.silent) and self.silent <= self.assigned
 
     def has_trained(self, site: str) -> bool:
         return self.has_model and site in map(site_of, self.trained)
 
     @property
-    def label(self) -> str:
-        """A short text that identifies the weights."""
-        return f"{zlib.crc32(repr((self.timeline, self.versions, self.has_weights or self.tokens)).encode()):08x}"
+    def saved(self) -> Confirmation:
+        """What a site confirms that has saved these weights."""
+        weights = self.timeline, self.versions, self.has_weights or self.tokens
+        return Confirmation(SiteStage.SAVED, zlib.crc32(repr(weights).encode()))
 
 
-def view_of(status: Status) -> View:
-    sites, storage, shards = status.get("sites", {}), status["storage"], status.get("shards", ())
-    answers = {one["index"]: one["status"] for one in shards if one.get("status") and sites}
-    posts = dict(answers[0]["sites"].get("posts", {})) if 0 in answers else {}  # A host could forge those of its shard.
-    roster = posts.pop("@operator", "")
+def view_of(run: RunState) -> View:
+    shards, first = run.shards, run.first
+    sites = [(site_of(site.ids), site) for shard in shards for site in shard.sites]
+    asked_s = sorted(((site.asked_s, name) for name, site in sites if site.asked_s is not None), reverse=True)
+    of_first = first if first.shard == 0 else ShardState()  # A host could forge the reports of its own shard.
+    waiting = (answer.state.waiting if answer.state else answer.error for answer in run.answers)
     return View(
-        members={row["id"]: _member(row) for row in status["learners"]},
-        tokens=status["run_tokens"],
-        budget=int(status["settings"]["max_tokens"]),
-        quorum=status["quorum"],
-        lockstep=status["mode"] == "lockstep",
-        max_learners=int(status["settings"]["max_learners"]),
-        versions={one["index"]: tuple(one["version"]) for one in status["fragments"]},
-        silent=frozenset(one["index"] for one in shards if one["error"]),
-        trained=frozenset(name for name, tokens in status["trained"].items() if tokens),
-        rounds_merged=status["rounds_merged"],
-        in_flight=status["ledger"]["in_flight"] > 0,
-        rounds_open=bool(status["rounds"]),
-        merge_s=status["timings"]["expected_merge_s_per_sync"] or 0.0,
-        size=4 * sum(one["numel"] for one in status["fragments"]),
-        paused=status["paused"],
-        storing=storage["waiting"] > 0,
-        storage_error=storage["error"],
-        rounds_wait=storage["rounds_wait"],
-        uptime_s=status["uptime_s"],
-        stopped_early=status["stopped_early"],
-        shard_lag=max((status["run_tokens"] - one["run_tokens"] for one in shards if not one["error"]), default=0),
-        timeline=sites.get("timeline", ""),
-        awaits_weights=sites.get("awaits_weights", False),
-        stopping=sites.get("stopping", False),
-        final=sites.get("final", False),
-        asked_s={site_of(ids): seconds for ids, seconds in sites.get("asked_s", {}).items()},
-        confirmed={site_of(ids): label for ids, label in sites.get("confirmed", {}).items() if label != NO_LABEL},
-        shards={index: _shard(answer) for index, answer in answers.items()},
-        roster=Roster.parse(roster) if roster else None,
-        offers={site_of(ids): offer for ids, text in posts.items() if site_of(ids) and (offer := Offer.parse(text))},
+        members=run.learners,
+        tokens=run.tokens,
+        budget=first.budget,
+        quorum=first.quorum,
+        lockstep=first.lockstep,
+        max_learners=first.max_learners,
+        versions=run.versions,
+        silent=frozenset(index for index, answer in enumerate(run.answers) if not answer.state),
+        trained=frozenset(one.id for shard in shards for one in shard.totals if one.tokens),
+        rounds_merged=sum(shard.rounds_merged for shard in shards),
+        in_flight=any(shard.in_flight for shard in shards),
+        rounds_open=any(shard.rounds_open for shard in shards),
+        merge_s=max(shard.merge_s for shard in shards),
+        size=sum(shard.weight_bytes for shard in shards),
+        paused=all(shard.paused for shard in shards),
+        storing=any(shard.storing for shard in shards),
+        storage_error=", ".join(dict.fromkeys(shard.storage_error for shard in shards if shard.storage_error)),
+        rounds_wait=any(shard.rounds_wait for shard in shards),
+        uptime_s=min(shard.uptime_s for shard in shards),
+        stopped_early=any(shard.stopped_early for shard in shards),
+        shard_lag=run.tokens - min(shard.tokens for shard in shards),
+        waiting="; ".join(dict.fromkeys(filter(None, waiting))),
+        timeline=first.timeline,
+        awaits_weights=any(shard.awaits_weights for shard in shards),
+        stopping=any(shard.stopping for shard in shards),
+        final=all(shard.is_final for shard in shards),
+        asked_s={name: seconds for seconds, name in asked_s},  # The shortest time comes last, and so counts.
+        confirmed={name: site.confirmation for name, site in sites if site.confirmation != ACTIVE},
+        shards={shard.shard: _shard(shard) for shard in shards if first.timeline and first.shards > 1},
+        placement=of_first.placement,
+        hosts={site_of(site.ids): site.host for site in of_first.sites if site.host and site_of(site.ids)},
     )
 
 
-def _shard(status: Status) -> ShardView:
-    versions = {one["index"]: one["version"] for one in status["fragments"]}
-    rows = [row for row in status["learners"] if row["state"] != "gone" and not row["finished"]]
-    asked_s, reuse_s = status.get("sites", {}).get("asked_s", {}), REUSE_S if status["shard"][0] else 0.0
+def _shard(state: ShardState) -> ShardView:
+    learners = [one for one in state.learners if one.connected and not one.delivered]
+    quiet_s, has_weights = QUIET_S + (REUSE_S if state.shard else 0.0), all(one.epoch for one in state.versions)
     return ShardView(
-        epoch=status["epoch"],
-        steps={index: n for index, (_, n) in versions.items()} if all(epoch for epoch, _ in versions.values()) else {},
-        learners=frozenset(row["id"] for row in rows),
-        sites=frozenset(site_of(ids) for ids, seconds in asked_s.items() if seconds < QUIET_S + reuse_s),
-        upload_s={row["id"]: row["upload_s_per_sync"] for row in rows if row["upload_s_per_sync"]},
-        storage_error=(status["storage"] or {}).get("error", ""),
-        **{key: status["hosted"][key] for key in ("term", "clock_s", "permit_s") if "hosted" in status},
+        epoch=state.epoch,
+        steps={one.fragment: one.outer_steps for one in state.versions if has_weights},
+        learners=frozenset(one.id for one in learners),
+        sites=frozenset(site_of(one.ids) for one in state.sites if one.asked_s is not None and one.asked_s < quiet_s),
+        upload_s={one.id: one.upload_s for one in learners if one.upload_s},
+        storage_error=state.storage_error,
+        lease=state.lease,
     )
-
-
-def _member(row: Status) -> LearnerView:
-    flags = row["state"] != "gone", row["finished"], row["merged_fraction"] > 0
-    pace = row["clock"], row["step_s"], row["upload_s_per_sync"]
-    outer_steps = sum(steps for _, steps in row["versions"])
-    return LearnerView(row["incarnation"], row["step"], *flags, row["last_contact_s"], row["host"], *pace, outer_steps)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 
-from diloco._base.config import GPUS_VARIABLE
 from diloco._base.errors import log_warning
+from diloco._base.launch import update_launch
 from diloco._launcher.clusters.local import visible_gpus
 
 # The GPUs are counted without a context, which also succeeds under a driver that is too old for this torch.
@@ -17,7 +16,8 @@ _LIMIT_S = 120
 
 def claim_gpus() -> None:
     """Tells the ranks which GPUs are theirs, and warns if torch cannot compute on the first of them."""
-    gpus = os.environ[GPUS_VARIABLE] = ",".join(visible_gpus())
+    gpus = ",".join(visible_gpus())
+    update_launch(gpus=gpus)
     if gpus and (why := _why_unusable()):
         text = "torch cannot use the GPUs of this learner (%s), so its script fails or trains on the CPU: %s"
         log_warning("gpus-unused", text, gpus, why)

@@ -21,17 +21,16 @@ from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
 
-from diloco._base import config
 from diloco._base.errors import coded, log_warning
+from diloco._base.launch import this_launch, update_launch
 from diloco._base.patience import WHILE_PROGRESSING_S
-from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
-from diloco._launcher.clusters.placement import OWN_VOLUME_VARIABLE, dialled_as
+from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
 from diloco._launcher.core.ranks import CUT_SHORT, HALTED, UNDELIVERED, RankTracker
-from diloco._launcher.core.view import site_of, view_of
+from diloco._launcher.core.view import View, site_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.gpus import claim_gpus
 from diloco._launcher.node.listener import Listener
@@ -59,38 +58,39 @@ def _say(text: str) -> None:
 
 def _run_directory() -> RunDirectory:
     """Returns the run's directory, or in a pod that shares none, a folder on the pod's own volume."""
-    return of_this_learner() or RunDirectory(Path(os.environ[OWN_VOLUME_VARIABLE]))
+    return of_this_learner() or RunDirectory(Path(this_launch().volume))
 
 
 def _keep_a_ledger() -> None:
     """Puts the ledger into the run's directory, unless the user has named another or the disk is full."""
-    if (run := of_this_learner()) and not config.variable("DILOCO_LEDGER_DIR"):
+    if (run := of_this_learner()) and not this_launch().ledger_dir:
         try:
             run.ledgers.mkdir(exist_ok=True)
             with tempfile.TemporaryFile(dir=run.ledgers) as file:
                 os.posix_fallocate(file.fileno(), 0, _LEDGER_BYTES)
                 mmap.mmap(file.fileno(), 0).close()  # not every network file system can
-            os.environ["DILOCO_LEDGER_DIR"] = str(run.ledgers)
+            update_launch(ledger_dir=str(run.ledgers))
         except OSError as error:
-            log_warning("files-not-kept", "[%s] its ledger is not kept: %s", os.environ["DILOCO_LEARNER_ID"], error)
+            log_warning("files-not-kept", "[%s] its ledger is not kept: %s", this_launch().learner_id, error)
 
 
 def _enter_timeline(timeline: str, joined: bool) -> None:
     """Tells the script the run's timeline. A joined site keeps a separate directory for each."""
     if timeline:
-        os.environ["DILOCO_RUN_ID"] = timeline
+        update_launch(run_id=timeline)
     if joined and (run := of_this_learner()):
-        os.environ["DILOCO_RUN_DIR"] = str(run.of_timeline(timeline).path)
+        update_launch(run_dir=str(run.of_timeline(timeline).path))
         with suppress(OSError):  # the learner reports what it cannot keep
             run.of_timeline(timeline).learner_states.parent.mkdir(parents=True, exist_ok=True)
     elif joined:
-        os.environ[OWN_VOLUME_VARIABLE] = str(_run_directory().of_timeline(timeline).path)
+        update_launch(volume=str(_run_directory().of_timeline(timeline).path))
 
 
 def _with_own_directory(program: list[str]) -> list[str]:
     """Makes the learner's directory, and puts it into the script's arguments."""
-    name, run = os.environ["DILOCO_LEARNER_ID"], _run_directory()
-    own = os.environ["DILOCO_LEARNER_DIR"] = str(run.learners / name)
+    name, run = this_launch().learner_id, _run_directory()
+    own = str(run.learners / name)
+    update_launch(learner_dir=own)
     try:
         os.makedirs(own, exist_ok=True)
     except OSError as error:
@@ -98,17 +98,18 @@ def _with_own_directory(program: list[str]) -> list[str]:
     return [word.replace("{learner_dir}", own) for word in program]
 
 
-def _wait_for_syncer(client: SyncerClient, by_service: bool) -> Status | None:
-    """Waits until the syncer can give a learner the run's weights, and returns its status, or None after a timeout."""
+def _wait_for_syncer(client: SyncerClient, by_service: bool) -> View | None:
+    """Waits until the syncer can give a learner the run's weights, and returns its state, or None after a timeout."""
     deadline, shards = time.monotonic() + _WAIT_FOR_SYNCER_S, [one.rpartition(":") for one in client.address.split(",")]
     for attempt in count():
         with suppress(socket.gaierror):
             if by_service:  # it may have only an IPv6 address
                 client.address = ",".join(f"{dialled_as(host)}:{port}" for host, _, port in shards)
-        os.environ["DILOCO_SYNCER"], answer = client.address, client.status()
-        if not isinstance(answer, Silence) and view_of(answer).can_seed:
+        update_launch(syncer=client.address)
+        answer = client.view()
+        if not isinstance(answer, Silence) and answer.can_seed:
             return answer
-        why = answer.text if isinstance(answer, Silence) else answer["waiting"]
+        why = answer.text if isinstance(answer, Silence) else answer.waiting
         if time.monotonic() > deadline:
             break
         if not attempt:
@@ -172,18 +173,17 @@ def _status_of_pod(status: int, name: str, watchdog: Watchdog) -> int:
 def main() -> int:
     own = dict(word.partition("=")[::2] for word in takewhile(lambda word: word.startswith("--"), sys.argv[1:]))
     size, *program = sys.argv[1 + len(own) :]
-    name, in_pod, joined = os.environ["DILOCO_LEARNER_ID"], "--in-pod" in own, "--joined" in own
+    launch, in_pod = this_launch(), "--in-pod" in own
+    name, joined, address = launch.learner_id, launch.is_joined, launch.syncer
     hosts = nodes.of_this_process() if "--nodes" in own else nodes.Nodes([], 0, 0)
-    address = os.environ["DILOCO_SYNCER"]
     client = (
         FollowingClient(address, None, own.get("--proxy", ""), of_this_learner())
         if joined
         else SyncerClient(address, None)
     )
-    status = _wait_for_syncer(client, in_pod and not joined)
-    if status is None:
+    if (view := _wait_for_syncer(client, in_pod and not joined)) is None:
         return STATUS_OF[Outcome.LOST_THE_RUN] if joined else 1
-    view, reports = view_of(status), Reports(_run_directory(), name, len(hosts.hosts) or 1)
+    reports = Reports(_run_directory(), name, len(hosts.hosts) or 1)
     task, failed_at = task_of(program, view), 0.0
     has_finished = of_this_learner() and reports.has_finished(task)
     folder = _run_directory().of_timeline(view.timeline) if joined else _run_directory()
@@ -210,9 +210,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, relayed_output(rewrite):
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", 0)) for one in ("hang", "stop", "alone"))
-        os.environ[config.GRACE_VARIABLE] = str(WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s))
-        os.environ[config.LOCKSTEP_VARIABLE] = "1" if view.lockstep else ""
-        os.environ[config.JOINED_VARIABLE] = "1" if joined else ""
+        grace_s = WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s)
+        os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(grace_s)  # torchrun leaves it between SIGTERM and SIGKILL.
+        update_launch(grace_s=grace_s, lockstep=view.lockstep, reports=listener.pipe)
         os.environ.setdefault("PYTHONHASHSEED", "0")  # Scripts number their labels and words in the order of a set.
         watchdog = Watchdog(
             client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)

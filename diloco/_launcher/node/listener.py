@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from diloco._base.rank_reports import PIPE_VARIABLE
+from diloco._base.rank_reports import Event, RankReport
 from diloco._launcher.core.ranks import RankTracker
 from diloco._launcher.node.processes import kill_descendants
 
@@ -25,7 +25,7 @@ class Listener:
         self.ranks = RankTracker()
         self.pulses: dict[int, float] = {}  # by process, when it last ran Python
         self.waits = 0  # It grows while a transfer that a rank waits for makes progress.
-        self.pipe = os.environ[PIPE_VARIABLE] = os.path.join(scratch, "reports")
+        self.pipe = os.path.join(scratch, "reports")
         os.mkfifo(self.pipe, 0o600)
         self._source = os.open(self.pipe, os.O_RDWR)
         self._sink = os.open(self.pipe, os.O_WRONLY | os.O_NONBLOCK)
@@ -45,22 +45,21 @@ class Listener:
         with open(self._source, "rb") as source:
             while (first := source.read(1)) != _END:
                 if first[0] in _STOPS:
-                    self.ranks.take(0, "signalled", 0)
+                    self.ranks.take(RankReport(Event.SIGNALLED))
                 elif first.isdigit():
                     with suppress(ValueError):
-                        who, word, detail = (first + source.readline()).decode().split()
-                        self._take(int(who), word, int(detail))
+                        self._take(RankReport.of_line(first + source.readline()))
 
-    def _take(self, who: int, word: str, detail: int) -> None:
+    def _take(self, report: RankReport) -> None:
         ranks = self.ranks
-        if word == "pulse":
-            self.pulses[who] = time.monotonic()
+        if report.event is Event.PULSE:
+            self.pulses[report.who] = time.monotonic()
             return
-        if word == "waits":
+        if report.event is Event.WAITS:
             self.waits += 1
             return
         before = ranks.finished, ranks.first_failure
-        ranks.take(who, word, detail)
+        ranks.take(report)
         if before != (ranks.finished, ranks.first_failure):
             self._changed(ranks)
             if ranks.are_stranded:  # under NCCL they wait inside CUDA, where no handler of SIGTERM runs

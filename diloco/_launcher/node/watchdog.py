@@ -17,12 +17,13 @@ from contextlib import suppress
 from diloco._base.config import STACKS_SIGNAL
 from diloco._base.display import units
 from diloco._base.errors import log_warning
+from diloco._base.launch import this_launch
 from diloco._base.patience import Patience
 from diloco._launcher.core import grace
 from diloco._launcher.core.contact import Contact
 from diloco._launcher.core.events import Outcome, Silence
 from diloco._launcher.core.hang import BUSY_FACTOR, HangJudge
-from diloco._launcher.core.view import View, view_of
+from diloco._launcher.core.view import View
 from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.processes import Activity, catches, descendants, kill_descendants
 from diloco._launcher.sites.client import SyncerClient
@@ -52,7 +53,7 @@ class Watchdog:
     ) -> None:
         self.view, self._alone_s, self._listener, self._leads = view, alone_s, listener, leads
         self.verdict: Outcome | None = None  # set when it ends the learner
-        self.judge = HangJudge(os.environ["DILOCO_LEARNER_ID"], hang_s, stop_s, view)
+        self.judge = HangJudge(this_launch().learner_id, hang_s, stop_s, view)
         self._poll_s = min(_LONGEST_POLL_S, max(1.0, min(hang_s or stop_s, stop_s)) / 4)
         self._hang_s, self._grace_s = hang_s, grace.of_learner(stop_s)
         self._on_progress, self._progress, self._waits = on_progress, 0, 0
@@ -70,7 +71,7 @@ class Watchdog:
         contact, idle_s, ask_at = Contact(), 0.0, 0.0
         while not self._ended.wait(self._poll_s):
             if now >= ask_at:  # In a large run, a learner at a joined site asks less often than it looks.
-                answer = client.status(_REUSE_S)
+                answer = client.view(_REUSE_S)
                 pause_s = 0.0 if isinstance(answer, Silence) else client.poller.pause_s
                 ask_at = now + min(pause_s, (self._hang_s or math.inf) / 4)
             finished = self._listener.ranks.finished
@@ -78,12 +79,12 @@ class Watchdog:
                 why = contact.verdict(answer, self._alone_s, time.monotonic())
                 if why and self._alone_s and not (finished or self.judge.spent):
                     return self._send_home(why)
-            elif (view := view_of(answer)).timeline != self.view.timeline:
+            elif answer.timeline != self.view.timeline:
                 return self._kill(
                     Outcome.WENT_BACK, "the run has gone back to earlier weights, so this learner must restart"
                 )
             else:
-                self.view = view
+                self.view = answer
                 contact.answered()
             now += self._poll_s  # the time in which the whole job is suspended does not count
             busy = activity.busy(time.monotonic(), self._listener.pulses)

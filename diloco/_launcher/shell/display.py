@@ -22,6 +22,7 @@ from diloco._base.errors import counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
 from diloco._launcher.core.learners import Learners
+from diloco._launcher.core.process import ProcessState
 from diloco._launcher.options import LaunchOptions
 
 _RATE_WINDOW_S = 60.0
@@ -43,8 +44,9 @@ def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[
     """Returns a row for each learner. The first site also shows the learners of the others."""
     known, rows = {row["id"]: row for row in status["learners"]}, []
     for name in dict.fromkeys([*options.names, *(sorted(known) if options.listen else ())]):
-        row, process = known[name] if learners.member(name) else None, learners.processes.get(name)
+        row, process = known.get(name) if learners.member(name) else None, learners.processes.get(name)
         state = process.state if process and not process.running else _state(name, row, learners)
+        state = "finished" if state is ProcessState.DONE else state  # The end of its script is no second event.
         state = "failed afterwards" if name in learners.finished and name in learners.failed else state
         rate = row["tokens_per_s"] if row and row["state"] == "live" else 0.0
         restarts = (process.restarts if process else 0) if name in options.names else None
@@ -175,7 +177,7 @@ class Display:
             parts.append(f"{rate:,.0f} tokens/s")
         if (pace := self._share.per_second(share)) and share < 1:
             parts.append(f"{units.duration((1 - share) / pace)} left")
-        return ", ".join([*parts, counted(learners, "learner")])
+        return ", ".join([*parts, counted(learners, "learner")] if learners else parts)
 
     def _lines(self, headline: str, metrics: str, waiting: str) -> str:
         """Returns the progress line, after one with the scripts' metrics if those are new."""

@@ -28,8 +28,8 @@ class Islands:
 
     def children(self, syncer: str, settings: Iterable[str]) -> dict[str, Child]:
         options, children = self._options, {}
-        # A learner whose variables disagree with the syncer's settings or keys would be refused.
-        replaced = {f"DILOCO_{name.upper()}" for name in [*settings, "key_file", "syncer_key_file", "site"]}
+        # A learner whose variables disagree with the syncer's settings would be refused.
+        replaced = {f"DILOCO_{name.upper()}" for name in settings}
         inherited = {name: value for name, value in os.environ.items() if name not in replaced}
         patient = options.patient and not self._placement.on_cluster
         keys = secrets_of(self._placement.keys)

@@ -16,25 +16,27 @@ from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Action, Ending, Observation, Outcome, Say, Silence
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.merge_gpus import wanted_bytes
-from diloco._launcher.core.view import QUIET_S, REUSE_S, View, view_of
+from diloco._launcher.core.view import QUIET_S, REUSE_S, View
+from diloco._launcher.hosting import lost_shard
+from diloco._launcher.hosting.host_shell import HostShell
 from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import summary, texts
 from diloco._launcher.shell.child import Child, module_child
 from diloco._launcher.shell.display import Display, progress_of, rows_of
-from diloco._launcher.shell.hosting import HostedShards
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.kernels import missing_kernels
 from diloco._launcher.shell.notices import Notices
 from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
+from diloco._launcher.shell.status_feed import StatusFeed
 from diloco._launcher.shell.syncer import LaunchedSyncer
 from diloco._launcher.shell.tasks import Task, Tasks, in_thread
 from diloco._launcher.shell.waits import DeadlineCheck, Waits
 from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.sites.private import secrets_of
-from diloco._launcher.state import lost_shard, presence, results, room, site_copy
+from diloco._launcher.state import presence, results, room, site_copy
 from diloco._launcher.state.earlier import EarlierModels, keep_foreign_records
 from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.model_folder import write_folder
@@ -43,7 +45,7 @@ from diloco._launcher.state.writes import last_write
 
 _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
 _LONGEST_POLL_S = QUIET_S / 3
-_REUSE_OF_HOSTS_S = {True: 8.0, False: 1.0}  # by whether the run trains; a permit is renewed every ten seconds
+_REUSE_OF_HOSTS_S = {True: 8.0, False: 1.0}  # by whether the run trains; a lease is renewed every ten seconds
 _WRITES_MODEL = (events.WriteModel, events.ModelFromCopy, events.LeaveWithCopy)
 
 
@@ -87,9 +89,9 @@ class _Shell:
         self._children: dict[str, Child] = {}
         self._kept_texts: dict[Say, str] = {}  # failure messages with the log that they quote, from before a restart
         self._client: SyncerClient | None = None
-        self._hosted: HostedShards | None = None  # at a joined site
+        self._hosted: HostShell | None = None  # at a joined site
         self._first: Status = {}  # the status with which the launch began
-        self._status: Status = {}
+        self._feed, self._view = StatusFeed(follows_merges=bool(options.join)), View()
         self._trains = self._has_checked_room = False
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
         self._earlier_model, self._how_to_load = _identity(options.model), ""
@@ -103,7 +105,7 @@ class _Shell:
             key_file = secrets_of(self._placement.keys) / "learner.secret"
             client = self._connect(FollowingClient(options.join, key_file, options.proxy, options.directory))
             words = ["diloco._launcher.state.fetch", options.out, client.address, str(key_file)]
-            self._hosted = HostedShards(options, self._placement, client)
+            self._hosted = HostShell(options, self._placement, client)
             self._children[events.FETCH] = module_child(events.FETCH, words, options)
         with closing(self._waits), closing(self._tasks), closing(self._hosted) if self._hosted else nullcontext():
             while True:
@@ -146,11 +148,7 @@ class _Shell:
             self._models.after_write()
         seen = Observation({name: self._islands.ending(name, code) for name, code in codes.items()}, results=done)
         if self._client and self._machine.phase not in (Phase.CLOSING, Phase.EXPORTING):
-            reuse_s = REUSE_S if self._options.join else _REUSE_OF_HOSTS_S[self._machine.phase is Phase.TRAINING]
-            if isinstance(status := self._client.status(reuse_s), Silence):
-                seen = seen._replace(answer=status)
-            else:
-                self._status, seen = status, seen._replace(answer=view_of(status))
+            seen = seen._replace(answer=self._ask(self._client))
         finished, asked = self._islands.finished(seen.answer), self._options.directory.stop_asked()
         seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked, kept=self._kept)
         model, activity = _identity(self._options.model), self._islands.activity()
@@ -159,9 +157,23 @@ class _Shell:
         seen = seen._replace(new_model=None if model == self._earlier_model else model, activity=activity)
         if self._syncer:
             if isinstance(seen.answer, View) and self._machine.phase is Phase.TRAINING:
-                seen = seen._replace(gpu_bytes=wanted_bytes(self._status))
+                seen = seen._replace(gpu_bytes=wanted_bytes(self._feed.status))
             return self._syncer.add_to(seen, self._machine.phase, shards_move=self._machine.moves_shards)
         return self._hosted.add_to(seen) if self._hosted else seen
+
+    def _ask(self, client: SyncerClient) -> View | Silence:
+        """Asks for the run's state, and keeps the status that is shown in step with it."""
+        phase = self._machine.phase
+        view = client.view(REUSE_S if self._options.join else _REUSE_OF_HOSTS_S[phase is Phase.TRAINING])
+        if isinstance(view, Silence):
+            return view
+        processes = [(child.starts, child.returncode) for child in self._children.values()]
+        is_final = view.final or (phase is not Phase.TRAINING and not self._options.join)
+        silence = self._feed.follow(client, view, (phase, processes), is_final=is_final)
+        if silence and phase is Phase.STARTING:  # The lines that open the launch's output need a status.
+            return silence
+        self._view = view
+        return view
 
     def _carry_out(self, action: Action) -> None:
         syncer, tasks, say = self._syncer, self._tasks, self._display.say
@@ -185,8 +197,10 @@ class _Shell:
             case events.Kill(name):
                 self._children[name].kill()
             case events.Command() if self._client:
-                obeyed = self._client.send(action, self._machine.drain_s)
+                obeyed = self._client.command(action, self._machine.drain_s)
                 tasks.report(action, Ending(Outcome.FINISHED if obeyed else Outcome.FAILED))
+            case events.Send(message) if self._client:
+                tasks.report(action, Ending(Outcome.FINISHED if self._client.send(message) else Outcome.FAILED))
             case events.Cancel(other):
                 tasks.cancel(other)
             case events.StepDown():
@@ -203,15 +217,15 @@ class _Shell:
             case _ if self._hosted:
                 self._carry_out_at_host(action, self._hosted)
 
-    def _carry_out_at_host(self, action: Action, hosted: HostedShards) -> None:
+    def _carry_out_at_host(self, action: Action, hosted: HostShell) -> None:
         match action:
-            case events.CopyShard(term):
-                self._tasks.start(action, hosted.copy(term))
-            case events.Assign(_, role):
+            case events.CopyShard(assignment):
+                self._tasks.start(action, hosted.copy(assignment))
+            case events.SetRole(_, role):
                 child = hosted.child(role)
                 self._children[child.name] = child
-            case events.DropShard(term):
-                hosted.drop(term)
+            case events.DropShard(assignment):
+                hosted.drop(assignment)
 
     def _carry_out_at_first_site(self, action: Action, syncer: LaunchedSyncer) -> None:
         tasks = self._tasks
@@ -225,31 +239,31 @@ class _Shell:
             case events.Open():
                 tasks.start(action, self._open(syncer))
             case events.AnnounceSnapshots():
-                tasks.run(action, lambda: self._display.say(syncer.snapshots.announcement(self._status)))
+                tasks.run(action, lambda: self._display.say(syncer.snapshots.announcement(self._feed.status)))
             case events.TakeSnapshot():
-                tasks.start(action, syncer.snapshots.take(lambda: self._status))
+                tasks.start(action, syncer.snapshots.take(lambda: self._feed.status))
             case events.Rescue():
                 tasks.report(action, syncer.rescue())
             case events.WriteModel():
                 tasks.report(action, syncer.write_model(action, tell=self._machine.learners.running))
             case events.Forget(timeline):
                 syncer.forget(timeline)
-            case events.Assign(shard, role):
+            case events.SetRole(shard, role):
                 syncer.shards.assign(shard, role)
             case events.SurveyGpus():
                 tasks.start(action, in_thread(syncer.survey_gpus))
-            case events.Mark(term):
-                tasks.run(action, lambda: syncer.lent.mark(term))
-            case events.Unmark(term):
-                tasks.run(action, lambda: syncer.lent.unmark(term))
-            case events.Permit():
-                syncer.shards.client.permit(action)
-            case events.CopyLog(term, address):
-                tasks.start(action, syncer.lent.copy_log(term, address))
-            case events.FetchShard(term, address):
-                tasks.start(action, syncer.lent.fetch(term, address))
-            case events.RestoreShard(term):
-                tasks.start(action, syncer.lent.restore(term))
+            case events.Mark(assignment):
+                tasks.run(action, lambda: syncer.hosting.mark(assignment))
+            case events.Unmark(assignment):
+                tasks.run(action, lambda: syncer.hosting.unmark(assignment))
+            case events.GrantLease(lease):
+                syncer.shards.client.grant(lease)
+            case events.CopyLog(assignment, address):
+                tasks.start(action, syncer.hosting.copy_log(assignment, address))
+            case events.FetchShard(assignment, address):
+                tasks.start(action, syncer.hosting.fetch(assignment, address))
+            case events.RestoreShard(assignment):
+                tasks.start(action, syncer.hosting.restore(assignment))
             case events.ExportCopy():
                 self._about_the_copy = lost_shard.export_copy(self._options, self._options.outdated_model)
 
@@ -263,10 +277,10 @@ class _Shell:
         self._how_to_load = write_folder(self._options)
 
     def _begin(self, trains: bool) -> None:
-        options, syncer, self._first, self._trains = self._options, self._syncer, self._status, trains
+        options, syncer, self._first, self._trains = self._options, self._syncer, self._feed.status, trains
         address, settings = (syncer.shards.address, syncer.settings) if syncer else (options.join, options.settings)
         self._children |= self._islands.children(address, settings)
-        lines = syncer.begin(self._status, trains) if syncer else [texts.joining(options, self._status, trains)]
+        lines = syncer.begin(self._first, trains) if syncer else [texts.joining(options, self._first, trains)]
         if trains and options.learners:
             lines.append(texts.use_of_gpus(options, self._placement))
         with suppress(OSError):
@@ -290,8 +304,8 @@ class _Shell:
         if not self._first:
             self._waits.follow(self._machine.phase, View(), [])
             return
-        status, notices, now = self._status, self._notices, time.monotonic()
-        view, away = view_of(status), isinstance(seen.answer, Silence)
+        status, notices, now = self._feed.status, self._notices, time.monotonic()
+        view, away = self._view, isinstance(seen.answer, Silence)
         trains = self._machine.phase is Phase.TRAINING and not view.spent
         own = self._options.names if self._options.join else ()
         lines = [*(notices.interval(status, now, own) if trains else ()), *notices.storage(status, now)]
@@ -327,7 +341,7 @@ class _Shell:
 
     def _conclude(self, end: events.Exit) -> int:
         """Says how the launch has ended, what needs attention, and where the model is."""
-        options, status, say = self._options, self._status, self._display.say
+        options, status, say = self._options, self._feed.status, self._display.say
         self._waits.close()
         self._display.close()
         is_repeat = not end.status and self._first.get("run_tokens") == status.get("run_tokens")
@@ -371,7 +385,7 @@ class _Shell:
 
     def _summary(self, end: events.Exit, models: list[str], *, was_stopped: bool) -> list[str]:
         """Returns the summary for the terminal. The first site puts a longer one at the top of its report."""
-        options, status, seconds = self._options, self._status, time.monotonic() - self._began
+        options, status, seconds = self._options, self._feed.status, time.monotonic() - self._began
         rows, title = (
             rows_of(options, status, self._machine.learners),
             summary.ending(status, end, was_stopped=was_stopped),

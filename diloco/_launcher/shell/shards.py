@@ -19,12 +19,12 @@ from diloco._base.patience import Patience
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.events import Ending, Outcome, Role, ending_of
 from diloco._launcher.core.timeline import Timeline
+from diloco._launcher.hosting.moving import is_marked
 from diloco._launcher.node.tied import ended_by_sigint
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.client import NEAR_S, SyncerClient
 from diloco._launcher.sites.private import secrets_of
-from diloco._launcher.state.moving import is_marked
 from diloco._launcher.state.timeline_files import enter_timeline
 from diloco._launcher.state.writes import last_write
 
@@ -50,6 +50,7 @@ def syncer_command(
     ports: Ports,
     others: Sequence[Ports] = (),
     role: Role | None = None,
+    timeline: str = "",
 ) -> list[str]:
     """Returns a shard's command. With the ports of all `others`, this shard's page shows the whole run.
 
@@ -71,8 +72,8 @@ def syncer_command(
         command += ["--http-shards", ",".join(f"{host}:{one.http}" for host, one in zip(hosts, others, strict=True))]
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
     command += ["--parked"] if role.parked else ["--event-log", str(event_log(options, index))]
-    if role.term:
-        command += ["--moved-to", role.moved_to, "--host-key-file", str(host_key_file(options, role.term.site))]
+    if role.assignment:
+        command += ["--moved-to", role.moved_to, "--host-key-file", str(host_key_file(options, role.assignment.site))]
     if index == 0:
         command += ["--http-record", options.out]
     if not role.parked and (origin := options.directory.origin()):  # It is read only until the weights are stored.
@@ -83,9 +84,14 @@ def syncer_command(
     command += ["--allow-list", str(placement.allow_list or placement.keys / "allowed")]
     if options.config:
         command += ["--config", options.config]
-    command += as_flags(options.settings)
+    command += [*flags_of_launch(options.site, timeline), *as_flags(options.settings)]
     elsewhere = placement.shard_hosts.get(index)
     return [*elsewhere.prefix, *ended_by_sigint(command)] if elsewhere and elsewhere.prefix else command
+
+
+def flags_of_launch(first_site: str, timeline: str) -> list[str]:
+    """Tells a shard that a launcher runs it. It takes the keys of all other sites than the first for invited ones."""
+    return ["--launched", *(f"--{name}={one}" for name, one in [("site", first_site), ("timeline", timeline)] if one)]
 
 
 def as_flags(settings: Mapping[str, str]) -> list[str]:
@@ -149,7 +155,7 @@ class ShardProcesses:
 
     def _command(self, options: LaunchOptions, index: int, role: Role | None = None) -> list[str]:
         others = () if index else self._ports[1:]
-        return syncer_command(options, self._placement, index, self._ports[index], others, role)
+        return syncer_command(options, self._placement, index, self._ports[index], others, role, self.timeline.name)
 
     def assign(self, index: int, role: Role) -> None:
         self.children[index].command = self._command(self._options, index, role)
@@ -176,16 +182,13 @@ def start_shard(
     _endpoint_file(options, index).unlink(missing_ok=True)
     name, ports = options.shard_names[index], _wanted_ports(options, placement, index)
     # Only this first start writes its ports to a file. A later one keeps them, and must succeed on a full disk too.
-    command = syncer_command(options, placement, index, ports, others)
+    command = syncer_command(options, placement, index, ports, others, timeline=timeline.name)
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
-    variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard), "DILOCO_LAUNCHED": "1"}
-    if timeline.name:
-        variables["DILOCO_TIMELINE"] = timeline.name
+    variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard)}
     if timeline.awaits_weights:
         variables["DILOCO_AWAIT_WEIGHTS"] = "1"
     if placement.shard_gpus:
         variables["CUDA_VISIBLE_DEVICES"] = placement.shard_gpus[index]
-    variables["DILOCO_SITE"] = options.site  # The keys of all other sites are invited ones.
     # A preemption sends SIGTERM to every process, and the shard must outlast the learners' delivery.
     child = Child(name, command, variables, options.log(name), signal.SIGINT)
     child.start()

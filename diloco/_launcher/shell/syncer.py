@@ -18,12 +18,13 @@ from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Ending, FoundOnDisk, Gpu, Observation, Outcome, WriteModel
 from diloco._launcher.core.view import View
+from diloco._launcher.hosting.first_site_shell import FirstSiteShell
+from diloco._launcher.hosting.moving import is_marked, marked
 from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.display import LearnerRow
 from diloco._launcher.shell.gpus import survey_gpus
-from diloco._launcher.shell.lending import LentShards
 from diloco._launcher.shell.shards import ShardProcesses, event_log
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.shell.summary import Summary, of_first_site
@@ -41,7 +42,6 @@ from diloco._launcher.state.going_back import (
 )
 from diloco._launcher.state.model import stored_weights, write_model
 from diloco._launcher.state.model_folder import expect_extra_files
-from diloco._launcher.state.moving import is_marked, marked
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._launcher.state.roles import take_over_state, with_run_settings
@@ -52,7 +52,7 @@ class LaunchedSyncer:
     """Carries out the machine's actions on the syncer's processes and the run's state directory."""
 
     shards: ShardProcesses  # from open() on
-    lent: LentShards  # likewise
+    hosting: FirstSiteShell  # likewise
     snapshots: Snapshots  # from begin() on
 
     def __init__(
@@ -66,7 +66,7 @@ class LaunchedSyncer:
         self._served: list[str] = read_record(options.directory.result_file).get("sites_with_model", [])
         self._invited: list[str] = []
         self._gpus: list[Gpu] = []
-        self._awaits_weights = self._can_lend = False
+        self._awaits_weights = self._allows_hosts = False
         self._undo, self._running = ExitStack(), ExitStack()
         self._about_the_state: list[str] = []
         self._about_the_model: list[str] | None = None
@@ -78,9 +78,9 @@ class LaunchedSyncer:
 
     def add_to(self, seen: Observation, phase: Phase, *, shards_move: bool) -> Observation:
         """Completes an observation with what only the first site can see, such as the stored weights."""
-        if self._can_lend:
-            seen = self.lent.add_to(seen, self.shards.timeline.name, shards_move=shards_move)
-            seen = seen._replace(marked=self.lent.marked() if phase is Phase.STARTING else ())
+        if self._allows_hosts:
+            seen = self.hosting.add_to(seen, self.shards.timeline.name, shards_move=shards_move)
+            seen = seen._replace(marked=self.hosting.marked() if phase is Phase.STARTING else ())
         if self._options.listen:
             with suppress(OSError):
                 sites = invited_sites((self._placement.allow_list or self._options.keys / "allowed").parent)
@@ -135,10 +135,10 @@ class LaunchedSyncer:
             yield from self.shards.start()
             if self._options.listen and not self._placement.in_pod:
                 record_address(self._options.keys, self.shards.public_address)
-        self.lent = LentShards(self._options)
-        self._running.callback(self.lent.close)
+        self.hosting = FirstSiteShell(self._options)
+        self._running.callback(self.hosting.close)
         self._running.callback(self.shards.stop)
-        self._can_lend = bool(self._options.listen) and self._options.shards > 1 and not self._placement.in_pod
+        self._allows_hosts = bool(self._options.listen) and self._options.shards > 1 and not self._placement.in_pod
         self._awaits_weights = self.shards.timeline.awaits_weights
         if not self._options.model.exists():  # the run has gone back, or that model is of other weights
             self._served = []

@@ -12,12 +12,13 @@ from pathlib import Path
 from diloco._base.display.units import duration
 from diloco._base.light import __version__
 from diloco._base.shard_status import Status
+from diloco._C_light import SiteMessage
 from diloco._launcher.core.contact import reason
-from diloco._launcher.core.events import LEFT, Command, Silence
-from diloco._launcher.core.view import site_of, view_of
+from diloco._launcher.core.events import Silence
+from diloco._launcher.core.view import LEFT, View, site_of
 from diloco._launcher.options import endpoints
 from diloco._launcher.sites.admission import secrets_for
-from diloco._launcher.sites.client import FAR_S, SyncerClient
+from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.invitation import Invitation
 from diloco._launcher.sites.private import write_private
 from diloco._launcher.sites.proxy import Proxy, RefusedError
@@ -42,15 +43,16 @@ def check_invitation(
         for name, text in (files | {"syncer.public": f"{invitation.syncer_key} syncer\n"}).items():
             write_private(Path(keys, name), text)
         client = SyncerClient(invitation.address, Path(keys, "learner.secret"), proxy=proxy.url if proxy else "")
-        if isinstance(status := _status(client), Silence):
-            text = reason(status)
-            report.wrong("version" if status.code == "other-protocol" else "syncer", Wrong(text, code=status.code))
+        if isinstance(view := _view(client), Silence):
+            text = reason(view)
+            report.wrong("version" if view.code == "other-protocol" else "syncer", Wrong(text, code=view.code))
             return report
-        _compare_versions(report, status)
-        if (view := view_of(status)).spent or view.final or view.stopping:
+        if not isinstance(status := client.status(), Silence):
+            _compare_versions(report, status)
+        if view.spent or view.final or view.stopping:
             report.wrong("run", Wrong("the run is over or stopping, so a launch would only fetch its model"))
         elif not (view.has_trained(invitation.site) or invitation.site in map(site_of, view.members)):
-            client.send(Command("confirm", LEFT), FAR_S)  # The run's end would wait for a site that has asked.
+            client.send(SiteMessage(confirmation=LEFT))  # The run's end would wait for a site that has asked.
         for found in check_learner(replace(asked, syncer=client.address, keys=client.keys, is_invited=True)).checks:
             check = replace(found, text=client.tunnel.with_real_addresses(found.text))
             if check.state == "fail" and check.name != "bandwidth":
@@ -76,11 +78,11 @@ def _connect(report: Report, proxy: Proxy | None, host: str, port: int) -> None:
     report.add("connect", "ok", f"{host}:{port} answers in {duration(took)}{way}", connect_s=took)
 
 
-def _status(client: SyncerClient) -> Status | Silence:
+def _view(client: SyncerClient) -> View | Silence:
     deadline = time.monotonic() + _ADMITTED_S
-    while isinstance(status := client.status(), Silence) and time.monotonic() < deadline:
+    while isinstance(view := client.view(), Silence) and time.monotonic() < deadline:
         time.sleep(0.5)
-    return status
+    return view
 
 
 def _compare_versions(report: Report, status: Status) -> None:

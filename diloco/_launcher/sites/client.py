@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import uuid
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import diloco
 from diloco._base import config, shard_status
 from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
 from diloco._base.shard_status import Status
-from diloco._launcher.core.events import Command, Permit, Silence
-from diloco._launcher.core.view import NO_LABEL
+from diloco._C_light import Order, ShardLease, SiteMessage
+from diloco._launcher.core.events import Command, Silence
+from diloco._launcher.core.view import View, view_of
 from diloco._launcher.sites.polling import Poller
 from diloco._launcher.sites.proxy import RefusedError, stored_proxy
 from diloco._launcher.sites.tunnel import Tunnel
@@ -40,49 +40,68 @@ class SyncerClient:
         """The arguments with which a command of diloco reaches the syncer with the same key."""
         return [*(f"--{name.replace('_', '-')}={file}" for name, file in self.key_files.items()), self.address]
 
-    def status(self, reuse_s: float = 0.0) -> Status | Silence:
-        """Returns the status, which is `paused` only if all shards are. After a missed answer it waits longer.
+    def view(self, reuse_s: float = 0.0) -> View | Silence:
+        """Asks for the run's state. After a missed answer it waits longer.
 
         The part of a distant shard may be up to `reuse_s` old, while nothing happens in the run.
         """
         timeout_s, self._answer_s = self._answer_s, FAR_S
         try:
-            answers = self.poller.ask(timeout_s, reuse_s)
-        except (
-            ConnectionError,
-            ValueError,
-        ) as error:  # ValueError for a moment in which shards know different learners
-            if isinstance(of_proxy := self.tunnel.error, RefusedError):
-                return Silence("proxy-refused", str(of_proxy))
-            return Silence(getattr(error, "code", "no-answer"), self.tunnel.with_real_addresses(str(of_proxy or error)))
-        if all(answer.status for answer in answers):
+            view = view_of(self.poller.ask(timeout_s, reuse_s))
+        except (ConnectionError, ValueError) as error:
+            return self._silence(error)
+        if not view.silent:
             self._answer_s = self._usual_s
-        status = shard_status.joined(answers)
-        for row, answer in zip(status.get("shards", ()), answers, strict=False):
-            row["status"] = answer.status
-        return status | {"paused": all(answer.status.get("paused", True) for answer in answers)}
+        return view
 
-    def send(self, command: Command, within_s: float) -> bool:
-        """Whether it was carried out. A shard that is away does not keep it from the others."""
-        if command.verb == "drain":
-            with suppress(ConnectionError, ValueError):
-                diloco.ctl(self.address, "drain", command.subject, within_s=within_s, timeout_s=FAR_S, **self.key_files)
-                return True
-            return False
-        shards = shard_status.addresses(self.address)
-        if command.verb == "post":
-            return self._give(shards[0], "post", {"text": command.subject}, 0.0)
-        details = {"weights": command.subject or NO_LABEL} if command.verb == "confirm" else {}
-        orders = [started(partial(self._give, shard, command.verb, details, within_s)) for shard in shards]
-        return all([result_of(order) for order in orders])
+    def status(self, *, of_all: bool = True) -> Status | Silence:
+        """Asks the shards of the last view for their whole status. Without `of_all`, distant parts may be old."""
+        if not self.poller.last and isinstance(silence := self.view(), Silence):
+            return silence
+        assert self.poller.last
+        try:
+            return shard_status.joined(self.poller.statuses(self.poller.last, self._answer_s, of_all=of_all))
+        except (ConnectionError, ValueError) as error:  # For a moment, shards may know different learners.
+            return self._silence(error)
 
-    def permit(self, permit: Permit) -> None:
-        """Sends it without waiting. The next status shows whether it has arrived."""
-        shard = shard_status.addresses(self.address)[permit.term.shard]
-        started(partial(self._give, shard, "permit", {"text": str(permit.term)}, permit.until))
+    def command(self, command: Command, drain_s: float) -> bool:
+        """Returns whether it was carried out. One shard drains a learner, which then tells the others itself."""
+        shards = self._shards()
+        if command.order is Order.DRAIN and self.poller.last:
+            seen = ((one.shard, learner) for one in self.poller.last.shards for learner in one.learners)
+            shards = [shards[at] for at, one in seen if one.id == command.learner and one.connected][:1]
+        return bool(shards) and _all_succeed(
+            partial(light.give_order, shard, command.order, {}, command.learner, drain_s, "", FAR_S, self.keys)
+            for shard in shards
+        )
 
-    def _give(self, shard: str, verb: str, details: dict[str, str], within_s: float) -> bool:
-        with suppress(ConnectionError, ValueError):
-            light.give_order(shard, verb, details, "", within_s, uuid.uuid4().hex[:16], FAR_S, self.keys)
-            return True
-        return False
+    def send(self, message: SiteMessage) -> bool:
+        """Returns whether it has arrived. Every shard gets a confirmation, and only the first the other messages."""
+        shards = self._shards()[: None if message.confirmation else 1]
+        return _all_succeed(partial(light.send_site_message, shard, message, FAR_S, self.keys) for shard in shards)
+
+    def grant(self, lease: ShardLease) -> None:
+        """Sends it without waiting. The next view shows whether it has arrived."""
+        shard = self._shards()[lease.assignment.shard]
+        started(partial(_succeeds, partial(light.send_site_message, shard, SiteMessage(lease=lease), FAR_S, self.keys)))
+
+    def _shards(self) -> list[str]:
+        return shard_status.addresses(self.address)
+
+    def _silence(self, error: Exception) -> Silence:
+        if isinstance(of_proxy := self.tunnel.error, RefusedError):
+            return Silence("proxy-refused", str(of_proxy))
+        return Silence(getattr(error, "code", "no-answer"), self.tunnel.with_real_addresses(str(of_proxy or error)))
+
+
+def _all_succeed(requests: Iterable[Callable[[], object]]) -> bool:
+    """Makes all at once, so that a shard which is away does not delay the others."""
+    calls = [started(partial(_succeeds, request)) for request in requests]
+    return all([result_of(call) for call in calls])
+
+
+def _succeeds(request: Callable[[], object]) -> bool:
+    with suppress(ConnectionError, ValueError):
+        request()
+        return True
+    return False

@@ -57,7 +57,7 @@ def _refuse_if_busy(flag: str, host: str, port: int) -> None:
 def _answers(client: SyncerClient) -> bool:
     """Whether the old syncer answers. A refusal counts, unless it comes from the syncer of another run."""
     deadline = time.monotonic() + _RESTART_S
-    while isinstance(answer := client.status(), Silence) and answer.code not in ("key-not-admitted", "other-protocol"):
+    while isinstance(answer := client.view(), Silence) and answer.code not in ("key-not-admitted", "other-protocol"):
         if time.monotonic() > deadline:
             return False
         time.sleep(0.5)

@@ -21,10 +21,10 @@ from diloco._checkpoint.run_directory import Origin
 from diloco._checkpoint.snapshot import read_index, verify
 from diloco._checkpoint.sources import copy_missing, weights_in
 from diloco._launcher.core.view import lacking
+from diloco._launcher.hosting.moving import is_marked
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.aside import Aside, entries_of
 from diloco._launcher.state.model_folder import folders_in
-from diloco._launcher.state.moving import is_marked
 
 _OF_A_STATE = ("manifest", "fragment-", "shard-", "learners", "lock", "timeline")
 

@@ -158,7 +158,7 @@ class FixedShare(Source):
     def _samples_trained(self, cutter: Cutter) -> int:
         session = self._session
         try:
-            session.progress.trained_before = earlier_tokens(session, "counted_tokens")
+            session.progress.trained_before = earlier_tokens(session, only_counted=True)
         except ConnectionError as error:
             session.warn(
                 "data-position",

@@ -13,12 +13,13 @@ from typing import Any, NamedTuple, TypeAlias
 from torch.utils.data import IterableDataset
 
 from diloco._base.errors import Advised
+from diloco._C_light import DataOrigin
 from diloco._learner.data import stream_traits as traits
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.identity import digests_of
 from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease_client import LeaseClient
-from diloco._learner.data.origin import Origin
+from diloco._learner.data.origin import origin_of_run
 from diloco._learner.data.spans import Spans
 from diloco._learner.parts.session import Session
 
@@ -100,7 +101,7 @@ class Source(ABC):
         self._data = data
         self.reads_ahead = False  # whether the loop takes a batch before it trains on the one before
         self.has_told_length = False
-        self.origin: Origin | None = None  # until it is attached that of the script, and then that of the run
+        self.origin: DataOrigin | None = None  # until it is attached that of the script, and then that of the run
         self.described: dict[str, Any] = {}
         self._session_ref: weakref.ref[Session] | None = None  # A learner that is dropped must close at once.
         self._tokens: Tokens = 0
@@ -235,10 +236,9 @@ class Source(ABC):
     def _describe_in(self, session: Session) -> dict[str, Any]:
         described = session.ranks.of_leader(self._describe)
         if (own := self.origin) is not None:
-            described["order"] = session.ranks.of_leader(
-                lambda: own.or_that_of_run(session).added_to(described["order"])
+            described["origin"] = self.origin = DataOrigin(
+                *session.ranks.of_leader(lambda: origin_of_run(session, own))
             )
-            self.origin = Origin.in_order(described["order"])
         return described
 
     def _has_counted_steps(self) -> bool:

@@ -6,9 +6,10 @@ import logging
 import os
 from typing import Any
 
-from diloco._base import shard_status
+from diloco._base import run_state, shard_status
 from diloco._base.errors import log_warning, logger
 from diloco._base.light import light
+from diloco._base.run_state import RunState
 from diloco._learner.parts.progress import Progress
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.readers import Readers
@@ -43,6 +44,10 @@ class Session:
     def status(self, timeout_s: float = ANSWER_S) -> dict[str, Any]:
         """Asks all shards for the run's status. Raises ConnectionError if one does not answer."""
         return shard_status.joined(shard_status.ask(self.syncer, timeout_s, self.keys, need_all=True))
+
+    def run_state(self, timeout_s: float = ANSWER_S, *, with_datasets: bool = False) -> RunState:
+        """Asks all shards for their typed state. Raises ConnectionError if one does not answer."""
+        return run_state.ask(self.syncer, timeout_s, self.keys, need_all=True, with_datasets=with_datasets)
 
     def has_global_weights(self) -> bool:
         """Returns whether the learner is connected and has adopted every fragment. Call it on rank 0."""

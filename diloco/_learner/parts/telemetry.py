@@ -9,7 +9,8 @@ from functools import partial
 
 from torch import Tensor
 
-from diloco._base.config import launched, variable
+from diloco._base.config import launched
+from diloco._base.launch import this_launch
 from diloco._learner.parts.first_inputs import FirstInputs
 from diloco._learner.parts.loss import LossMean
 from diloco._learner.parts.metrics import Metric, Metrics, send_metrics
@@ -57,10 +58,10 @@ class Telemetry:
         session, step, self._digest_step = self._session, self._digest_step, 0
         if not launched() or session.readers.attached or session.progress.trained_before:
             return
-        learners, deadline = int(variable("DILOCO_SHARE", "0/1").rpartition("/")[2]), time.monotonic() + _COMPARISON_S
+        learners, deadline = this_launch().learners, time.monotonic() + _COMPARISON_S
         with suppress(ConnectionError, ValueError):
             while learners > 1 and session.has_global_weights() and (left_s := deadline - time.monotonic()) > 0:
-                if sum(row["step"] >= step for row in session.status(left_s)["learners"]) >= learners:
+                if sum(one.step >= step for one in session.run_state(left_s).learners.values()) >= learners:
                     return
                 time.sleep(0.05)
 

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from diloco._base import shard_status
-from diloco._learner.parts.session import ANSWER_S, Session
+from diloco._learner.parts.session import Session
 
 
-def earlier_tokens(session: Session, key: str = "trained") -> int:
-    """Asks for the tokens of earlier incarnations under that key of the status, on rank 0. Raises ConnectionError."""
-    counts = []
-    for _, status, *_ in shard_status.ask(session.syncer, ANSWER_S, session.keys, need_all=True):
-        own = (row for row in status["learners"] if int(row["incarnation"], 16) == session.native.incarnation())
-        counts.append(status[key].get(session.learner_id, 0) - sum(row["tokens"] for row in own))
-    return int(max(0, *counts))
+def earlier_tokens(session: Session, *, only_counted: bool = False) -> int:
+    """Asks for the tokens of earlier incarnations, on rank 0. Raises ConnectionError."""
+    counts = [0]
+    for shard in session.run_state().shards:
+        own = sum(one.tokens for one in shard.learners if int(one.incarnation, 16) == session.native.incarnation())
+        totals = (one for one in shard.totals if one.id == session.learner_id)
+        counts += [(one.counted_tokens if only_counted else one.tokens) - own for one in totals]
+    return max(counts)
 
 
 def tokens_of_incarnation(session: Session) -> int:
@@ -26,5 +26,6 @@ def counted_steps(session: Session) -> dict[str, int] | None:
     """Returns the steps that are merged or under way, by learner id, or None without a syncer. Call it on rank 0."""
     if session.has_global_weights():
         with suppress(ConnectionError, ValueError):
-            return dict(session.status()["counted_steps"])
+            totals = (one for shard in session.run_state().shards for one in shard.totals)
+            return dict(sorted((one.id, one.counted_steps) for one in totals))  # The largest comes last, and counts.
     return None

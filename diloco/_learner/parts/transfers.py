@@ -10,7 +10,7 @@ from typing import Any
 from diloco._base.display.waiting import WaitLine
 from diloco._base.light import light
 from diloco._base.patience import PAUSE_S, Patience
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import Event, report
 from diloco._learner.parts.session import Session
 
 _LOOK_S = 0.5
@@ -52,7 +52,7 @@ class FirstWeights:
         arrived = sum(epoch > 0 for epoch, _ in stats["versions"])
         if (moved := self._traffic.moved(stats)) != self._moved:
             self._moved = moved
-            report("waits")
+            report(Event.WAITS)
         if self._line.is_due:
             total = 4 * _parameters(self._session)
             self._line.show(total * arrived / max(1, len(stats["versions"])), total)
@@ -95,7 +95,7 @@ class Delivery:
         progress = sent, fragments, stats["tokens_outstanding"], self._stays and self._received.moved(stats)
         if not self._of_syncer.lasts(now, progress, self._pace_s):
             return f"the syncer has made no progress for {self._of_syncer.limit_s:.0f} s"
-        report("waits")
+        report(Event.WAITS)
         done = sent * (len(session.ranks.island.holders) if session.ranks.island else 1)
         self._line.show(done, done * len(stats["versions"]) / fragments if fragments else 0)
         return ""

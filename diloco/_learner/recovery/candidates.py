@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from diloco._base.config import variable
 from diloco._base.errors import Warn
+from diloco._base.launch import this_launch
 from diloco._base.shard_status import Status
 from diloco._checkpoint.manifest import OPTIMIZER, Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
@@ -23,7 +23,7 @@ def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: W
 
     `trained` is the syncer's count of the learner's tokens, if the syncer has answered.
     """
-    timeline, launch = variable("DILOCO_RUN_ID"), run.launch_id()
+    timeline, launch = this_launch().run_id, run.launch_id()
 
     def described(checkpoint: Checkpoint, whose: str) -> StoredLearner:
         metadata = checkpoint.metadata

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 
-from diloco._base.config import variable
+from diloco._base.launch import this_launch
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Metadata
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import QUIET_S, Content, Store, Writer
@@ -70,7 +70,7 @@ class Checkpointer:
         incarnation = session.ranks.of_leader(lambda: uuid.uuid4().hex)
         self._writer = Writer(self._store, "state", incarnation, session.ranks.rank, session.ranks.size)
         self._own_writer = Writer(self._store, "own", incarnation, session.ranks.rank, session.ranks.size)
-        self._origin = {"timeline": variable("DILOCO_RUN_ID"), "launch": run.launch_id()}
+        self._origin = {"timeline": this_launch().run_id, "launch": run.launch_id()}
         self._objects_by_rank = session.ranks.gather([OPTIMIZER, *(OWN + name for name in own)])
         # The run itself keeps the positions of its loaders.
         self._due_at = {name: 0.0 for name, holder in own.items() if not isinstance(holder, KeptPosition)}
@@ -280,7 +280,7 @@ class Checkpointer:
     def _check_room(self, size: int) -> None:
         """Raises OSError unless all learners can write so much and still leave room for the weights."""
         session, replica, folder = self._session, self._replica, self._store.path
-        learners = int(variable("DILOCO_SHARE", "0/1").rpartition("/")[2])
+        learners = this_launch().learners
         writers = learners * (session.ranks.size if self._ranks_differ() else 1)
         needed = writers * size + _SPARED_BYTES * sum(one.tensor.numel() for one in replica.parameters)
         folder.mkdir(parents=True, exist_ok=True)

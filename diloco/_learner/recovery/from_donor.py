@@ -14,12 +14,13 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from diloco._base.config import launched, variable
+from diloco._base.config import launched
 from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import counted, logger
 from diloco._base.interruptible import interruptible
+from diloco._base.launch import this_launch
 from diloco._base.patience import PACES, PAUSE_S, RECOVERY_S, Patience
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import Event, report
 from diloco._base.shard_status import addresses
 from diloco._checkpoint.client import Client, Request
 from diloco._learner.parts.session import Session
@@ -100,7 +101,7 @@ def all_are_far(session: Session, patience_s: float) -> bool:
 
 def _is_far(session: Session, donor: dict[str, Any]) -> bool:
     """Returns whether its moments would cross a slow link. They pass the syncer, also within a joined site."""
-    has_joined_site = bool(variable("DILOCO_SITE")) and "." in session.learner_id + donor["learner"]
+    has_joined_site = bool(this_launch().site) and "." in session.learner_id + donor["learner"]
     return has_joined_site or donor["slow"]
 
 
@@ -179,7 +180,7 @@ class Donations:
         self._line.show(self._received, self._expected)
         if time.monotonic() >= self._sign_due_at:
             self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
-            report("waits")
+            report(Event.WAITS)
             if island := self._session.ranks.island:
                 island.broadcast(as_tensor(pack(None)))
             self._adopt()

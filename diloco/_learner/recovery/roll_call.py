@@ -6,7 +6,7 @@ import threading
 from functools import partial
 from pathlib import Path
 
-from diloco._base import shard_status
+from diloco._base import run_state
 from diloco._base.errors import counted, log_warning, name_list
 from diloco._learner.parts.session import Session
 
@@ -18,7 +18,7 @@ class RollCall:
 
     def __init__(self, session: Session, expected: list[str], snapshot: Path, patience_s: float) -> None:
         self._learner_id, self._expected, self._snapshot = session.learner_id, expected, snapshot
-        self._answers = partial(shard_status.ask, session.syncer, _ANSWER_S, session.keys, need_all=False)
+        self._run_state = partial(run_state.ask, session.syncer, _ANSWER_S, session.keys, need_all=False)
         self._answered = False
         self._timer = threading.Timer(patience_s, self._ask)
         self._timer.daemon = True
@@ -32,7 +32,7 @@ class RollCall:
 
     def _ask(self) -> None:
         try:
-            present = {row["id"] for row in shard_status.joined(self._answers())["learners"]}
+            present = self._run_state().learners
         except ConnectionError:
             return
         self._answered = True

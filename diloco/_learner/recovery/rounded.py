@@ -12,7 +12,8 @@ from typing import Any
 import torch
 
 from diloco._base import footprint
-from diloco._base.config import LOCKSTEP_VARIABLE, launched, variable
+from diloco._base.config import launched
+from diloco._base.launch import this_launch
 from diloco._learner.parts.ranks import Ranks
 from diloco._model.dtensor import local
 from diloco._model.parameters import Parameter, has_plain_storage
@@ -28,7 +29,7 @@ def should_economise(ranks: Ranks, parameters: Sequence[Parameter]) -> bool:
     Only a lockstep run can be repeated bit for bit, so its copies are exact at any size.
     """
     is_large = sum(one.tensor.numel() for one in parameters) >= footprint.LARGE
-    return launched() and ranks.of_leader(lambda: is_large and not variable(LOCKSTEP_VARIABLE))
+    return launched() and ranks.of_leader(lambda: is_large and not this_launch().lockstep)
 
 
 def rounded_entries(moments: Moments) -> dict[str, Any]:

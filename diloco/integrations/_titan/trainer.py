@@ -11,8 +11,8 @@ from torchtitan.components.checkpointer.base import DATALOADER
 from torchtitan.trainer import Trainer
 
 from diloco._base.around import around
-from diloco._base.config import variable
 from diloco._base.errors import logger
+from diloco._base.launch import this_launch
 from diloco._learner.template.hints import hints_of
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import finish
@@ -48,7 +48,7 @@ class LearnerTrainer(Trainer):
         self._rank_tokens = training.local_batch_size * training.seq_len * self.gradient_accumulation_steps
         self._step_tokens = self._rank_tokens * ranks
         self._configured_tokens = self._rank_tokens * total * training.steps
-        self._leases = given_ranks is None and bool(variable("DILOCO_SITE"))
+        self._leases = given_ranks is None and bool(this_launch().site)
         loader = config.dataloader.build(
             dp_rank=0 if self._leases else first + rank,
             dp_world_size=1 if self._leases else total,

@@ -11,6 +11,7 @@ from typing import Any
 from diloco._base.around import around_all
 from diloco._base.config import variable
 from diloco._base.errors import logger
+from diloco._base.launch import this_launch
 
 
 def group_wandb_runs() -> None:
@@ -18,7 +19,7 @@ def group_wandb_runs() -> None:
 
     Only a run with several sites has an id, and there the directories and addresses differ.
     """
-    learner, folder = variable("DILOCO_LEARNER_ID"), variable("DILOCO_RUN_DIR", "run")
+    learner, folder = variable("DILOCO_LEARNER_ID"), this_launch().run_dir or "run"
     launch = f"{Path(folder).name}-{zlib.crc32(os.fsencode(folder + variable('DILOCO_SYNCER'))):08x}"
     os.environ.setdefault("WANDB_RUN_GROUP", variable("DILOCO_RUN_ID", launch))
     os.environ.setdefault("WANDB_NAME", learner)

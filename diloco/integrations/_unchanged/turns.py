@@ -10,7 +10,7 @@ from pathlib import Path
 from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import log_warning
 from diloco._base.light import light
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import Event, report
 from diloco._loop.handle import Ranks
 
 _ASK_EVERY_S = 0.1
@@ -70,7 +70,7 @@ class Turns:
         while not succeeds():
             if self._is_leader:
                 line.show()
-            report("waits")
+            report(Event.WAITS)
             time.sleep(_ASK_EVERY_S)
 
 

@@ -58,6 +58,15 @@ struct KeyedShard {
   CtlReply give(const Caller& caller, const Ctl& order) {
     return decode_ctl_reply(say(caller, {.type = MessageType::kCtl}, encode(order)).payload(), nullptr).value_or(CtlReply{});
   }
+  bool tell(const Caller& caller, const control::SiteMessage& message) {
+    return decode_ctl_reply(say(caller, {.type = MessageType::kSite}, encode(message)).payload(), nullptr).value_or(CtlReply{}).done;
+  }
+  control::ShardState state(const Caller& caller, std::uint8_t flags = 0) {
+    std::string why;
+    const auto state = control::decode_shard_state(say(caller, {.type = MessageType::kState, .flags = flags}).payload(), &why);
+    EXPECT_TRUE(state) << why;
+    return state.value_or(control::ShardState{});
+  }
   LeaseGrant lease(const Caller& caller, Incarnation incarnation, const Lease& request) {
     std::string why;
     const auto grant =

@@ -21,7 +21,7 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
   shard.join({"far.learner-*"}, 1, shard.hello_of("far.learner-0"));
   shard.lease({"far.learner-*"}, 1, KeyedShard::lease_of(10));
 
-  note("status", answers(MessageType::kStatus, MessageType::kStatusReply));
+  note("status", answers(MessageType::kStatus, MessageType::kStatusReply) && answers(MessageType::kState, MessageType::kStateReply));
   note("probe", answers(MessageType::kProbe, MessageType::kProbeReply));
   note("join", shard.join(caller, 2, shard.hello_of(own)).empty());
   note("donors", refusal({.caller = 2, .name = "donors"}).empty());
@@ -41,20 +41,23 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
   note("define", !shard.lease(caller, 2, KeyedShard::lease_of(20)).granted.empty());
   note("drain-own", shard.give(caller, {"own", Order::kDrain, {}, own, 1.0}).done);
   for (int number = 0; number <= static_cast<int>(kLastOrder); ++number) {
-    Ctl order{std::to_string(number), static_cast<Order>(number), {}, "far.learner-0", 1.0, "weights"};
+    Ctl order{std::to_string(number), static_cast<Order>(number), {}, "far.learner-0", 1.0};
     if (order.order == Order::kSet) order.settings = {{"outer_lr", "0.5"}};
     const CtlReply reply = shard.give(caller, order);
     note(order_name(order.order), reply.done || reply.text.find("is locked out") != std::string::npos);
   }
+  note("confirm", shard.tell(caller, {.confirmation = control::Confirmation{}}));
+  note("host", shard.tell(caller, {.host = control::HostReport{}}));
+  note("place", shard.tell(caller, {.placement = control::ShardPlacement{}}));
   note("snapshot", refusal({.name = "snapshot/index/0"}).find("no weights yet") != std::string::npos);
   return deeds;
 }
 
 TEST(Permissions, EveryCallerMayDoExactlyWhatTheTableSays) {
   const std::string trains = " status probe join donors lease report", orders = " set pause resume drain readmit stop finalise";
-  const std::string of_operator = " status probe" + orders + " confirm post snapshot", of_site = trains + " drain-own confirm post";
-  const std::string of_learner = trains + " define drain-own confirm post",
-                    of_both = trains + " define drain-own" + orders + " confirm post snapshot";
+  const std::string of_operator = " status probe" + orders + " confirm host place snapshot", of_site = trains + " drain-own confirm host";
+  const std::string of_learner = trains + " define drain-own confirm host",
+                    of_both = trains + " define drain-own" + orders + " confirm host place snapshot";
   for (const bool loopback : {false, true}) {
     SCOPED_TRACE(loopback);
     for (const std::string timeline : {"", "t"}) {

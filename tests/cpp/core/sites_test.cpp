@@ -8,7 +8,9 @@ struct ShardWithSites : KeyedShard {
   using KeyedShard::KeyedShard;
 
   bool order(Order kind, const std::string& id = "id") { return give({"@operator"}, {id, kind, {}, {}, 0.0}).done; }
-  bool confirm(const std::string& key, const std::string& text) { return give({key}, {"id", Order::kConfirm, {}, {}, 0.0, text}).done; }
+  bool confirm(const std::string& key, std::uint32_t weights) {
+    return tell({key}, {.confirmation = control::Confirmation{control::SiteStage::kSaved, weights}});
+  }
   // Whether it is stopping, final and paused.
   std::vector<bool> flags() const { return {status()["sites"]["stopping"], status()["sites"]["final"], status()["paused"]}; }
 };
@@ -43,17 +45,45 @@ TEST(Sites, RepeatedOrdersLeaveNoLine) {
   shard.order(Order::kStop);
   shard.order(Order::kFinalise);
   shard.lines = 0;
-  EXPECT_TRUE(shard.order(Order::kStop, "a") && shard.order(Order::kFinalise, "b") && shard.confirm("b.*", "w"));
+  EXPECT_TRUE(shard.order(Order::kStop, "a") && shard.order(Order::kFinalise, "b") && shard.confirm("b.*", 1));
   EXPECT_EQ(shard.lines, 0);
 }
 
 TEST(Sites, ASiteSpeaksOnlyForItself) {
   ShardWithSites shard;
-  EXPECT_FALSE(shard.confirm("b.*", ""));
-  EXPECT_TRUE(shard.confirm("b.*", std::string(4096, 'x')) && shard.confirm("b.*", "new"));
-  EXPECT_FALSE(shard.confirm("b.*", std::string(4097, 'x')));
-  EXPECT_FALSE(shard.confirm("", "of nobody"));
-  EXPECT_EQ(shard.status()["sites"]["confirmed"].dump(), R"({"b.*":"new"})");
+  EXPECT_TRUE(shard.confirm("b.*", 1) && shard.confirm("b.*", 0xbeef));
+  EXPECT_FALSE(shard.confirm("", 2));
+  EXPECT_EQ(shard.status()["sites"]["confirmed"].dump(), R"({"b.*":"0000beef"})");
+}
+
+TEST(Sites, TheStateHasTheLastMessageOfEachKindFromEachSite) {
+  using namespace control;
+  ShardWithSites shard;
+  const Assignment assignment{"b", 1, "c423db3d"};
+  const ShardPlacement placement{{{assignment, DesiredState::kCopy}}, {"b"}, ShardConfig{{{"sync_every", "8"}}, "key b.*\n", ""}};
+  const HostReport report{2, 1, {{assignment, ActualState::kServing, "[::1]:29420"}}};
+  EXPECT_TRUE(shard.tell({"@operator"}, {.placement = placement}));
+  EXPECT_TRUE(shard.tell({"b.*"}, {.host = HostReport{}}) && shard.tell({"b.*"}, {.host = report}) && shard.confirm("b.*", 7));
+  const ShardState state = shard.state({"b.*"});
+  EXPECT_EQ(state.placement, placement);
+  EXPECT_EQ(state.sites, (std::vector<SiteState>{{"b.*", 0.0, {SiteStage::kSaved, 7}, report}}));
+}
+
+TEST(Sites, AReportThatCouldNameAnotherFolderOrAnOptionIsRefused) {
+  using namespace control;
+  ShardWithSites shard;
+  const auto takes = [&](const AssignmentReport& one) { return shard.tell({"b.*"}, {.host = HostReport{1, 1, {one}}}); };
+  EXPECT_TRUE(takes({{"b", 1, "00000000"}, ActualState::kServing, "a.example:1"}));
+  EXPECT_FALSE(takes({{"../../etc", 1, "00000000"}, ActualState::kWaiting, ""}));
+  EXPECT_FALSE(takes({{"b", 0, "00000000"}, ActualState::kWaiting, ""}));
+  EXPECT_FALSE(takes({{"b", 1, "00000000"}, static_cast<ActualState>(4), ""}));
+  EXPECT_FALSE(takes({{"b", 1, "00000000"}, ActualState::kServing, "a:1 --insecure"}));
+  EXPECT_FALSE(takes({{"b", 1, "00000000"}, ActualState::kServing, std::string(50'000, 'a') + ":1"}));
+}
+
+TEST(Sites, AKeyWhoseIdsAreNoTextDoesNotSpoilTheState) {
+  KeyedShard shard;
+  EXPECT_EQ(shard.state({"b\xff.*"}).sites.at(0).ids, "b?.*");
 }
 
 TEST(Sites, ASiteCannotTakeTheIdOfAnOperatorsOrder) {
@@ -93,10 +123,10 @@ TEST(Sites, OneShardStopsTheRunAndAllMakeItFinal) {
     EXPECT_EQ(sites_of({&a, &b})["stopping"], true);
     EXPECT_EQ(sites_of({&b, &a})["final"], false);
     a.order(Order::kFinalise);
-    a.confirm("b.*", "v");
-    b.confirm("c.*", "w");
+    a.confirm("b.*", 1);
+    b.confirm("c.*", 2);
     EXPECT_EQ(sites_of({&a, &b})["final"], true);
-    EXPECT_EQ(sites_of({&a, &b})["confirmed"].dump(), R"({"b.*":"v","c.*":"w"})");
+    EXPECT_EQ(sites_of({&a, &b})["confirmed"].dump(), R"({"b.*":"00000001","c.*":"00000002"})");
   }
 }
 

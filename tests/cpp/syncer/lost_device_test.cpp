@@ -30,9 +30,9 @@ struct LostDevice : ::testing::Test {
     const std::string endpoint_file = dir.path() + "/endpoint";
     std::vector<std::string> words{"syncer",         "--bind=127.0.0.1:0",        "--merge-device=flaky",
                                    "--sync-every=8", "--state-dir=" + dir.path(), "--endpoint-file=" + endpoint_file};
+    if (launched) words.emplace_back("--launched");
     std::vector<char*> argv(words.size());
     std::ranges::transform(words, argv.begin(), [](std::string& word) { return word.data(); });
-    ::setenv("DILOCO_LAUNCHED", launched ? "1" : "", 1);
     auto status = std::async(std::launch::async, run_syncer_program, static_cast<int>(argv.size()), argv.data(), &open);
     const auto ended = [&] { return status.wait_for(std::chrono::seconds(0)) == std::future_status::ready; };
     std::string endpoint;
@@ -44,7 +44,6 @@ struct LostDevice : ::testing::Test {
     if (!ended()) std::raise(SIGTERM);
     return status.get();
   }
-  ~LostDevice() override { ::unsetenv("DILOCO_LAUNCHED"); }
 
   testing::ScratchDir dir;
 };

@@ -109,7 +109,7 @@ TEST(WireHeader, BadMagicIsNamed) {
 TEST(WireHeader, EveryUnknownTypeIsRefusedByNumber) {
   const Encoded encoded = encode_header({});
   const std::set<int> known = {1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22,
-                               36, 37, 38, 39, 40, 41};
+                               36, 37, 38, 39, 40, 41, 42, 43, 44};
   for (int type = 0; type < 256; ++type) {
     const Encoded bytes = with_byte(encoded, at::kType, static_cast<std::uint8_t>(type));
     if (known.contains(type)) {

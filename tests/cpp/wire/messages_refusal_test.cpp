@@ -44,7 +44,7 @@ json welcome_json() {
 TEST(WireRefusal, EveryMissingKeyIsNamed) {
   Random random(21);
   for (const Kind& kind : kinds()) {
-    if (kind.name == "STEP") continue;
+    if (kind.name == "STEP" || kind.name == "SITE") continue;  // Each part of SITE is optional.
     const json whole = unpack(kind.sample(random));
     for (const auto& [key, value] : whole.items()) {
       // Said by islands only, or of what has grown, or not by old learners.

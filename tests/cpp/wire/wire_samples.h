@@ -215,7 +215,6 @@ inline Verdict any_verdict(Random& random) {
 
 inline Ctl any_ctl(Random& random) {
   const auto order = static_cast<Order>(below(random, static_cast<std::uint64_t>(kLastOrder) + 1));
-  if (order == Order::kConfirm) return {"o", order, {}, {}, 0.0, "w" + any_text(random, 40)};
   return {"o" + any_text(random, 40), order, any_settings(random), any_text(random, 40), static_cast<double>(below(random, 1000)) / 8.0};
 }
 
@@ -233,7 +232,8 @@ inline std::vector<Mark> any_marks(Random& random) {
 }
 
 inline Lease any_lease(Random& random) {
-  return {any_text(random, 20), {1 + any_uint(random) % kLastPosition, any_text(random, 20), static_cast<DatasetKind>(below(random, 3))},
+  return {any_text(random, 20), {1 + any_uint(random) % kLastPosition, any_text(random, 20), static_cast<DatasetKind>(below(random, 3)),
+                                 {below(random, 1000), static_cast<double>(below(random, 8)) / 8.0}},
           static_cast<double>(below(random, 1000)) / 8.0,
           any_uint(random) >> 32, any_uint(random) >> 32, any_spans(random), any_spans(random), any_spans(random),
           SampleDigests(below(random, 20), any_uint(random)), any_uint(random) >> 8, std::uint64_t{below(random, 3)} << 32,
@@ -251,6 +251,28 @@ inline LeaseGrant any_lease_grant(Random& random) {
 inline FigureReport any_figures(Random& random) {
   return {{{"a" + any_text(random, 40), any_uint(random), static_cast<double>(below(random, 1000)) / 7.0 - 50.0},
            {"b" + any_text(random, 40), any_uint(random), std::nullopt}}};
+}
+
+inline control::SiteMessage any_site_message(Random& random) {
+  using namespace control;
+  const Assignment assignment{"lyon", static_cast<std::uint32_t>(1 + below(random, 999)), "c423db3d"};
+  const ShardConfig config{{{any_text(random, 12), any_text(random, 12)}}, any_text(random, 90), any_text(random, 12)};
+  return {Confirmation{static_cast<SiteStage>(below(random, 4)), static_cast<std::uint32_t>(random())},
+          ShardPlacement{{{assignment, static_cast<DesiredState>(below(random, 4))}}, {any_text(random, 12)}, config},
+          HostReport{2, 1, {{assignment, static_cast<ActualState>(below(random, 4)), "[::1]:29420"}}},
+          ShardLease{assignment, static_cast<double>(below(random, 1000)) / 8.0}};
+}
+
+inline control::ShardState any_shard_state(Random& random) {
+  control::ShardState state;
+  state.tokens = any_uint(random);
+  state.uptime_s = static_cast<double>(below(random, 1000)) / 8.0;
+  state.paused = below(random, 2) == 1;
+  state.timeline = any_text(random, 20);
+  state.learners.emplace_back().outer_steps = {any_uint(random), any_uint(random)};
+  state.sites.emplace_back().host = any_site_message(random).host;
+  state.datasets.emplace_back().origin = {any_uint(random), 0.5};
+  return state;
 }
 
 inline Header any_header(Random& random) {
@@ -308,6 +330,8 @@ inline const std::vector<Kind>& kinds() {
       kind("LEASE", any_lease, decode_lease),
       kind("LEASE_REPLY", any_lease_grant, decode_lease_grant),
       kind("FIGURES", any_figures, decode_figure_report),
+      kind("SITE", any_site_message, control::decode_site_message),
+      kind("STATE_REPLY", any_shard_state, control::decode_shard_state),
   };
   return all;
 }

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 import torch
+from described import describe_launch
 from launch import SUPPORT, run_diloco
 from launched import logs, until
 from readers import Life, Tally, let_replies_arrive, written_off
@@ -297,7 +298,7 @@ def test_the_numbers_of_one_site_never_divide_the_data_of_several(
     syncer, monkeypatch, caplog, with_loader, has_joined
 ) -> None:
     assert not ShareLoader(range(9), diloco.data.share()).leases
-    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    describe_launch(monkeypatch, site="lyon")
     monkeypatch.setattr(unattached, "seen", unattached._Seen())
     monkeypatch.setattr(unattached, "of_this_learner", lambda: SimpleNamespace(is_of_a_joined_site=has_joined))
     index, count = diloco.data.share()

@@ -9,7 +9,7 @@ from launched import logs
 from readers import Life, Tally, written_off
 from stream_ranks import continued, island, job, samples
 
-from diloco._learner.data.origin import Origin
+from diloco._C_light import DataOrigin
 from diloco._loop.plan import share_for
 from diloco._loop.share import share_of
 from diloco.data import ShareLoader, begin_at
@@ -215,7 +215,7 @@ def test_leases_keep_held_out_samples_out_and_lose_no_shuffled_ones(stream, sync
 def test_a_new_run_skips_what_a_checkpoint_has_read_of_the_files(
     stream, syncer, cleanup, caplog, share, skipped, first
 ):
-    begin_at(loader := ShareLoader(stream, share, 8), Origin(skipped, 0.5))
+    begin_at(loader := ShareLoader(stream, share, 8), DataOrigin(skipped, 0.5))
     assert Life(cleanup, syncer(), "a", loader).train(2) == ALL[first : first + 16]
     assert ("[data-position]" in caplog.text) == (share == (0, 2))
 
@@ -258,7 +258,7 @@ def test_a_launched_island_with_workers_reads_an_epoch_over_two_launches(folder,
 def test_a_learner_that_is_added_for_a_later_stage_skips_nothing_of_its_stream(stream, syncer, cleanup):
     run = syncer()
     for name, data, first in (("a", stream, 300), ("b", stream.skip(1000), 1000)):
-        begin_at(loader := ShareLoader(data, (0, 1), 8), Origin(300, 0.5))
+        begin_at(loader := ShareLoader(data, (0, 1), 8), DataOrigin(300, 0.5))
         one = Life(cleanup, run, name, loader)
         assert one.train(2) == ALL[first : first + 16]
         one.stop()

@@ -12,7 +12,8 @@ from streams import Files
 from toys import small_model
 
 import diloco
-from diloco.data import ShareLoader
+from diloco._C_light import DataOrigin
+from diloco.data import ShareLoader, begin_at, description_of, origin_of
 
 CALLS = {
     "attach": attach,
@@ -81,6 +82,18 @@ def test_a_stored_record_gives_back_what_its_weights_lack(syncer, life, tmp_path
         one = life(run, name, loader)
         assert one.train(3) == [sample % 1000 for sample in expected["next"][name]]
         one.stop()
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_run_that_began_from_a_checkpoint_keeps_its_origin(syncer, life, tmp_path, version):
+    """The stored run has read ten samples since. Its script now loads a later checkpoint."""
+    state = shutil.copytree(Path(__file__).parents[2] / f"released/origin-{version}", tmp_path / "state")
+    run = syncer(options=["--state-dir", str(state)], preset="auto", sync_every=8, num_fragments=2)
+    begin_at(loader := ShareLoader(range(1000), "lease", shuffle=False), DataOrigin(700, 0.9))
+    assert life(run, "a", loader).train(2) == [310, 311]
+    assert origin_of(loader) == (300, pytest.approx(1 / 3))
+    assert [(one["order"], one["origin"]["samples"]) for one in run.status()["data"]] == [("shuffle=False", 300)]
+    assert "'shuffle=False, after 300 samples and 0.333333333 of the schedule', 'digests'" in description_of(loader)
 
 
 def test_an_honest_leap_of_the_tokens_is_merged(syncer):

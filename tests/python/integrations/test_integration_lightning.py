@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 import torch
+from described import describe_launch
 from framework_learner import BATCH, data
 from inner_scale import BETAS, SCALE, told
 from lightning.pytorch import Callback, LightningModule, Trainer
@@ -90,7 +91,7 @@ def test_the_best_checkpoint_outlives_an_error_but_not_the_end_of_training(synce
         return Path(saver.best_model_path).stem
 
     run = syncer(mode="lockstep", sync_every=4)
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
     with pytest.raises(ZeroDivisionError):
         best_of(Ends(10, lambda: 1 / 0))
     assert (best_of(), best_of(max_steps=30)) == ("step=4", "step=24")

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from described import describe_launch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DeepSpeedStrategy
@@ -160,7 +161,7 @@ def test_a_restarted_learner_continues_its_share(train: Train, data: Any, checkp
 def test_a_site_leases_its_data_and_continues_it(
     train: Train, checkpoint: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    describe_launch(monkeypatch, site="lyon")
     monkeypatch.setenv("DILOCO_SHARE", "1/2")
     before, after = Model(), Model()
     with alone(sync_every=3) as first, alone(sync_every=3) as second:
@@ -410,8 +411,7 @@ def test_a_checkpoint_has_the_weights_that_were_evaluated_and_keeps_the_local_on
 def test_a_launched_trainer_recovers_its_steps_and_rates_by_default(
     train: Train, options: dict[str, bool], steps: int, tmp_path: Path, monkeypatch: Any, caplog: Any
 ) -> None:
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, is_launched=True, run_dir=str(tmp_path))
     models, options = [Model(), Model()], options | {"schedule": lambda one: ExponentialLR(one, 0.5), "share": (0, 1)}
     with alone(sync_every=5) as syncer:
         train(models[0], syncer.endpoint, 5, **options)

@@ -10,6 +10,7 @@ from importlib import import_module, metadata
 
 import pytest
 import torch
+from described import describe_launch
 from launch import forks, run_diloco
 from launched import events, logs, status_of, until
 from safetensors.torch import load_file
@@ -288,7 +289,7 @@ def test_a_stored_position_is_not_unpickled(run):
 def test_sites_may_say_which_data_are_theirs(monkeypatch):
     monkeypatch.setenv("DILOCO_SHARE", "1/2")
     assert data_ranks(None, 4) == (4, 8)
-    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    describe_launch(monkeypatch, site="lyon")
     assert data_ranks("6/14", 4) == (10, 14)
     for wrong in ("7/14", "6"):
         with pytest.raises(ValueError, match="--data-ranks"):

@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 import torch
 from deepspeed_on_cpu import zero_config
+from described import describe_launch
 from launch import SUPPORT, forks, run_diloco
 from launched import events, logs, report_of, until
 from mock_hub import mock_hub
@@ -350,7 +351,7 @@ def test_a_trainer_remembers_its_best_checkpoint_and_its_patience(run, how):
 
 
 def test_going_back_returns_the_best_checkpoint_of_that_time(run, monkeypatch):
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(run.out))
+    describe_launch(monkeypatch, run_dir=str(run.out))
     before, after = make(), make()
     after.args.output_dir = str(run.out / "learners/a/tuned")
     for number, metric in ((1, 3.0), (2, 2.0)):

@@ -11,6 +11,7 @@ import peft
 import pytest
 import torch
 import transformers
+from described import describe_launch
 from launch import run_diloco
 from launched import logs, training, until
 from safetensors.torch import load_file
@@ -44,7 +45,7 @@ def assert_alike(one, other):
 def train(syncer, tmp_path, monkeypatch):
     """Trains a model as under the launcher, and leaves the global weights in it."""
     run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=4, mode="lockstep", downlink_dtype="f32")
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
 
     def train(model):
         with diloco.Learner(model, run.endpoint, learner_id="a", join_timeout_s=100) as learner:
@@ -175,7 +176,7 @@ def test_a_form_that_cannot_be_written_again_leaves_the_earlier_one_in_use_only_
 
 def test_a_buffer_that_the_run_lacks_is_in_the_folder(syncer, tmp_path, monkeypatch):
     run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=4)
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
     (model := language_model()).register_buffer("level", torch.rand(3))
     for local in (True, False):
         learner = diloco.Learner(model, run.endpoint, learner_id="a", local_buffers=local, join_timeout_s=100)
@@ -188,7 +189,7 @@ def test_a_buffer_that_the_run_lacks_is_in_the_folder(syncer, tmp_path, monkeypa
 
 def test_a_parameter_that_is_added_later_is_in_the_folder(syncer, tmp_path, monkeypatch):
     run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=4, num_fragments=1)
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
     with diloco.Learner(model := language_model(), run.endpoint, join_timeout_s=100) as learner:
         learner.step()
         model.gate = torch.nn.Parameter(torch.ones(3))
@@ -232,7 +233,7 @@ print("grew", run_export(*sys.argv[1:]), peak() - before, file=sys.stderr)
 
 def test_an_export_holds_a_fraction_of_the_model(syncer, program, tmp_path, monkeypatch):
     run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=32, num_fragments=32)
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
     model = language_model(hidden_size=512, num_hidden_layers=24)
     with diloco.Learner(model, run.endpoint, join_timeout_s=100) as learner:
         learner.step()

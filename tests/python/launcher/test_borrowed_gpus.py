@@ -7,27 +7,28 @@ from launch import SUPPORT, run_python
 from launched import has_merged_all, logs, report_of
 
 from diloco import _C
+from diloco._C_light import LearnerState
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import (
-    Assign,
     Ending,
     Gpu,
     Observation,
     Open,
     Outcome,
     Say,
+    SetRole,
     Start,
     SurveyGpus,
     Terminate,
 )
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.merge_gpus import shares_of, wanted_bytes
-from diloco._launcher.core.view import LearnerView, View
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.gpus import usable_gpus
 
 GIB, DONE = 2**30, Ending(Outcome.FINISHED)
-MEMBER = LearnerView("1", 99, connected=True, delivered=False, merged=True)
+MEMBER = LearnerState("1", 99, connected=True, delivered=False, merged=True)
 TRAINS = View({"learner-0": MEMBER}, max_learners=9, versions={0: (1, 5)}, tokens=5)
 
 
@@ -105,7 +106,7 @@ class Launch:
             actions = self.machine.handle(Observation(self.ended, results=self.results, **self.facts), self.now)
             self.ended = {one.name: DONE for one in actions if isinstance(one, Terminate)}
             self.results = {one: DONE for one in actions if one in (Open(), SurveyGpus())}
-            self.roles |= {one.shard: one.role for one in actions if isinstance(one, Assign)}
+            self.roles |= {one.shard: one.role for one in actions if isinstance(one, SetRole)}
             self.starts += [one.name for one in actions if isinstance(one, Start) and one.name in self.names]
             self.said += [one for one in actions if isinstance(one, Say)]
         return [role.gpu.gpu.number for role in self.roles.values() if role.gpu]
@@ -187,7 +188,7 @@ SCRIPT = """
 import os, pathlib, time, torch, diloco
 model = torch.nn.Linear(32, 32)
 optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model)
-log = pathlib.Path(os.environ["DILOCO_RUN_DIR"], "events.jsonl")
+log = pathlib.Path(os.environ["DILOCO_LEARNER_DIR"]).parents[1] / "events.jsonl"
 while len(lives := log.read_text().split('"start"')) < 3 or lives[-1].count('"members"') < 6:
     optimizer.zero_grad()
     model(torch.randn(8, 32)).square().mean().backward()

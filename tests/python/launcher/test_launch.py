@@ -78,7 +78,10 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     said = "\n".join(second.stdout_lines)
     assert f"Continuing the run after {tokens} tokens" in said
     assert "changes the settings" not in said and "--learners is" not in said
-    assert "of 20,000,000 tokens (100.0%)" in said
+    assert "of 20,000,000 tokens (100.0%)" in said and ", 0 learners" not in said
+    assert re.findall(r"learner-0 (finished|done)", said) == ["finished"]
+    of_shard = (out / "logs/syncer-0.log").read_text()
+    assert "the launcher ends the syncer" in of_shard and "SIGINT" not in of_shard
     for join in last:
         assert_delivered(out, join)
     final = saved_model(out)
@@ -374,7 +377,7 @@ def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_
     os.kill(*syncer_pids(tmp_path / "run"), signal.SIGKILL)
     assert launcher.wait() == 1
     quoted = "\n".join(launcher.stderr_lines).partition("[syncer-lost]")[2]
-    assert "weights are initialised" in quoted and "received SIGINT" not in quoted
+    assert "weights are initialised" in quoted and "the launcher ends the syncer" not in quoted
 
 
 def test_a_joined_site_shows_the_epochs_the_loss_and_the_learners_of_the_whole_run(capsys) -> None:

@@ -20,6 +20,7 @@ from walkthrough import DOCS, blocks
 from watching import installed
 
 import diloco
+from diloco._base.launch import Launch
 from diloco._checkpoint.client import Client, Request
 from diloco._lab.testing import Process
 from diloco._lab.testing.gateways import Squid, Sshd, ssh_command
@@ -235,8 +236,8 @@ def test_a_joined_pod_that_finds_no_syncer_is_not_replaced(process, tmp_path):
     job = write_manifests(tmp_path, "--join", INVITATION, "train.py")["Job", "-learner-0"]["spec"]
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
-        env = {"DILOCO_LEARNER_ID": "lyon.learner-0", "DILOCO_SYNCER": f"127.0.0.1:{nobody.getsockname()[1]}"}
-        argv = [sys.executable, "-c", GIVES_UP_SOON, "--in-pod", "--joined", "1", "train.py"]
+        env = Launch(f"127.0.0.1:{nobody.getsockname()[1]}", "lyon.learner-0", is_joined=True).variables()
+        argv = [sys.executable, "-c", GIVES_UP_SOON, "--in-pod", "1", "train.py"]
         pod = process(Process, argv, name="pod", env=env)
         ending = {"operator": "In", "values": [pod.wait(100)]}
     assert "no syncer within" in pod.tail()
@@ -244,9 +245,10 @@ def test_a_joined_pod_that_finds_no_syncer_is_not_replaced(process, tmp_path):
 
 
 SIGNALS_ITSELF = """
-import os, signal, sys, torch, diloco
+import signal, sys, torch, diloco
+from diloco._base.launch import this_launch
 learner = diloco.Learner(torch.nn.Linear(2, 2))
-print(learner, "in lockstep:", os.environ["LEARNER_IN_LOCKSTEP"], file=sys.stderr)
+print(learner, "in lockstep:", this_launch().lockstep, file=sys.stderr)
 learner.step(1)
 signal.raise_signal(signal.SIGTERM)
 """
@@ -255,8 +257,8 @@ signal.raise_signal(signal.SIGTERM)
 def test_a_learner_behind_a_proxy_knows_the_syncers_address_and_mode(program, syncer, tmp_path):
     address = syncer(mode="lockstep", options=["--state-dir", str(tmp_path / "state")]).endpoint
     proxy = program("127.0.0.1", "127.0.0.1", script=SUPPORT / "socks_proxy.py").wait_line(":", stream="stdout")
-    env = {"DILOCO_SYNCER": address, "DILOCO_LEARNER_ID": "a", "DILOCO_LAUNCHED": "1", "LEARNER_VOLUME": "own"}
-    words = "--joined", f"--proxy={proxy}", 1, "-c", SIGNALS_ITSELF
+    env = Launch(address, "a", is_launched=True, is_joined=True, volume="own").variables()
+    words = f"--proxy={proxy}", 1, "-c", SIGNALS_ITSELF
     (node := program(*words, module="diloco._launcher.node.island", env=env, cwd=tmp_path)).wait(200)
-    assert f"<diloco.Learner 'a' of {address}> in lockstep: 1" in node.stderr_lines
+    assert f"<diloco.Learner 'a' of {address}> in lockstep: True" in node.stderr_lines
     assert node.tail(99).count("a has stopped without finishing the step under way") == 1

@@ -1,14 +1,16 @@
 """The codes with which the launcher names what has gone wrong."""
 
 import pytest
+from described import describe_launch
 from launch import run_diloco
 from simulated_run.world import Event, Plan, World
 
 from diloco._base.config import argument
+from diloco._C_light import LearnerState
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Exit, Observation, Say
 from diloco._launcher.core.machine import Machine
-from diloco._launcher.core.view import LearnerView, View
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.waits import short_deadline
 
@@ -61,14 +63,14 @@ def test_a_site_whose_copy_is_ahead_of_the_syncer():
 
 
 def test_a_deadline_that_is_shorter_than_a_step(tmp_path):
-    view = View({"learner-0": LearnerView("1", 9, True, False, True, step_s=90)}, size=1000)
+    view = View({"learner-0": LearnerState("1", 9, True, False, True, step_s=90)}, size=1000)
     assert "[short-stop]" in short_deadline(LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60), view, False)
 
 
 def test_a_launched_script_that_names_its_own_syncer(monkeypatch, caplog):
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
     monkeypatch.setenv("DILOCO_SYNCER", "the launcher's")
-    assert argument("the script's", "DILOCO_SYNCER", "") == "the launcher's"
+    assert argument("the script's", "syncer", "") == "the launcher's"
     assert "[argument-replaced]" in caplog.text
 
 

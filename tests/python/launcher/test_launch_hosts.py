@@ -19,12 +19,12 @@ from safetensors.torch import load_file
 import diloco
 from diloco import audit
 from diloco._base.light import light
-from diloco._launcher.core.loan import PERMIT_S
-from diloco._launcher.core.posts import Term
+from diloco._C_light import Assignment
 from diloco._launcher.core.view import lacking
+from diloco._launcher.hosting import spare_folders
+from diloco._launcher.hosting.assigned_shard import LEASE_S
+from diloco._launcher.hosting.moving import marked
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state import spare_folders
-from diloco._launcher.state.moving import marked
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 
@@ -71,12 +71,12 @@ class Sites:
         return diloco.status(launch["syncer"], key_file=launch["key_file"], syncer_key_file=launch["syncer_key_file"])
 
     def hosts(self):
-        """Returns the sites that have a permit, by shard, or None unless all shards answer."""
+        """Returns the sites that have a lease, by shard, or None unless all shards answer."""
         with suppress(OSError, ValueError):
             shards = self.status()["shards"]
             hosted = [one["hosted"] for one in shards if one.get("hosted", {}).get("permit_s")]
             if not any(one["error"] for one in shards) and len(hosted) == len(self.marks()):
-                return {(term := Term.parse(one["term"])).shard: term.site for one in hosted}
+                return {one.shard: one.site for one in (light.assignment_named(one["term"]) for one in hosted)}
 
     def marks(self):
         return list(self.out.glob("state/*/hosted.json"))
@@ -164,7 +164,7 @@ def test_a_host_that_freezes_loses_its_shard_and_merges_nothing_when_it_wakes(si
     with log.open() as of_lyon:
         frozen = sites.kill("lyon", number=signal.SIGSTOP)
         try:
-            sites.await_hosts("oslo", timeout_s=2 * PERMIT_S + 60)
+            sites.await_hosts("oslo", timeout_s=2 * LEASE_S + 60)
             of_lyon.read()
         finally:
             for pid in frozen:
@@ -204,7 +204,7 @@ def test_a_revoked_host_loses_its_shard_and_a_host_can_take_the_run_over(sites, 
     sites.begin("lyon", "oslo")
     sites.await_hosts("lyon", "oslo")
     succeeds("invite", "--revoke", sites.out, "oslo")
-    sites.await_hosts("lyon", timeout_s=2 * PERMIT_S + 60)
+    sites.await_hosts("lyon", timeout_s=2 * LEASE_S + 60)
     sites.await_end("oslo", status=1)
     assert "storage" not in {one["from"] for one in events(sites.out, "recover") if "merged_to" in one}
     sites.kill("first")
@@ -277,6 +277,7 @@ def test_a_shard_that_returns_to_a_full_disk_waits_for_room_and_loses_nothing(si
 LEAVES_ITS_WEIGHTS = """
 import os, sys, time, torch, diloco
 from safetensors.torch import save_file
+from diloco._base.launch import this_launch
 model = torch.nn.ParameterDict({f"w{i}": torch.nn.Parameter(torch.zeros(64, 64)) for i in range(4)})
 learner, folder = diloco.Learner(model), sys.argv[2]
 while not learner.finished:
@@ -285,7 +286,7 @@ while not learner.finished:
     learner.step(tokens=10**7 if os.path.exists(f"{folder}/hurry") else 1)
     time.sleep(0.02)
 learner.close(finish=True)
-save_file(model.state_dict(), f"{folder}/{os.environ['DILOCO_SITE']}.safetensors")
+save_file(model.state_dict(), f"{folder}/{this_launch().site}.safetensors")
 time.sleep(1)
 """
 
@@ -347,5 +348,5 @@ def test_a_damaged_mark_is_refused_and_its_advice_mends_it(tmp_path):
     (tmp_path / ".lock").touch()
     done = run_diloco("launch", "--listen", "127.0.0.1:0", "--shards", 2, "--out", tmp_path, "-m", "train")
     assert done.returncode == 1 and "hosted.json is damaged" in done.stderr and not syncer_pids(tmp_path)
-    (folder / "hosted.json").write_text(re.search(r"\{.*\}", done.stderr)[0].replace("TERM", "lyon.1.c423db3d"))
-    assert marked(folder) == Term("lyon", 1, "c423db3d")
+    (folder / "hosted.json").write_text(re.search(r"\{.*\}", done.stderr)[0].replace("NAME", "lyon.1.c423db3d"))
+    assert marked(folder) == Assignment("lyon", 1, "c423db3d")

@@ -12,11 +12,12 @@ from launch import run_diloco
 from launched import until
 
 from diloco._base.display.command import CommandError
+from diloco._C_light import LearnerState
 from diloco._launcher.core.contact import Contact, reason
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Observation, Silence
 from diloco._launcher.core.guests import Guests
-from diloco._launcher.core.view import LearnerView, View
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import rotation
 from diloco._launcher.shell.child import Child
@@ -124,7 +125,7 @@ def test_a_site_gives_up_only_after_a_lasting_refusal_or_silence() -> None:
 def test_a_run_without_a_budget_waits_a_while_for_a_vanished_site(connected, finished, silent_s, waits) -> None:
     guests = Guests(context := Context(LaunchOptions([], "", 1, 1, 1, None, None, 60), in_pod=False))
     context.observe(
-        Observation(answer=View({"lyon.learner-0": LearnerView("1", 5, connected, finished, True, silent_s)})), 0
+        Observation(answer=View({"lyon.learner-0": LearnerState("1", 5, connected, finished, True, silent_s)})), 0
     )
     guests.observe({})
     assert guests.may_train() == ["lyon.learner-0"] * waits

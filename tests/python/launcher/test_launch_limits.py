@@ -5,18 +5,19 @@ import json
 import signal
 import zlib
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 from launch import run_diloco
 
+from diloco._C_light import LearnerState, Order, ShardPlacement
 from diloco._launcher.clusters import local
 from diloco._launcher.core.events import Command, Ending, Exit, Kill, Observation, Open, Outcome, Rescue, Say, Terminate
 from diloco._launcher.core.machine import Machine
-from diloco._launcher.core.posts import Roster
-from diloco._launcher.core.view import LearnerView, View
+from diloco._launcher.core.view import View
+from diloco._launcher.hosting.host_shell import HostShell
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell import signals
-from diloco._launcher.shell.hosting import HostedShards
+from diloco._launcher.shell import signals, status_feed
 from diloco._launcher.sites.client import SyncerClient
 
 TERM, HOUR = signal.SIGTERM, 3600
@@ -63,9 +64,9 @@ def test_a_revoked_site_is_not_awaited(invited, waited_s):
     """Lyon's launcher still asks, so its vanished learner might be restarting."""
 
     def seen_at(now):
-        member = LearnerView("1", 9, False, False, True, silent_s=now - 100)
+        member = LearnerState("1", 9, False, False, True, silent_s=now - 100)
         view = TRAINED._replace(members={"lyon.learner-0": member}, asked_s={"lyon": 0})
-        view = view._replace(confirmed={"lyon": view.label})
+        view = view._replace(confirmed={"lyon": view.saved})
         ended = {"learner-0": Ending(Outcome.FINISHED)} if now == 105 else {}
         return Observation(ended, view, {0: 5}, invited=["lyon"] if now == 100 else invited)
 
@@ -108,10 +109,10 @@ def test_an_absurd_invitation_is_refused(damage, nobody, tmp_path):
     assert done.returncode == 2 and done.stderr.startswith("diloco launch: --join"), done.stderr
 
 
-def test_an_offer_to_a_first_site_that_cannot_lend_is_declined(nobody, tmp_path):
+def test_an_offer_to_a_first_site_that_keeps_its_shards_is_declined(nobody, tmp_path):
     options = LaunchOptions([], str(tmp_path), 1, 1, 1, 0, None, 60, join=nobody, site="lyon", hosts_at=["a:1"])
-    view = View(max_learners=9, roster=Roster({}))
-    seen = HostedShards(options, local.placement(options), SyncerClient(nobody, None)).add_to(Observation(answer=view))
+    view = View(max_learners=9, placement=ShardPlacement())
+    seen = HostShell(options, local.placement(options), SyncerClient(nobody, None)).add_to(Observation(answer=view))
     (said,) = (one for one in Machine(options, in_pod=False).handle(seen, 0) if isinstance(one, Say))
     assert said.code == "may-not-host" and "--may-host" not in said.text
 
@@ -121,4 +122,16 @@ def test_a_users_pause_outlasts_a_restart_of_the_syncer():
     paused, resumed = Observation(answer=TRAINED), Observation(answer=TRAINED._replace(paused=False))
     seen = [paused, paused._replace(results={Open(): Ending(Outcome.FINISHED)}), paused]
     seen += [Observation({"syncer": Ending(Outcome.KILLED)}), Observation(), resumed, resumed, paused, resumed]
-    assert [now for now, one in enumerate(seen) if Command("pause") in machine.handle(one, now)] == [5, 6]
+    assert [now for now, one in enumerate(seen) if Command(Order.PAUSE) in machine.handle(one, now)] == [5, 6]
+
+
+@pytest.mark.parametrize(("follows_merges", "in_second_minute"), [(False, 30), (True, 60)])
+def test_the_status_is_read_at_once_after_news_and_otherwise_seldom(monkeypatch, follows_merges, in_second_minute):
+    """The launcher looks four times a second, and a round is merged every second."""
+    clock, read_at, feed = SimpleNamespace(now=0.0), [], status_feed.StatusFeed(follows_merges=follows_merges)
+    monkeypatch.setattr(status_feed, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    client = SimpleNamespace(poller=SimpleNamespace(status_pause_s=0), status=lambda of_all: read_at.append(clock.now))
+    for turn in range(484):
+        clock.now = turn / 4
+        feed.follow(client, View(rounds_merged=turn // 4, paused=turn > 480), None, is_final=False)
+    assert sum(60 <= at < 120 for at in read_at) == in_second_minute and read_at[-3:] == [120.25, 120.5, 120.75]

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from described import describe_launch
 from launched import SMALL, logs, status_of, training, until
 from torch.optim.lr_scheduler import LambdaLR, LinearLR
 from torch.utils.data import DataLoader
@@ -160,8 +161,7 @@ class Restarted:
 
 @pytest.fixture
 def restarted(monkeypatch, tmp_path):
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, is_launched=True, run_dir=str(tmp_path))
     monkeypatch.setattr(DataLoader, "__iter__", DataLoader.__iter__)
     monkeypatch.setattr(unattached, "seen", unattached._Seen())
     with diloco.Syncer(preset="none", max_tokens=1000, shutdown_s=0.1) as syncer:

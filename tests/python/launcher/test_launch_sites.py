@@ -94,7 +94,7 @@ def test_three_sites_end_with_one_model_after_a_cut_and_a_killed_launcher(host, 
     until(lambda: any(event["learner"] == "lyon.learner-0" for event in events(out, "leave")))
     cables["lyon"].plug()
     merged_again(out, "lyon.learner-0")
-    assert [seen_by(out, life)["DILOCO_SITE"] for life in lives.values()] == list(lives)
+    assert [seen_by(out, life)["site"] for life in lives.values()] == list(lives)
 
     (slow_to_end,) = syncer_pids(out)
     os.kill(slow_to_end, signal.SIGSTOP)

@@ -10,6 +10,7 @@ import torch
 from launch import run_diloco, run_program
 
 import diloco
+from diloco._base.launch import Launch
 from diloco._lab.testing import syncer_program
 
 
@@ -63,6 +64,6 @@ diloco.DiLoCoOptimizer(Inner(model.parameters()), model, tokens=lambda: 1).step(
 
 def test_a_launched_rank_delivers_although_slurm_and_torchrun_both_signal_it(syncer, program) -> None:
     running = syncer()
-    rank = program(code=SIGNALLED_TWICE, env={"DILOCO_LAUNCHED": "1", "DILOCO_SYNCER": running.endpoint})
+    rank = program(code=SIGNALLED_TWICE, env=Launch(running.endpoint, is_launched=True).variables())
     assert rank.wait() == -signal.SIGTERM, rank.tail()
     assert running.wait_for("leave")["why"] == "said goodbye"

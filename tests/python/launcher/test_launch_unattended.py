@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 from launched import SCRIPT, logs, training, until
 
+from diloco._C_light import LearnerState
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Observation
 from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.process import Supervised
-from diloco._launcher.core.view import LearnerView, View
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 
 
@@ -71,9 +72,12 @@ def test_a_signal_after_the_end_leaves_the_status(program, nobody, tmp_path: Pat
 
 def hangs_at(*, busy: bool = False, spent_at: int = 10**6, away: bool = False, **changes: Any) -> int | None:
     """The learner makes its last step at second 10. `hang_s` is 100, and `stop_s` 5."""
-    judge, own = HangJudge("a", 100, 5, View()), {key: changes.pop(key) for key in changes.keys() & LearnerView._fields}
+    judge, own = (
+        HangJudge("a", 100, 5, View()),
+        {key: changes.pop(key) for key in changes.keys() & LearnerState._fields},
+    )
     for now in range(3000):
-        member = LearnerView("1", min(now, 10), True, False, True, clock=10, step_s=1)
+        member = LearnerState("1", min(now, 10), True, False, True, clock=10, step_s=1)
         view = View({"a": member._replace(**own), "b": member}, tokens=now, budget=spent_at, **changes)
         if judge.verdict(None if away and now > 20 else view, now, busy=busy, finished=False):
             return now

@@ -14,8 +14,9 @@ from safetensors.torch import load_file
 from slurm_cluster import Cluster
 
 from diloco._base.display import units, waiting
+from diloco._C_light import LearnerState
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.view import LearnerView, View
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import waits
 from diloco._launcher.shell.display import Display
@@ -151,7 +152,7 @@ def test_a_deadline_that_is_too_short_is_named_with_one_that_is_long_enough(monk
         return waits.short_deadline(LaunchOptions([], "", 2, 4, 1, None, None, stop_s, save_s=save_s), view, True)
 
     monkeypatch.setattr(waits, "time_to_write", lambda _, size: size / 250e6)
-    view = View({"learner-0": LearnerView("1", 9, True, False, True, step_s=90, upload_s=32)}, size=32 * 10**9)
+    view = View({"learner-0": LearnerState("1", 9, True, False, True, step_s=90, upload_s=32)}, size=32 * 10**9)
     stop_s, save_s = map(int, re.findall(r"--s\w+-s (\d+)", warning(60, 120)))
     assert stop_s > 2 * 90 + 32 + 128e9 / 250e6 and not warning(stop_s, save_s)
 
@@ -165,7 +166,7 @@ def test_a_starting_learner_is_not_shown_as_ending_because_its_earlier_process_h
 
     monkeypatch.setattr(waiting, "_FIRST_S", 0)
     options, lines = LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60), []
-    left = LearnerView("1", 9, connected=False, delivered=True, merged=True)
+    left = LearnerState("1", 9, connected=False, delivered=True, merged=True)
     with closing(waits.Waits(options, lines.append)) as shown:
         assert "the syncer to start" in shown_after(left)
         assert "the scripts to end" in shown_after(left._replace(connected=True, delivered=False), left)
@@ -175,7 +176,7 @@ def test_the_launcher_goes_on_while_it_measures_the_disk(monkeypatch):
     written = threading.Event()
     monkeypatch.setattr(waits, "time_to_write", lambda *_: written.wait(30) + 1000)
     check = waits.DeadlineCheck(LaunchOptions([], "", 1, 1, 1, None, None, 60), on_cluster=True)
-    view = View({"learner-0": LearnerView("1", 9, True, False, True)}, size=10**9)
+    view = View({"learner-0": LearnerState("1", 9, True, False, True)}, size=10**9)
     assert not check.warning(view)
     written.set()
     assert "[short-stop]" in until(lambda: check.warning(view)) and not check.warning(view)
@@ -194,7 +195,7 @@ def test_the_launcher_goes_on_while_it_measures_the_disk(monkeypatch):
 def test_a_joined_site_shows_what_it_waits_for(monkeypatch, tmp_path, capsys, phase, running, is_away, wanted):
     monkeypatch.setattr(waiting, "_FIRST_S", 0)
     options = LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60, join="127.0.0.1:1", site="lyon")
-    view, said = View({"lyon.learner-0": LearnerView("1", 9, True, False, True)}, size=1000), threading.Event()
+    view, said = View({"lyon.learner-0": LearnerState("1", 9, True, False, True)}, size=1000), threading.Event()
     with closing(waits.Waits(options, lambda line: (Display().say(line), said.set()))) as shown:
         shown.follow(phase, view, options.names[:running], is_away=is_away)
         until(said.is_set)
@@ -209,8 +210,8 @@ def test_a_site_waits_for_the_learners_state_only_while_that_is_written(monkeypa
     os.utime(state, (time.time() + 600,) * 2)
     with closing(waits.Waits(options, said.append)) as shown:
         shown.follow(
-            Phase.DRAINING, View({"learner-0": LearnerView("1", 9, True, False, True)}, size=1000), ["learner-0"]
+            Phase.DRAINING, View({"learner-0": LearnerState("1", 9, True, False, True)}, size=1000), ["learner-0"]
         )
-        gone = View({"learner-0": LearnerView("1", 9, False, True, True)}, size=1000)
+        gone = View({"learner-0": LearnerState("1", 9, False, True, True)}, size=1000)
         shown.follow(Phase.DRAINING, gone, ["learner-0"])
         until(lambda: any(f"store their state and end: 500 B of about {units.size(2000)}" in line for line in said))

@@ -13,6 +13,7 @@ from simulated_run.faults import FAULTS, HOST_FAULTS
 from simulated_run.rules import BrokenRuleError
 from simulated_run.world import Event, Plan, World
 
+from diloco._C_light import LearnerState, Order
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import (
     Cancel,
@@ -38,7 +39,7 @@ from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.opening import Opening
 from diloco._launcher.core.process import Supervised
 from diloco._launcher.core.snapshots import SnapshotSchedule
-from diloco._launcher.core.view import LearnerView, View
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 
 BATCH, SLOW_BATCH, HOSTS_BATCH, LAST_BATCH, SOAK_BATCHES = 2000, 200, 300, 80, 50
@@ -249,7 +250,7 @@ def test_the_shard_of_a_vanished_host_is_back_within_two_minutes_and_only_after_
     (world := life_of_three_sites((1, 40, "link_is_cut", 3))).live()
     (cut_at,) = (line[0] for line in world.story if "link_is_cut" in line)
     assert len(said(world, "shard-taken-back")) == 1 and moments(world, Unmark)[0] < cut_at + 120
-    monkeypatch.setattr("diloco._launcher.core.loan._CLOCK_RATES", 0.5)
+    monkeypatch.setattr("diloco._launcher.hosting.assigned_shard._CLOCK_RATES", 0.5)
     with pytest.raises(BrokenRuleError, match="two sites may merge one shard"):
         life_of_three_sites((1, 40, "link_is_cut", 3)).live()
 
@@ -397,7 +398,7 @@ def a_missed_answer_ends_the_rescue(save, site):
 
 
 def a_missed_pause_ends_the_run(finalise, site):
-    seen, pause = site._context.seen, Command("pause")
+    seen, pause = site._context.seen, Command(Order.PAUSE)
     missed = pause in seen.results and not seen.succeeded(pause)
     stored = site._context.full_answer and not site._context.view.storing and not site._context.view.in_flight
     return Phase.CLOSING if missed and stored and not site._context.view.connected else finalise(site)
@@ -571,7 +572,7 @@ def test_snapshots_keep_their_interval_across_launches_and_a_failed_one_is_soon_
     (schedule := SnapshotSchedule(context)).begin()
     results = {700: Outcome.REFUSED, 1100: Outcome.FINISHED}
     for now in range(100, 5100, 100):
-        view = View({"learner-0": LearnerView("1", now, True, False, True)}, tokens=now, rounds_merged=now)
+        view = View({"learner-0": LearnerState("1", now, True, False, True)}, tokens=now, rounds_merged=now)
         context.observe(
             Observation(answer=view, results={TakeSnapshot(): Ending(results[now])} if now in results else {}), now
         )

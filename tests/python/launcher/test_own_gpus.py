@@ -5,10 +5,10 @@ import re
 
 import pytest
 import torch
+from described import describe_launch
 from launch import run_diloco
 
 from diloco._base import own_gpus
-from diloco._base.config import GPUS_VARIABLE
 from diloco._launcher.node import gpus
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -17,7 +17,7 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 @pytest.fixture
 def given(monkeypatch):
     def give(own, named=None):
-        monkeypatch.setenv(GPUS_VARIABLE, own), monkeypatch.setenv(VISIBLE, own if named is None else named)
+        describe_launch(monkeypatch, gpus=own), monkeypatch.setenv(VISIBLE, own if named is None else named)
 
     usual = type(os.environ)
     yield give

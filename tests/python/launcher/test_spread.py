@@ -1,14 +1,16 @@
 """Where the launcher places shards, how it judges links, and what it accepts from the other sites."""
 
-import json
 from pathlib import Path
 
-import pytest
-
-from diloco._launcher.core.posts import Offer, Report, Stay, Term
-from diloco._launcher.core.spread import FIRST, Candidate, Links, spread
-from diloco._launcher.sites.charter import Charter
-from diloco._launcher.state.moving import marked
+from diloco._C_light import Assignment, SettingValue, ShardConfig, ShardPlacement
+from diloco._launcher.clusters import local
+from diloco._launcher.core.events import Observation, Role
+from diloco._launcher.core.view import View
+from diloco._launcher.hosting.host_shell import HostShell
+from diloco._launcher.hosting.moving import marked
+from diloco._launcher.hosting.spread import FIRST, Candidate, Links, spread
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.sites.client import SyncerClient
 
 
 def placed(shards, first=(1, 1, 99), **sites):
@@ -54,30 +56,16 @@ def test_the_first_sites_link_is_as_fast_as_the_fastest():
     assert judged(links := Links(), 0.2, range(10)) == links.slowness(FIRST) == 0.25
 
 
-def test_an_offer_survives_its_post():
-    offer = Offer(3, 2, {Term.after("lyon", 2, "timeline", 5): Report(Stay.SERVING, "[::1]:29420")})
-    assert Offer.parse(offer.text()) == offer
-
-
-@pytest.mark.parametrize(
-    "reports",
-    [
-        [],
-        {"../../etc.1.00000000": ["waiting", ""]},
-        {"lyon.0.00000000": ["waiting", ""]},
-        {"lyon.1.00000000": ["asleep", ""]},
-        {"lyon.1.00000000": ["serving", "a:1 --insecure"]},
-        {"lyon.1.00000000": ["serving", None]},
-    ],
-)
-def test_a_text_that_is_no_offer_is_ignored(reports):
-    assert Offer.parse(json.dumps({"room": 1, "learners": 1, "reports": reports})) is None
-
-
-def test_a_charter_gives_the_host_only_settings_of_the_run():
-    text = Charter({"sync_every": "8", "event_log": "/etc/passwd"}, "", "").text()
-    assert Charter.parse(text).settings == {"sync_every": "8"}
+def test_a_host_takes_only_settings_of_the_run_from_the_first_site(nobody, tmp_path):
+    options = LaunchOptions([], str(tmp_path), 1, 1, 1, 0, None, 60, join=nobody, site="lyon", hosts_at=["a:1"])
+    shell = HostShell(options, local.placement(options), SyncerClient(nobody, None))
+    config = ShardConfig((SettingValue("sync_every", "8"), SettingValue("capture", "/etc")))
+    shell.add_to(Observation(answer=View(placement=ShardPlacement(config=config))))
+    child = shell.child(Role(parked=True, assignment=Assignment("lyon", 1, "c423db3d")))
+    shell.prepare(child.name)
+    shell.close()
+    assert "--sync-every 8" in " ".join(child.command) and "--capture" not in child.command
 
 
 def test_the_stored_sample_of_a_mark_names_its_host():
-    assert marked(Path(__file__).parents[2] / "released" / "hosted-1") == Term("lyon", 1, "c423db3d")
+    assert marked(Path(__file__).parents[2] / "released" / "hosted-1") == Assignment("lyon", 1, "c423db3d")

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from described import describe_launch
 from launch import SUPPORT, run_diloco
 from launched import events, logs, syncer_pids, until
 from safetensors.torch import load_file
@@ -22,25 +23,25 @@ from safetensors.torch import load_file
 import diloco
 from diloco._base.display.command import CommandError
 from diloco._base.light import light
+from diloco._C_light import SiteMessage
 from diloco._checkpoint import kept_weights
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
 from diloco._lab.testing import Host, connect
 from diloco._launcher.core.events import (
-    LEFT,
-    Command,
     Ending,
     Exit,
     ModelFromCopy,
     Observation,
     Outcome,
     Say,
+    Send,
     Start,
     Terminate,
 )
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.timeline import follows, gone_back, taken_over
-from diloco._launcher.core.view import View
+from diloco._launcher.core.view import LEFT, View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import addresses, membership
 from diloco._launcher.sites.invitation import read_invitation
@@ -242,7 +243,7 @@ def test_a_site_that_has_left_and_returned_is_awaited_again(sites, tmp_path):
         lyon = sites.join("paris", "lyon")
         sites.seen("lyon.learner-0.start")
         sites.train("paris", 1)
-        until(lambda: LEFT not in sites.status("paris")["sites"]["confirmed"].values(), sites.logs, 30)
+        until(lambda: "left" not in sites.status("paris")["sites"]["confirmed"].values(), sites.logs, 30)
         sites.do("stop", stopped)
         assert lyon.wait() == 0
     assert paris.wait() == 0 and json.loads((tmp_path / "paris/result.json").read_text())["sites_with_model"] == [
@@ -330,7 +331,7 @@ def test_a_learner_that_never_had_the_weights_keeps_the_stored_state(syncer, tmp
         return list(tmp_path.glob("run/state/learners/a/state@*"))
 
     sound, rebuilt = syncer(), syncer(env={"DILOCO_AWAIT_WEIGHTS": "1"})
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path / "run"))
+    describe_launch(monkeypatch, run_dir=str(tmp_path / "run"))
     stored = life(sound, 100)
     assert stored and life(rebuilt, 0) == stored != life(sound, 100)
 
@@ -423,7 +424,7 @@ def joining(versions):
 
 def test_a_site_stays_out_of_a_syncer_without_the_weights_and_names_one_that_is_far_behind():
     *actions, end = joining({})
-    assert Start("lyon.learner-0") not in actions and Command("confirm", LEFT) in actions
+    assert Start("lyon.learner-0") not in actions and Send(SiteMessage(confirmation=LEFT)) in actions
     assert "--take-over" in end.failures[0].text
     for steps, codes in ((7, []), (6, ["copy-ahead"])):
         assert [one.code for one in joining({0: (2, steps)}) if isinstance(one, Say) and one.code] == codes

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 import torch
+from described import describe_launch
 from toys import QUICK, dead_address, small_model, train_step
 
 import diloco
@@ -67,7 +68,7 @@ def test_unreachable_host_is_said_and_training_goes_on(caplog: pytest.LogCapture
 
 
 def test_a_launched_learner_without_weights_says_that_it_waits(caplog, monkeypatch):
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
     with dead_address() as address, diloco.Learner(small_model(), address, join_timeout_s=30):
         assert "training waits for the run's weights, and the learner keeps retrying" in caplog.text
 

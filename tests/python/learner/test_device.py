@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from described import describe_launch
 from launch import SUPPORT, forks, run_python
 
 from diloco._lab.testing import LearnerProcess, SyncerProcess
@@ -163,7 +164,7 @@ def test_the_threads_of_the_host_follow_the_cores_of_the_rank(cores, ranks, thre
     monkeypatch.setenv("LOCAL_WORLD_SIZE", str(ranks))
     assert device_defaults([torch.empty(8, device="meta")])["staging_threads"] == str(threads)
     assert device_defaults([torch.empty(8)]) == {}
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 4)
     assert device_defaults([torch.empty(8, device="meta")])["staging_threads"] == "2"
 

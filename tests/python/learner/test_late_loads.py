@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from described import describe_launch
 from launched import until
 from torch import nn
 from toys import alone, snapshot
@@ -105,7 +106,7 @@ def test_a_new_run_takes_loaded_weights_and_a_swap_for_evaluation_loses_nothing(
 
 @pytest.mark.parametrize("how", ["load", "load_one_layer", "copy", "copy_with_optimizer", "load_and_recover"])
 def test_a_launched_script_that_loads_after_joining_a_new_run_is_refused(how, monkeypatch):
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
     with alone(4) as syncer, (life := Life(syncer)).learner as optimizer:
         assert optimizer.learner.stats()["steps"] == 0
         with pytest.raises(ValueError, match=r"(?s)would count as an update.*optimizer\.steps.*\[refused-loop\]"):
@@ -116,7 +117,7 @@ def test_a_launched_script_that_loads_after_joining_a_new_run_is_refused(how, mo
 
 
 def test_a_launched_bare_learner_is_refused_for_such_a_load(monkeypatch):
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
     with alone(4) as syncer, diloco.Learner(model := nn.Linear(9, 9), syncer.endpoint) as learner:
         model.load_state_dict(nn.Linear(9, 9).state_dict())
         with pytest.raises(ValueError, match="would count as an update"):
@@ -125,7 +126,7 @@ def test_a_launched_bare_learner_is_refused_for_such_a_load(monkeypatch):
 
 @pytest.mark.parametrize(("how", "end"), [("the same weights", 8), ("a warm-up", 9)])
 def test_a_launched_script_may_load_the_runs_weights_or_warm_its_kernels_up(how, end, monkeypatch, caplog):
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
     with alone(4) as syncer:
         (life := Life(syncer)).learner.recover()
         life.learner.inner.step() if how == "a warm-up" else life.model.load_state_dict(snapshot(life.model))

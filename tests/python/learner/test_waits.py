@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from described import describe_launch
 from launched import until
 from recovering import Trainer, assert_equal, meanwhile
 
@@ -87,7 +88,7 @@ def test_a_launched_learner_never_trains_on_a_part_of_the_weights(syncer, tap, m
     run = syncer(heartbeat_timeout_s=100)
     (first := diloco.Learner(filled(3.0), run.endpoint, join_timeout_s=100)).step()
     first.close(finish=True)
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
     monkeypatch.setattr(joining, "RECOVERY_S", 0.01)
     held = (cable := tap(run)).hold("down", "begin")
     with ThreadPoolExecutor(1) as pool:
@@ -125,7 +126,7 @@ def test_a_launched_learner_waits_for_a_donor_that_evaluates(syncer, monkeypatch
     for _ in range(0 if unchanged else 2000):
         donor.idle()
     until(lambda: run.status()["learners"][0]["state"] == "stalled")
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
     cleanup.callback((new := Trainer(run, "b")).opt.close)
     if unchanged:
         LearnerHandle(new.opt).follow_run()
@@ -150,11 +151,10 @@ def test_a_learner_adopts_while_it_waits_for_a_donor(syncer, monkeypatch, cleanu
 def stopped_run(syncer, monkeypatch, tmp_path):
     """Learner "a" has left it, and has stored its state."""
     run = syncer(sync_every=4)
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, is_launched=True, run_dir=str(tmp_path))
     old = Trainer(run, "a")
     old.recover(), old.train_until_merged(), old.opt.close(finish=True)
-    monkeypatch.delenv("DILOCO_RUN_DIR")
+    describe_launch(monkeypatch, run_dir="")
     return run
 
 
@@ -164,7 +164,7 @@ def test_a_learner_without_state_waits_for_one_that_is_starting(stopped_run, mon
         heir.idle() if caplog.text.count("waiting for a donor's") > 5 else time.sleep(0.01)
 
     with monkeypatch.context() as at_its_site:
-        at_its_site.setenv("DILOCO_RUN_DIR", str(tmp_path))
+        describe_launch(at_its_site, run_dir=str(tmp_path))
         cleanup.callback((heir := Trainer(stopped_run, "a")).opt.close)
         assert heir.recover().step > 0
     cleanup.callback((new := Trainer(stopped_run, "b")).opt.close)
@@ -198,7 +198,7 @@ def test_a_learner_adopts_while_it_reads_its_stored_state(stopped_run, monkeypat
         return fault(stored)
 
     cleanup.callback((other := Trainer(stopped_run, "b")).opt.close)
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
     cleanup.callback((again := Trainer(stopped_run, "a")).opt.close)
     native, fault = runtime_of(again.opt.learner).session.native, Object.fault
     enough = native.stats()["adoptions"] + len(native.stats()["versions"])

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from diloco._base import launch
+
 ROOT = Path(__file__).resolve().parents[3]
 FILES = {
     ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
@@ -71,11 +73,12 @@ def test_the_library_does_not_import_the_laboratory():
 
 
 def test_the_decisions_of_the_launcher_import_nothing_that_touches_the_world():
-    core = [module for module in FILES if within(module, ["diloco._launcher.core"])]
+    of_hosting = [f"diloco._launcher.hosting.{name}" for name in ("placer", "assigned_shard", "spread", "host")]
+    core = [module for module in FILES if within(module, ["diloco._launcher.core"])] + of_hosting
     nodes = [node for module in core for node in ast.walk(TREES[module])]
     named = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
     named |= {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
-    shells = [f"diloco._launcher.{folder}" for folder in ("shell", "node", "state", "sites", "clusters")]
+    shells = [f"diloco._launcher.{folder}" for folder in ("shell", "node", "state", "sites", "clusters", "hosting")]
     world = [
         "os",
         "sys",
@@ -90,7 +93,7 @@ def test_the_decisions_of_the_launcher_import_nothing_that_touches_the_world():
         "asyncio",
         "torch",
     ]
-    assert core and not [name for name in named if within(name, [*shells, *world])]
+    assert core and not [name for name in named - set(of_hosting) if within(name, [*shells, *world])]
 
 
 @pytest.mark.parametrize("core", ["syncer", "learner"])
@@ -109,3 +112,10 @@ def test_the_loops_and_the_integrations_reach_a_learner_through_one_interface():
     modules = [module for module in FILES if within(module, ["diloco.integrations", "diloco._loop"])]
     found = [one for one in modules if "runtime_of" in FILES[one].read_text() or insides & set(imports(one))]
     assert found == ["diloco._loop.handle"]
+
+
+def test_every_variable_that_a_module_reads_is_one_that_can_be_set():
+    """What a launcher tells its learners belongs in _base/launch.py, and not in a variable of its own."""
+    read = r"""(?:variable\(|environ\[|environ\.get\()["']((?:DILOCO|LEARNER)_\w+)"""
+    named = {name for file in FILES.values() for name in re.findall(read, file.read_text())}
+    assert named and named <= {*launch.VARIABLES, "LEARNER_NODES"}

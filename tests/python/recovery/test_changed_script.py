@@ -5,6 +5,7 @@ from collections import defaultdict
 
 import pytest
 import torch
+from described import describe_launch
 from launch import run_diloco
 from launched import until
 from safetensors.torch import load_file
@@ -21,7 +22,7 @@ from diloco.learner import runtime_of
 def start(syncer, tmp_path, monkeypatch, cleanup):
     """Starts the one learner of a run, with a directory as under the launcher."""
     run = syncer(options=["--state-dir", str(tmp_path / "state")], mode="lockstep", sync_every=4, max_tokens=1000)
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
 
     def start(model=None, **options):
         model = model or nn.Linear(4, 4)
@@ -147,7 +148,7 @@ def test_a_new_learner_keeps_its_constants_when_the_weights_come_late(syncer, ta
         return long_model(64, base, "frequencies")
 
     run, file = syncer(sync_every=4), tmp_path / "state/learners/constants-0.safetensors"
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
     for base in (1e4, 5e5):
         learner = diloco.Learner(model_of(base), run.endpoint, learner_id="first")
         for _ in range(8):

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from described import describe_launch
 from recovering import assert_equal, meanwhile
 
 import diloco
 from diloco._base import footprint
-from diloco._base.config import LOCKSTEP_VARIABLE
 from diloco._checkpoint.store import Store, Writer
 from diloco._learner.recovery import donor
 from diloco._learner.recovery.rounded import rounded_entries
@@ -23,7 +23,7 @@ from diloco.learner import runtime_of
 @pytest.fixture(autouse=True)
 def large(monkeypatch):
     monkeypatch.setattr(footprint, "LARGE", 1)
-    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    describe_launch(monkeypatch, is_launched=True)
 
 
 def rounded(moments):
@@ -80,7 +80,7 @@ def test_a_snapshot_gives_back_rounded_moments_and_unmerged_work(syncer, trainer
 
 
 def test_a_snapshot_of_a_lockstep_run_is_exact(syncer, trainer, tmp_path, monkeypatch):
-    monkeypatch.setenv(LOCKSTEP_VARIABLE, "1")
+    describe_launch(monkeypatch, lockstep=True)
     live = syncer(mode="lockstep", sync_every=4)
     (one := trainer(live, "a", join_timeout_s=100)).train_until_merged()
     meanwhile(lambda: diloco.snapshot(live.endpoint, tmp_path / "s"), one.idle)
@@ -91,7 +91,7 @@ def test_a_snapshot_of_a_lockstep_run_is_exact(syncer, trainer, tmp_path, monkey
 
 def test_a_joined_site_copies_its_moments_only_for_a_snapshot_that_asks(syncer, trainer, tmp_path, monkeypatch):
     monkeypatch.setenv("DILOCO_RUN_ID", "a")
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path / "timeline-a"))
+    describe_launch(monkeypatch, run_dir=str(tmp_path / "timeline-a"))
     monkeypatch.setattr(donor, "rounded_entries", lambda moments: copied.append(1) or rounded_entries(moments))
     live, copied = syncer(sync_every=4), []
     (one := trainer(live, "lyon.a", join_timeout_s=100)).train_until_merged()
@@ -106,7 +106,7 @@ def test_a_joined_site_copies_its_moments_only_for_a_snapshot_that_asks(syncer, 
 
 
 def test_a_rounded_sample_opens_and_the_state_at_the_end_is_exact(syncer, trainer, tmp_path, monkeypatch):
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
     live = syncer(mode="lockstep", sync_every=4)
     with (first := trainer(live, "a", join_timeout_s=100)).opt:
         first.train_until_merged()
@@ -122,6 +122,6 @@ def test_a_rounded_sample_opens_and_the_state_at_the_end_is_exact(syncer, traine
 
 @pytest.mark.parametrize("lockstep", ["1", ""])
 def test_a_silent_syncer_does_not_change_whether_copies_are_exact(nobody, monkeypatch, lockstep):
-    monkeypatch.setenv(LOCKSTEP_VARIABLE, lockstep)
+    describe_launch(monkeypatch, lockstep=bool(lockstep))
     with diloco.Learner(torch.nn.Linear(2, 2), nobody, join_timeout_s=0) as learner:
         assert runtime_of(learner).replica.state.economises == (not lockstep)

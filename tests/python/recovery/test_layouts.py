@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 import torch
+from described import describe_launch
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from recovering import meanwhile
@@ -59,7 +60,7 @@ class Life:
     st.sampled_from(list(OPTIMIZERS)),
 )
 def test_state_returns_as_it_was(syncer, tmp_path_factory, monkeypatch, source, order, dtype, kind):
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path_factory.mktemp("run")))
+    describe_launch(monkeypatch, run_dir=str(tmp_path_factory.mktemp("run")))
     run, role = syncer(sync_every=4, num_fragments=1), "shared" if source == "donor" else "own"
     with ExitStack() as lives:
         lives.callback(run.stop)

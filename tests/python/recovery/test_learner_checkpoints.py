@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from described import describe_launch
 from recovering import Position, Trainer, assert_equal
 
 from diloco._checkpoint.store import Store
@@ -50,7 +51,7 @@ class Incarnation(Trainer):
 @pytest.fixture
 def start(syncer, tmp_path, monkeypatch, cleanup):
     run = syncer(mode="lockstep", sync_every=4)
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
 
     def start():
         cleanup.callback((learner := Incarnation(run)).opt.close)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from described import describe_launch
 from recovering import Position, Trainer, assert_equal, meanwhile
 from torch import nn
 from toys import LOCKSTEP, small_model
@@ -274,7 +275,7 @@ def test_bad_calls(nobody, caplog):
     [("learner-0", "lyon.learner-0"), ("lyon.learner-0", "learner-0"), ("lyon.learner-0", "lyon.learner-1")],
 )
 def test_only_the_schedule_crosses_the_link_to_a_joined_site(live, donor, trainer, monkeypatch, caplog, giver, taker):
-    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    describe_launch(monkeypatch, site="lyon")
     a, b = donor(live, giver, Counting), trainer(live, taker, Counting)
     sent, pack = [], serving.pack
     monkeypatch.setattr(serving, "pack", lambda *what: sent.append(pack(*what)) or sent[-1])
@@ -303,7 +304,7 @@ class Counting(torch.optim.Optimizer):
 
 
 def test_a_far_donor_with_another_schedule_is_refused(live, donor, trainer, monkeypatch, caplog):
-    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    describe_launch(monkeypatch, site="lyon")
     a, b = donor(live, "learner-0"), trainer(live, "lyon.learner-0", OPTIMIZERS["sgd"])
     assert meanwhile(b.recover, a.idle).source == "fresh"
     assert "it trains with AdamW" in caplog.text

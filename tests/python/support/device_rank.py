@@ -22,6 +22,7 @@ from launched import until
 from torch import distributed, nn
 
 import diloco
+from diloco._base.launch import update_launch
 from diloco._learner.device_defaults import device_defaults
 from diloco._model.state.serialise import tensors_in
 
@@ -284,7 +285,7 @@ def restored(device, syncer, folder, offload):
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy, fully_shard
 
-    os.environ["DILOCO_RUN_DIR"] = folder
+    update_launch(run_dir=folder)
     for life in range(2):
         model = Counter([(40, 50), (7,)]).to(device)
         policy = CPUOffloadPolicy(pin_memory=False) if offload else OffloadPolicy()

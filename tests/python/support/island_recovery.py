@@ -14,6 +14,7 @@ from island_task import Here, backward, full, make_model, program, say, shard, w
 from recovering import Position
 
 import diloco
+from diloco._base.launch import update_launch
 from diloco._learner.recovery import donor
 
 
@@ -33,7 +34,7 @@ def recovering(
     drained. `dies_after`: objects that it gives before SIGKILL. The rank `fails` raises after the training.
     With `loses_data` all ranks close then, and that one cannot tell its position."""
     if out:
-        os.environ["DILOCO_RUN_DIR"] = out
+        update_launch(run_dir=out)
     model = shard(make_model(how), how)
     opt = wrap(model, how, "adamw", syncer, **options)
     data = Position(100 * Here.rank)

@@ -1,7 +1,6 @@
 """What the ranks of islands run in the tests of pipeline stages, of replicas that differ, and of the end of a run."""
 
 import hashlib
-import os
 import time
 import zlib
 from collections import OrderedDict
@@ -20,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import diloco
 from diloco._base import footprint
+from diloco._base.launch import update_launch
 
 
 class Pipeline:
@@ -258,9 +258,10 @@ def warms_up(how, syncer, state_by):
 @program
 def at_a_joined_site(how, syncer, out, name="lyon.learner-0", large=False):
     """Trains until it is drained. It says what it has recovered, and the global weights with which it has left."""
-    os.environ.update(DILOCO_SITE="lyon", DILOCO_RUN_ID="a", DILOCO_RUN_DIR=f"{out}/timeline-a")
+    update_launch(site="lyon", run_id="a", run_dir=f"{out}/timeline-a")
     if large:
-        os.environ["DILOCO_LAUNCHED"], footprint.LARGE = "1", 1
+        update_launch(is_launched=True)
+        footprint.LARGE = 1
     pipeline = Pipeline() if how == "pipeline" else None
     model = pipeline.module if pipeline else shard(make_model(how), how)
     inner = torch.optim.AdamW(model.parameters())

@@ -12,13 +12,15 @@ from pathlib import Path
 import torch
 
 import diloco
+from diloco._base.launch import this_launch
 
 fixed_address, directory = sys.argv[1], Path(sys.argv[2])
 model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Linear(8, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 optimizer = diloco.DiLoCoOptimizer(optimizer, model, syncer=fixed_address, learner_id="fixed")
 
-seen = {name: value for name, value in os.environ.items() if name.startswith(("SLURM", "CUDA_", "OMP_", "DILOCO_SITE"))}
+seen = {name: value for name, value in os.environ.items() if name.startswith(("SLURM", "CUDA_", "OMP_"))}
+seen["site"] = this_launch().site
 (directory / f"{optimizer.learner.incarnation}.json").write_text(json.dumps(seen | {"share": diloco.data.share()}))
 tokens = 0
 try:

@@ -9,6 +9,7 @@ import torch
 from torch import distributed
 
 import diloco
+from diloco._base.launch import this_launch
 
 model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Linear(8, 2))
 if os.environ["WORLD_SIZE"] != "1":
@@ -19,7 +20,7 @@ optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model)
 optimizer.recover(own={"data": loader})
 loader.resume(optimizer, tokens=3)
 
-with Path("seen", f"{os.environ['DILOCO_SITE']}-{os.environ['RANK']}").open("a") as seen:
+with Path("seen", f"{this_launch().site}-{os.environ['RANK']}").open("a") as seen:
     for batch in chain.from_iterable(repeat(loader)):
         print(*batch.tolist(), file=seen, flush=True)
         optimizer.zero_grad()

@@ -12,6 +12,7 @@ import torch
 from torch import distributed, nn
 
 import diloco
+from diloco._base.launch import this_launch
 
 NAME, LEADS = os.environ["DILOCO_LEARNER_ID"], os.environ["RANK"] == "0"
 VOCABULARY, WIDTH, BATCH = 50257, 24, 4
@@ -62,7 +63,7 @@ try:
         optimizer.step()
         schedule.step()
         time.sleep(0.05)
-        while Path(f"hold-{os.environ['DILOCO_SITE']}").exists():
+        while Path(f"hold-{this_launch().site}").exists():
             time.sleep(0.05)
 finally:
     note("end")

@@ -156,7 +156,7 @@ def test_an_answer_that_cannot_be_read_is_an_error_that_says_so(other_syncer: An
     ids=["by a user", "under a launcher", "by --die-with-parent"],
 )
 def test_only_a_users_second_signal_cuts_the_shutdown_short(syncer, launched, second, in_order):
-    running = syncer(env={"DILOCO_LAUNCHED": "1"} if launched else {})
+    running = syncer(options=["--launched"] if launched else [])
     for number in (signal.SIGSTOP, signal.SIGTERM, second, signal.SIGCONT):
         running.send_signal(number)
     assert (running.wait() == 0) == in_order

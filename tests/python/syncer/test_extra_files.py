@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from described import LAUNCHED, describe_launch
 from launch import run_python
 from launched import until
 
@@ -136,7 +137,7 @@ def test_the_first_step_of_a_sites_own_learner_undoes_what_others_have_sent(
         return found
 
     assert in_use() == own
-    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    describe_launch(monkeypatch, run_dir=str(tmp_path))
     upload(connect(), frozen)
     connect().remove("files/constants-0.safetensors")
     with diloco.Learner(torch.nn.Linear(2, 2), run.endpoint, join_timeout_s=100) as learner:
@@ -176,5 +177,5 @@ learner._runtime.context.uploader.send(pathlib.Path(sys.argv[2]))
 
 
 def test_a_launched_script_that_just_ends_still_sends_them(run, stored, frozen):
-    done = run_python("-c", NEVER_CLOSES, run.endpoint, frozen, env={"DILOCO_LAUNCHED": "1"}, cold=True)
+    done = run_python("-c", NEVER_CLOSES, run.endpoint, frozen, env=LAUNCHED, cold=True)
     assert done.returncode == 0 and (stored / FROZEN).read_bytes() == frozen.read_bytes(), done.stderr

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from described import describe_launch
 from launched import until
 
 import diloco
@@ -54,10 +55,10 @@ def test_a_bare_learner_that_stays_connected_does_not_seed_the_run(syncer, optio
 
 
 def test_a_launched_syncer_takes_no_weights_from_an_evaluator(syncer, monkeypatch, caplog):
-    server, loaded = syncer(env={"DILOCO_LAUNCHED": "1"}), filled(1000.0)
+    server, loaded = syncer(options=["--launched"]), filled(1000.0)
     with diloco.Learner(filled(0.0), server.endpoint, learner_id="evaluator", join_timeout_s=3):
         assert "To evaluate the run's weights, raise join_timeout_s" in caplog.text
-        monkeypatch.setattr(diloco._base.config, "launched", lambda: True)
+        describe_launch(monkeypatch, is_launched=True)
         with diloco.Learner(loaded, server.endpoint, learner_id="trainer", join_timeout_s=100):
             assert server.wait_for("init")["from"] == "trainer" and values(loaded) == {1000}
 

@@ -6,19 +6,22 @@ import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 from island_task import BATCH
+from launched import until
 from safetensors.torch import load_file
 from torch import nn
 from typer.testing import CliRunner
 
 import diloco
-from diloco._base import shard_status
-from diloco._launcher.core.view import QUIET_S, REUSE_S
+from diloco._base import run_state, shard_status
+from diloco._C_light import SiteState
+from diloco._launcher.core.view import QUIET_S, REUSE_S, view_of
 from diloco._launcher.sites import polling
 from diloco._loop.handle import LearnerHandle
 from diloco.cli import app
@@ -317,7 +320,27 @@ def test_an_early_stop_reaches_all_learners_while_a_shard_is_away(away):
             one.opt.close(flush_s=0)
 
 
-def test_statuses_take_two_percent_of_a_slow_link(monkeypatch):
+def test_the_typed_state_of_a_run_agrees_with_its_status():
+    with Shards(3, num_fragments=6, max_tokens=10**9) as shards:
+        a, b = Trainer(shards.endpoint, "a"), Trainer(shards.endpoint, "b")
+        train_until(lambda: min(a.versions() + b.versions()) > 2, a, b)
+        b.opt.close(finish=True)
+        diloco.ctl(shards.endpoint, "pause")
+        train_until(lambda: not shards.status()["rounds"], a)
+        a.opt.close(flush_s=0)
+        until(lambda: {row["state"] for row in shards.status()["learners"]} == {"gone"})
+        view, status = view_of(run_state.ask(shards.endpoint, 10, ("", ""), need_all=True)), shards.status()
+    assert view.versions == {one["index"]: tuple(one["version"]) for one in status["fragments"]}
+    assert (view.tokens, view.budget, view.rounds_merged) == (status["run_tokens"], 10**9, status["rounds_merged"])
+    assert view.size == 4 * sum(one["numel"] for one in status["fragments"])
+    assert view.paused and view.trained == {"a", "b"} and not (view.connected or view.silent or view.final)
+    for row in status["learners"]:
+        one = view.members[row["id"]]
+        assert (one.incarnation, one.step, one.delivered) == (row["incarnation"], row["step"], row["finished"])
+        assert one.merged and one.outer_steps == tuple(steps for _, steps in row["versions"])
+
+
+def test_states_and_statuses_take_two_percent_of_a_slow_link(monkeypatch):
     """Sixteen learners at eight sites follow eight shards through 10 Mbit/s. Heartbeats take the rest of 5 %."""
     with Shards(8, preset="auto", num_fragments=8, heartbeat_interval_s=300, heartbeat_timeout_s=900) as shards:
         trainers = [Trainer(shards.endpoint, f"site-{number // 2}.learner-{number % 2}") for number in range(16)]
@@ -325,24 +348,33 @@ def test_statuses_take_two_percent_of_a_slow_link(monkeypatch):
         diloco.ctl(shards.endpoint, "pause")
         train_until(lambda: not shards.status()["rounds"], *trainers)
         sent = [shards.syncers[0].status()["bytes"]["out"]]
-        answers = shard_status.ask(shards.endpoint, 10, ("", ""), need_all=True)
+        statuses = shard_status.ask(shards.endpoint, 10, ("", ""), need_all=True)
+        sent.append(shards.syncers[0].status()["bytes"]["out"])
+        run = run_state.ask(shards.endpoint, 10, ("", ""), need_all=True)
         sent.append(shards.syncers[0].status()["bytes"]["out"])
         for one in trainers:
             one.opt.close(flush_s=0)
-    answer_bytes = sent[1] - sent[0] + 1000  # with the handshake of its connection
-    assert 2000 < answer_bytes < len(json.dumps(answers[0].status)) / 3
-    answers[0].status["sites"] = {"asked_s": dict.fromkeys(map(str, range(8)), 0.0)}
+    status_bytes, state_bytes = (after - before + 1000 for before, after in pairwise(sent))  # with the handshake
+    assert 1000 < state_bytes < status_bytes < len(json.dumps(statuses[0].status)) / 3
+    run.first = run.first._replace(sites=(SiteState(),) * 8)
     clock, asked = SimpleNamespace(now=0.0), []
     monkeypatch.setattr(polling, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(shard_status, "ask", lambda *_, known, **__: asked.append(8 - len(known)) or answers)
+    monkeypatch.setattr(run_state, "ask", lambda *_, known, **__: asked.append((8 - len(known)) * state_bytes) or run)
+    monkeypatch.setattr(
+        shard_status, "ask", lambda *_, known, **__: asked.append((8 - len(known)) * status_bytes) or statuses
+    )
 
-    def bytes_per_s(reuse_s, longest_pause_s):
+    def bytes_per_s(reuse_s, longest_pause_s, *, shows_status=False):
         poller, clock.now = polling.Poller(shards.endpoint, ("", ""), is_distant=True), 0.0
+        status_at = 0.0
         asked.clear()
         while clock.now < 3600:
             poller.ask(1.0, reuse_s)
+            if shows_status and clock.now >= status_at:
+                poller.statuses(run, 1.0, of_all=False)
+                status_at = clock.now + poller.status_pause_s
             clock.now += min(poller.pause_s, longest_pause_s)
-        return sum(asked) * answer_bytes / clock.now
+        return sum(asked) / clock.now
 
-    launcher, watchdog = bytes_per_s(REUSE_S, QUIET_S / 3), bytes_per_s(60.0, 225.0)
+    launcher, watchdog = bytes_per_s(REUSE_S, QUIET_S / 3, shows_status=True), bytes_per_s(60.0, 225.0)
     assert 8 * launcher + 16 * watchdog < 0.02 * 10e6 / 8

@@ -21,7 +21,7 @@ def server(syncer, tmp_path):
     keys = Keys(tmp_path, *IDS)
     for site, ids in IDS.items():
         keys.allow_list.write_text(keys.allow_list.read_text().replace(f" {site}", f" {ids}*"))
-    return syncer(keys=keys, env={"DILOCO_TIMELINE": "now"}, preset="auto", max_tokens=10**8)
+    return syncer(keys=keys, options=["--timeline", "now"], preset="auto", max_tokens=10**8)
 
 
 @pytest.fixture
@@ -96,5 +96,5 @@ def test_its_learner_of_another_timeline_is_told_what_to_do(server, join, caplog
     until(lambda: (old.step(), "needs DILOCO_RUN_ID=now" in caplog.text)[1])
     server.wait_line("[other-timeline]")
     assert old.stats()["state"] == "connecting"
-    monkeypatch.setenv("DILOCO_TIMELINE", "now")
-    assert join("oslo", run_id="").stats()["state"] == "training"
+    monkeypatch.setenv("DILOCO_RUN_ID", "now")
+    assert join("oslo", run_id=None).stats()["state"] == "training"

@@ -4,6 +4,7 @@
 #include <array>
 #include <nlohmann/json.hpp>
 #include <ranges>
+#include <regex>
 #include <tuple>
 
 #include "diloco/base/errors.h"
@@ -56,6 +57,16 @@ void read_journal(const nlohmann::json& row, DataRecord& record) {
   }
 }
 
+// Earlier releases stored the origin as the end of the text `order`.
+void move_origin_out_of_order(DatasetKey& key) {
+  static const std::regex kPhrase(R"((.*), after (\d+) samples and ([\d.]+) of the schedule)");
+  const std::string order = key.order;
+  if (std::smatch found; std::regex_match(order, found, kPhrase)) {
+    key.order = found[1];
+    key.origin = {std::stoull(found[2]), nlohmann::json::parse(found[3].str())};
+  }
+}
+
 }  // namespace
 
 DataRecord DataRecord::from_json(const nlohmann::json& row) {
@@ -64,6 +75,11 @@ DataRecord DataRecord::from_json(const nlohmann::json& row) {
   record.name = row.at("name");
   record.key = {row.at("size"), row.at("order"), static_cast<DatasetKind>(kind - kKindNames.begin())};
   if (kind == kKindNames.end() || record.key.samples == 0) throw ConfigError("a dataset has an unknown kind or no samples");
+  if (row.contains("origin")) {
+    record.key.origin = {row.at("origin").at("samples"), row.at("origin").at("progress")};
+  } else {
+    move_origin_out_of_order(record.key);
+  }
   row.at("digests").get_to(record.digests);
   record.leased = row.at("leased");
   record.local = row.at("local");
@@ -156,6 +172,7 @@ nlohmann::json DataRecord::to_json(bool whole) const {
                         {"kind", kKindNames.at(static_cast<std::size_t>(key.kind))},
                         {"size", key.samples},
                         {"order", key.order},
+                        {"origin", {{"samples", key.origin.samples}, {"progress", key.origin.progress}}},
                         {"digests", digests},
                         {"leased", leased},
                         {"local", local},

@@ -23,8 +23,9 @@ constexpr Seconds kHoldersAwaitedS = 30.0, kRecountEveryS = 1.0;
 LeaseGrant lease_refusal(std::string why) { return {LeaseGrant::Outcome::kRefused, std::move(why)}; }
 
 std::string dataset_text(const DatasetKey& key) {
-  if (key.kind == DatasetKind::kIndexed) return fmt::format("{} samples with {}", key.samples, key.order);
-  return fmt::format("a stream with {}", key.order);
+  const std::string origin = key.origin.samples == 0 ? "" : fmt::format(", after {} samples of a checkpoint", key.origin.samples);
+  if (key.kind == DatasetKind::kIndexed) return fmt::format("{} samples with {}{}", key.samples, key.order, origin);
+  return fmt::format("a stream with {}{}", key.order, origin);
 }
 
 std::string dataset_difference(const DataRecord& known, const Lease& request) {
@@ -146,6 +147,13 @@ void Leases::add_to(nlohmann::json& status) const {
   if (options().shard != 0) return;
   status["data"] = nlohmann::json::array();
   for (const DataRecord* record : begun()) status["data"].push_back(record->to_json(false));
+}
+
+void Leases::add_to(control::ShardState& state) const {
+  for (const DataRecord* record : begun()) {
+    const bool has_shares = std::ranges::any_of(record->places_for(""), [](const auto& place) { return shares_of(place.second.at) > 0; });
+    state.datasets.push_back({record->name, record->key.samples, record->key.order, record->key.origin, record->digests, has_shares});
+  }
 }
 
 bool Leases::data_may_differ(const std::string& learner) const {

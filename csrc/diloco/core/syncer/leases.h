@@ -29,6 +29,7 @@ class Leases : Component {
   // Changes to the newest later records that fit the recovered weights, once all of those are here.
   void catch_up();
   void add_to(nlohmann::json& status) const;
+  void add_to(control::ShardState& state) const;
   // Whether the learner reads a stream, whose files may differ in kind, a dataset with an `identity`, or one that most others do not read.
   bool data_may_differ(const std::string& learner) const;
 

@@ -21,6 +21,7 @@ bool changes_nothing(MessageType type) {
     case MessageType::kCredit:
     case MessageType::kHeartbeat:
     case MessageType::kStatus:
+    case MessageType::kState:
     case MessageType::kLease:
     case MessageType::kFigures:
     case MessageType::kProbe:
@@ -118,6 +119,12 @@ void Machine::on_frame(const FrameEvent& frame) {
     send(frame.peer, MessageType::kStatusReply, nullptr, status_.json_text()).codec = header.codec;  // The shell packs it.
     return;
   }
+  if (header.type == MessageType::kState) {
+    sites_.asked_by(frame.admitted_as);
+    send(frame.peer, MessageType::kStateReply, nullptr, encode(status_.state((header.flags & kStateDatasets) != 0)));
+    return;
+  }
+  if (header.type == MessageType::kSite) return sites_.on_message(frame);
   if (header.type == MessageType::kProbe) return probes_.on_probe(frame);
   if (header.type == MessageType::kObjectRequest) return transfers_.on_request(frame);
   if (header.type == MessageType::kCtl) return orders_.on_ctl(frame);

@@ -95,8 +95,6 @@ void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
 CtlReply Orders::answer(const Ctl& order, const FrameEvent& frame) {
   const Party party = party_of(frame, options());
   const Right right = right_for(order, frame.admitted_as);
-  if (order.order == Order::kPost) return sites_.post(frame.admitted_as, order.text);
-  if (right == Right::kConfirm) return sites_.confirm(frame.admitted_as, order.weights);
   if (right == Right::kEndRun) return announce(order);
   const std::string_view sender = party == Party::kOperator ? std::string_view() : frame.admitted_as;
   const auto before = std::ranges::find_if(orders_, [&](const Obeyed& one) { return one.sender == sender && one.order.id == order.id; });
@@ -105,7 +103,7 @@ CtlReply Orders::answer(const Ctl& order, const FrameEvent& frame) {
   return {false, fmt::format("order '{}' was given before and said something else; give this one an id of its own", order.id)};
 }
 
-// A launcher repeats these until it sees them in the status, so only a change is recorded.
+// A launcher repeats these until it sees them in the shard's state, so only a change is recorded.
 CtlReply Orders::announce(const Ctl& order) {
   const bool final = order.order == Order::kFinalise;
   const std::string text = final ? "merging is paused, and the weights are final once no round is open" : "all sites are asked to stop";
@@ -164,12 +162,8 @@ std::string Orders::carry_out(const Ctl& order) {
       }
       return fmt::format("learner '{}' may join again", order.learner);
     }
-    case Order::kPermit:
-      throw ConfigError(fmt::format("this is not the hosted shard '{}'", order.text));
-    case Order::kPost:
     case Order::kStop:
     case Order::kFinalise:
-    case Order::kConfirm:
       break;  // answer() takes these without looking at their ids
   }
   throw ConfigError("unknown order");

@@ -47,7 +47,6 @@ Party party_of(const FrameEvent& frame, const SyncerCoreOptions& syncer) {
 }
 
 Right right_for(const Ctl& order, std::string_view ids) {
-  if (order.order == Order::kConfirm || order.order == Order::kPost) return Right::kConfirm;
   if (order.order == Order::kStop || order.order == Order::kFinalise) return Right::kEndRun;
   return order.order == Order::kDrain && !ids.empty() && may_be(ids, order.learner) ? Right::kDrainOwn : Right::kSteer;
 }

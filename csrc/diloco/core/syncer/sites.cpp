@@ -6,6 +6,7 @@
 #include <nlohmann/json.hpp>
 
 #include "diloco/core/admission.h"
+#include "diloco/core/syncer/permissions.h"
 
 namespace diloco::syncer_core {
 
@@ -15,8 +16,8 @@ bool Sites::keeps_out(PeerId peer, const Hello& hello) const {
   if (!timeline.empty() && named != timeline) {
     const std::string text = fmt::format(
         "learner '{}' is kept out, since it may hold weights that the run has abandoned: expected the timeline '{}', got '{}'. Its "
-        "launcher restarts it, and one that you start by hand needs {}={}",
-        hello.learner_id, timeline, named, hello.timeline.empty() ? "DILOCO_RUN_ID" : "DILOCO_TIMELINE", timeline);
+        "launcher restarts it, and one that you start by hand needs DILOCO_RUN_ID={}",
+        hello.learner_id, timeline, named, timeline);
     turn_away(peer, kOtherTimeline, text);
     log(LogLevel::kWarning, "other-timeline", text);
     return true;
@@ -28,16 +29,26 @@ bool Sites::keeps_out(PeerId peer, const Hello& hello) const {
   return true;
 }
 
-CtlReply Sites::confirm(std::string_view ids, const std::string& weights) {
-  if (ids.empty()) return {false, "confirm: expected a key that names the site, and this syncer uses none; launch the run with --listen"};
-  confirmed_[std::string(ids)] = weights;
-  return {true, fmt::format("'{}' has confirmed its weights", ids)};
+void Sites::on_message(const FrameEvent& frame) {
+  const std::string why = take(frame);
+  if (!why.empty()) log(LogLevel::kWarning, "order-refused", "refused a site's message: " + why);
+  send(frame.peer, MessageType::kCtlReply, nullptr, encode(CtlReply{why.empty(), why}));
 }
 
-CtlReply Sites::post(std::string_view ids, const std::string& text) {
-  if (ids.empty()) return {false, "post: expected a key that names the site, and this syncer uses none; launch the run with --listen"};
-  posts_[std::string(ids)] = text;
-  return {true, "the status shows it"};
+// Returns why the message is refused, or "".
+std::string Sites::take(const FrameEvent& frame) {
+  std::string why;
+  const auto message = control::decode_site_message(frame.payload, &why);
+  if (!message) return why;
+  if (frame.admitted_as.empty()) return "expected a key that names the site, and this syncer uses none; launch the run with --listen";
+  const Party party = party_of(frame, options());
+  const Right right = message->placement || message->lease ? Right::kSteer : Right::kConfirm;
+  if (!may(party, right)) return refusal_of(party, right);
+  if (message->lease) return fmt::format("this is not the hosted shard '{}'", message->lease->assignment.name());
+  if (message->placement) placement_ = message->placement;
+  if (message->confirmation) confirmed_[std::string(frame.admitted_as)] = *message->confirmation;
+  if (message->host) hosts_[std::string(frame.admitted_as)] = *message->host;
+  return {};
 }
 
 void Sites::asked_by(std::string_view ids) {
@@ -65,14 +76,34 @@ bool Sites::awaits_starters() const {
 // A run without a timeline has the key only once it is ending.
 void Sites::add_to(nlohmann::json& status) const {
   if (options().timeline.empty() && !stopping_ && !final_ && confirmed_.empty()) return;
-  auto asked = nlohmann::json::object();
+  auto asked = nlohmann::json::object(), confirmed = nlohmann::json::object();
   for (const auto& [ids, at] : asked_at_) asked[ids] = now() - at;
+  for (const auto& [ids, one] : confirmed_) {
+    const bool is_saved = one.stage == control::SiteStage::kSaved;
+    confirmed[ids] = is_saved ? fmt::format("{:08x}", one.weights) : value_names(one.stage).at(static_cast<std::size_t>(one.stage));
+  }
   status["sites"] = {
-      {"timeline", options().timeline}, {"stopping", stopping_}, {"final", is_final()}, {"confirmed", confirmed_}, {"asked_s", asked}};
-  if (!posts_.empty()) status["sites"]["posts"] = posts_;
+      {"timeline", options().timeline}, {"stopping", stopping_}, {"final", is_final()}, {"confirmed", confirmed}, {"asked_s", asked}};
+  if (awaits_weights()) status["sites"]["awaits_weights"] = true;
+}
+
+void Sites::add_to(control::ShardState& state) const {
+  state.timeline = options().timeline;
+  state.stopping = stopping_;
+  state.is_final = final_;
+  state.awaits_weights = awaits_weights();
+  state.placement = placement_;
+  std::map<std::string, control::SiteState> sites;
+  for (const auto& [ids, at] : asked_at_) sites[ids].asked_s = now() - at;
+  for (const auto& [ids, confirmation] : confirmed_) sites[ids].confirmation = confirmation;
+  for (const auto& [ids, report] : hosts_) sites[ids].host = report;
+  for (const auto& [ids, site] : sites) state.sites.emplace_back(site).ids = ids;
+}
+
+bool Sites::awaits_weights() const {
   bool lacks = fragments_.size() == 0;
   for (FragmentId p = 0; p < fragments_.size(); ++p) lacks = lacks || (fragments_.owns(p) && !fragments_[p].state && !fragments_[p].saved);
-  if (options().awaits_weights && lacks) status["sites"]["awaits_weights"] = true;
+  return options().awaits_weights && lacks;
 }
 
 }  // namespace diloco::syncer_core

@@ -1,16 +1,18 @@
 // What the sites of a run agree on through the syncer: the timeline, the hosts of shards, and the end of the run. It owns what they have
-// announced, posted and confirmed, and calls no component. Nothing is stored, since launchers repeat their orders until they see them in
-// the status.
+// announced, reported and confirmed, and calls no component. Nothing is stored, since launchers repeat their messages until they see them
+// in the shard's state.
 //
 // The timeline names the history of the weights, and changes when the run goes back to a snapshot. A learner names the timeline in which
 // it started, so none can bring abandoned weights back.
 #pragma once
 
 #include <map>
+#include <optional>
 #include <string>
 #include <utility>
 
 #include "diloco/core/syncer/component.h"
+#include "diloco/wire/control_messages.h"
 
 namespace diloco::syncer_core {
 
@@ -24,18 +26,22 @@ class Sites : Component {
   bool announce(Order order) { return !std::exchange(order == Order::kFinalise ? final_ : stopping_, true); }
   bool is_final() const { return final_; }
   void resume() { stopping_ = final_ = false; }
-  CtlReply confirm(std::string_view ids, const std::string& weights);
-  // Shows a launcher's text to the others in the status, in place of its last one.
-  CtlReply post(std::string_view ids, const std::string& text);
+  void on_message(const FrameEvent& frame);
   void asked_by(std::string_view ids);
   // Whether the run's first round should wait for sites that start with the run.
   bool awaits_starters() const;
   void add_to(nlohmann::json& status) const;
+  void add_to(control::ShardState& state) const;
 
  private:
+  std::string take(const FrameEvent& frame);
+  bool awaits_weights() const;
+
+  std::optional<control::ShardPlacement> placement_;
   bool stopping_ = false, final_ = false;
   // The keys of these three are the ids of the allow-list, which bounds their number.
-  std::map<std::string, std::string> confirmed_, posts_;
+  std::map<std::string, control::Confirmation> confirmed_;
+  std::map<std::string, control::HostReport> hosts_;
   std::map<std::string, TimePoint> asked_at_;
 };
 

@@ -47,11 +47,13 @@ std::string Status::json_text() const {
   out["completeness"] = {
       {"complete_rounds", merged.complete_rounds}, {"expected", merged.expected}, {"contributions", merged.contributions}};
   out["run_tokens"] = context().counted().tokens;
-  std::map<std::string, std::uint64_t> trained;
-  for (const auto& [incarnation, row] : ledger_.trained()) trained[row.learner] += row.tokens;
-  trained.erase("");
-  out["trained"] = trained;
-  write_offs_.add_to(out);
+  out["trained"] = out["counted_tokens"] = out["merged_tokens"] = out["counted_steps"] = json::object();
+  for (const auto& [learner, total] : write_offs_.totals()) {
+    out["trained"][learner] = total.trained;
+    out["counted_tokens"][learner] = total.counted;
+    out["merged_tokens"][learner] = total.merged;
+    out["counted_steps"][learner] = total.counted_steps;
+  }
   out["ended"] = budget_.ended();
   out["stopped_early"] = context().has_stopped_early();
   out["paused"] = context().paused();
@@ -89,6 +91,76 @@ std::string Status::json_text() const {
   leases_.add_to(out);
   figures_.add_to(out);
   return out.dump(-1, ' ', false, json::error_handler_t::replace);  // The ids of an allow-list may be any bytes.
+}
+
+control::ShardState Status::state(bool with_datasets) const {
+  control::ShardState out;
+  out.shard = options().shard;
+  out.shards = options().shards;
+  out.epoch = epoch();
+  out.uptime_s = context().uptime();
+  out.tokens = context().counted().tokens;
+  out.budget = settings().max_tokens;
+  out.quorum = settings().min_quorum;
+  out.max_learners = settings().max_learners;
+  out.sync_every = settings().sync_every;
+  out.lockstep = settings().mode == Mode::kLockstep;
+  out.error_feedback = settings().error_feedback;
+  std::map<Incarnation, const Session*> live;
+  for (const Session& session : sessions_.live()) live[session.account->incarnation] = &session;
+  for (const auto& [incarnation, account] : ledger_.accounts()) {
+    if (!ledger_.is_superseded(incarnation)) out.learners.push_back(learner_state(account, live[incarnation]));
+  }
+  for (const auto& [learner, total] : write_offs_.totals()) {
+    out.totals.push_back({learner, total.trained, total.counted, total.counted_steps});
+  }
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!fragments_.owns(p)) continue;
+    out.versions.push_back({p, fragments_[p].version().epoch, fragments_[p].version().n});
+    out.weight_bytes += sizeof(float) * fragments_.plan().fragments[p].numel;
+  }
+  out.rounds_merged = merging_.merged();
+  out.rounds_open = rounds_.size() > 0;
+  out.in_flight = tokens_in_flight() > 0;
+  out.merge_s = rate_.expected_merge_s_per_sync();
+  out.waiting = waiting_text();
+  out.paused = context().paused();
+  out.stopped_early = context().has_stopped_early();
+  sites_.add_to(out);
+  if (with_datasets) leases_.add_to(out);
+  return out;
+}
+
+// A learner that is gone has no session.
+control::LearnerState Status::learner_state(const Account& account, const Session* session) const {
+  const Traffic traffic = pacer_.traffic_per_sync(session ? session->coarseness : 0, fragments_.coarseness());
+  std::vector<std::uint64_t> outer_steps;
+  outer_steps.reserve(account.adopted.size());
+  for (const Version& version : account.adopted) outer_steps.push_back(version.n);
+  return {.incarnation = hex(account.incarnation),
+          .step = account.steps,
+          .connected = session != nullptr,
+          .delivered = account.finished,
+          .merged = account.merged_tokens > 0,
+          .silent_s = now() - account.last_contact,
+          .id = account.learner,
+          .host = account.host,
+          .clock = account.clock,
+          .tokens = account.tokens,
+          .step_s = session ? session->pace.step_s() : 0.0,
+          .upload_s = traffic.up_s(session ? session->link.cost() : LinkCost{}),
+          .outer_steps = std::move(outer_steps)};
+}
+
+std::uint64_t Status::tokens_in_flight() const {
+  std::uint64_t tokens = 0;
+  for (const auto& [incarnation, account] : ledger_.accounts()) {
+    for (const auto& held : account.mailbox) tokens += held ? held->begin.to - held->begin.from : 0;
+  }
+  for (const auto& [number, round] : rounds_.all()) {
+    for (const auto& member : round.members) tokens += member.begin.to - member.begin.from;
+  }
+  return tokens;
 }
 
 // What keeps outer steps from happening, once it has lasted, and then every so often: with too few learners the others
@@ -175,11 +247,7 @@ void Status::add_learners(nlohmann::json& out) const {
     by_learner[life.learner].add(life, fragments_.owned(life.fragments));
   };
   for (const auto& [incarnation, life] : ledger_.past()) count(life);
-  std::uint64_t in_flight = 0;
-  for (const auto& [incarnation, account] : ledger_.accounts()) {
-    count(account);
-    for (const auto& held : account.mailbox) in_flight += held ? held->begin.to - held->begin.from : 0;
-  }
+  for (const auto& [incarnation, account] : ledger_.accounts()) count(account);
   json learners = json::array();
   for (const auto& [incarnation, account] : ledger_.accounts()) {
     if (ledger_.is_superseded(incarnation)) continue;
@@ -226,13 +294,11 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"parts_connected", session ? session->lanes_bound() : 0},
                         {"ledger", {{"processed", sums.processed}, {"merged", sums.merged}, {"discarded", sums.discarded}}}});
   }
-  for (const auto& [number, round] : rounds_.all()) {
-    for (const auto& member : round.members) in_flight += member.begin.to - member.begin.from;
-  }
   out["learners"] = learners;
 
   // Learners report what they discarded with their heartbeats, so the last term lags by up to a heartbeat; the exact
   // account is `diloco audit`.
+  const std::uint64_t in_flight = tokens_in_flight();
   std::uint64_t accounted = all.merged + in_flight;
   for (const auto& [reason, tokens] : all.discarded) accounted += tokens;
   out["ledger"] = {{"processed", all.processed},

@@ -1,5 +1,5 @@
-// What `diloco status` shows, the warning when nothing can be merged, and the lines about the inner step's scale. docs/reference/status.md
-// explains every key. It owns the timers of those lines, and only reads the components that it is given.
+// The state that launchers and learners decide by, what `diloco status` shows (docs/reference/status.md), the warning when nothing can be
+// merged, and the lines about the inner step's scale. It owns the timers of those lines, and only reads the components that it is given.
 #pragma once
 
 #include <optional>
@@ -38,6 +38,7 @@ class Status : Component {
         figures_(figures) {}
 
   std::string json_text() const;
+  control::ShardState state(bool with_datasets) const;  // The shell adds the storage and the lease.
   void say_waiting();
   void say_inner_scale();
   TimePoint next_reminder() const { return stuck_.next(); }
@@ -45,6 +46,8 @@ class Status : Component {
  private:
   void say_left_alone();
   std::string waiting_text() const;
+  control::LearnerState learner_state(const Account& account, const Session* session) const;
+  std::uint64_t tokens_in_flight() const;
   void add_learners(nlohmann::json& out) const;
   nlohmann::json fragments_json() const;
   nlohmann::json rounds_json() const;

@@ -210,7 +210,7 @@ bool WriteOffs::must_adopt_first(const Session& session, FragmentId p) const {
   return row != rows_.end() && p < row->second.missed.size() && session.adopted[p] < row->second.missed[p];
 }
 
-void WriteOffs::add_to(nlohmann::json& status) const {
+std::map<std::string, WriteOffs::Totals> WriteOffs::totals() const {
   std::map<std::string, Sums> sums = retired_;
   std::map<std::string, std::uint64_t> under_way;
   for (const auto& [incarnation, row] : rows_) {
@@ -219,15 +219,15 @@ void WriteOffs::add_to(nlohmann::json& status) const {
     under_way[row.learner] += row.fates.under_way_of(tokens);
     sums[row.learner].counted_steps += steps_in(tokens - std::min(tokens, row.lost), steps_per_token(incarnation, row));
   }
-  std::map<std::string, std::uint64_t> tokens = status.at("trained"), steps, merged;
-  for (auto& [learner, count] : tokens) {
-    count -= std::min(count, sums[learner].lost);
-    merged[learner] = count - std::min(count, under_way[learner]);
-    steps[learner] = sums[learner].counted_steps;
+  std::map<std::string, Totals> totals;
+  for (const auto& [incarnation, row] : ledger_.trained()) totals[row.learner].trained += row.tokens;
+  totals.erase("");
+  for (auto& [learner, total] : totals) {
+    total.counted = total.trained - std::min(total.trained, sums[learner].lost);
+    total.merged = total.counted - std::min(total.counted, under_way[learner]);
+    total.counted_steps = sums[learner].counted_steps;
   }
-  status["counted_tokens"] = tokens;
-  status["merged_tokens"] = merged;
-  status["counted_steps"] = steps;
+  return totals;
 }
 
 // What an incarnation has lost at its end is not stored. It follows from whichever weights the run continues with.

@@ -42,7 +42,10 @@ class WriteOffs : InContext {
   // Whether it must take newer weights before it is pulled. Otherwise this fragment would keep the overdue work that the others drop.
   bool must_adopt_first(const Session& session, FragmentId p) const;
 
-  void add_to(nlohmann::json& status) const;
+  struct Totals {
+    std::uint64_t trained = 0, counted = 0, merged = 0, counted_steps = 0;  // The first three are tokens.
+  };
+  std::map<std::string, Totals> totals() const;  // by learner id
   // With `is_last`, no more merges follow in this process.
   void store_in(nlohmann::json& record, bool is_last) const;
   void take_up(const nlohmann::json& record);

@@ -108,7 +108,7 @@ def _keep_the_runs_order(args: Any, dataset: Any) -> None:
     strategy = getattr(args, "train_sampling_strategy", "")
     if strategy not in ("group_by_length", "batch_rebalance") or not isinstance(dataset, Sized):
         return
-    if any((one["name"], one["size"]) == ("", len(dataset)) for one in data_of_run()):
+    if any((one.name, one.samples) == ("", len(dataset)) for one in data_of_run()):
         args.train_sampling_strategy = "random"
         text = "the run has begun these data in a random order, which therefore replaces train_sampling_strategy=%r"
         log_warning("argument-replaced", text, strategy)

@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from diloco._base.around import around
 from diloco._base.errors import coded
-from diloco._base.rank_reports import report
+from diloco._base.rank_reports import Event, report
 from diloco._learner.parts.loss import is_loss
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import finish, prepare_end
@@ -255,7 +255,7 @@ class LoopDriver:
         A repeat trains on if the script has left within an epoch, as it may for a NaN. So does an island that has
         evaluated its own weights, because it cannot deliver them now.
         """
-        report("left")
+        report(Event.LEFT)
         if is_short:
             self._learner.warn("stopped-within-sync", _STOPPED_WITHIN_SYNC)
         ranks = self._learner.ranks

@@ -235,7 +235,7 @@ def any_shard_process_dies(site, size):
 def host_loses_its_disk(site, size):
     site = site if site.joins else site.world.sites[1]
     host_dies(site, size)
-    site.world.lost_terms |= site.hosting.files.keys()
+    site.world.lost_assignments |= site.hosting.files.keys()
     site.hosting.files = {}
 
 

@@ -14,14 +14,19 @@ class Guest(Shard):
     """The process of a shard at a host."""
 
     def __init__(self, site, role):
-        super().__init__(site.syncer, role.term.shard)
-        self.site, self.term, self.is_parked, self.timeline = site, role.term, role.parked, site.syncer.timeline
-        self.address, self.permitted_until = f"{site.name}:{self.epoch % 65536}", None
+        super().__init__(site.syncer, role.assignment.shard)
+        self.site, self.assignment, self.is_parked, self.timeline = (
+            site,
+            role.assignment,
+            role.parked,
+            site.syncer.timeline,
+        )
+        self.address, self.leased_until = f"{site.name}:{self.epoch % 65536}", None
         self.is_outdated = False
 
     @property
     def on_disk(self):
-        return self.site.hosting.files.get(self.term)
+        return self.site.hosting.files.get(self.assignment)
 
     @property
     def awaits_weights(self):
@@ -29,7 +34,7 @@ class Guest(Shard):
 
     @property
     def may_merge(self):
-        return self.permitted_until is not None and self.world.now < self.permitted_until
+        return self.leased_until is not None and self.world.now < self.leased_until
 
     @property
     def storage_error(self):
@@ -38,7 +43,7 @@ class Guest(Shard):
     def store(self, at_exit=False):
         """At its exit, a shard whose disk is full stores its weights on another."""
         if self.unstored and (at_exit or not self.storage_error):
-            self.site.hosting.files[self.term] = self.steps
+            self.site.hosting.files[self.assignment] = self.steps
 
     def stop(self):
         super().stop()
@@ -53,7 +58,7 @@ class Guest(Shard):
 class Hosting:
     def __init__(self, site):
         self.site, self.world, self.syncer = site, site.world, site.syncer
-        self.files, self.roles, self.guests = {}, {}, {}  # by term, and the other two by process
+        self.files, self.roles, self.guests = {}, {}, {}  # by assignment, and the other two by process
 
     @property
     def listening(self):
@@ -64,7 +69,7 @@ class Hosting:
             if guest.terminated:
                 guest.stop()
                 self.site.end(name, Outcome.FINISHED)
-            elif guest.permitted_until is not None and not guest.may_merge:
+            elif guest.leased_until is not None and not guest.may_merge:
                 guest.store(at_exit=True)
                 self.site.end(name, Outcome.FAILED)
         for index, role in list(self.syncer.parked.items()) if not self.site.joins else ():
@@ -91,39 +96,39 @@ class Hosting:
     def carry_out(self, action):
         world, syncer, site = self.world, self.syncer, self.site
         match action:
-            case events.Assign(shard, role):
+            case events.SetRole(shard, role):
                 self.roles[site.options.shard_names[shard]] = role
-            case events.Mark(term):
+            case events.Mark(assignment):
                 if world.has("full disk"):
                     return FAILED
-                syncer.marked[term.shard] = term
+                syncer.marked[assignment.shard] = assignment
                 return DONE
-            case events.Unmark(term):
-                rules.a_mark_stays_until_the_weights_are_back(syncer, term)
-                syncer.marked.pop(term.shard, None)
+            case events.Unmark(assignment):
+                rules.a_mark_stays_until_the_weights_are_back(syncer, assignment)
+                syncer.marked.pop(assignment.shard, None)
                 return DONE
-            case events.Permit(term, until):
-                guest = syncer.host_of(term.shard)
-                if guest and guest.term == term and not world.loses(("orders", site.name)):
-                    guest.permitted_until = until
-                    syncer.permitted.add(term)
+            case events.GrantLease((assignment, until)):
+                guest = syncer.host_of(assignment.shard)
+                if guest and guest.assignment == assignment and not world.loses(("orders", site.name)):
+                    guest.leased_until = until
+                    syncer.leased.add(assignment)
             case events.ExportCopy():
                 site.outdated_model = dict(syncer.last_copy)
             case events.CopyLog() | events.FetchShard() | events.CopyShard() | events.RestoreShard():
                 assert action not in site.pending
                 site.pending[action] = world.now + (1 if isinstance(action, events.CopyLog) else world.plan.copy_s)
-            case events.DropShard(term):
-                rules.the_newest_files_are_kept(syncer, term)
-                self.files.pop(term, None)
+            case events.DropShard(assignment):
+                rules.the_newest_files_are_kept(syncer, assignment)
+                self.files.pop(assignment, None)
         return None
 
     def complete(self, action):
-        syncer, index = self.syncer, action.term.shard
+        syncer, index = self.syncer, action.assignment.shard
         if isinstance(action, events.CopyShard):
             if self.site.cut or not syncer.parked.get(index) or index not in syncer.stored:
                 return FAILED
             rules.outdated_files_are_not_copied(syncer, index)
-            self.files[action.term] = syncer.stored[index]
+            self.files[action.assignment] = syncer.stored[index]
         elif isinstance(action, events.FetchShard):
             guest = next((one for one in syncer.guests if one.address == action.address), None)
             if not (guest and guest.is_parked and guest.on_disk is not None) or guest.site.cut:
@@ -132,14 +137,14 @@ class Hosting:
                 return FAILED
             assert index not in syncer.shards
             syncer.stored[index] = guest.on_disk
-            syncer.renewed.add(action.term)
+            syncer.renewed.add(action.assignment)
         elif isinstance(action, events.RestoreShard):
             if self.world.has("full disk") or index not in syncer.last_copy:
                 return FAILED
             assert index not in syncer.shards
             rules.a_copy_stands_in_only_for_the_last_syncs(self.site, index)
             syncer.stored[index] = self.site.answered[index] = kept = syncer.last_copy[index]
-            syncer.renewed.add(action.term)
+            syncer.renewed.add(action.assignment)
             destroyed = self.world.ledger.destroyed
             destroyed.update(syncer.received[index] - {*samples_in(kept), *destroyed})
         return DONE

@@ -1,5 +1,6 @@
 """One life of a learner: its script, and the process around it. Each of its steps has one token."""
 
+from diloco._base.rank_reports import Event, RankReport
 from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.ranks import RankTracker
@@ -35,12 +36,12 @@ class Learner:
 
     def terminate(self):
         self.terminated = self.terminated or self.world.now
-        self.ranks.take(0, "signalled", 0)
+        self.ranks.take(RankReport(Event.SIGNALLED))
 
     def crash(self, returncode):
         """The other rank fails in consequence."""
-        self.ranks.take(1, "ended", returncode)
-        self.ranks.take(0, "ended", 1)
+        self.ranks.take(RankReport(Event.ENDED, 1, returncode))
+        self.ranks.take(RankReport(Event.ENDED, 0, 1))
         return self.ranks.outcome(succeeded=False)
 
     def tick(self, view):
@@ -61,10 +62,10 @@ class Learner:
             return self.crash(-15)
         return getattr(self, f"_{self.stage}")(view, self.world.now - self.since)
 
-    def _enter(self, stage, word=None):
+    def _enter(self, stage, event=None):
         self.stage, self.since = stage, self.world.now
-        if word:
-            self.ranks.take(1, word, 0)
+        if event:
+            self.ranks.take(RankReport(event, 1))
 
     def _starting(self, view, waited_s):
         if not (view and view.can_seed):
@@ -75,24 +76,24 @@ class Learner:
         options, self.timeline, self.began = self.site.options, view.timeline, self.world.now
         self.judge = HangJudge(self.name, options.hang_s, options.stop_s, view)
         self.task = view.budget, view.timeline
-        self._enter("training", "trains")
+        self._enter("training", Event.TRAINS)
 
     def _training(self, view, _):
         script = self.world.plan.script
         finds_plan_done = self.world.plan.trainer and self.site.has_finished.get(self.name) == self.task
         if self.terminated:
-            self._enter("leaving", "finished")  # as a script's own handler of SIGTERM would
+            self._enter("leaving", Event.FINISHED)  # as a script's own handler of SIGTERM would
         elif self.is_busy:
             return
         elif view and view.spent and (script == "asks" or self.drained):
             self.done = True
-            self._enter("leaving", "spent")
+            self._enter("leaving", Event.SPENT)
         elif self.drained:
-            self._enter("leaving", "stopped")
+            self._enter("leaving", Event.STOPPED)
         elif script == "counts" and (self.step == STEPS * self.world.length or finds_plan_done):
             self.done = True
             self.site.has_finished[self.name] = self.task
-            self._enter("leaving", "finished")
+            self._enter("leaving", Event.FINISHED)
         elif len(self.held) == self.world.syncer.count:
             rules.finished_learner_stays_finished(self)
             rules.the_schedule_has_not_gone_back(self, view)

@@ -43,15 +43,16 @@ def a_shard_merges_at_one_site(guest):
     """It counts whether or not a learner reaches the host. Learners of an abandoned timeline are of no concern."""
     syncer = guest.syncer
     if guest.timeline == guest.world.directory.timeline and not guest.world.directory.has_lost_merges:
-        check(syncer.marked.get(guest.index) == guest.term, "a host may merge a shard that is not marked as away")
+        check(syncer.marked.get(guest.index) == guest.assignment, "a host may merge a shard that is not marked as away")
         check(guest.index not in syncer.shards, "two sites may merge one shard")
 
 
-def a_mark_stays_until_the_weights_are_back(syncer, term):
-    shard = syncer.shards.get(term.shard)
-    is_unchanged = shard and shard.steps and shard.began_with <= syncer.stored.get(term.shard)
+def a_mark_stays_until_the_weights_are_back(syncer, assignment):
+    shard = syncer.shards.get(assignment.shard)
+    is_unchanged = shard and shard.steps and shard.began_with <= syncer.stored.get(assignment.shard)
     check(
-        term in syncer.renewed or term not in syncer.permitted or is_unchanged, "outdated weights were declared current"
+        assignment in syncer.renewed or assignment not in syncer.leased or is_unchanged,
+        "outdated weights were declared current",
     )
 
 
@@ -63,8 +64,8 @@ def outdated_files_are_not_copied(syncer, index):
     check(index not in syncer.marked, "a host has copied outdated weights")
 
 
-def the_newest_files_are_kept(syncer, term):
-    check(syncer.marked.get(term.shard) != term, "a host has removed weights that the first site lacks")
+def the_newest_files_are_kept(syncer, assignment):
+    check(syncer.marked.get(assignment.shard) != assignment, "a host has removed weights that the first site lacks")
 
 
 def learner_is_not_the_last_holder(site, learner):

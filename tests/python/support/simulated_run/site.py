@@ -5,6 +5,7 @@ import signal
 from collections import Counter
 from typing import NamedTuple
 
+from diloco._C_light import Order, ShardConfig
 from diloco._launcher.core import events
 from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.context import Phase
@@ -160,7 +161,7 @@ class Site:
             if how:
                 self.end(name, how)
         for shard in () if self.joins else self.syncer.awake:
-            if shard.terminated and not shard.term:
+            if shard.terminated and not shard.assignment:
                 shard.stop()
                 self.end(self.options.shard_names[shard.index], Outcome.FINISHED)
         self.hosting.tick()
@@ -283,7 +284,7 @@ class Site:
             new_model=self.new_model,
             activity={name: one.busy_at for name, one in self.learners.items()} | {FETCH: self.fetched_at},
             hosts=[name for name in self.world.invited if not self.world.has(("no consent", name))],
-            charter="" if self.in_pod else "settings",
+            shard_config=None if self.in_pod else ShardConfig(),
             marked=list(self.syncer.marked.values()),
             held=list(self.hosting.files),
             listening=self.hosting.listening,
@@ -294,7 +295,7 @@ class Site:
     def _carry_out(self, action):
         world, syncer, shards = self.world, self.syncer, self.options.shard_names
         match action:
-            case events.Command():
+            case events.Command() | events.Send():
                 return self._give(action)
             case events.Open():
                 world.directory.forget(timeline=False)
@@ -382,9 +383,13 @@ class Site:
     def _give(self, order):
         """An order that is lost reaches only the later shards."""
         shards = [] if self.cut else self.syncer.reached_by(self)[self.world.loses(("orders", self.name)) :]
-        self.syncer.obey(self.name, order, shards)
-        for learner in self.world.connected if shards and order.verb == "drain" else ():
-            if learner.name == order.subject and learner.stage == "training":
+        is_command = isinstance(order, events.Command)
+        if is_command:
+            self.syncer.obey(order.order, shards)
+        else:
+            self.syncer.keep(self.name, order.message, shards)
+        for learner in self.world.connected if shards and is_command and order.order is Order.DRAIN else ():
+            if learner.name == order.learner and learner.stage == "training":
                 rules.learner_is_not_the_last_holder(self, learner)
                 learner.drained = True
         return DONE if len(shards) == self.syncer.count else FAILED

@@ -3,9 +3,9 @@
 import math
 from collections import defaultdict
 
+from diloco._C_light import LearnerState, LeaseState, Order
 from diloco._launcher.core.events import Silence
-from diloco._launcher.core.posts import Offer, Roster
-from diloco._launcher.core.view import QUIET_S, LearnerView, ShardView, View
+from diloco._launcher.core.view import ACTIVE, QUIET_S, ShardView, View
 
 from . import rules
 from .ledger import merged, samples_in
@@ -22,7 +22,7 @@ class Shard:
         self.in_flight, self.rounds, self.gathered = [], 0, 0
         self.paused = self.final = self.stopping = self.terminated = False
         self.members, self.heard_at, self.asked_at, self.confirmed = {}, {}, {}, {}
-        self.posts, self.term, self.permitted_until = {}, None, None
+        self.hosts, self.placement, self.assignment, self.leased_until = {}, None, None, None
         self.is_outdated = index in syncer.marked
 
     @property
@@ -76,14 +76,14 @@ class Shard:
                 self.syncer.received[self.index].update(new)
                 one.sent[self.index], one.held[self.index] = one.step, self.steps
             is_merged = bool(before and before.step and self.rounds)
-            self.members[one.name] = LearnerView(
+            self.members[one.name] = LearnerState(
                 one.incarnation,
                 one.step,
                 True,
                 one.stage == "leaving",
                 is_merged,
                 step_s=self.world.plan.step_s * (one.step > 1),
-                outer_steps=sum(one.held.values()),
+                outer_steps=tuple(one.held.values()),
             )
             self.heard_at[one.name] = self.world.now
 
@@ -92,8 +92,8 @@ class Syncer:
     def __init__(self, world, count):
         self.world, self.count = world, count
         self.shards, self.parked = {}, {}  # the first site's processes that merge, and the roles of the others
-        self.marked, self.renewed = {}, set()  # terms by shard, and those whose weights the first site has stored
-        self.permitted = set()  # terms
+        self.marked, self.renewed = {}, set()  # assignments by shard, and those whose weights the first site has stored
+        self.leased = set()  # assignments
         self.received = defaultdict(set)  # samples by shard
         self.stored, self.rescued, self.last_copy = {}, {}, {}
         self.budget, self.timeline, self.trained = 0, "", frozenset()
@@ -116,22 +116,32 @@ class Syncer:
         return [one for one in shards if one and not self.world.has(("frozen", one.index))]
 
     def reached_by(self, site):
-        return [one for one in self.awake if not (site.is_blind and one.term and one.site is not site)]
+        return [one for one in self.awake if not (site.is_blind and one.assignment and one.site is not site)]
 
     @property
     def merging(self):
-        hosted = {one.index: one for one in self.guests if self.marked.get(one.index) == one.term and not one.is_parked}
+        hosted = {
+            one.index: one for one in self.guests if self.marked.get(one.index) == one.assignment and not one.is_parked
+        }
         return hosted | self.shards
 
-    def _newest_copy(self, term):
-        held = [one.held.get(term.shard, 0) for site in self.world.sites for one in site.learners.values()]
+    def _newest_copy(self, assignment):
+        held = [one.held.get(assignment.shard, 0) for site in self.world.sites for one in site.learners.values()]
         return max(
-            [self.stored.get(term.shard, 0), *held, *(site.hosting.files.get(term, 0) for site in self.world.sites)]
+            [
+                self.stored.get(assignment.shard, 0),
+                *held,
+                *(site.hosting.files.get(assignment, 0) for site in self.world.sites),
+            ]
         )
 
     @property
     def weights(self):
-        away = {index: self._newest_copy(term) for index, term in self.marked.items() if term not in self.renewed}
+        away = {
+            index: self._newest_copy(assignment)
+            for index, assignment in self.marked.items()
+            if assignment not in self.renewed
+        }
         return self.stored | away | {at: one.steps for at, one in self.merging.items() if one.steps is not None}
 
     @property
@@ -145,7 +155,9 @@ class Syncer:
     def tick(self, learners):
         shards = self.awake
         for shard in shards:
-            shard.tick([one for one in learners if shard in self.reached_by(one.site)] if shard.term else learners)
+            shard.tick(
+                [one for one in learners if shard in self.reached_by(one.site)] if shard.assignment else learners
+            )
         for guest in self.guests:
             if guest not in shards and not self.world.has(("frozen", guest.index)):
                 guest.tick([])
@@ -162,22 +174,26 @@ class Syncer:
             shard.asked_at[site.name] = self.world.now
         return self.view_at(site) or NO_ANSWER
 
-    def obey(self, site, order, shards):
+    def obey(self, order, shards):
         going_on = {sample for one in self.world.connected if one.stage == "training" for sample in one.samples}
         for shard in shards:
-            if order.verb == "pause":  # The last rounds cannot wait for a learner that keeps training.
+            if order is Order.PAUSE:  # The last rounds cannot wait for a learner that keeps training.
                 self.world.ledger.destroyed.update(going_on.intersection(shard.in_flight))
-            shard.paused |= order.verb in ("pause", "finalise")
-            shard.final |= order.verb == "finalise"
-            shard.stopping |= order.verb == "stop"
-            if order.verb == "confirm":
-                shard.confirmed[site] = order.subject
-            if order.verb == "post" and shard.index == 0:
-                shard.posts[site] = order.subject
+            shard.paused |= order in (Order.PAUSE, Order.FINALISE)
+            shard.final |= order is Order.FINALISE
+            shard.stopping |= order is Order.STOP
+
+    def keep(self, site, message, shards):
+        for shard in shards:
+            if message.confirmation:
+                shard.confirmed[site] = message.confirmation
+            elif shard.index == 0 and message.host:
+                shard.hosts[site] = message.host
+            elif shard.index == 0:
+                shard.placement = message.placement
 
     def _about_hosts(self, shards):
-        posts = dict(shards[0].posts) if shards[0].index == 0 else {}
-        roster, now = posts.pop(self.world.first.name, None), self.world.now
+        now = self.world.now
         views = {}
         for one in shards:
             learners = frozenset(
@@ -189,13 +205,10 @@ class Syncer:
                 learners,
                 frozenset(site for site, at in one.asked_at.items() if now - at < QUIET_S),
                 {name: 1.0 for name in learners if one.members[name].merged},
-                storage_error=one.storage_error if one.term else "",
-                term=str(one.term or ""),
-                clock_s=now,
-                permit_s=(one.permitted_until or now) - now,
+                storage_error=one.storage_error if one.assignment else "",
+                lease=one.assignment and LeaseState(one.assignment, now, (one.leased_until or now) - now),
             )
-        offers = {site: Offer.parse(text) for site, text in posts.items()}
-        return {"shards": views, "roster": roster and Roster.parse(roster), "offers": offers}
+        return {"shards": views, "placement": shards[0].placement, "hosts": dict(shards[0].hosts)}
 
     def _view(self, shards):
         now, members, asked, confirmed = self.world.now, {}, {}, {}
@@ -225,6 +238,6 @@ class Syncer:
             stopping=any(one.stopping for one in shards),
             final=all(one.final for one in shards),
             asked_s=asked,
-            confirmed=confirmed,
+            confirmed={site: one for site, one in confirmed.items() if one != ACTIVE},
             **(self._about_hosts(shards) if self.world.plan.hosts else {}),
         )

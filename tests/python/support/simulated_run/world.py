@@ -53,7 +53,7 @@ class World:
         self.plan, self.numbers, self.story, self.happened = plan, count(1), [], []
         self.now = self.progress_at = self.merged_at = 0.0
         self.until, self.losses, self._cut_s = {}, Counter(), {}
-        self.length, self.lost_terms = 10 if plan.hosts else 1, set()  # Shards move only in a run that lasts.
+        self.length, self.lost_assignments = 10 if plan.hosts else 1, set()  # Shards move only in a run that lasts.
         self.budget, self.goes_back = 0 if plan.script == "counts" else 16 * self.length, False
         self.was_stopped = self.changes_hands = False
         self.syncer, self.invited = Syncer(self, plan.shards), ["lyon", "oslo"][: plan.sites]
@@ -97,7 +97,7 @@ class World:
 
     def _follow_the_advice(self):
         """A run whose syncer lacks the trained weights is taken over, or begins anew if no site has a copy."""
-        if {*self.syncer.marked.values()} & self.lost_terms:  # Nobody has that shard's newest weights.
+        if {*self.syncer.marked.values()} & self.lost_assignments:  # Nobody has that shard's newest weights.
             self.goes_back, self.was_stopped = True, False
             self.launch_all()
         advised = any(TAKE_OVER in failure.text for site in self.sites for failure in site.exit.failures)

@@ -19,10 +19,10 @@ from diloco._base.display.command import CommandError
 from diloco._base.errors import coded
 from diloco._base.light import light
 from diloco._base.safetensors import read_head
+from diloco._C_light import Assignment
 from diloco._checkpoint.atomic import replace_text, sync
 from diloco._checkpoint.client import Request
 from diloco._checkpoint.sources import AtSyncer, connect_for_files, copy_missing, weights_in
-from diloco._launcher.core.posts import Term
 from diloco._launcher.state.presence import read_record, write_record
 
 HOSTED_LOG = "events.jsonl"  # in the host's folder of the shard
@@ -45,9 +45,9 @@ def copy_shard(address: str, keys: tuple[str, str], folder: Path, while_waiting:
         raise OSError(str(error)) from error
 
 
-def mark(folder: Path, term: Term) -> None:
+def mark(folder: Path, assignment: Assignment) -> None:
     (folder / _COPIED).unlink(missing_ok=True)
-    replace_text(folder / _MARK, json.dumps({"term": str(term), "site": term.site}) + "\n")
+    replace_text(folder / _MARK, json.dumps({"term": str(assignment), "site": assignment.site}) + "\n")
 
 
 def unmark(folder: Path) -> None:
@@ -61,14 +61,14 @@ def is_marked(folder: Path) -> bool:
     return (folder / _MARK).exists()
 
 
-def marked(folder: Path) -> Term | None:
-    """Raises CommandError if the mark is damaged. Without its term, the host would not be asked for the weights."""
+def marked(folder: Path) -> Assignment | None:
+    """Raises CommandError if the mark is damaged. Without it, the host would not be asked for the weights."""
     try:
-        return Term.parse(str(read_record(folder / _MARK).get("term"))) if is_marked(folder) else None
+        return light.assignment_named(str(read_record(folder / _MARK).get("term"))) if is_marked(folder) else None
     except ValueError:
         text = (
-            f"{folder / _MARK} is damaged, and another site has the newest weights of that shard, in hosted/TERM of "
-            'its --out. Write {"term": "TERM"} into the file, with the name of that folder, and launch again'
+            f"{folder / _MARK} is damaged, and another site has the newest weights of that shard, in hosted/NAME of "
+            'its --out. Write {"term": "NAME"} into the file, with the name of that folder, and launch again'
         )
         raise CommandError(coded("start-refused", text), 1) from None
 
