@@ -1,4 +1,4 @@
-"""Asks the shards for their typed state, by which launchers and learners decide. The status is only for people."""
+"""Asks the shards for their typed state, by which launchers and learners decide."""
 
 from __future__ import annotations
 

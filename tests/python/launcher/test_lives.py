@@ -246,7 +246,7 @@ def moments(world, kind):
     return [now for now, site, *_, what in world.story if site == "first" and isinstance(what, kind)]
 
 
-def test_the_shard_of_a_vanished_host_is_back_within_two_minutes_and_only_after_its_permit(monkeypatch):
+def test_the_shard_of_a_vanished_host_is_back_within_two_minutes_and_only_after_its_lease(monkeypatch):
     (world := life_of_three_sites((1, 40, "link_is_cut", 3))).live()
     (cut_at,) = (line[0] for line in world.story if "link_is_cut" in line)
     assert len(said(world, "shard-taken-back")) == 1 and moments(world, Unmark)[0] < cut_at + 120
