@@ -28,7 +28,7 @@ set_source_files_properties(cuda_kernels.cpp PROPERTIES COMPILE_DEFINITIONS DILO
 set_target_properties(_C_light PROPERTIES UNITY_BUILD ON)
 target_include_directories(_C_light PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
 target_link_libraries(_C_light PRIVATE torch_headers diloco_flags nlohmann_json::nlohmann_json)
-diloco_link_first(_C_light base kernels fragment codec outer wire merge quorum rule core storage transport client watch syncer)
+diloco_link_first(_C_light base kernels fragment codec outer wire merge rule quorum core storage transport client watch syncer)
 
 install(TARGETS _C _C_light _C_lab LIBRARY DESTINATION diloco COMPONENT python)
 install(TARGETS diloco-syncer diloco-fleet RUNTIME DESTINATION diloco/bin COMPONENT python)

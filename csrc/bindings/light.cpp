@@ -24,6 +24,7 @@
 #include "diloco/client/send_figures.h"
 #include "diloco/client/status_query.h"
 #include "diloco/quorum/pacing.h"
+#include "diloco/rule/inner.h"
 #include "diloco/rule/rule.h"
 #include "diloco/storage/file_lock.h"
 #include "diloco/storage/shard_folders.h"
@@ -186,6 +187,11 @@ void bind_light(py::module_& m) {
         py::arg("keys"), GilFree());
   m.def("packed_shares", &packed_shares, py::arg("sync_every"), py::arg("up_steps"), py::arg("down_steps"));
   m.attr("EARLY_STEPS") = rule::kEarlySteps;
+  m.attr("LONGEST_BETA2") = rule::kLongestBeta2;
+  m.attr("ORTHOGONAL_NAMES") = rule::kOrthogonalNames;
+  m.attr("NORMALISED_NAMES") = rule::kNormalisedNames;
+  m.def("stride", &rule::stride, py::arg("rate"), py::arg("normalises"), py::arg("orthogonal_side"));
+  m.def("group_rate", &rule::group_rate, py::arg("rate"), py::arg("room"), py::arg("excess"));
   m.def("links_keep_up", &links_keep_up, py::arg("links"), py::arg("step_s"), py::arg("sync_every"), py::arg("min_quorum"),
         py::arg("fitted"));
   m.def("share_of_plan", &watch::share_of_plan, py::arg("status"));

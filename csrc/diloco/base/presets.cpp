@@ -1,5 +1,7 @@
 #include "diloco/base/presets.h"
 
+#include "diloco/rule/constants.h"
+
 namespace diloco {
 
 const std::vector<PresetInfo>& presets() {
@@ -9,13 +11,7 @@ const std::vector<PresetInfo>& presets() {
        "For fine-tuning and for training from scratch. The isotropic merge with Nesterov momentum on hidden matrices and on the embeddings "
        "and heads of a vocabulary, and a plain average with a lower rate on small tables, classifiers and routers. The syncer fits these "
        "values to the run, and measures how long an outer step can be. docs/results/quality.md has the results.",
-       {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
-        {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
-        {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
-        {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},     {"outliers", "refuse"},
-        {"fit", "true"},             {"iso_floor", "0.35"},          {"trust_radius", "0.2"},
-        {"scale_inner", "true"},
-        {"merge_overrides", R"((^|\.)(classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
+       {rule::kSettings.begin(), rule::kSettings.end()}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",
        "Schedule, quorum, grace, weights, merge, anchor and overwriting are the paper's. It publishes no outer learning "

@@ -10,4 +10,4 @@ set_source_files_properties(memory.cpp PROPERTIES COMPILE_OPTIONS "-O3;-ffp-cont
 add_executable(diloco-fleet fleet_main.cpp fleet.cpp fleet_program.cpp)
 set_source_files_properties(fleet_program.cpp PROPERTIES COMPILE_OPTIONS -O0)  # It only parses the command line.
 target_link_libraries(diloco-fleet PRIVATE diloco_flags fmt::fmt nlohmann_json::nlohmann_json CLI11::CLI11)
-diloco_link_first(diloco-fleet base kernels fragment codec outer wire merge quorum rule core transport learner)
+diloco_link_first(diloco-fleet base kernels fragment codec outer wire merge rule quorum core transport learner)

@@ -6,12 +6,12 @@
 #include <regex>
 
 #include "diloco/base/merge_rules.h"
+#include "diloco/rule/constants.h"
 
 namespace diloco {
 namespace {
 
 constexpr std::int64_t kLongestKernel = 15;
-constexpr std::int64_t kLeastVocabulary = 1024;
 
 bool matches(const TensorSpec& tensor, const std::regex& pattern) {
   if (std::regex_search(tensor.name, pattern)) return true;
@@ -25,11 +25,11 @@ bool matches(const TensorSpec& tensor, const std::regex& pattern) {
 bool is_thin(const TensorSpec& tensor, IsoVersion version) {
   const MatrixStack stack = MatrixStack::of(tensor.shape, version);
   const std::size_t side = std::min(stack.rows, stack.columns);
-  return side < 16 && std::max(stack.rows, stack.columns) >= 8 * side;
+  return side < rule::kThinSide && std::max(stack.rows, stack.columns) >= rule::kThinRatio * side;
 }
 
 bool is_table(const TensorSpec& tensor) {
-  static const std::regex names(R"(embed|(^|[._])emb|wte|wpe|lm_head|(^|\.)(head|output)\.weight$)");
+  static const std::regex names(rule::kTableNames);
   return matches(tensor, names);
 }
 
@@ -63,7 +63,7 @@ MatrixStack MatrixStack::of(std::span<const std::int64_t> shape, IsoVersion vers
 }
 
 bool is_floored_table(const TensorSpec& tensor, const Settings& settings) {
-  return settings.iso_floor > 0.0 && tensor.shape.size() == 2 && tensor.shape[0] >= kLeastVocabulary && is_table(tensor);
+  return settings.iso_floor > 0.0 && tensor.shape.size() == 2 && tensor.shape[0] >= rule::kLeastVocabulary && is_table(tensor);
 }
 
 std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings,

@@ -30,8 +30,6 @@ struct MatrixStack {
 // Whether it is an embedding or a head with a row for each token of a vocabulary, in a run whose isotropic merge has a floor. The rows of
 // rare tokens all drift one way, and the floor gives that drift nearly the same factor in every row range.
 bool is_floored_table(const TensorSpec& tensor, const Settings& settings);
-// The factor on the gain of such a table. An inner rate that suits the hidden matrices is too low for its rarely used rows.
-constexpr float kTableGainFactor = 1.5F;
 
 // One for each of `tensors`, which are indices into the layout.
 std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings,

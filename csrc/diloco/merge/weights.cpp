@@ -1,5 +1,6 @@
 #include "diloco/fragment/merge_kinds.h"
 #include "diloco/merge/merge.h"
+#include "diloco/rule/constants.h"
 
 namespace diloco {
 namespace {
@@ -37,7 +38,7 @@ std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payloa
 
 IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings, IsoVersion version) {
   const auto gain = static_cast<float>(settings.iso_gain), floor = static_cast<float>(settings.iso_floor);
-  IsoPlan plan{{}, gain, kTableGainFactor * gain, floor, floor, version};
+  IsoPlan plan{{}, gain, rule::kTableGainFactor * gain, floor, floor, version};
   const std::vector<MergeKind> kinds = kinds_by_segment(layout, payload, settings, version);
   for (std::size_t i = 0; i < kinds.size(); ++i) {
     const Segment& segment = payload.segments[i];

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "diloco/rule/rule.h"
+
 namespace diloco {
 namespace {
 
@@ -37,11 +39,8 @@ Pacing::Pacing(std::span<const LearnerSpeed> learners, const Traffic& model, con
   }
   for (const LearnerSpeed& learner : learners) values.push_back(cycle_s(learner.link, learner.backlog));
   longest_cycle_s_ = std::max({settings.sync_every * step_s_, 2.0 * median(values), ranked(values, last_of_quorum)});
-  if (!settings.fit || settings.given.contains("sync_every")) return;
-  // Of two equal sites, one is usually beside the syncer. The other's half of the tokens is worth more than a short interval.
   std::ranges::transform(learners, values.begin(), [this](const LearnerSpeed& learner) { return cycle_s(learner.link, 0); });
-  const Seconds slower_half = 2.0 * ranked(values, values.size() / 2);
-  longest_cycle_s_ = std::max(longest_cycle_s_, std::min(slower_half, kMostStretch * settings.sync_every * step_s_));
+  longest_cycle_s_ = std::max(longest_cycle_s_, rule::stretched_interval_s(settings, step_s_, ranked(values, values.size() / 2)));
 }
 
 LinkCost Pacing::expected(const LinkCost& measured) const {
@@ -66,11 +65,6 @@ TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const O
 
 Seconds upload_patience_s(const LinkMeter& link, const LinkCost& cost, std::uint64_t chunk_bytes, Seconds step_s) {
   return 1.25 * step_s + 2.0 * link.latency_s() + 3.0 * Traffic{std::min(chunk_bytes, link.largest_owed()), 0}.up_s(cost);
-}
-
-double lag_discount(std::uint64_t versions_behind) {
-  const double age = 1.0 + static_cast<double>(std::max<std::uint64_t>(versions_behind, 1));
-  return 1.0 / (age * age * age);
 }
 
 }  // namespace diloco

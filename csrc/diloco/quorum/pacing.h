@@ -12,8 +12,6 @@
 
 namespace diloco {
 
-constexpr double kMostStretch = 8.0;  // Rounds wait for a link that needs up to so many times sync_every for one sync.
-
 struct LearnerSpeed {
   LinkCost link;
   Seconds step_s = 0.0;       // 0: not known yet
@@ -61,9 +59,5 @@ TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const O
 // How long an upload may make no progress before a round stops waiting for it: the learner's step, at whose end it may
 // have to stage, and generous multiples of its round trip and of one chunk.
 Seconds upload_patience_s(const LinkMeter& link, const LinkCost& cost, std::uint64_t chunk_bytes, Seconds step_s);
-
-// The factor on the weight of a contribution from a link that lags, whose base is so many versions old. Such a contribution
-// spans several rounds and repeats much of the progress that they have made, so at its full weight it makes the model worse.
-double lag_discount(std::uint64_t versions_behind);
 
 }  // namespace diloco

@@ -113,6 +113,12 @@ std::uint32_t sync_every(const Settings& settings, const RuleState& state) {
   return state.halved && is_fitted(settings, "sync_every") ? settings.sync_every / 2 : settings.sync_every;
 }
 
+// Of two equal sites, one is usually beside the syncer. The other's half of the tokens is worth more than a short interval.
+Seconds stretched_interval_s(const Settings& settings, Seconds step_s, Seconds links_s) {
+  if (!settings.fit || settings.given.contains("sync_every")) return 0.0;
+  return std::min(2.0 * links_s, kMostStretch * settings.sync_every * step_s);
+}
+
 // Stride times width is about how much one inner step can change the outputs of a layer.
 double room(const Settings& settings, const RunFacts& run, const RuleState& state) {
   const double change = run.width * (state.peak_stride > 0.0 ? state.peak_stride : kStridePerSpeed * state.peak_speed);

@@ -1,7 +1,8 @@
 // The rule of preset = auto: how often learners sync, how they scale their inner step, and how long the outer step is.
 //
 // plan() and step() are pure functions from the settings, the facts and the state to numbers and the next state. To try another rule,
-// change these two. docs/design/rule.md has them as pseudocode, and constants.h has their constants.
+// change these two. docs/design/rule.md has them as pseudocode, and constants.h has their constants. facts.h and agreement.h make the facts
+// from what the syncer observes, and inner.h has the part that learners compute.
 #pragma once
 
 #include <cstddef>
@@ -11,13 +12,11 @@
 #include <string>
 
 #include "diloco/base/settings.h"
+#include "diloco/rule/constants.h"
 #include "diloco/rule/scope.h"
 #include "diloco/rule/state.h"
 
 namespace diloco::rule {
-
-// Until this clock, the interval may be shorter than that of a long run.
-constexpr Clock kEarlySteps = 128;
 
 // What one shard knows of the run. A stride is how far an inner step can move a weight at the script's own rate, and is 0 if unknown.
 struct RunFacts {
@@ -81,6 +80,8 @@ kernels::Coarseness coarsest_up(const Settings& settings);
 kernels::Coarseness coarsest_down(const Settings& settings);
 // The interval of a long run.
 std::uint32_t sync_every(const Settings& settings, const RuleState& state);
+// How long rounds wait for one sync, if the slower half of the links need `links_s` for it. It is 0 if the user has set the interval.
+Seconds stretched_interval_s(const Settings& settings, Seconds step_s, Seconds links_s);
 // The present values of the settings that is_fitted(). Those of the outer step are for a complete round whose factor is 1.
 std::map<std::string, std::string> fitted_values(const Settings& settings, const RunFacts& run, const RuleState& state);
 // How many times the script's stride fits into the trust region. It is 0 while the top of the schedule is not known.

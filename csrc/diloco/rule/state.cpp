@@ -34,6 +34,15 @@ bool is_valid(const RuleState& state) {
 
 }  // namespace
 
+RuleState newer_of(const StoredState& own, const StoredState& other) {
+  RuleState state = other.revision > own.revision ? other.state : own.state;
+  state.peak_speed = std::max(own.state.peak_speed, other.state.peak_speed);
+  if (own.state.announced_stride == other.state.announced_stride) {
+    state.peak_stride = std::max(own.state.peak_stride, other.state.peak_stride);
+  }
+  return state;
+}
+
 std::string encode(const StoredState& stored) {
   const RuleState& state = stored.state;
   json out{{"revision", stored.revision},

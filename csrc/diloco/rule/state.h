@@ -14,9 +14,6 @@
 
 namespace diloco::rule {
 
-// Learners that have gone count for so long, because they may only be restarting.
-constexpr Seconds kRestartS = 600.0;
-
 struct RuleState {
   // The learners
   std::size_t learners = 0;
@@ -43,6 +40,9 @@ struct StoredState {
   RuleState state;
   std::uint64_t revision = 0;  // Of two copies, the one with the higher revision is newer.
 };
+
+// Returns the newer of two states. A syncer without a disk may have begun one of its own, which has not seen the top of the schedule.
+RuleState newer_of(const StoredState& own, const StoredState& other);
 
 // Returns JSON of at most kMaxRuleStateBytes. If the factors of all fragments do not fit, those nearest to 1 are left out.
 std::string encode(const StoredState& stored);

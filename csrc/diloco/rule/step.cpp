@@ -5,7 +5,6 @@
 #include <numbers>
 #include <utility>
 
-#include "diloco/fragment/merge_kinds.h"
 #include "diloco/rule/constants.h"
 #include "diloco/rule/rule.h"
 

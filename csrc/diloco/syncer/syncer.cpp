@@ -80,9 +80,9 @@ CaptureOptions checked_capture(const SyncerOptions& options) {
   throw ConfigError("capture: payloads are of use only with the event log that names them; give --event-log FILE (event_log=) too");
 }
 
-// It changes the buffers in place. A trace of the momentum stays, because Fitter::has_mask() finds sparsity masks by its zeros.
+// It changes the buffers in place.
 void clear_momentum(const SavedRun& run, OuterOptions outer) {
-  outer.momentum = 1e-12F;
+  outer.momentum = 0.0F;
   outer.delay = 1;
   for (const auto& fragment : run.fragments) {
     if (!fragment || !fragment->state->outer_state) continue;

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 
+from diloco._base.light import light
 from diloco._model.nested_optimizers import all_optimizers, groups_with_modes, tensors_of
 
 
@@ -44,8 +45,8 @@ KINDS = {
     "torchao._AdamBase": ADAM,
     "apex.FusedAdam": ADAM,
 }
-_ORTHOGONAL = re.compile("muon|dion|scion|gluon|polargrad|shampoo|soap", re.IGNORECASE)
-_NORMALISED = re.compile("adam|ademamix|adabelief|adagrad|adan|adopt|lion|rmsprop|soap|yogi", re.IGNORECASE)
+_ORTHOGONAL = re.compile(light.ORTHOGONAL_NAMES, re.IGNORECASE)
+_NORMALISED = re.compile(light.NORMALISED_NAMES, re.IGNORECASE)
 _NAMED_MUON, _NAMED_LION = re.compile("muon", re.IGNORECASE), re.compile("lion", re.IGNORECASE)
 _KEYS_OF_MUON = ("use_muon", "ns_steps")
 

@@ -7,7 +7,6 @@ exception, and no closure, signal handler or thread can see a scaled value.
 
 from __future__ import annotations
 
-import math
 import weakref
 from collections.abc import Callable, Mapping
 from functools import cache, partial
@@ -17,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from diloco._base.light import light
 from diloco._model.dtensor import local
 from diloco._model.optim.kinds import kind_of
 
@@ -33,26 +33,18 @@ class Scale(NamedTuple):
     variance_power: float = 1.0
     room: float = 1.0
 
-    def rate_of(self, excess: float) -> float:
-        """Returns the factor for a group whose step is `excess` times as long as that of the median weight."""
-        if excess <= 1:
-            return self.rate
-        return min(self.rate, max(1.0, math.floor(10 * max(self.room, self.rate) / excess) / 10))
-
 
 NEUTRAL = Scale()
-# A variance over a thousand steps has hardly any noise left, and a longer one would only follow the gradients later.
-LONGEST_BETA2 = 0.999
 # The keys of the mean and of the variance in a parameter's state. bitsandbytes keeps 8-bit values relative to absmax.
 _MOMENTS = (("exp_avg", "state1", "absmax1"), ("exp_avg_sq", "max_exp_avg_sq", "state2", "absmax2"))
 _uncompiled: Callable[[Callable[..., Any]], Callable[..., Any]] = torch._disable_dynamo  # type: ignore[attr-defined]
 
 
 def _scaled_beta2(beta: Any, power: float) -> Any:
-    """Lengthens a number or a tensor up to `LONGEST_BETA2`, and leaves a longer one as it is."""
+    """Lengthens a number or a tensor up to the rule's limit, and leaves a longer one as it is."""
     if isinstance(beta, Tensor):
-        return torch.maximum(beta, (beta**power).clamp_max(LONGEST_BETA2))
-    return max(beta, min(beta**power, LONGEST_BETA2))
+        return torch.maximum(beta, (beta**power).clamp_max(light.LONGEST_BETA2))
+    return max(beta, min(beta**power, light.LONGEST_BETA2))
 
 
 def _shortening(momentum: Any, power: float) -> Any:
@@ -193,7 +185,7 @@ class Scaler:
         scale, kind = update.scale, kind_of(optimizer, group)
         if kind is None:
             return {}
-        rate = group["lr"] * scale.rate_of(update.excess.get(id(group), 1.0))
+        rate = group["lr"] * light.group_rate(scale.rate, scale.room, update.excess.get(id(group), 1.0))
         if kind.momentum is None:
             return {"lr": rate}
         if kind.momentum == "beta2":

@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from diloco._base.light import light
 from diloco._model.nested_optimizers import all_optimizers, tensors_of
 from diloco._model.optim.kinds import normalises, orthogonalises
 from diloco._model.optim.scaling import StandIn
@@ -115,11 +116,10 @@ def _number(rate: object) -> float:
 
 
 def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], of_group: object) -> float:
-    rate = _number(of_group)
-    if not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor
+    if "d" in group:  # D-Adaptation's rate is only a factor
         return 0.0
-    if group.get("adjust_lr_fn") == "match_rms_adamw" or normalises(optimizer, group):
-        return rate
-    if orthogonalises(optimizer, group):  # the elements of an orthogonal matrix shrink with its longer side
-        return rate / math.sqrt(max([1, *(side for tensor in group["params"] for side in tensor.shape)]))
-    return 0.0
+    is_normalised = group.get("adjust_lr_fn") == "match_rms_adamw" or normalises(optimizer, group)
+    side = 0
+    if not is_normalised and orthogonalises(optimizer, group):
+        side = max([1, *(side for tensor in group["params"] for side in tensor.shape)])
+    return light.stride(_number(of_group), is_normalised, side)

@@ -1,2 +1,2 @@
 target_sources(diloco_core_tests PRIVATE
-  rule_test.cpp)
+  facts_test.cpp rule_test.cpp)

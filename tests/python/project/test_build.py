@@ -44,6 +44,7 @@ def includes(layer: str) -> list[tuple[Path, str]]:
 
 
 LAYERS = torch_free_layers()
+RULE_CONSTANTS = "diloco/rule/constants.h"  # Every layer may include it.
 
 
 @pytest.mark.parametrize("layer", LAYERS)
@@ -53,9 +54,13 @@ def test_includes_point_down(layer: str) -> None:
     wrong = [
         f"{file.relative_to(ROOT)} includes {name}"
         for file, name in includes(layer)
-        if name.startswith("diloco/") and name.split("/")[1] not in allowed
+        if name.startswith("diloco/") and name.split("/")[1] not in allowed and name != RULE_CONSTANTS
     ]
     assert not wrong
+
+
+def test_the_rules_constants_depend_on_no_layer() -> None:
+    assert '#include "' not in (CSRC.parent / RULE_CONSTANTS).read_text()
 
 
 @pytest.mark.parametrize("layer", LAYERS)

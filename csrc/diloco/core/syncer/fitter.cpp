@@ -5,43 +5,13 @@
 
 #include <algorithm>
 #include <cmath>
-#include <limits>
-#include <numeric>
 #include <utility>
 #include <vector>
 
 #include "diloco/base/amounts.h"
 #include "diloco/core/syncer/event_line.h"
-#include "diloco/fragment/merge_kinds.h"
 
 namespace diloco::syncer_core {
-namespace {
-
-// Returns the mean of the matrices' shorter sides, weighted by size. That of an adapter is its rank. Tables do not count, and vectors count
-// only in a model without matrices.
-double width_of(const Layout& layout, const Settings& settings) {
-  for (const std::size_t dimensions : {2, 0}) {
-    double elements = 0.0, sum = 0.0;
-    for (const TensorSpec& tensor : layout.tensors) {
-      if (tensor.shape.size() < dimensions || tensor.buffer || is_floored_table(tensor, settings)) continue;
-      const MatrixStack stack = MatrixStack::of(tensor.shape);
-      const auto size = static_cast<double>(tensor.numel());
-      elements += size;
-      sum += size * (dimensions == 0 ? std::sqrt(size) : static_cast<double>(std::min(stack.rows, stack.columns)));
-    }
-    if (elements > 0.0) return sum / elements;
-  }
-  return 0.0;
-}
-
-// Whether this is the fragment's first round in the run. A syncer without a disk counts outer steps from 0 again after a restart, so some
-// member's contribution must also span at least half of the run's steps.
-bool is_first(const MergeJob& job, const Round& round) {
-  const auto covers_run = [&round](const Contribution& member) { return 2 * member.begin.c_steps >= round.clock; };
-  return job.previous->outer_steps == 0 && std::ranges::any_of(round.members, covers_run);
-}
-
-}  // namespace
 
 void Fitter::take_up(const SavedRun& run) {
   const auto records = nlohmann::json::parse(run.data, nullptr, false);
@@ -51,12 +21,7 @@ void Fitter::take_up(const SavedRun& run) {
 void Fitter::recall(const std::string& text) {
   std::optional<rule::StoredState> other = settings().fit ? rule::decode(text) : std::nullopt;
   if (!other) return;
-  // A syncer without a disk may have begun a state of its own, which has not seen the top of the schedule.
-  rule::RuleState state = other->revision > stored_.revision ? other->state : stored_.state;
-  state.peak_speed = std::max(stored_.state.peak_speed, other->state.peak_speed);
-  if (stored_.state.announced_stride == other->state.announced_stride) {
-    state.peak_stride = std::max(stored_.state.peak_stride, other->state.peak_stride);
-  }
+  rule::RuleState state = rule::newer_of(stored_, *other);
   if (!rule::scales_inner(settings())) state.inner = {};
   stored_.revision = std::max(stored_.revision, other->revision);
   keep(std::move(state));
@@ -167,7 +132,7 @@ void Fitter::record_values() {
 void Fitter::measure_model() {
   const Layout& layout = *fragments_.layout();
   if (std::exchange(measured_tensors_, layout.tensors.size()) == layout.tensors.size()) return;
-  run_.width = width_of(layout, settings());
+  run_.width = rule::width_of(layout, settings());
 }
 
 double Fitter::in_steps(Seconds time) {
@@ -190,7 +155,7 @@ rule::RunFacts Fitter::measure_run(Clock clock) {
   }
   if (elements > 0.0 && speeds_.size() >= fragments_.owned()) run.speed = std::sqrt(squares / elements);
 
-  std::size_t orthogonal = 0;
+  std::vector<rule::SeenLearner> learners;
   for (const Session& session : sessions_.live()) {
     const Account& account = *session.account;
     // After the weights, a learner with an optimizer may download a donor's state.
@@ -198,82 +163,57 @@ rule::RunFacts Fitter::measure_run(Clock clock) {
     if (session.starts_late() && (session.catches_up() || has_optimizer) && pacer_.catches_up_first(session)) {
       run.joining_steps = std::max(run.joining_steps, in_steps(whole.down_s(session.link.cost())));
     }
-    if (session.pace.steps() == 0 && !account.momentum) continue;
-    ++run.learners;
-    run.idle += (session.pace.steps() == 0 && clock > 1) || pacer_.lags(session);  // All may be about to make the run's first step.
-    orthogonal += account.orthogonal;
-    run.has_optimizer = run.has_optimizer || account.momentum.has_value();
-    run.stride = std::max(run.stride, std::min(account.stride, 1.0));
-    run.announced_stride = std::max(run.announced_stride, std::min(account.peak_stride, 1.0));
+    learners.push_back({.has_stepped = session.pace.steps() > 0,
+                        .lags = pacer_.lags(session),
+                        .has_optimizer = account.momentum.has_value(),
+                        .orthogonal = account.orthogonal,
+                        .stride = account.stride,
+                        .peak_stride = account.peak_stride});
     if (session.pace.steps() == 0 || !pacer_.sets_pace(session)) continue;
     LinkCost cost = pacer_.expected_cost(session);
     if (session.link.cost().down == 0.0) cost.down = cost.up;  // It is the best guess.
     run.up_steps = std::max(run.up_steps, in_steps(model.up_s(cost)));
     run.down_steps = std::max(run.down_steps, in_steps(model.down_s(cost)));
   }
-  run.orthogonal = orthogonal > 0 && 2 * orthogonal >= run.learners;
-  return run;
+  return rule::with_learners(run, learners);
 }
 
 rule::RoundFacts Fitter::measure_round(const MergeJob& job, const Round& round) {
-  constexpr double kNegligible = 0.05;  // of the largest weight
-  const std::size_t sharing = learners_of_last_step(round);
-  rule::RoundFacts facts{.fragment = round.fragment,
-                         .share = job.share,
-                         .is_first = is_first(job, round),
-                         .is_alone = is_alone(round, sharing),
-                         .shares_last_step = sharing > 0,
-                         .agreement = round.agreement};
-  if (sharing > 0) facts.share = std::min(job.share, static_cast<double>(round.members.size()) / static_cast<double>(sharing));
-  const double total = std::accumulate(round.weights.begin(), round.weights.end(), 0.0), largest = std::ranges::max(round.weights);
-  if (total <= 0.0) return facts;
-
-  double squares = 0.0, speed = 0.0;
-  facts.rate_scale = 0.0;
-  facts.steps = std::numeric_limits<double>::infinity();
-  for (std::size_t i = 0; i < round.members.size(); ++i) {
-    if (round.weights[i] <= 0.0) continue;
-    const Contribution& member = round.members[i];
-    const double weight = round.weights[i] / total, steps = static_cast<double>(member.begin.c_steps);
-    const Account& account = ledger_.account(member.incarnation);
-    const double rate_scale = account.rate_scale;
-    facts.momentum_lags = facts.momentum_lags || (account.momentum != 0.0 && !(account.scalable && rule::scales_inner(settings())));
-    squares += weight * weight;
-    speed += weight * member.norm / (steps * rate_scale);
-    facts.rate_scale += weight * rate_scale;
-    if (round.weights[i] >= kNegligible * largest) facts.steps = std::min(facts.steps, steps);
-  }
-  facts.members = 1.0 / squares;
-  if (std::isfinite(speed * speed)) speeds_[round.fragment] = speed;
-  return facts;
-}
-
-// The first learner to find a restarted syncer is not alone, because the others may be on their way.
-bool Fitter::is_alone(const Round& round, std::size_t sharing) const {
-  if (std::max({round.members.size(), sharing, stored_.state.learners}) > 1 || std::ranges::distance(sessions_.live()) > 1) return false;
-  return context().uptime() >= rule::kRestartS || !ledger_.knows_other_than(round.members.front().learner);
-}
-
-// Learners that pause before they finish, as for an evaluation, are merged one after the other. Their updates all began at the same
-// weights, so they share one outer step. A round may include one that still pauses. Returns how many share, or 0 for any other round.
-std::size_t Fitter::learners_of_last_step(const Round& round) {
   const FragmentId p = round.fragment;
-  const auto has_finished = [this](const Contribution& member) { return ledger_.account(member.incarnation).finished; };
-  std::size_t& sharing = sharing_last_step_[p];
-  if (!pacer_.active() || std::ranges::none_of(round.members, has_finished)) return sharing = 0;
-  std::size_t learners = round.members.size();
-  bool more_comes = false;
+  std::vector<rule::SeenMember> members;
+  for (const Contribution& member : round.members) {
+    const Account& account = ledger_.account(member.incarnation);
+    members.push_back({.weight = round.weights[members.size()],
+                       .norm = member.norm,
+                       .steps = member.begin.c_steps,
+                       .rate_scale = account.rate_scale,
+                       .has_momentum = account.momentum != 0.0,
+                       .scalable = account.scalable,
+                       .finished = account.finished});
+  }
+  rule::SeenRound seen{.fragment = p,
+                       .clock = round.clock,
+                       .outer_steps = job.previous->outer_steps,
+                       .share = job.share,
+                       .agreement = round.agreement,
+                       .members = members,
+                       .uptime = context().uptime()};
   for (const Session& session : sessions_.live()) {
     const Account& account = *session.account;
+    const auto has_more = [&](std::uint64_t merged) { return session.has(p) && !account.finished && account.tokens > merged; };
     const auto member = std::ranges::find(round.members, account.incarnation, &Contribution::incarnation);
-    const bool is_member = member != round.members.end();
-    if (is_member && sessions_.makes_steps(session)) return sharing = 0;
-    if (!session.has(p) || account.finished || account.tokens <= (is_member ? member->begin.to : account.merged_to[p])) continue;
-    more_comes = true;
-    if (!is_member) ++learners;
+    ++seen.connected;
+    if (member == round.members.end()) {
+      seen.others_with_more += session.has(p) && has_more(account.merged_to[p]);
+    } else {
+      rule::SeenMember& same = members[static_cast<std::size_t>(member - round.members.begin())];
+      same.makes_steps = sessions_.makes_steps(session);
+      same.has_more = has_more(member->begin.to);
+    }
   }
-  if (!more_comes) return std::exchange(sharing, 0);
-  return sharing = std::max(sharing, learners);
+  seen.knows_others = seen.connected > 1 || ledger_.knows_other_than(round.members.front().learner);
+  if (const auto speed = rule::speed_of(members)) speeds_[p] = *speed;
+  return rule::facts_of(settings(), stored_.state, seen, pacer_.active() ? last_steps_[p].sharing(seen) : 0);
 }
 
 }  // namespace diloco::syncer_core

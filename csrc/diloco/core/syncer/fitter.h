@@ -11,7 +11,7 @@
 #include <string>
 
 #include "diloco/core/syncer/pacer.h"
-#include "diloco/rule/rule.h"
+#include "diloco/rule/facts.h"
 
 namespace diloco::syncer_core {
 
@@ -44,8 +44,6 @@ class Fitter : Component {
   double in_steps(Seconds time);
   rule::RunFacts measure_run(Clock clock);
   rule::RoundFacts measure_round(const MergeJob& job, const Round& round);
-  std::size_t learners_of_last_step(const Round& round);
-  bool is_alone(const Round& round, std::size_t sharing) const;
 
   Pacer& pacer_;
   const SyncRate& rate_;
@@ -53,7 +51,7 @@ class Fitter : Component {
   rule::RunFacts run_;  // of the last plan
   std::size_t measured_tensors_ = 0;
   std::map<FragmentId, double> speeds_;  // the norm of each fragment's last updates per step, at the script's own rate
-  std::map<FragmentId, std::size_t> sharing_last_step_;
+  std::map<FragmentId, rule::LastStep> last_steps_;
   std::optional<double> extrapolation_;
   std::map<std::string, std::string> recorded_;
 };

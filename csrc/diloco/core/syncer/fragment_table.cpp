@@ -9,6 +9,7 @@
 #include "diloco/base/amounts.h"
 #include "diloco/core/syncer/event_line.h"
 #include "diloco/fragment/buffers.h"
+#include "diloco/rule/constants.h"
 
 namespace diloco::syncer_core {
 
@@ -194,7 +195,7 @@ void FragmentTable::say_isotropic() const {
     const PayloadLayout payload = payload_layout(*layout_, plan_, p, PayloadKind::kContribution, settings());
     const IsoPlan iso = iso_plan(*layout_, payload, settings());
     if (std::ranges::any_of(iso.tensors, &IsoPlan::Tensor::table))
-      of_tables = fmt::format(" ({} times that for embeddings and heads)", kTableGainFactor);
+      of_tables = fmt::format(" ({} times that for embeddings and heads)", rule::kTableGainFactor);
     for (std::size_t i = 0; i < payload.segments.size(); ++i) {
       if (payload.segments[i].first > 0) continue;  // a split tensor counts once
       isotropic += iso.has(i) ? 1 : 0;

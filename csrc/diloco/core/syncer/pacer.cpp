@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "diloco/rule/rule.h"
+#include "diloco/rule/facts.h"
 
 namespace diloco::syncer_core {
 namespace {
@@ -56,7 +56,7 @@ TimePoint Pacer::timed_at(Session& session) {
 // How long rounds wait for a link to be timed. Once an upload has begun, that is as long as they would wait for a slow link.
 Seconds Pacer::timing_s(const Session& session) {
   const Seconds step = pacing().step_s() > 0.0 ? pacing().step_s() : settings().heartbeat_interval_s;
-  return (session.link.is_uploading() ? kMostStretch : 1.0) * settings().sync_every * step;
+  return (session.link.is_uploading() ? rule::kMostStretch : 1.0) * settings().sync_every * step;
 }
 
 bool Pacer::has_delayed(TimePoint due_since) const { return active() && due_since <= links_busy_at_ && due_since < now(); }
@@ -157,7 +157,7 @@ double Pacer::discount_of(const Contribution& member) {
   const Session* session = sessions_.of_incarnation(member.incarnation);
   const FragmentId p = member.begin.fragment;
   const bool late = session && (lags(*session) || (catches_up_in_turns(*session) && missed_change(member.begin.base, p)));
-  return late ? lag_discount(fragments_[p].state->version.n - member.begin.base.n) : 1.0;
+  return late ? rule::lag_discount(fragments_[p].state->version.n - member.begin.base.n) : 1.0;
 }
 
 // Versions for a slow link should wait in the outbox, where newer ones replace them. In the network's buffers they would only grow older.
@@ -223,10 +223,9 @@ std::vector<FragmentId> Pacer::next_in_backlog(const Session& session, Seconds s
   return next;
 }
 
-// The missing learners' work is merged in a later round. If this round made a full outer step, their part of it would be applied twice.
 double Pacer::share_of(const Round& round, double members_weight) {
   const FragmentId p = round.fragment;
-  double missing = 0.0;
+  std::vector<rule::Absentee> absent;
   for (const auto& [id, session] : sessions_.all()) {
     if (!session.has(p) || session.adopted[p].epoch != epoch() || session.finish.announced() || !sets_pace(session)) continue;
     if (missed_change(session.adopted[p], p)) continue;  // its work will get little weight
@@ -234,13 +233,9 @@ double Pacer::share_of(const Round& round, double members_weight) {
     if (round.left_out.contains(account.incarnation)) continue;  // its work will most likely never come
     const auto is_this = [&](const Contribution& member) { return member.incarnation == account.incarnation; };
     if (account.tokens <= account.merged_to[p] || std::ranges::any_of(round.members, is_this)) continue;
-    // Of its unmerged steps, no more count than it makes while the members make theirs.
-    const auto longest = std::ranges::max(round.members, {}, [](const Contribution& member) { return member.begin.c_steps; });
-    const std::uint64_t per_step = std::max<std::uint64_t>(1, account.tokens / session.pace.steps());
-    const std::uint64_t steps = std::clamp<std::uint64_t>((account.tokens - account.merged_to[p]) / per_step, 1, longest.begin.c_steps);
-    missing += contribution_weight(settings().weights, steps * per_step, steps, 0.0, 0);
+    absent.push_back({account.tokens - account.merged_to[p], account.tokens / session.pace.steps()});
   }
-  return members_weight > 0.0 ? members_weight / (members_weight + missing) : 1.0;
+  return rule::share_of(settings(), members_weight, round.longest_steps(), absent);
 }
 
 Traffic Pacer::traffic_of(FragmentId p, kernels::Coarseness up, kernels::Coarseness down) const {

@@ -45,6 +45,12 @@ struct Round {
   std::optional<double> extrapolation, agreement;  // as in rule/rule.h
   kernels::Coarseness coarseness = 0;              // of its delta
   MergeResult result;
+
+  std::uint64_t longest_steps() const {
+    std::uint64_t steps = 0;
+    for (const Contribution& member : members) steps = std::max<std::uint64_t>(steps, member.begin.c_steps);
+    return steps;
+  }
 };
 
 struct JobInfo {
