@@ -22,6 +22,7 @@ namespace {
 // `tensor_of` takes a name.
 ValuesOf values_from(const py::function& tensor_of) {
   return [&tensor_of, held = py::array_t<float, py::array::c_style>()](const TensorSpec& spec) mutable {
+    const py::gil_scoped_acquire acquire;
     held = tensor_of(spec.name);
     if (std::cmp_not_equal(held.size(), spec.numel())) throw StorageError("the kept '" + spec.name + "' has another size than the run's");
     return std::span(held.data(), spec.numel());
@@ -33,15 +34,9 @@ void store_kept(const std::string& directory, const std::string& outline, const 
                 Clock clock, std::map<std::string, std::uint64_t> trained, std::string data) {
   InheritedRun run{model_in(outline), std::move(settings), {}, clock, std::move(trained), std::move(data)};
   for (const auto& [epoch, steps] : versions) run.versions.push_back({epoch, steps});
-  store_inherited(directory, run, values_from(tensor_of));
-}
-
-void store_kept_shard(const std::string& directory, std::uint32_t index, std::uint32_t count, const py::function& tensor_of,
-                      const std::vector<std::pair<std::uint64_t, std::uint64_t>>& kept) {
-  std::vector<Version> versions;
-  versions.reserve(kept.size());
-  for (const auto& [epoch, steps] : kept) versions.push_back({epoch, steps});
-  store_lost_shard(directory, {index, count}, versions, values_from(tensor_of));
+  const ValuesOf values_of = values_from(tensor_of);
+  const py::gil_scoped_release release;
+  store_copy(directory, run, values_of);
 }
 
 // Returns the digest that a syncer has for these weights of a fragment, if its images are in f32.
@@ -64,10 +59,14 @@ Digest kept_digest(const std::string& outline, FragmentId fragment, const py::fu
 }  // namespace
 
 void bind_copies(py::module_& m) {
-  m.def("store_kept", &store_kept, py::arg("directory"), py::arg("outline"), py::arg("tensor_of"), py::arg("versions"), py::arg("settings"),
+  m.def("store_copy", &store_kept, py::arg("directory"), py::arg("outline"), py::arg("tensor_of"), py::arg("versions"), py::arg("settings"),
         py::arg("clock"), py::arg("trained"), py::arg("data"));
-  m.def("store_kept_shard", &store_kept_shard, py::arg("directory"), py::arg("index"), py::arg("count"), py::arg("tensor_of"),
-        py::arg("versions"));
+  m.def(
+      "store_lost_shard",
+      [](const std::string& directory, std::uint32_t index, std::uint32_t count, const std::string& copy) {
+        store_lost_shard(directory, {index, count}, copy);
+      },
+      py::arg("directory"), py::arg("index"), py::arg("count"), py::arg("copy"), GilFree());
   m.def("kept_digest", &kept_digest, py::arg("outline"), py::arg("fragment"), py::arg("tensor_of"), py::arg("chunk_bytes"));
   m.def("chosen_settings", &chosen_settings, py::arg("settings"), py::arg("fitted"));
   m.def("stored_settings", [](const std::string& directory) { return stored_settings(directory, {}); }, py::arg("directory"));

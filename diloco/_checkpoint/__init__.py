@@ -1,6 +1,6 @@
 """Checkpoints, which are manifests that name immutable, checksummed objects. Importing this needs no torch.
 
-    weights ──► store ──► released ─┬► manifest ──► atomic
+    copies ───► store ──► released ─┬► manifest ──► atomic
     collect ─┬──────────► snapshot ─┘
              └──────────┬► client ══ syncer
     export ──► sources ─┘

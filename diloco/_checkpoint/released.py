@@ -1,4 +1,4 @@
-"""Reads what earlier releases have stored as checkpoints. Nothing writes these formats any more.
+"""Gives what earlier releases have stored as checkpoints the present form. Nothing writes these formats any more.
 
 0.2.0   STORE-rank-R.safetensors                    a learner's state
 0.3.0   STORE/NAME/part-R.safetensors and .json     a learner's state, or a site's copy of the weights
@@ -12,7 +12,7 @@ import json
 import os
 import sys
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -45,17 +45,33 @@ def read(path: Path) -> Checkpoint:
         raise ValueError(f"'{path}' cannot be used: {error}") from None
 
 
-def with_kinds(outline: dict[str, Any], kinds: dict[str, str]) -> dict[str, Any]:
-    """Returns a stored outline in which the shared objects of --trainer have the present `kinds`, by their names.
+def with_versions(stored: Sequence[tuple[int, Sequence[int]]]) -> list[Sequence[int]]:
+    """Takes the steps and versions of a learner's stored states, and returns the versions without gaps.
 
-    Up to release 0.5.0 it named two classes of diloco that stood in for the script's schedulers.
+    Release 0.3.0 recorded none. Such a state gets the newest version that was stored by its step.
     """
+    known = [(step, list(version)) for step, version in stored if version]
+    return [version or max((one for at, one in known if at <= step), default=[0, 0]) for step, version in stored]
+
+
+def optimizer_part(part: dict[str, Any], kinds: Mapping[str, str]) -> dict[str, Any]:
+    """Completes a rank's part of the optimizer's state. `kinds` are those of the present shared objects, by name.
+
+    Up to release 0.5.0 its outline named two classes of diloco that stood in for the schedulers of --trainer. The
+    first snapshots did not count their `life_tokens`, so all their unmerged steps count again.
+    """
+    outline = {"masters": []} | part["outline"]
     renamed = {name: kinds.get(name, kind) for name, kind in outline["shared"].items() if kind in _STAND_INS}
-    return outline | {"shared": outline["shared"] | renamed}
+    return {"life_tokens": sys.maxsize} | part | {"outline": outline | {"shared": outline["shared"] | renamed}}
 
 
-def own_states(content: Any, rank: int, unpack: Callable[[bytes], Any]) -> tuple[dict[str, Any], int]:
-    """Decodes a file with all own objects. Returns their states for this rank, and how many ranks have stored some."""
+def own_states(
+    objects: Mapping[str, Object], rank: int, unpack: Callable[[bytes | Path], Any]
+) -> tuple[dict[str, Any], int] | None:
+    """Decodes the file with all own objects, if there is one. Returns this rank's states, and the number of ranks."""
+    if OWN not in objects:
+        return None
+    content = unpack(objects[OWN].file)
     if isinstance(content, dict):
         return unpack(content["own"]), content["ranks"]
     try:

@@ -88,10 +88,19 @@ class Writer:
         self.store, self._name, self._incarnation, self._rank, self._ranks = store, name, incarnation, rank, ranks
         self.committed = 0  # the last sequence number
 
-    def commit(self, sequence: int, contents: Mapping[str, Content], metadata: Metadata) -> None:
+    def commit(
+        self,
+        sequence: int,
+        contents: Mapping[str, Content],
+        metadata: Metadata,
+        fill: Callable[[Path], None] | None = None,
+        replaces: Checkpoint | None = None,
+    ) -> None:
         """Stores the objects and then their manifest. The ranks agree on a rising `sequence` for each checkpoint.
 
-        A content that is a file may be moved into the store. After an OSError the earlier checkpoints are intact.
+        A content that is a file may be moved into the store. A writer without other ranks may `fill` the checkpoint's
+        folder with further files. One that `replaces` another takes its place in the order.
+        After an OSError the earlier checkpoints are intact.
         """
         if sequence <= self.committed:
             return
@@ -100,16 +109,21 @@ class Writer:
             self._remove_abandoned()
             # The clock covers a checkpoint that is unreadable for now, and the count a host whose clock is behind.
             generation = max([time.time_ns() // 1000, *(one.generation + 1 for one in self.store.checkpoints())])
-        folder, objects = self._folder(sequence), {}
+        generation = replaces.generation + 1 if replaces else generation
+        folder, objects = self.folder(sequence), {}
         file = _manifest_file(folder, self._rank)
         try:
             with self.working_on(sequence):
                 for name, content in contents.items():
                     objects[name] = self._put(folder, content)
+                if fill:
+                    fill(folder)
                 sync(self.store.path)
                 sync(folder)
                 replace_text(file, manifest_text(Manifest(objects, metadata, self._ranks, generation)))
-        except OSError as error:
+        except Exception as error:
+            if fill:
+                shutil.rmtree(folder, ignore_errors=True)
             if isinstance(error, FileNotFoundError) and self.store.checkpoints():
                 return  # Another writer has removed it in favour of a better one.
             for written in (file, *(one.file for one in objects.values())):
@@ -120,7 +134,7 @@ class Writer:
     @contextmanager
     def working_on(self, sequence: int, *, urgent: bool = False) -> Iterator[None]:
         """Holds a locked file by which others see that this rank is alive. `urgent` asks them for their parts."""
-        (folder := self._folder(sequence)).mkdir(parents=True, exist_ok=True)
+        (folder := self.folder(sequence)).mkdir(parents=True, exist_ok=True)
         if urgent:
             (folder / _URGENT).touch()
         sign = folder / f"writing-{secrets.token_hex(4)}"
@@ -133,9 +147,9 @@ class Writer:
             sign.unlink(missing_ok=True)
 
     def is_urgent(self, sequence: int) -> bool:
-        return os.path.exists(self._folder(sequence) / _URGENT)
+        return os.path.exists(self.folder(sequence) / _URGENT)
 
-    def _folder(self, sequence: int) -> Path:
+    def folder(self, sequence: int) -> Path:
         return self.store.path / f"{self._name}@{self._incarnation}@{sequence}"
 
     def _put(self, folder: Path, content: Content) -> Object:

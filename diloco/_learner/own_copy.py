@@ -12,10 +12,10 @@ from pathlib import Path
 import torch
 
 from diloco._base.light import light
-from diloco._checkpoint.kept_weights import KeptWeights
+from diloco._checkpoint.copies import joined, ranked_copies
+from diloco._checkpoint.mapped import MappedWeights
 from diloco._checkpoint.run_directory import of_this_learner
-from diloco._checkpoint.store import Store, read_checkpoint
-from diloco._checkpoint.weights import ranked_copies
+from diloco._checkpoint.store import Store
 from diloco._learner.parts.session import Session
 
 _UNREADABLE = (OSError, ValueError, LookupError, TypeError)
@@ -29,27 +29,25 @@ class OwnCopy:
         self.digests: list[int] = []
         if not (found := ranks.of_leader(lambda: _find(session))):
             return
-        path, chunk_bytes = found
+        path, fragments, chunk_bytes = found
         own = None
         with suppress(*_UNREADABLE):
-            copy = read_checkpoint(Path(path))
-            self._weights, outline = KeptWeights(copy), copy.metadata["outline"]
-            self._shapes = {name: shape for name, shape, *_ in light.model_in(outline)[0]}
+            self._weights = weights = MappedWeights(Path(path))
             own = [
-                light.kept_digest(outline, fragment, self._weights.tensor, chunk_bytes)
-                for fragment in range(ranks.rank, len(copy.metadata["versions"]), ranks.size)
+                light.kept_digest(weights.outline, fragment, weights.tensor, chunk_bytes)
+                for fragment in range(ranks.rank, fragments, ranks.size)
             ]
         parts = [part for part in ranks.gather(own) if part is not None]
-        if len(parts) == ranks.size and self._shapes.keys() <= ranks.union(names).keys():
+        if len(parts) == ranks.size and self._weights.shapes.keys() <= ranks.union(names).keys():
             self.digests = [parts[at % ranks.size][at // ranks.size] for at in range(sum(map(len, parts)))]
 
     def write_anchors(self) -> None:
         """Gives the native learner the weights that it has named. Call it before anything is adopted."""
         island = self._session.ranks.island
         for index, name in enumerate(self._names):
-            if name not in self._shapes or (island and name not in island.places):
+            if name not in self._weights.shapes or (island and name not in island.places):
                 continue
-            values = self._weights.tensor(name).reshape(self._shapes[name])
+            values = self._weights.tensor(name).reshape(self._weights.shapes[name])
             if island:
                 (offset, shape), _ = island.places[name]
                 values = values[tuple(slice(at, at + size) for at, size in zip(offset, shape, strict=False))]
@@ -57,13 +55,13 @@ class OwnCopy:
         del self._weights  # Its files may now be removed.
 
 
-def _find(session: Session) -> tuple[str, int] | None:
-    """Returns the best copy and the run's chunk size, unless the run is more than one version further everywhere."""
+def _find(session: Session) -> tuple[str, int, int] | None:
+    """Returns the best copy, its number of fragments and the chunk size, unless the run is far ahead everywhere."""
     run, island = of_this_learner(), session.ranks.island
     if run and run.is_of_a_joined_site and not (island and island.split):
         with suppress(*_UNREADABLE):
             copy, status = ranked_copies(Store(run.weights))[0], session.status()
             pairs = zip(copy.metadata["versions"], status["fragments"], strict=True)
             if any(fragment["version"][1] <= steps + 1 for (_, steps), fragment in pairs):
-                return str(copy.path), int(status["settings"]["chunk_bytes"])
+                return str(joined(copy).path), len(status["fragments"]), int(status["settings"]["chunk_bytes"])
     return None

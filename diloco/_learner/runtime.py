@@ -381,6 +381,7 @@ class Runtime:
             buffers = state_dict.pop("buffers", {})
         with context.adopting():
             replay = load(context, state_dict)
+        self.replica.state.loaded_at = int(replay.account["steps"])
         if "weights" in state_dict and session.ranks.of_leader(session.has_global_weights):
             versions = session.ranks.of_leader(lambda: [list(one) for one in session.native.stats()["versions"]])
             self._load_buffers(buffers if versions == replay.account["versions"] else {})

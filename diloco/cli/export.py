@@ -179,14 +179,14 @@ def _convert(folder: Path, extra_files: Path, file: Path) -> str:
 
 def _export_copy(site: RunDirectory, file: Path) -> str:
     """Returns "" unless the joined site's copy has its newest weights."""
-    from diloco._checkpoint import kept_weights
+    from diloco._checkpoint.copies import export_copy
     from diloco._launcher.state import site_copy
 
     copy = site_copy.best_copy(site, partial(say, "export"))
     if not copy or site_copy.has_newer_model(site, copy):
         return ""
     with _writing(file):
-        kept_weights.export(copy, file)
+        export_copy(copy, file)
     return f"no syncer of this run answers, so this is the site's copy of {site_copy.described(copy)}"
 
 

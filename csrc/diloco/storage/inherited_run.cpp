@@ -7,7 +7,6 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/run_settings.h"
 #include "diloco/core/retired_rows.h"
-#include "diloco/outer/outer.h"
 #include "diloco/rule/scope.h"
 #include "diloco/storage/shard_folders.h"
 #include "diloco/storage/state_directory.h"
@@ -15,8 +14,7 @@
 namespace diloco {
 namespace {
 
-std::shared_ptr<const FragmentState> kept_fragment(const RunModel& model, FragmentId p, Version version, const Settings& settings,
-                                                   const ValuesOf& values_of) {
+std::shared_ptr<const FragmentState> kept_fragment(const RunModel& model, FragmentId p, Version version, const ValuesOf& values_of) {
   const Fragment& fragment = model.plan.fragments[p];
   auto weights = std::make_shared<FragmentState>();
   weights->version = version;
@@ -27,7 +25,6 @@ std::shared_ptr<const FragmentState> kept_fragment(const RunModel& model, Fragme
     const auto rows = fragment.rows_of(tensor);
     next = std::ranges::copy(values_of(spec).subspan(first_element(spec, rows), numel_of(spec, rows)), next).out;
   }
-  if (const auto floats = outer_state_floats(outer_options(settings))) weights->outer_state = Buffer::make(floats * weights->theta->size());
   return weights;
 }
 
@@ -49,28 +46,27 @@ RunModel model_in(const std::string& outline) {
   return *std::move(manifest.model);
 }
 
-void store_inherited(const std::string& directory, const InheritedRun& run, const ValuesOf& values_of) {
-  const Settings settings = Settings::from_map(run.settings);
-  const auto model = std::make_shared<const RunModel>(run.model);
+void store_copy(const std::string& directory, const InheritedRun& run, const ValuesOf& values_of) {
   TrainedTable trained;  // No earlier incarnation can return, so all of them are retired.
   Incarnation row = kRetiredRow;
   for (const auto& [learner, tokens] : run.trained) trained[++row] = {learner, tokens};
 
-  Disk disk;
-  StateDirectory state(directory, settings, disk);
-  state.set_data(run.data);
-  for (FragmentId p = 0; p < model->plan.size(); ++p) {
-    state.save(model, p, {kept_fragment(*model, p, run.versions.at(p), settings, values_of), {}, run.clock, 0, trained});
-  }
+  Manifest manifest;
+  manifest.settings = Settings::from_map(run.settings).to_map();
+  manifest.model = run.model;
+  manifest.data = run.data;
+  write_state(directory, std::move(manifest), [&](FragmentId p) {
+    return SavedFragment{kept_fragment(run.model, p, run.versions.at(p), values_of), {}, run.clock, 0, trained};
+  });
 }
 
-void store_lost_shard(const std::string& directory, Shard shard, const std::vector<Version>& versions, const ValuesOf& values_of) {
+void store_lost_shard(const std::string& directory, Shard shard, const std::string& copy) {
   const auto of_first = [](const RunModel& model) {
     return static_cast<FragmentId>(std::ranges::find(model.plan.fragments, 0U, &Fragment::shard) - model.plan.fragments.begin());
   };
   const auto first =
       read_state(shard_folder(directory, {0, shard.count}), [&](const RunModel& model, FragmentId p) { return p == of_first(model); });
-  if (!first || !first->run || first->run->model.plan.size() != versions.size() || !first->run->fragments.at(of_first(first->run->model))) {
+  if (!first || !first->run || !first->run->fragments.at(of_first(first->run->model))) {
     throw StorageError("expected that shard 0 has stored the model of the kept weights");
   }
   const Settings settings = Settings::from_map(first->manifest.settings);
@@ -81,7 +77,12 @@ void store_lost_shard(const std::string& directory, Shard shard, const std::vect
   StateDirectory state(shard_folder(directory, shard), settings, disk);
   for (FragmentId p = 0; p < model->plan.size(); ++p) {
     if (model->plan.fragments[p].shard != shard.index) continue;
-    saved.state = kept_fragment(*model, p, versions[p], settings, values_of);
+    const auto kept = read_state(copy, [p](const RunModel&, FragmentId one) { return one == p; });
+    if (!kept || !kept->run || kept->run->fragments.size() != model->plan.size() || !kept->run->fragments[p] ||
+        kept->run->model.plan.fragments[p].numel != model->plan.fragments[p].numel) {
+      throw StorageError("expected that '" + copy + "' has the weights of the model that shard 0 has stored");
+    }
+    saved.state = with_fresh_outer(*kept->run->fragments[p]->state, first->manifest.settings);
     state.save(model, p, saved);
   }
 }

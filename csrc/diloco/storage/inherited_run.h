@@ -1,4 +1,4 @@
-// Makes a state directory from the weights that a site has kept, so that the site can take its run over.
+// Writes a site's copy of the global weights as a state directory, from which the site can take its run over or replace a lost shard.
 #pragma once
 
 #include <cstdint>
@@ -31,12 +31,12 @@ struct InheritedRun {
 // Gives all values of a tensor. They must stay valid until the next call.
 using ValuesOf = std::function<std::span<const float>(const TensorSpec&)>;
 
-// The outer optimizer starts afresh. Throws StorageError.
-void store_inherited(const std::string& directory, const InheritedRun& run, const ValuesOf& values_of);
+// Fills an empty directory. The outer optimizer starts afresh, and its state takes no room. Throws StorageError.
+void store_copy(const std::string& directory, const InheritedRun& run, const ValuesOf& values_of);
 
-// Stores kept weights as those of a shard whose host is lost. `versions` are by fragment of the whole model. The outer optimizer starts
-// afresh, and the counts of tokens are those that shard 0 has stored in the same directory. Throws StorageError.
-void store_lost_shard(const std::string& directory, Shard shard, const std::vector<Version>& versions, const ValuesOf& values_of);
+// Stores the weights of a copy as those of a shard whose host is lost. The outer optimizer starts afresh, and the counts of tokens are
+// those that shard 0 has stored in the same directory. Throws StorageError.
+void store_lost_shard(const std::string& directory, Shard shard, const std::string& copy);
 
 // The fewest settings with which a syncer has `all` of these values, and whose preset chooses those that are `fitted` and no others.
 std::map<std::string, std::string> chosen_settings(const std::map<std::string, std::string>& all, const std::set<std::string>& fitted);

@@ -26,6 +26,10 @@ constexpr const char* kNext = "manifest.next.json";
 constexpr const char* kSnapshot = "snapshot.json";
 constexpr const char* kFragment = "fragment-";
 
+std::string file_name(FragmentId fragment, Version version, std::uint64_t number) {
+  return fmt::format("{}{:04}-{}-{:06}.safetensors", kFragment, fragment, to_string(version), number);
+}
+
 // nullopt if it is not there; what cannot be read is empty, and so damaged.
 std::optional<std::string> text_of(const std::string& path) {
   try {
@@ -56,7 +60,8 @@ std::shared_ptr<const SavedRun> read_run(const std::string& directory, Manifest&
     std::string why;
     while (!versions.empty() && !run->fragments[p]) {
       try {
-        run->fragments[p] = read_fragment(directory, versions.front(), run->model, p);
+        SavedFragment& saved = run->fragments[p].emplace(read_fragment(directory, versions.front(), run->model, p));
+        if (saved.state->outer_steps == 0 && !saved.state->outer_state) saved.state = with_fresh_outer(*saved.state, manifest.settings);
       } catch (const StorageError& error) {
         why += fmt::format("{}version {}: {}", why.empty() ? "" : ", ", to_string(versions.front().version), error.what());
         versions.erase(versions.begin());
@@ -148,6 +153,25 @@ std::optional<ReadState> read_once(const std::string& directory, const Wanted& w
 }
 
 }  // namespace
+
+std::shared_ptr<const FragmentState> with_fresh_outer(FragmentState weights, std::map<std::string, std::string> settings) {
+  std::erase_if(settings, [](const auto& entry) { return entry.first != "outer_optimizer"; });
+  const std::uint64_t floats = outer_state_floats(outer_options(Settings::from_map(settings)));
+  weights.outer_state = floats > 0 ? Buffer::make(floats * weights.theta->size()) : nullptr;
+  return std::make_shared<const FragmentState>(std::move(weights));
+}
+
+void write_state(const std::string& directory, Manifest manifest, const std::function<SavedFragment(FragmentId)>& fragment_of) {
+  Disk disk;
+  for (FragmentId p = 0; p < manifest.model->plan.size(); ++p) {
+    const SavedFragment saved = fragment_of(p);
+    const std::string name = file_name(p, saved.state->version, ++manifest.number);
+    manifest.fragments.push_back({write_fragment(disk, directory, name, *manifest.model, p, saved)});
+    manifest.epoch = std::max(manifest.epoch, saved.state->version.epoch);
+  }
+  const std::string text = encode_manifest(manifest);
+  write_file(disk, directory + "/" + kManifest, {std::as_bytes(std::span(text))});
+}
 
 // The later word counts: an order ends when the syncer is started with another value than the one it was started with then.
 std::map<std::string, std::string> orders_that_hold(const Manifest& manifest, const Settings& settings) {
@@ -289,8 +313,7 @@ void StateDirectory::stage(const std::shared_ptr<const RunModel>& model, Fragmen
 
 // Returns the manifest that would name it and all staged ones.
 Manifest StateDirectory::write_version(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved) {
-  const std::string name = fmt::format("{}{:04}-{}-{:06}.safetensors", kFragment, fragment, to_string(saved.state->version),
-                                       ++number_);
+  const std::string name = file_name(fragment, saved.state->version, ++number_);
   Manifest next = staged_.value_or(current_);
   if (model != model_) {
     if (next.model && !model->extends(*next.model) && !next.model->extends(*model)) next.fragments.clear();

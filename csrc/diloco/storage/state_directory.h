@@ -33,6 +33,11 @@ struct ReadState {
 using Wanted = std::function<bool(const RunModel& model, FragmentId fragment)>;
 std::optional<ReadState> read_state(const std::string& directory, const Wanted& wanted = {});
 
+// Gives weights the state of an outer optimizer that has made no step. A file may leave that state out, and read_state() then adds it.
+std::shared_ptr<const FragmentState> with_fresh_outer(FragmentState weights, std::map<std::string, std::string> settings);
+// Fills an empty directory that nobody else uses with one version of each fragment of the manifest's model. Throws StorageError.
+void write_state(const std::string& directory, Manifest manifest, const std::function<SavedFragment(FragmentId)>& fragment_of);
+
 // Throws ConfigError or StorageError unless a syncer with these settings can go on from what was read. `what` names it for people.
 void check_usable(const char* what, const std::string& path, const ReadState& state, const Settings& settings);
 // The stored orders of `diloco ctl set` that hold for a syncer that is started with these settings.

@@ -20,16 +20,16 @@ from diloco._base.errors import log_warning
 from diloco._base.interruptible import result_of, started
 from diloco._base.log_lines import print_lines
 from diloco._base.shard_status import addresses
+from diloco._checkpoint.copies import commit_part, joined, ranked_copies
 from diloco._checkpoint.export.download import Download, Sink
 from diloco._checkpoint.export.extra_files import download_constants, download_template, extra_files_of
 from diloco._checkpoint.export.model_file import ModelFile
 from diloco._checkpoint.export.template import TEMPLATE
 from diloco._checkpoint.export.to_file import drafted, write_at
-from diloco._checkpoint.kept_weights import KeptWeights
 from diloco._checkpoint.manifest import Metadata
+from diloco._checkpoint.mapped import MappedWeights
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import Store, Writer
-from diloco._checkpoint.weights import commit_copy, ranked_copies
 from diloco._launcher.core.events import Silence
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state.presence import write_record
@@ -85,7 +85,7 @@ def _held_in(store: Store, shards: int) -> Callable[[str, int, int], bytes]:
     """Returns a reader of the best copy. The syncer checks each piece, so damage only costs a download."""
     store.await_writers()
     try:
-        tensor = lru_cache(shards)(KeptWeights(ranked_copies(store)[0]).tensor)
+        tensor = lru_cache(shards)(MappedWeights(joined(ranked_copies(store)[0]).path).tensor)
     except (OSError, ValueError, LookupError, TypeError):
         return lambda *_: b""
 
@@ -99,11 +99,14 @@ def _held_in(store: Store, shards: int) -> Callable[[str, int, int], bytes]:
 
 
 class _NewCopy:
-    """Writes the downloaded weights as the site's next copy. On a full disk it gives its room to the model."""
+    """Makes the downloaded weights the site's next copy. They arrive in any order, so they are first one part.
+
+    On a full disk it gives its room to the model.
+    """
 
     def __init__(self, folder: RunDirectory, download: Download) -> None:
-        specs = (spec._replace(dtype="float32", aliases=[], buffer=False) for spec in sorted(download.specs))
-        self.layout = ModelFile(specs, {})  # as a learner lays its copy out, so that equal ones are stored once
+        specs = (spec._replace(dtype="float32", aliases=[], buffer=False) for spec in download.specs)
+        self.layout = ModelFile(specs, {})
         self._store, self._file, self._failed = Store(folder.weights), folder.path / "fetched.partial", False
         self._try(self._begin)
 
@@ -112,7 +115,7 @@ class _NewCopy:
 
     def keep(self, metadata: Metadata) -> None:
         writer = Writer(self._store, "fetched", uuid.uuid4().hex)
-        self._try(partial(commit_copy, writer, 1, self._file, metadata))
+        self._try(partial(commit_part, writer, 1, self._file, metadata))
 
     def close(self) -> None:
         with suppress(OSError):
@@ -127,7 +130,7 @@ class _NewCopy:
         try:
             if not self._failed:
                 step()
-        except OSError as error:
+        except (OSError, ValueError) as error:
             self._failed = True
             self.close()
             log_warning("weights-not-kept", "a take-over may start from older weights than the model's: %s", error)

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from typing import NoReturn
 
 from diloco._base.light import light
+from diloco._checkpoint import copies
 from diloco._checkpoint.manifest import Checkpoint
 from diloco._checkpoint.store import Store
-from diloco._checkpoint.weights import ranked_copies
 from diloco._launcher.core.view import Steps
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.presence import write_record
@@ -31,38 +32,30 @@ def drop_copy(options: LaunchOptions) -> None:
 
 def copied_steps(options: LaunchOptions) -> dict[str, Steps]:
     """Returns the outer steps of the best copy, by its timeline."""
-    return steps_of(_copies(options))
+    return steps_of(Store(options.directory.last_copy.weights))
 
 
 def restore_shard(options: LaunchOptions, shard: int) -> None:
     """Stores the copy's weights as those of a shard that is not running. Raises OSError."""
-    from diloco._checkpoint.kept_weights import KeptWeights
-
     try:
-        copy = _best(options)
-        values, versions = KeptWeights(copy).tensor, copy.metadata["versions"]
-        light.store_kept_shard(str(options.state), shard, options.shards, values, versions)
-    except (ValueError, LookupError) as error:
+        light.store_lost_shard(str(options.state), shard, options.shards, str(_best(options).path))
+    except ValueError as error:
         raise OSError(str(error)) from error
 
 
 def export_copy(options: LaunchOptions, file: Path) -> str:
     """Writes the whole copy as a model, and returns a sentence about that."""
-    from diloco._checkpoint.kept_weights import export
-
     try:
-        export(_best(options), file)
+        copies.export_copy(_best(options), file)
     except (OSError, ValueError, LookupError) as error:
         return f"This site's own copy of the weights could not be written to {file}: {error}."
     return f"{file} has the weights with which this site's last learner ended."
 
 
-def _copies(options: LaunchOptions) -> list[Checkpoint]:
-    return ranked_copies(Store(options.directory.last_copy.weights))
-
-
 def _best(options: LaunchOptions) -> Checkpoint:
-    copy = _copies(options)[0]
-    if fault := copy.fault():
+    """An older copy would lack training that the launcher has counted on, so it never stands in for a damaged one."""
+
+    def fail(fault: str) -> NoReturn:
         raise OSError(fault)
-    return copy
+
+    return copies.intact_copy(Store(options.directory.last_copy.weights), fail) or fail("there is no copy")

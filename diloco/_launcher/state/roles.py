@@ -21,6 +21,7 @@ from diloco._checkpoint.atomic import move, replace_text
 from diloco._checkpoint.export.extra_files import copy_extra_files
 from diloco._checkpoint.manifest import Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
+from diloco._checkpoint.sources import copy_missing, weights_in
 from diloco._launcher.core.events import FoundOnDisk
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
@@ -84,8 +85,11 @@ def _can_go_on(options: LaunchOptions) -> bool:
 
 
 def copy_to_take_over(options: LaunchOptions, say: Callable[[str], None]) -> Checkpoint:
-    if copy := best_copy(options.directory, say):
-        return copy
+    try:
+        if copy := best_copy(options.directory, say):
+            return copy
+    except OSError as error:
+        raise CommandError(coded("take-over-refused", f"--take-over: {error}"), 1) from None
     raise _no_copy(options)
 
 
@@ -108,14 +112,9 @@ def _no_copy(options: LaunchOptions) -> CommandError:
 
 
 def _make_state(options: LaunchOptions, copy: Checkpoint) -> str:
-    from diloco._checkpoint.kept_weights import KeptWeights
-
     metadata, directory = copy.metadata, options.directory
-    trained = metadata["trained"] | {"": max(0, metadata["tokens"] - sum(metadata["trained"].values()))}
     settings = light.chosen_settings(metadata["settings"], set(metadata["fitted"]))
-    values, data = KeptWeights(copy).tensor, json.dumps(metadata["data"]) if "data" in metadata else ""
-    outline, versions, clock = metadata["outline"], metadata["versions"], metadata["clock"]
-    light.store_kept(str(options.state), outline, values, versions, settings, clock, trained, data)
+    copy_missing(weights_in(copy.path), options.state)
     replace_text(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
     replace_text(directory.timeline_file, taken_over(secrets.token_hex(4), metadata["timeline"]) + "\n")
     return (

@@ -11,9 +11,9 @@ from diloco._base.errors import coded, counted
 from diloco._base.footprint import LARGE, Footprint
 from diloco._base.light import light
 from diloco._base.shard_status import Status
-from diloco._checkpoint.store import Store
+from diloco._checkpoint.copies import intact_copy
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state.site_copy import copies_in
+from diloco._launcher.state.site_copy import store_of
 from diloco._launcher.state.writes import bytes_held
 
 
@@ -47,10 +47,11 @@ def drop_older_weights(options: LaunchOptions, status: Status) -> None:
         return
     with suppress(OSError):  # They only take room.
         if options.join:
-            copies = copies_in(options.directory)
-            if len(copies) > 1 and not copies[0].fault():
-                for copy in copies[1:]:
-                    Store(copy.path.parent).remove(copy)
+            store, faults = store_of(options.directory), list[str]()
+            if len(store.checkpoints()) > 1 and (best := intact_copy(store, faults.append)) and not faults:
+                for copy in store.checkpoints():
+                    if copy.path != best.path:
+                        store.remove(copy)
         elif "keep_versions" not in options.given_settings:
             for pattern in ("manifest.json", "shard-*/manifest.json"):
                 for manifest in options.state.glob(pattern):

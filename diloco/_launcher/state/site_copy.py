@@ -9,10 +9,10 @@ from pathlib import Path
 from diloco._base.display import units
 from diloco._base.errors import coded
 from diloco._base.shard_status import Status
+from diloco._checkpoint.copies import export_copy, intact_copy, ranked_copies
 from diloco._checkpoint.manifest import Checkpoint, Metadata
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import Store
-from diloco._checkpoint.weights import ranked_copies
 from diloco._launcher.core.view import Steps
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.presence import read_record
@@ -43,27 +43,26 @@ def learners_directory(site: RunDirectory) -> Path:
     return (present_timeline(site) or site).path
 
 
-def copies_in(site: RunDirectory) -> list[Checkpoint]:
-    """Lists the site's copies, the best first. Those that the run has abandoned do not count."""
-    return ranked_copies(Store(folder.weights)) if (folder := present_timeline(site)) else []
+def store_of(site: RunDirectory) -> Store:
+    """Returns the site's copies. Those that the run has abandoned do not count."""
+    return Store((present_timeline(site) or site).weights)
 
 
 def kept_steps(site: RunDirectory) -> dict[str, Steps]:
     """Returns the outer steps of the best copy, by its timeline."""
-    return steps_of(copies_in(site))
+    return steps_of(store_of(site))
 
 
-def steps_of(ranked: list[Checkpoint]) -> dict[str, Steps]:
-    best = (copy.metadata for copy in ranked[:1])
+def steps_of(store: Store) -> dict[str, Steps]:
+    best = (copy.metadata for copy in ranked_copies(store)[:1])
     return {one["timeline"]: {index: steps for index, (_, steps) in enumerate(one["versions"])} for one in best}
 
 
 def best_copy(site: RunDirectory, say: Callable[[str], None]) -> Checkpoint | None:
-    for copy in copies_in(site):
-        if not (fault := copy.fault()):
-            return copy
+    def warn(fault: str) -> None:
         say(coded("copy-damaged", f"Warning: {fault}, so that copy of the weights is not used."))
-    return None
+
+    return intact_copy(store_of(site), warn)
 
 
 def described(copy: Checkpoint) -> str:
@@ -79,13 +78,14 @@ def has_newer_model(site: RunDirectory, copy: Checkpoint) -> bool:
 
 def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
     """Writes the model from the site's copy. Returns a sentence about the file, or "" if there is no copy."""
-    if not (copy := best_copy(options.directory, say)):
-        return ""
-    from diloco._checkpoint.kept_weights import export
-
+    try:
+        if not (copy := best_copy(options.directory, say)):
+            return ""
+    except OSError as error:
+        return f"This site cannot write the model from its own copy: {error}. The same command tries again."
     file = options.outdated_model if has_newer_model(options.directory, copy) else options.model
     try:
-        export(copy, file)
+        export_copy(copy, file)
     except (OSError, ValueError) as error:
         return f"This site has {described(copy)}, but cannot write the model: {error}. The same command tries again."
     is_spent = 0 < int(copy.metadata["settings"]["max_tokens"]) <= copy.metadata["tokens"]
@@ -94,13 +94,11 @@ def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
 
 def leave_with_copy(options: LaunchOptions, outer_steps: int, say: Callable[[str], None]) -> None:
     """Writes the model from a copy that has at least so many outer steps. Raises OSError if it cannot."""
-    from diloco._checkpoint.kept_weights import export
-
-    copy = best_copy(options.directory, say)
     try:
+        copy = best_copy(options.directory, say)
         if not copy or sum(steps for _, steps in copy.metadata["versions"]) < outer_steps:
             raise ValueError("its learners have not stored their last weights")
-        export(copy, options.model)
+        export_copy(copy, options.model)
     except (OSError, ValueError, LookupError) as error:
         say(f"This site cannot write the model from its own copy: {error}.")
         raise OSError(error) from error

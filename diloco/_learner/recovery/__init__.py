@@ -1,6 +1,6 @@
 """Stores and restores the state that only learners have: moments, schedules, and the script's own objects.
 
-Begin with recover.py. docs/reference/learners.md has it for users. The "moments" are the inner optimizer's state by
+docs/dev/architecture.md follows a restart through these modules. The "moments" are the inner optimizer's state by
 parameter. The "schedule" is the step count with the `shared` objects, such as schedulers, which are the same at every
 learner. The `own` objects belong to one learner, and no donor can give them.
 

@@ -10,6 +10,7 @@ from typing import Any
 from diloco._base.config import variable
 from diloco._base.errors import Warn
 from diloco._base.shard_status import Status
+from diloco._checkpoint import released
 from diloco._checkpoint.manifest import OPTIMIZER, Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import learner_checkpoint, read_index
@@ -31,7 +32,7 @@ def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: W
             str(checkpoint.path),
             whose,
             metadata["step"],
-            metadata.get("version"),
+            metadata.get("version", ()),
             of_this_timeline=metadata.get("timeline", timeline) == timeline,
             of_this_launch=metadata.get("launch") == launch,
             has_optimizer=OPTIMIZER in checkpoint.names,
@@ -47,6 +48,11 @@ def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: W
         others = (one for one in sorted(run.learner_states.glob("*learner-*/")) if one.name != learner)
         found += [described(checkpoint, one.name) for one in others for checkpoint in Store(one).checkpoints()]
     return found
+
+
+def with_versions(stored: Sequence[StoredLearner]) -> list[StoredLearner]:
+    versions = released.with_versions([(one.step, one.version) for one in stored])
+    return [one._replace(version=version) for one, version in zip(stored, versions, strict=True)]
 
 
 def warn_of_unusable(warn: Warn, why: object) -> None:

@@ -17,10 +17,10 @@ from typing import Any
 import torch
 
 from diloco._base.safetensors import lay_out
+from diloco._checkpoint.copies import commit_copy, commit_part
 from diloco._checkpoint.manifest import Metadata
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.store import Store, Writer
-from diloco._checkpoint.weights import commit_copy
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.recovery.checkpointer import Checkpointer
@@ -171,6 +171,7 @@ class _Weights:
         self._session, self._replica, self._record_file = session, replica, run.record_file
         incarnation = session.ranks.of_leader(lambda: uuid.uuid4().hex)
         holders = session.ranks.island.holders if session.ranks.island else [0]
+        self._holds_all = len(holders) == 1
         self._writer: Writer | None = None
         if session.ranks.rank in holders:
             self._writer = Writer(
@@ -217,7 +218,10 @@ class _Weights:
 
         def write() -> None:
             with self._or_warning():
-                commit_copy(writer, changes, list(_pieces_of(tensors)), metadata)
+                if self._holds_all:
+                    commit_copy(writer, changes, lambda name: tensors[name].reshape(-1).numpy(), metadata)
+                else:
+                    commit_part(writer, changes, list(_pieces_of(tensors)), metadata)
 
         return write
 
@@ -245,13 +249,13 @@ class _Weights:
     def _or_warning(self) -> Iterator[None]:
         try:
             yield
-        except (OSError, RuntimeError, MemoryError) as error:
+        except (OSError, ValueError, LookupError, RuntimeError, MemoryError) as error:
             self._session.warn("weights-not-kept", f"this site's copy of the global weights is not renewed: {error}")
 
 
 def _pieces_of(tensors: dict[str, torch.Tensor]) -> Iterator[bytes | memoryview]:
-    """Yields a safetensors file. The names are sorted, so that equal weights give equal objects."""
-    head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in sorted(tensors.items())}, {})
+    """Yields a safetensors file."""
+    head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}, {})
     yield head
     for name in places:
         yield tensors[name].reshape(-1).numpy().data

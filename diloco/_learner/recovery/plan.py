@@ -1,9 +1,10 @@
-"""Chooses where each part of a learner's state comes from. It uses no file, socket or clock."""
+"""Ranks the sources of a learner's state by age, and so chooses one for each part. It uses no file, socket or clock."""
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
 
@@ -13,7 +14,7 @@ class StoredLearner(NamedTuple):
     path: str
     learner: str
     step: int
-    version: Sequence[int] | None = None  # the weights' epoch and outer steps, which release 0.3.0 did not record
+    version: Sequence[int]  # the weights' epoch and outer steps
     of_this_timeline: bool = True
     of_this_launch: bool = False
     has_optimizer: bool = True  # Otherwise it has at most own objects.
@@ -50,12 +51,18 @@ class Situation(NamedTuple):
     stored: Sequence[StoredLearner] = ()  # Of two equally new states, the earlier in this list wins.
     run_is_new: bool = False
     resumed_at: int = 0  # the step of a checkpoint that the script's framework has loaded
+    loaded_at: int = 0  # the step of a `state_dict()` that the script has loaded, which has no own objects
     may_have_donors: bool = True
     donors_are_far: bool = False  # whether the moments of all would cross a slow link
 
-    def outranks_script(self, stored: StoredLearner) -> bool:
-        """Returns whether a stored state is newer than the one that the script has."""
-        return not self.resumed_at or stored.step > self.resumed_at
+    @property
+    def begins_run(self) -> bool:
+        """Whether the run has not trained yet, and does not come from a snapshot."""
+        return self.run_is_new and not any(one.is_snapshot for one in self.stored)
+
+    def is_before_load(self, stored: StoredLearner) -> bool:
+        """Returns whether the script has loaded a newer optimizer state than this one."""
+        return stored.has_optimizer and stored.step < self.loaded_at
 
 
 class RestorePlan(NamedTuple):
@@ -66,34 +73,55 @@ class RestorePlan(NamedTuple):
     own: Sequence[StoredLearner]  # Each `own` object comes from the first of these that has it.
 
 
+class _Age(enum.IntEnum):
+    """The classes of sources, the youngest first."""
+
+    CURRENT = enum.auto()  # The learner has not trained since it stored this state.
+    OF_A_NEW_RUN = enum.auto()  # Nobody has trained yet, so the script's state is as new as any.
+    OF_DONORS = enum.auto()
+    NAMED = enum.auto()  # The script has asked for this snapshot.
+    STORED = enum.auto()
+    OF_FAR_DONORS = enum.auto()  # Their moments take so long that any stored state is better.
+    OF_THE_SCRIPT = enum.auto()
+    OUTDATED = enum.auto()  # The script has loaded a newer state.
+
+
+def rank_sources(situation: Situation) -> list[Source]:
+    """Returns all sources of state, the youngest first."""
+
+    def age(source: Source) -> _Age:
+        if source is Live.DONORS:
+            return _Age.OF_FAR_DONORS if situation.donors_are_far else _Age.OF_DONORS
+        if source is Live.SCRIPT:
+            return _Age.OF_A_NEW_RUN if situation.begins_run else _Age.OF_THE_SCRIPT
+        if source.is_current:
+            return _Age.CURRENT
+        if situation.is_before_load(source) or 0 < situation.resumed_at >= source.step:
+            return _Age.OUTDATED
+        return _Age.NAMED if source.is_named else _Age.STORED
+
+    sources: list[Source] = [*_newest_first(situation), *[Live.DONORS] * situation.may_have_donors, Live.SCRIPT]
+    return sorted(sources, key=age)
+
+
 def plan_restore(situation: Situation) -> RestorePlan:
-    """Returns the best source for each part of the state.
+    """Takes each part of the state from the youngest source that has it.
 
-    A stored state with no training since comes first. A new run needs nothing. Otherwise donors come before an older
-    stored state, unless they are all far. A checkpoint that the script has loaded is such an older state, and
-    ranks by its step. If a source fails, the caller takes it out of the situation and asks again.
+    If a source fails, the caller takes it out of the situation and asks again.
     """
-    stored = _ranked(situation)
-    optimizers = [one for one in stored if one.has_optimizer]
-    own = [one for one in stored if one.learner == situation.learner and one.step >= situation.resumed_at]
-    own = [one for one in own if one.has_objects]
-
-    def plan(optimizer: Source, schedule: Source) -> RestorePlan:
-        if isinstance(optimizer, StoredLearner) and optimizer.is_named:
-            return RestorePlan(optimizer, schedule, [one for one in own if one.is_named or not one.has_optimizer])
+    best = next(one for one in rank_sources(situation) if isinstance(one, Live) or one.has_optimizer)
+    own = [one for one in _newest_first(situation) if one.learner == situation.learner and one.has_objects]
+    own = [one for one in own if one.step >= situation.resumed_at]
+    if isinstance(best, Live):
         # A job script may go on naming a snapshot that is long outdated.
-        return RestorePlan(optimizer, schedule, [one for one in own if not one.is_named])
-
-    if current := next((one for one in optimizers if one.is_current), None):
-        return RestorePlan(current, current, [current]) if current.is_snapshot else plan(current, current)
-    if situation.run_is_new and not any(one.is_snapshot for one in stored):
-        return RestorePlan(Live.SCRIPT, Live.SCRIPT, [])
-    older = max(filter(situation.outranks_script, optimizers), key=lambda one: one.is_named, default=None)
-    if not situation.may_have_donors:
-        return plan(older or Live.SCRIPT, older or Live.SCRIPT)
-    if situation.donors_are_far and older:
-        return plan(older, Live.DONORS)  # Only the schedule crosses the slow link.
-    return plan(Live.DONORS, Live.DONORS)
+        return RestorePlan(best, best, [] if situation.begins_run else [one for one in own if not one.is_named])
+    if best.is_current and best.is_snapshot:
+        return RestorePlan(best, best, [best])
+    # Far donors still give the newest schedule, which is small.
+    schedule = Live.DONORS if situation.may_have_donors and not best.is_current else best
+    if best.is_named:
+        return RestorePlan(best, schedule, [one for one in own if one.is_named or not one.has_optimizer])
+    return RestorePlan(best, schedule, [one for one in own if not one.is_named])
 
 
 def need_of(plan: RestorePlan, situation: Situation) -> Need:
@@ -109,31 +137,26 @@ def last_known_step(situation: Situation) -> StoredLearner | None:
     It returns None if there is such a state. Where that did not fit the script, it belongs to an earlier stage of
     training, whose step count the script does not continue.
     """
-    newer = list(filter(situation.outranks_script, _ranked(situation)))
+    before_script = takewhile(lambda one: one is not Live.SCRIPT, rank_sources(situation))
+    newer = [one for one in before_script if isinstance(one, StoredLearner)]
     if situation.run_is_new or any(one.has_optimizer for one in newer):
         return None
     return next((one for one in newer if one.learner == situation.learner), None)
 
 
-def _ranked(situation: Situation) -> list[StoredLearner]:
-    """Sorts the stored states, best first: the learner's own before those of others, and then the newest.
+def _newest_first(situation: Situation) -> list[StoredLearner]:
+    """Sorts the stored states: the learner's own before those of others, and then the newest.
 
     Age goes by the timeline, then by the version of the weights, and only then by the learner's step, because that step
     can go back when a learner takes a donor's.
     """
-    own = [one for one in situation.stored if one.learner == situation.learner]
+
+    def recency(one: StoredLearner) -> tuple[object, ...]:
+        return one.learner == situation.learner, one.is_current, one.of_this_timeline, list(one.version), one.step
+
     # Another learner that has ended in this launch may be at the end of its loop, where this one would do nothing.
-    others = [one for one in situation.stored if one not in own and not one.of_this_launch]
-    return _newest_first(own) + _newest_first(others)
-
-
-def _newest_first(stored: list[StoredLearner]) -> list[StoredLearner]:
-    has_versions = all(one.version for one in stored)
-
-    def rank(one: StoredLearner) -> tuple[object, ...]:
-        return one.is_current, one.of_this_timeline, has_versions and one.version, one.step
-
-    return sorted(stored, key=rank, reverse=True)
+    usable = [one for one in situation.stored if one.learner == situation.learner or not one.of_this_launch]
+    return sorted(usable, key=recency, reverse=True)
 
 
 def run_version(versions: Sequence[Sequence[int]]) -> list[int]:

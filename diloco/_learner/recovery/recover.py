@@ -11,12 +11,13 @@ from diloco._base.config import launched
 from diloco._base.patience import RECOVERY_S
 from diloco._base.shard_status import Status
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
-from diloco._checkpoint.snapshot import learner_checkpoint, read_index, verify
+from diloco._checkpoint.snapshot import read_index, verify
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.session import ANSWER_S, Session
 from diloco._learner.parts.trained import counted_steps
 from diloco._learner.recovery import candidates
 from diloco._learner.recovery.checkpointer import Checkpointer
+from diloco._learner.recovery.contents import contents_of
 from diloco._learner.recovery.from_donor import Donated, all_are_far, load_from_donors
 from diloco._learner.recovery.load import Replay, wait_for_weights
 from diloco._learner.recovery.plan import (
@@ -77,21 +78,23 @@ def recover(learner: LearnerContext, named: Path | None, given_s: float | None) 
         stored,
         run_is_new=ranks.of_leader(session.run_is_new),
         resumed_at=state.resumed_at,
+        loaded_at=state.loaded_at,
         donors_are_far=bool(stored) and ranks.of_leader(lambda: all_are_far(session, patience_s)),
     )
     plan, donated, stored_offset = _load(learner, situation, given_s)
+    if plan.optimizer is Live.SCRIPT and not situation.run_is_new and any(map(situation.is_before_load, stored)):
+        state.resumed_at = state.resumed_at or state.loaded_at
     source, replay, at_close = plan.optimizer, None, ExitStack()
     if isinstance(source, StoredLearner) and source.is_snapshot and source.is_current:
-        checkpoint = learner_checkpoint(Path(source.path), source.learner)
         # A run that has cleared its outer momentum continues at a lower learning rate. The unmerged work was made at
         # the old rate, so it is dropped too.
         keeps_work = not survey.momentum_cleared
         replay = restore_unmerged(
-            session, learner.replica, checkpoint, survey.mode, survey.written_off, keeps_work=keeps_work
+            session, learner.replica, contents_of(source), survey.mode, survey.written_off, keeps_work=keeps_work
         )
-        index = read_index(checkpoint.path)
+        index = read_index(folder := Path(source.path))
         if ranks.rank == 0 and (others := sorted({*index["learners"], *index["missing"]} - {source.learner})):
-            at_close.callback(RollCall(session, others, checkpoint.path, patience_s).close)
+            at_close.callback(RollCall(session, others, folder, patience_s).close)
     checkpointer = Checkpointer(session, learner.replica, run, survey.trained, survey.sync_every) if run else None
     # The run has gone on while the state was loaded, so the step counts are fetched only now. A state that is older
     # than those counts has its step and its schedulers advanced to them.
@@ -202,6 +205,7 @@ def _survey(session: Session, run: RunDirectory | None, named: Path | None, pati
         stored += _find_snapshots(session, run, named, status)
     except ValueError as error:
         return _Survey([], str(error))
+    stored = candidates.with_versions(stored)
     if status is None:
         return _Survey(stored)
     return _Survey(

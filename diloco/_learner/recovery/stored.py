@@ -5,23 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import wait
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 from diloco._base.errors import Warn, counted
 from diloco._base.interruptible import started
-from diloco._checkpoint import released
-from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Checkpoint, Object
-from diloco._checkpoint.snapshot import learner_checkpoint
-from diloco._checkpoint.store import read_checkpoint
+from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Object
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.recovery.candidates import warn_of_unusable
+from diloco._learner.recovery.contents import Contents, contents_of
 from diloco._learner.recovery.plan import StoredLearner
 from diloco._learner.recovery.positions import KeptPosition
 from diloco._learner.recovery.rounded import widened
 from diloco._model.state.placing import placed_like
 from diloco._model.state.schedules import step_counter
-from diloco._model.state.serialise import joined, unpack
+from diloco._model.state.serialise import joined
 from diloco._model.state.state import FrameworkState, Moments, State, has_nan
 
 _ADOPT_EVERY_S = 1.0
@@ -59,20 +56,19 @@ class StateLoader:
         """Loads the moments, and returns the schedule that belongs to them. Raises UnusableError."""
         state = self._state
         with self._on_all_ranks(source):
-            checkpoint = self._open(source, {OPTIMIZER, SCHEDULE})
-            parts = [unpack(one.file) for one in checkpoint.objects(OPTIMIZER)]
-            first = self._rank if len(parts) == self._ranks.size and not source.is_snapshot else 0
-            schedule: dict[str, Any] = unpack(checkpoint.objects(SCHEDULE)[first].file)
+            contents = self._open(source, {OPTIMIZER, SCHEDULE})
+            first = contents.closest_rank(self._rank, self._ranks.size)
+            parts, schedule = contents.parts(state.outline()["shared"]), contents.schedule(first)
         with self._on_all_ranks(source, is_intact=True):
             moments = self._own_share(parts[first:] + parts[:first])  # Where replicas differ, the first one counts.
         with self._on_all_ranks(source):
             if not source.is_named and has_nan(moments):
                 raise ValueError("its optimizer state contains NaN")
-        state.copies.expect([name for part in parts for name in part["outline"].get("masters", ())])
+        state.copies.expect([name for part in parts for name in part["outline"]["masters"]])
         state.load_moments(moments)
         if shortfall := state.shortfall(moments):
             self._warn("state-not-restored", shortfall)
-        return schedule if source.is_snapshot else dict(schedule["schedule"])
+        return schedule
 
     def load_schedule(self, source: StoredLearner, schedule: dict[str, Any]) -> None:
         self._state.load_schedule(schedule)
@@ -88,7 +84,8 @@ class StateLoader:
             if not (names := self._ranks.union(waiting)):
                 break
             try:
-                saved, ranks = self._read_own(source, names)
+                with self._on_all_ranks(source):
+                    saved, ranks = self._open(source, {OWN, *(OWN + name for name in names)}).own(self._rank, names)
             except UnusableError as error:
                 warn_of_unusable(self._warn, error)
                 continue
@@ -120,20 +117,7 @@ class StateLoader:
     def _warn_of_own(self, name: str, source: StoredLearner, why: object) -> None:
         self._warn("state-not-restored", f"'{name}' is not restored from {place_of(source)}: {why}")
 
-    def _read_own(self, source: StoredLearner, names: Collection[str]) -> tuple[dict[str, Any], int]:
-        """Returns this rank's states by name, and how many ranks the learner had then."""
-        with self._on_all_ranks(source):
-            checkpoint = self._open(source, {OWN, *(OWN + name for name in names)})
-            if source.is_snapshot:
-                ranks = unpack(checkpoint.objects(OWN)[0].file)["own"]
-                return unpack(ranks[self._rank % len(ranks)]) if ranks else {}, len(ranks)
-            objects = checkpoint.manifests[self._rank % len(checkpoint.manifests)].objects
-            if OWN in objects:
-                return released.own_states(unpack(objects[OWN].file), self._rank, unpack)
-            files = {name: objects[OWN + name].file for name in names if OWN + name in objects}
-            return {name: unpack(file.read_bytes()) for name, file in files.items()}, len(checkpoint.manifests)
-
-    def _open(self, source: StoredLearner, names: Collection[str]) -> Checkpoint:
+    def _open(self, source: StoredLearner, names: Collection[str]) -> Contents:
         """Opens and verifies a source, which can take minutes.
 
         It keeps adopting new versions meanwhile, because a learner that misses a delta must download the whole
@@ -144,20 +128,19 @@ class StateLoader:
             self._adopt()
         return reading.result()
 
-    def _verify(self, source: StoredLearner, names: Collection[str]) -> Checkpoint:
+    def _verify(self, source: StoredLearner, names: Collection[str]) -> Contents:
         """Reads the manifests, and verifies this rank's share of the objects that have these names."""
-        path = Path(source.path)
-        checkpoint = learner_checkpoint(path, source.learner) if source.is_snapshot else read_checkpoint(path)
+        contents = contents_of(source)
         for name in names:
-            for one in checkpoint.objects(name)[self._rank :: self._ranks.size]:
+            for one in contents.checkpoint.objects(name)[self._rank :: self._ranks.size]:
                 if one not in self._verified and (fault := one.fault()):
                     raise ValueError(fault)
                 self._verified.add(one)
-        return checkpoint
+        return contents
 
     def _own_share(self, parts: list[dict[str, Any]]) -> Moments:
         """Returns what this rank holds of the moments. Raises ValueError if they do not fit."""
-        self._state.check_outline(released.with_kinds(parts[0]["outline"], self._state.outline()["shared"]))
+        self._state.check_outline(parts[0]["outline"])
         moments: Moments = {}
         for name in (parameter.name for parameter in self._state.parameters):  # one whole tensor at a time
             if (found := joined([part["moments"].get(name) for part in parts])) is not None:

@@ -8,29 +8,28 @@ from typing import Any
 import torch
 
 from diloco._base.errors import name_list
-from diloco._checkpoint.manifest import OPTIMIZER, Checkpoint
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
+from diloco._learner.recovery.contents import Contents
 from diloco._learner.recovery.load import Replay, steps_again
 from diloco._model.dist.parallelism import part_of
-from diloco._model.state.serialise import Shard, joined, unpack
+from diloco._model.state.serialise import Shard, joined
 
 
 def restore_unmerged(
-    session: Session, replica: Replica, checkpoint: Checkpoint, mode: str, written_off: int, *, keeps_work: bool
+    session: Session, replica: Replica, contents: Contents, mode: str, written_off: int, *, keeps_work: bool
 ) -> Replay:
     """Restores the unmerged work, and returns the steps that it stands for. All ranks call it together.
 
     Call it only in the learner's first incarnation since the snapshot. A later one cannot know whether this work has
     been merged.
     """
-    parts, merged_to = [unpack(one.file) for one in checkpoint.objects(OPTIMIZER)], checkpoint.metadata["merged_to"]
+    parts, merged_to = contents.parts({}), contents.checkpoint.metadata["merged_to"]
     if keeps_work:
         _put_back(session, replica, parts, merged_to)
     steps = steps_again(parts[0]["account"], session.ranks.of_leader(session.native.stats), mode)
-    if "life_tokens" in parts[0]:
-        counted = max(min(merged_to), max(merged_to) - written_off)
-        steps = _with_total(steps, parts[0]["life_tokens"] - counted if keeps_work else 0)
+    counted = max(min(merged_to), max(merged_to) - written_off)
+    steps = _with_total(steps, parts[0]["life_tokens"] - counted if keeps_work else 0)
     return Replay(parts[0]["account"], steps)
 
 

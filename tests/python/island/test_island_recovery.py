@@ -13,9 +13,9 @@ import torch
 from launched import until
 
 import diloco
-from diloco._checkpoint.kept_weights import KeptWeights
+from diloco._checkpoint.copies import ranked_copies
+from diloco._checkpoint.mapped import MappedWeights
 from diloco._checkpoint.store import Store
-from diloco._checkpoint.weights import ranked_copies
 from diloco._launcher.state.site_copy import record_of
 
 SETTINGS = {"sync_every": 4, "num_fragments": 3, "outer_optimizer": "sgd", "outer_lr": 1, "max_carry_steps": 10**6}
@@ -126,8 +126,8 @@ def joined(ranks, cleanup, tmp_path):
     return start
 
 
-@pytest.mark.parametrize(("how", "size", "parts"), [("hsdp", 4, 2), ("tp", 2, 2), ("split", 2, 1), ("pipeline", 2, 2)])
-def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, joined, tmp_path, how, size, parts):
+@pytest.mark.parametrize(("how", "size"), [("hsdp", 4), ("tp", 2), ("split", 2), ("pipeline", 2)])
+def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, joined, tmp_path, how, size):
     live = syncer(**SETTINGS, heartbeat_interval_s=0.5, heartbeat_timeout_s=3)
     job = joined(live, how, size)
     live.wait_merges("lyon.learner-0", 6, start=0)
@@ -137,8 +137,7 @@ def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, j
     assert len(state.objects("optimizer")) == size
     diloco.ctl(live.endpoint, "drain", "lyon.learner-0")
     held, copy = job.finish()[0]["sums"], ranked_copies(weights)[0]
-    assert {name: zlib.crc32(KeptWeights(copy).tensor(name)) for name in held} == held and len(held) == 6
-    assert len(copy.manifests) == parts
+    assert {name: zlib.crc32(MappedWeights(copy.path).tensor(name)) for name in held} == held and len(held) == 6
 
 
 def test_a_large_island_that_is_killed_continues_from_its_rounded_moments(syncer, joined, tmp_path):

@@ -12,12 +12,13 @@ from diloco._base import footprint
 from diloco._base.display.command import CommandError
 from diloco._base.footprint import Footprint
 from diloco._base.light import light
+from diloco._checkpoint.copies import ranked_copies
 from diloco._lab.bench.footprint import measure
 from diloco._launcher.clusters.pods import checked_requests, requests_of
 from diloco._launcher.core import retention
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state import room
-from diloco._launcher.state.site_copy import copies_in
+from diloco._launcher.state.site_copy import store_of
 from diloco.cli.export import run_export
 
 ROOT = Path(__file__).parents[3]
@@ -90,11 +91,12 @@ def test_a_finished_run_keeps_its_newest_weights_only(sample, tmp_path):
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_a_finished_site_keeps_one_copy_if_that_is_intact(is_damaged, tmp_path):
     options = options_for(shutil.copytree(ROOT / "tests/released/site-copy-1", tmp_path / "site"), join="there:1")
-    best, older = copies_in(options.directory)
+    best, older = ranked_copies(store := store_of(options.directory))
     if is_damaged:
         best.objects("weights")[0].file.write_bytes(b"other")
     room.drop_older_weights(options, STATUS)
-    assert copies_in(options.directory) == [best, older][: 1 + is_damaged]
+    kept = [copy.metadata["as_of"] for copy in ranked_copies(store)]
+    assert sorted(kept) == sorted(copy.metadata["as_of"] for copy in [best, older][: 1 + is_damaged])
 
 
 @pytest.mark.timeout(900)

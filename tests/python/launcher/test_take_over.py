@@ -12,6 +12,7 @@ import socket
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -22,7 +23,7 @@ from safetensors.torch import load_file
 import diloco
 from diloco._base.display.command import CommandError
 from diloco._base.light import light
-from diloco._checkpoint import kept_weights
+from diloco._checkpoint.copies import intact_copy, joined, ranked_copies
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
 from diloco._lab.testing import Host, connect
@@ -46,7 +47,7 @@ from diloco._launcher.sites import addresses, membership
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
 from diloco._launcher.state.roles import check_role, take_over_state, with_run_settings
-from diloco._launcher.state.site_copy import copies_in, record_of
+from diloco._launcher.state.site_copy import record_of, store_of
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 LISTEN = ("--listen", "127.0.0.1:0")
@@ -94,7 +95,7 @@ class Sites:
         until(lambda: len(events(self.home / host, "merge")) >= merges + syncs * fragments, self.logs)
 
     def copies(self, site):
-        return copies_in(RunDirectory(self.home / site))
+        return ranked_copies(store_of(RunDirectory(self.home / site)))
 
     def lose(self, site, launcher):
         launcher.send_signal(signal.SIGSTOP)
@@ -168,7 +169,7 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     assert [one.wait(200) for one in (new, *others)] == [0, 0, 0], sites.logs()
     assert len({(tmp_path / site / "model.safetensors").read_bytes() for site in ("lyon", "oslo", "paris")}) == 1
     assert (tmp_path / "oslo/logs/fetch.log").read_text().endswith("and downloaded 0\n")
-    assert len({copy.objects("weights")[0].file.stat().st_ino for copy in sites.copies("oslo")}) == 1
+    assert len(sites.copies("oslo")) == 1
     assert "exact" in sites.do("audit", "lyon", "oslo", "paris")
     again = sites.launch("lyon", *take_over)
     assert again.wait(200) == 0 and says(again, "has spent its budget already")
@@ -196,7 +197,7 @@ def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_l
     assert status["rule"]["peak_stride"] > 0  # No learner has connected, so it comes from the site's copy.
     edges = status["data"][0]["read"]
     assert abs(sum(edges[1::2]) - sum(edges[::2]) - status["run_tokens"]) <= 2 * 16 * 4
-    assert says(paris, f"has trained on {status['run_tokens']:,} tokens")
+    assert says(paris, f"has trained on {status['run_tokens']:,} samples")
     assert (status["settings"]["preset"], status["settings"]["max_tokens"]) == ("auto", "30000000")
     moved.send_signal(signal.SIGTERM)
     moved.wait()
@@ -344,7 +345,7 @@ def stored_site(out):
 
 def test_a_stored_site_is_taken_over_from_its_intact_copy_and_refused_without_one(tmp_path):
     def take_over(out, damaged):
-        for copy in copies_in(RunDirectory(stored_site(out)))[:damaged]:
+        for copy in ranked_copies(store_of(RunDirectory(stored_site(out))))[:damaged]:
             file = copy.objects("weights")[-1].file
             file.write_bytes(file.read_bytes()[:-1] + b"x")
         words = ["--learners", 1, "--max-tokens", 230, "--out", out, SUPPORT / "recovering_script.py"]
@@ -367,11 +368,33 @@ def test_a_busy_port_is_refused_before_the_keys_change(tmp_path):
     assert (options.keys / "site").exists()
 
 
-def test_a_copy_whose_parts_leave_a_gap_gives_no_model(tmp_path):
-    (sharded,) = (copy for copy in copies_in(RunDirectory(RELEASED / "site-copy-1")) if len(copy.manifests) == 2)
+@pytest.mark.parametrize("sample", ["site-copy-1", "site-copy-2"])
+def test_a_stored_copy_opens_as_a_state_directory_from_which_a_syncer_starts(sample, syncer, tmp_path):
+    store = store_of(RunDirectory(shutil.copytree(RELEASED / sample, tmp_path / "site")))
+    copy = intact_copy(store, pytest.fail)
+    assert not copy.names and run_diloco("export", copy.path, tmp_path / "m.safetensors").returncode == 0
+    assert (tmp_path / "m.safetensors").read_bytes() == (RELEASED / "site-copy-1/model.safetensors").read_bytes()
+    running = syncer(preset="auto", options=["--state-dir", str(copy.path)])
+    running.wait_line("has the weights of 4 fragments")
+    assert running.status()["run_tokens"] == 202
+
+
+def test_a_full_disk_is_no_reason_to_take_an_older_copy(tmp_path, monkeypatch):
+    store = store_of(RunDirectory(stored_site(tmp_path / "site")))
+    before = store.checkpoints()
+    monkeypatch.setattr(light, "store_copy", mock.Mock(side_effect=OSError("No space left on device")))
+    with pytest.raises(OSError, match="expected room"):
+        intact_copy(store, pytest.fail)
+    assert store.checkpoints() == before and not list(store.incomplete())
+
+
+def test_a_copy_whose_parts_leave_a_gap_is_not_joined(tmp_path):
+    store = store_of(RunDirectory(stored_site(tmp_path / "site")))
+    before = sorted(store.path.rglob("*"))
+    (sharded,) = (copy for copy in store.checkpoints() if len(copy.manifests) == 2)
     with pytest.raises(ValueError, match="do not cover"):
-        kept_weights.export(sharded._replace(manifests=sharded.manifests[:1]), tmp_path / "model")
-    assert not list(tmp_path.iterdir())
+        joined(sharded._replace(manifests=sharded.manifests[:1]))
+    assert sorted(store.path.rglob("*")) == before
 
 
 def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_path, monkeypatch):
@@ -388,7 +411,7 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
         take_over_state(options := addresses.as_first(options, "127.0.0.1:0", on_cluster=False), print)
         return with_run_settings(options)
 
-    for at in range(22):
+    for at in range(30):
         out, calls = stored_site(tmp_path / str(at)), itertools.count()
         with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
             for name in ("rename", "replace"):

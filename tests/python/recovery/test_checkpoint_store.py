@@ -17,10 +17,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from diloco._checkpoint import store as storing
+from diloco._checkpoint.copies import prune, ranked_copies
 from diloco._checkpoint.manifest import WEIGHTS
 from diloco._checkpoint.sources import weights_in
 from diloco._checkpoint.store import Store, Writer
-from diloco._checkpoint.weights import commit_copy, ranked_copies
 
 
 def ranks(store, incarnation="one"):
@@ -28,8 +28,10 @@ def ranks(store, incarnation="one"):
 
 
 def put(writers, sequence, **metadata):
+    metadata = {"timeline": "a", "versions": [[1, sequence]]} | metadata
     for rank, writer in enumerate(writers):
-        commit_copy(writer, sequence, [b"%d" % sequence, b" " * rank], {"timeline": "a", "versions": []} | metadata)
+        writer.commit(sequence, {WEIGHTS: [b"%d" % sequence, b" " * rank]}, metadata)
+        prune(writer.store)
 
 
 def contents(store):

@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from diloco._learner.recovery.plan import Live, Situation, StoredLearner, plan_restore
+from diloco._checkpoint import released
+from diloco._learner.recovery.plan import Live, Situation, StoredLearner, plan_restore, rank_sources
 
 DONORS, SCRIPT = Live.DONORS, Live.SCRIPT
 EXIT = StoredLearner("exit", "a", 100, [1, 20])
@@ -15,7 +16,7 @@ ORIGIN = SNAPSHOT._replace(is_current=True)
 SYNC = StoredLearner("sync", "a", 150, [2, 50], has_optimizer=False)  # It has taken the step of a slower donor.
 PEER = StoredLearner("peer", "b", 300, [2, 60])
 PAST = StoredLearner("from before a take-over", "a", 900, [7, 90], of_this_timeline=False)
-RELEASED = StoredLearner("released", "a", 250)
+RELEASED = StoredLearner("released", "a", 250, SNAPSHOT.version)
 ALONE, FAR = {"may_have_donors": False}, {"donors_are_far": True}
 
 
@@ -41,10 +42,28 @@ ALONE, FAR = {"may_have_donors": False}, {"donors_are_far": True}
         ([EXIT, SYNC], {"resumed_at": 120}, (DONORS, DONORS, [SYNC])),
         ([EXIT, SYNC], ALONE | {"resumed_at": 5}, (EXIT, EXIT, [SYNC, EXIT])),
         ([EXIT, SYNC], FAR | {"resumed_at": 120}, (DONORS, DONORS, [SYNC])),
+        ([EXIT], ALONE | {"loaded_at": 120}, (SCRIPT, SCRIPT, [EXIT])),
+        ([EXIT], ALONE | {"loaded_at": 5}, (EXIT, EXIT, [EXIT])),
+        ([CURRENT], {"loaded_at": 120}, (CURRENT, CURRENT, [CURRENT])),
     ],
 )
 def test_each_part_comes_from_its_best_source(stored, facts, plan):
     assert plan_restore(Situation("a", stored, **facts)) == plan_restore(Situation("a", stored[::-1], **facts)) == plan
+
+
+def test_all_sources_are_ranked_by_age():
+    stored = [EXIT, PEER, SYNC, SNAPSHOT, NAMED, CURRENT]
+    ranked = rank_sources(Situation("a", stored, resumed_at=120))
+    assert ranked == [CURRENT, DONORS, NAMED, SYNC, SNAPSHOT, PEER, SCRIPT, EXIT]
+
+
+def test_a_state_of_a_release_without_versions_is_dated_by_its_step():
+    assert released.with_versions([(250, ()), (200, [2, 40]), (300, [2, 60]), (5, ())]) == [
+        [2, 40],
+        [2, 40],
+        [2, 60],
+        [0, 0],
+    ]
 
 
 @given(

@@ -16,7 +16,7 @@ from torch import nn
 
 import diloco
 from diloco._base.light import light
-from diloco._checkpoint import kept_weights
+from diloco._checkpoint.copies import export_copy, ranked_copies
 from diloco._checkpoint.export.download import PIECE_ELEMENTS as PIECE
 from diloco._checkpoint.export.held import Held
 from diloco._checkpoint.export.model_file import ExportedTensor, ModelFile
@@ -98,11 +98,12 @@ def test_a_site_downloads_what_its_copy_lacks_and_both_give_the_same_model(serve
     address, expected = served
     reused, whole = fetched()
     assert reused == 0 and fetched() == [whole, 0]
-    copy = site_copy.copies_in(RunDirectory(tmp_path))[0]
-    kept_weights.export(copy, tmp_path / "kept")
+    copy = ranked_copies(site_copy.store_of(RunDirectory(tmp_path)))[0]
+    export_copy(copy, tmp_path / "kept")
     assert (tmp_path / "kept").read_bytes() == expected
-    with copy.objects("weights")[0].file.open("r+b") as file:
-        file.seek(whole // 3)
+    fragment = max(copy.path.glob("fragment-*"), key=lambda one: one.stat().st_size)
+    with fragment.open("r+b") as file:
+        file.seek(fragment.stat().st_size // 3)
         file.write(b"damage")
     assert 0 < fetched()[1] <= 4 * PIECE
 
@@ -110,7 +111,7 @@ def test_a_site_downloads_what_its_copy_lacks_and_both_give_the_same_model(serve
 def test_a_model_whose_copy_cannot_be_written_is_announced_and_outranks_the_older_copy(served, tmp_path):
     (site := RunDirectory(tmp_path / "site")).path.mkdir()
     assert fetch.main(str(site.path), served[0], "") == 0
-    (copy,) = site_copy.copies_in(site)
+    (copy,) = ranked_copies(site_copy.store_of(site))
     (site.path / "model.safetensors").touch()  # as `cp -r` may
     assert not site_copy.has_newer_model(site, copy)
 
@@ -118,7 +119,7 @@ def test_a_model_whose_copy_cannot_be_written_is_announced_and_outranks_the_olde
     done = run_python("-m", fetch.__name__, site.path, served[0], "")
     (said,) = Notices().warnings("fetch", done.stderr.splitlines(), 0.0)
     assert done.returncode == 0 and "[weights-not-kept]" in said and not draft.exists()
-    assert site_copy.copies_in(site) == [copy] and site_copy.has_newer_model(site, copy)
+    assert ranked_copies(site_copy.store_of(site)) == [copy] and site_copy.has_newer_model(site, copy)
 
 
 def test_a_forged_head_of_the_reused_file_gives_whole_pieces_or_none(tmp_path):

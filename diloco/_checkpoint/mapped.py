@@ -1,4 +1,4 @@
-"""Reads a joined site's copy of the global weights, without torch and one tensor at a time."""
+"""Reads a site's copy of the global weights one tensor at a time, without torch."""
 
 from __future__ import annotations
 
@@ -11,15 +11,42 @@ from numpy.typing import NDArray
 
 from diloco._base.light import light
 from diloco._base.safetensors import read_head
-from diloco._checkpoint.export.model_file import ExportedTensor, ModelFile
-from diloco._checkpoint.export.to_file import drafted
 from diloco._checkpoint.manifest import WEIGHTS, Checkpoint
 
 Values = NDArray[np.float32]
 
 
-class KeptWeights:
-    """Maps a copy's files, and so outlasts their removal. Raises ValueError or LookupError if they are damaged."""
+class MappedWeights:
+    """Maps a state directory that has one version of each fragment, and so outlasts its removal. It verifies nothing.
+
+    Raises OSError, ValueError or LookupError if the files are damaged.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        manifest, files = light.stored_objects(folder)
+        self.outline = (folder / manifest).read_text()
+        tensors, _, fragments = light.model_in(self.outline)
+        self.shapes = {name: shape for name, shape, *_ in tensors}
+        self._blocks: dict[str, dict[int, Values]] = {name: {} for name in self.shapes}
+        by_fragment = {int(file.split("-")[1]): folder / file for file in files}
+        for index, (_, blocks) in enumerate(fragments):
+            data, at = np.memmap(by_fragment[index], mode="r"), read_head(by_fragment[index])[1]
+            for name, first, numel in blocks:
+                self._blocks[name][first] = np.frombuffer(data, np.float32, numel, at)
+                at += 4 * numel
+
+    def tensor(self, name: str) -> Values:
+        """Returns a whole tensor, flat and as it travels."""
+        blocks = [values for _, values in sorted(self._blocks[name].items())]
+        return blocks[0] if len(blocks) == 1 else np.concatenate(blocks)
+
+
+class Parts:
+    """Reads a copy that is in parts, for the sole purpose of joining them. Raises ValueError or LookupError.
+
+    No rank of a sharded island has whole tensors, so each hands its part over in a file. Releases up to 0.5.0 left
+    every copy in such parts.
+    """
 
     def __init__(self, copy: Checkpoint) -> None:
         self._parts: dict[str, list[tuple[Values, list[list[int]] | None]]] = {}
@@ -40,15 +67,6 @@ class KeptWeights:
         if whole is None or np.isnan(whole).any():  # Global weights are finite.
             raise ValueError(f"the parts of this site's copy do not cover the tensor '{name}'")
         return whole.ravel()
-
-
-def export(copy: Checkpoint, file: Path) -> None:
-    """Writes the file that `diloco export` would have got from the syncer."""
-    tensors, fixed, _ = light.model_in(copy.metadata["outline"])
-    model, kept = ModelFile([ExportedTensor(*one) for one in tensors], fixed), KeptWeights(copy)
-    with drafted(model, file, copy.path.parents[1]) as draft:
-        for name in model.specs:
-            draft.write_f32(name, 0, kept.tensor(name).tobytes())
 
 
 def _mapped(file: Path) -> Iterator[tuple[str, Values]]:
