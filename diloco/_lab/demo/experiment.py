@@ -1,276 +1,218 @@
-"""One run from start to end: training with a kill and a return, the audit, the two baselines, the paired run."""
+"""One run from start to end: a launch with a kill and a return, the audit, the two baselines, and the paired run."""
 
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any
 
-import diloco
 from diloco._base.display.command import CommandError, handling
-from diloco._lab.demo.cluster import ONE_THREAD, DemoCluster, last_words
-from diloco._lab.demo.evaluate import CurveThread, Evaluator, Place, weight_files
-from diloco._lab.demo.plan import REFERENCE, SLOWDOWN, VICTIM
-from diloco._lab.demo.record import DemoRecord, KillRecord, LossPoint, Paired
-from diloco._lab.demo.table import DemoPhase, DemoScreen
-from diloco._lab.demo.watch import StatusPoller, Watcher
-from diloco._lab.testing import ForkServer, Process, ProcessError
+from diloco._checkpoint.atomic import replace_text
+from diloco._lab.demo.evaluate import evaluate
+from diloco._lab.demo.plan import PRESET, REFERENCE, SLOWDOWN, VICTIM, DemoFolder, DemoOptions, data_stream
+from diloco._lab.demo.record import DataParallelConfig, DemoRecord, KillRecord, Paired
+from diloco._lab.demo.watch import Watcher
+from diloco._lab.testing import Process, ProcessError
+from diloco._lab.testing.child import child_environment
+from diloco._lab.testing.processes import start_syncer
 from diloco._lab.workload.tail import Tail
 
-POLL_S = 0.1
-CLOSE_PATIENCE_S = 30.0
-STEP_PATIENCE_S = 60.0
+POLL_S, LINE_EVERY_S = 0.1, 10.0
+CLOSE_PATIENCE_S = 120.0
 MERGE_PATIENCE_S = 120.0  # includes the start of an interpreter that imports torch
 PACE_STEPS = 8  # the speed of the slower learners follows the mean of so many steps of the fastest
 PAIRS, QUICK_PAIRS = 60, 30
-BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both baselines over that of the training
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
+DILOCO = [sys.executable, "-m", "diloco"]
+LAUNCH = ["--learners", str(len(SLOWDOWN)), "--gpus", "0", "--preset", PRESET, "--hang-s", "60", "--stop-s", "10"]
 
 
-def run_experiment(
-    seed: int, steps: int, quick: bool, folder: Path, screen: DemoScreen, all_baselines: bool = True
-) -> DemoRecord:
+def run_experiment(options: DemoOptions, path: Path, all_baselines: bool = True) -> DemoRecord:
     """Makes one run, and returns its record. Whatever happens, no child is alive afterwards.
 
-    Without `whole`, the data-parallel baseline and the paired run are left out.
+    Without `all_baselines`, the data-parallel baseline and the paired run are left out.
     """
-    if (folder / "events.jsonl").exists():  # its steps and rounds would be read as this run's
-        raise CommandError(f"--keep: {folder} has the files of an earlier run; name a new directory")
-    with ForkServer(env=ONE_THREAD) as forks:
-        experiment = DemoExperiment(seed, steps, quick, folder, screen, forks)
-        try:
-            return experiment.run(all_baselines)
-        finally:
-            # A second signal must not cut this short.
-            with handling(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM):
-                experiment.cluster.end_all()
-                for thread in experiment.threads:
-                    thread.stop()
+    folder, record = DemoFolder(path.resolve()), DemoRecord(options.seed, options.step_count(), reference=REFERENCE)
+    if folder.run.exists():  # The launch would continue that run.
+        raise CommandError(f"--keep: {path} has the files of an earlier run; name a new directory")
+    watcher = Watcher(record, folder)
+    with _launched(folder, options) as launch:
+        _Training(folder, watcher, launch).run()
+    record.audit = _audit(folder)
+    _train_baselines(folder, record, all_baselines)
+    if all_baselines:
+        record.paired = _paired(folder, QUICK_PAIRS if options.quick else PAIRS, options.seed)
+    evaluate(folder, record, watcher.origin)
+    record.wall_s = watcher.now()
+    return record
 
 
-@dataclass
-class Baseline:
-    """A running baseline and how far it is."""
+@contextmanager
+def _launched(folder: DemoFolder, options: DemoOptions) -> Iterator[subprocess.Popen[bytes]]:
+    """Runs `diloco launch` on the demo's own output. It gets none of the user's settings, and dies with the demo."""
+    script = ["-m", "diloco._lab.demo.learner_process", str(folder.path), "{learner_dir}", str(options.seed)]
+    command = ["setpriv", "--pdeathsig", "KILL", "--", *DILOCO, "launch", *LAUNCH, "--out", str(folder.run), *script]
+    env = child_environment(ONE_THREAD | ({"TERM": "dumb"} if options.plain else {}))
+    launch = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, start_new_session=True)
+    try:
+        yield launch
+    finally:
+        with handling(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM):  # A second signal must not cut this short.
+            launch.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                launch.wait(CLOSE_PATIENCE_S)
+            launch.kill()
+            launch.wait()
 
-    name: str
-    child: Process
-    progress: Tail
-    curve: CurveThread
-    steps: int = 0
-    tokens: int = 0
 
-    def poll(self) -> None:
-        for line in self.progress.read():
-            if line["event"] == "step":
-                self.steps, self.tokens = line["step"], line["tokens"]
+class _Training:
+    """Kills a learner of the launch, lets it return, and tells all when to end. The launcher does the rest."""
 
+    def __init__(self, folder: DemoFolder, watcher: Watcher, launch: subprocess.Popen[bytes]) -> None:
+        self._folder, self._watcher, self._record, self._launch = folder, watcher, watcher.record, launch
 
-class DemoExperiment:
-    def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: DemoScreen, forks: ForkServer) -> None:
-        self.quick = quick
-        self.screen = screen
-        self.record = DemoRecord(seed=seed, steps=steps, reference=REFERENCE)
-        self.cluster = DemoCluster(folder, seed, forks)
-        self.watcher = Watcher(self.record, self.cluster.events)
-        self.threads: list[StatusPoller | CurveThread] = []
-
-    def start_curve(self, folder: Path, curve: list[LossPoint], place: Place) -> CurveThread:
-        thread = CurveThread(folder, curve, place)
-        thread.start()
-        self.threads.append(thread)
-        return thread
-
-    def run(self, all_baselines: bool) -> DemoRecord:
-
-        record = self.record
-        syncer, self.cluster.endpoint = self.cluster.start_syncer("syncer", "--event-log", str(self.cluster.events))
-        self.watcher.syncer_is_up_for(diloco.status(self.cluster.endpoint, timeout_s=10.0)["uptime_s"])
-        poller = StatusPoller(self.cluster.endpoint)
-        poller.start()
-        self.threads.append(poller)
-        curve = self.start_curve(self.cluster.weights, record.losses.curve, self.place)
-        self.train(poller)
-        poller.stop()
-        self.finish_syncer(syncer)
-        curve.finish()
-        self.audit()
-        self.baselines(all_baselines)
-        if all_baselines:
-            self.paired()
-        self.final_losses()
-        record.wall_s = self.watcher.now()
-        return record
-
-    def place_baseline(self, point: LossPoint) -> LossPoint:
-        return replace(point, t=point.t - self.watcher.origin)
-
-    def place(self, point: LossPoint) -> LossPoint:
-        """Dates a copy of the global weights by the run's time and by the tokens of all learners then."""
-        at = point.t - self.watcher.origin
-        return replace(point, t=at, tokens=self.record.tokens(until=at))
-
-    def reference_steps(self) -> int:
-        return len(self.record.steps_of(REFERENCE))
-
-    def train(self, poller: StatusPoller) -> None:
-        for name in sorted(SLOWDOWN):
-            self.watcher.follow(*self.cluster.start_learner(name, 0, self.watcher.now()))
-        self.until("training", self.record.steps // 3, poller)
-        self.kill(VICTIM)
-        self.until("training, one learner killed", self.record.steps // 2, poller)
-        restarted = self.cluster.start_learner(VICTIM, 1, self.watcher.now())
-        self.watcher.follow(*restarted)
-        self.screen.say(f"{VICTIM} is started again (pid {restarted[0].pid})")
-        self.until("training, all back", self.record.steps, poller)
-        self.cluster.stop_file.touch()
-        self.record.trained_s = self.watcher.now()
+    def run(self) -> None:
+        record, now = self._record, self._watcher.now
+        self._train(record.steps // 3, set(SLOWDOWN))
+        victim = record.processes_of(VICTIM)[0]
+        os.kill(victim.pid, signal.SIGKILL)
+        victim.ended_s = now()
+        record.kill = kill = KillRecord(VICTIM, victim.pid, int(signal.SIGKILL), victim.ended_s, victim.ended_s)
+        self._train(record.steps // 2, SLOWDOWN.keys() - {VICTIM})
+        self._folder.may_return.touch()
+        self._train(record.steps, set(SLOWDOWN))
+        record.status, record.trained_s = json.loads(_output(*DILOCO, "status", self._folder.run, "--json", "-")), now()
+        self._folder.stop.touch()
         deadline = time.monotonic() + CLOSE_PATIENCE_S
-        while not self.cluster.ended(self.record.processes):
-            if time.monotonic() > deadline:
-                raise ProcessError(f"a learner did not end within {CLOSE_PATIENCE_S:.0f} s of being asked to")
-            time.sleep(POLL_S)
-        self.watcher.poll()
-        self.cluster.check_alive(self.record.processes)
-        self.complete_kill()
+        self._watch(lambda: self._launch.poll() == 0 or time.monotonic() > deadline)
+        back = record.processes_of(VICTIM)[-1]
+        if self._launch.returncode is None:
+            raise ProcessError(f"the launch did not end within {CLOSE_PATIENCE_S:.0f} s of the end of training")
+        if back is victim or back.joined_s is None:
+            raise ProcessError(f"{VICTIM} has not joined again")
+        again = min((one.t for one in record.rounds_with(back.incarnation)), default=None)
+        record.kill = replace(kill, back_at_s=back.joined_s, back_incarnation=back.incarnation, merged_again_at_s=again)
 
-    def until(self, text: str, steps: int, poller: StatusPoller) -> None:
-        """Watches until the reference learner has made `steps` steps, and then until all who run have been merged into
-        every fragment since the call. How long that takes depends on the machine. If it never comes, a check fails."""
-        began, record = self.watcher.now(), self.record
-        self.watch(text, poller, lambda: self.reference_steps() >= steps)
-        running = [process for process in record.processes if process.ended_s is None]
+    def _train(self, steps: int, learners: set[str]) -> None:
+        """Waits for the reference learner's step, and then until these learners are merged into every fragment anew.
+
+        How long that takes depends on the machine. If it never comes, a check fails.
+        """
+        began, record = self._watcher.now(), self._record
+        self._watch(lambda: len(record.steps_of(REFERENCE)) >= steps and set(record.learners()) >= learners)
         deadline = time.monotonic() + MERGE_PATIENCE_S
 
-        def all_merged() -> bool:
-            return all(record.fragments_with(process, began) == record.fragments for process in running)
+        def is_merged(name: str) -> bool:
+            last = record.processes_of(name)[-1]
+            return last.ended_s is None and record.fragments_with(last, began) == record.fragments
 
-        self.watch(text, poller, lambda: all_merged() or time.monotonic() > deadline)
+        self._watch(lambda: all(map(is_merged, learners)) or time.monotonic() > deadline)
 
-    def watch(self, text: str, poller: StatusPoller, done: Callable[[], bool]) -> None:
-        seen, since = self.reference_steps(), time.monotonic()
-        while not done():
-            self.cluster.check_alive(self.record.processes)
-            if self.reference_steps() > seen:
-                seen, since = self.reference_steps(), time.monotonic()
-            elif time.monotonic() - since > STEP_PATIENCE_S:
-                raise ProcessError(f"{REFERENCE} made no step for {STEP_PATIENCE_S:.0f} s after step {seen}")
-            self.watcher.poll()
-            self.tell_pace()
-            self.record.status = poller.latest
-            self.screen.show_run(self.record, DemoPhase(text, self.reference_steps(), self.record.steps, self.rest_s()))
+    def _watch(self, done: Callable[[], bool]) -> None:
+        record, is_done = self._record, False
+        while not is_done:
             time.sleep(POLL_S)
+            code, is_done = self._launch.poll(), done()
+            self._watcher.poll()
+            for name in record.learners():
+                if len(record.processes_of(name)) > 1 + (name == VICTIM and record.kill is not None):
+                    lines = (self._folder.run / "logs" / f"{name}.log").read_text(errors="replace").splitlines()
+                    raise ProcessError("\n".join([f"{name} has failed, and its log ends with:", *lines[-40:]]))
+            if code is not None and not is_done:
+                raise ProcessError(f"diloco launch has ended with {code}")
+            if recent := record.steps_of(REFERENCE)[-PACE_STEPS:]:
+                replace_text(self._folder.pace, repr(sum(one.busy_s for one in recent) / len(recent)), durable=False)
 
-    def tell_pace(self) -> None:
-        recent = self.record.processes_of(REFERENCE)[0].steps[-PACE_STEPS:]
-        if recent:
-            self.cluster.tell_pace(sum(step.busy_s for step in recent) / len(recent))
 
-    def rest_s(self) -> float | None:
-        """Estimates the seconds until the whole demo ends."""
-        done = self.record.processes_of(REFERENCE)[0].steps
-        if len(done) < 8:
-            return None
-        pace = (done[-1].t - done[0].t) / (len(done) - 1)
-        return pace * max(0, self.record.steps - len(done)) + BASELINES_SHARE * pace * self.record.steps
+def _output(*command: object, statuses: tuple[int, ...] = (0,)) -> str:
+    words = list(map(str, command))
+    done = subprocess.run(words, env=child_environment(), capture_output=True, text=True, check=False)
+    if done.returncode not in statuses:
+        raise ProcessError(f"`{' '.join(words)}` has ended with {done.returncode}: {done.stderr.strip()}")
+    return done.stdout
 
-    def kill(self, name: str) -> None:
-        process = self.record.processes_of(name)[-1]
-        at = self.watcher.now()
-        status = self.cluster.kill(process)
-        process.ended_s, process.state = at, "killed"
-        self.record.kill = KillRecord(name, process.pid, int(signal.SIGKILL), status, at, at)
-        self.screen.say(f"{name} (pid {process.pid}) is killed with SIGKILL after {at:.0f} s")
 
-    def complete_kill(self) -> None:
-        kill = self.record.kill
-        process = self.record.processes_of(VICTIM)[-1]
-        if kill is None or process.joined_s is None:
-            raise ProcessError(f"{VICTIM} was started again but never joined")
-        again = min((one.t for one in self.record.rounds_with(process.incarnation)), default=None)
-        self.record.kill = replace(
-            kill, back_at_s=process.joined_s, back_incarnation=process.incarnation, merged_again_at_s=again
-        )
+def _audit(folder: DemoFolder) -> dict[str, Any]:
+    """Runs the audit script in a process of its own, which imports nothing of the package."""
+    script, out = Path(__file__).resolve().parents[2] / "audit.py", folder.path / "audit.json"
+    options = "--ledger-dir", folder.run / "ledgers", "--json", out
+    said = _output(sys.executable, "-I", script, folder.events, *options, statuses=(0, 1))
+    if not out.exists():
+        raise ProcessError(f"the audit has left no report: {said}")
+    return dict(json.loads(out.read_text()))
 
-    def finish_syncer(self, syncer: Process) -> None:
-        """Takes a last status and stops the syncer, which completes its event log."""
 
-        self.record.status = diloco.status(self.cluster.endpoint, timeout_s=10.0)
-        syncer.terminate()
-        code = syncer.wait(CLOSE_PATIENCE_S)
-        if code != 0:
-            raise ProcessError(f"the syncer ended with {code}:\n{last_words(syncer)}")
-        self.watcher.poll()
+def _start(folder: DemoFolder, name: str, module: str, *arguments: object) -> Process:
+    command = [sys.executable, "-m", f"diloco._lab.demo.{module}", *map(str, arguments)]
+    return Process(command, name=name, env=ONE_THREAD, stderr_copy=folder.path / f"{name}.log")
 
-    def audit(self) -> None:
-        """Runs the audit script in a process of its own, which imports nothing of the package."""
-        script = Path(__file__).resolve().parents[2] / "audit.py"
-        out = self.cluster.folder / "audit.json"
-        command = [sys.executable, "-I", str(script), str(self.cluster.events)]
-        command += ["--ledger-dir", str(self.cluster.ledgers), "--json", str(out)]
-        run = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-        if run.returncode not in (0, 1) or not out.exists():
-            raise ProcessError(f"the audit did not run: {run.stderr.strip()}")
-        self.record.audit = json.loads(out.read_text())
-        if (run.returncode == 0) != self.record.audit["ok"]:
-            raise ProcessError(f"the audit's exit status {run.returncode} contradicts its report")
 
-    def baselines(self, data_parallel: bool) -> None:
-        """Runs one learner alone beside data-parallel training, each for as many steps as the fastest made."""
-        record, cluster, steps = self.record, self.cluster, self.reference_steps()
-        child, progress = cluster.start_alone(steps)
-        curve = self.start_curve(cluster.alone_weights, record.losses.alone_curve, self.place_baseline)
-        alone = Baseline("one learner alone", child, Tail(progress), curve)
-        if data_parallel:
-            child, progress = cluster.start_data_parallel(record.batch_order(), steps)
-            points = record.losses.data_parallel_curve
-            curve = self.start_curve(cluster.data_parallel_weights, points, self.place_baseline)
-            together = Baseline("data-parallel on the same tokens", child, Tail(progress), curve)
-            self.wait_for([alone, together], steps)
-            record.data_parallel_steps, record.data_parallel_tokens = together.steps, together.tokens
-        else:
-            self.wait_for([alone], steps)
-        record.alone_steps = alone.steps
+def _has_ended(child: Process) -> bool:
+    if (code := child.returncode) not in (None, 0):
+        raise ProcessError(f"{child.name} has failed:\n{child.tail()}")
+    return code == 0
 
-    def wait_for(self, baselines: list[Baseline], steps: int) -> None:
-        text, began = "baselines: " + ", ".join(one.name for one in baselines), time.monotonic()
-        while running := [one for one in baselines if not self.has_ended(one.child, f'the baseline "{one.name}"')]:
-            for one in running:
-                one.poll()
-            done = min(one.steps for one in running)
-            rest = (time.monotonic() - began) / done * (steps - done) if done else None
-            self.screen.show_run(self.record, DemoPhase(text, done, steps, rest))
+
+def data_parallel_config(folder: DemoFolder, record: DemoRecord) -> DataParallelConfig:
+    """Describes the baseline on the batches that the learners have processed."""
+    return DataParallelConfig(
+        [
+            data_stream(record.seed, one.learner, record.processes_of(one.learner).index(one))
+            for one in record.processes
+        ],
+        record.batch_order(),
+        len(record.steps_of(REFERENCE)),
+        record.seed,
+        str(folder.progress("data-parallel")),
+        str(folder.weights("data-parallel")),
+    )
+
+
+def _train_baselines(folder: DemoFolder, record: DemoRecord, with_data_parallel: bool) -> None:
+    """Runs one learner alone beside data-parallel training, each for as many steps as the fastest learner made."""
+    steps, names = len(record.steps_of(REFERENCE)), ["alone", "data-parallel"][: 1 + with_data_parallel]
+    tails, last = {name: Tail(folder.progress(name)) for name in names}, {name: (0, 0) for name in names}
+    with ExitStack() as stack:
+        children = [
+            stack.enter_context(_start(folder, "alone", "learner_process", folder.path, "alone", record.seed, steps))
+        ]
+        if with_data_parallel:
+            (file := folder.path / "data-parallel.json").write_text(
+                json.dumps(asdict(data_parallel_config(folder, record)))
+            )
+            children.append(stack.enter_context(_start(folder, "data-parallel", "data_parallel", file)))
+        line_at, have_ended = 0.0, False
+        while not have_ended:
             time.sleep(POLL_S)
-        for one in baselines:
-            one.poll()
-            one.curve.finish()
+            have_ended = sum(map(_has_ended, children)) == len(children)
+            for name, tail in tails.items():
+                for line in tail.read():
+                    last[name] = (line["step"], line["tokens"]) if line["event"] == "step" else last[name]
+            if time.monotonic() >= line_at:
+                line_at = time.monotonic() + LINE_EVERY_S
+                print(
+                    "baselines: " + ", ".join(f"{name} at step {last[name][0]} of {steps}" for name in names),
+                    flush=True,
+                )
+    record.alone_steps = last["alone"][0]
+    record.data_parallel_steps, record.data_parallel_tokens = last.get("data-parallel", (0, 0))
 
-    def paired(self) -> None:
-        """Times the paired steps with a free core, as a training machine has one for the network threads."""
-        pairs = QUICK_PAIRS if self.quick else PAIRS
-        child, out = self.cluster.start_paired(pairs)
-        while not self.has_ended(child, "the paired run"):
-            self.screen.show_run(self.record, DemoPhase(f"wrapped and bare steps in turn, {pairs} pairs", 0, 0))
+
+def _paired(folder: DemoFolder, pairs: int, seed: int) -> Paired:
+    """Times the paired steps with a syncer of their own, whose heartbeat timeout must not free a step that waits."""
+    print(f"timing {pairs} pairs of a wrapped and a bare step", flush=True)
+    settings, out = {"bind": "127.0.0.1:0", "preset": PRESET}, folder.path / "paired.json"
+    syncer, endpoint = start_syncer(settings, "--heartbeat-timeout-s", "3600", name="syncer", env=ONE_THREAD)
+    with syncer, _start(folder, "paired", "paired", endpoint, syncer.pid, pairs, seed, out) as child:
+        while not _has_ended(child):
             time.sleep(POLL_S)
-        values = json.loads(out.read_text())
-        self.record.paired = Paired(free_steps=values.pop("free_steps"), **{k: tuple(v) for k, v in values.items()})
-
-    def has_ended(self, child: Process, what: str) -> bool:
-        if (code := child.returncode) not in (None, 0):
-            raise ProcessError(f"{what} failed:\n{last_words(child)}")
-        return code == 0
-
-    def final_losses(self) -> None:
-        """Evaluates the first and last global weights, and each baseline's last, on the large held-out set."""
-        evaluator = Evaluator()
-        ours, alone = weight_files(self.cluster.weights), weight_files(self.cluster.alone_weights)
-        losses = self.record.losses
-        losses.start, losses.end, losses.alone = (
-            evaluator.evaluate(path, final=True).loss for path in (ours[0], ours[-1], alone[-1])
-        )
-        if self.record.data_parallel_steps:
-            last = weight_files(self.cluster.data_parallel_weights)[-1]
-            losses.data_parallel = evaluator.evaluate(last, final=True).loss
+    values = json.loads(out.read_text())
+    return Paired(free_steps=values.pop("free_steps"), **{name: tuple(times) for name, times in values.items()})

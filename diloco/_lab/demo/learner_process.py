@@ -1,7 +1,7 @@
-"""One learner of the demo: a plain training loop. `python -m diloco._lab.demo.learner_process CONFIG.json`
+"""The demo's script, which is a plain training loop. Its arguments are FOLDER LEARNER_DIR SEED [STEPS].
 
-With a syncer it is wrapped in DiLoCoOptimizer; without one it is the single learner that `better_than_alone` compares
-with: the same loop, seed, data and thread count.
+Under `diloco launch` it wraps its optimizer. With STEPS it is the single learner that `better_than_alone` compares
+with, and has the loop, seed, data and thread count of the reference learner.
 """
 
 from __future__ import annotations
@@ -17,53 +17,59 @@ import torch
 
 import diloco
 from diloco._checkpoint.atomic import replacing
-from diloco._lab.demo.plan import LEARNING_RATE, SLOWDOWN, WEIGHTS_EVERY
-from diloco._lab.demo.record import LearnerConfig
+from diloco._lab.demo.plan import LEARNING_RATE, REFERENCE, SLOWDOWN, WEIGHTS_EVERY, DemoFolder, data_stream
 from diloco._lab.workload import data
 from diloco._lab.workload.model import BATCH, CONTEXT, ByteModel, loss_of
+from diloco._lab.workload.tail import Tail
 from diloco._lab.workload.timed import TimedAdamW, step_optimizer
 
 
 class ProgressFile:
     """Writes one JSON line per event, flushed at once; the parent tails it. `t` is the machine's monotonic clock."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: Path | str) -> None:
         self._file = Path(path).open("a", buffering=1, encoding="utf-8")  # noqa: SIM115 (open for the process' life)
 
     def write(self, kind: str, **values: Any) -> None:
         self._file.write(json.dumps({"event": kind, "t": time.monotonic(), **values}) + "\n")
 
 
-def save_weights(weights: dict[str, Any], folder: str, step: int, tokens: int) -> None:
+def save_weights(weights: dict[str, Any], folder: Path | str, step: int, tokens: int) -> None:
     """Saves the weights atomically, so that the reader never sees half a file."""
+    Path(folder).mkdir(exist_ok=True)
     with replacing(Path(folder) / f"{step:08d}.pt", durable=False) as draft:
         torch.save({"step": step, "tokens": tokens, "t": time.monotonic(), "weights": weights}, draft)
 
 
-def train(config: LearnerConfig) -> None:
-
+def train(folder: DemoFolder, name: str, seed: int, steps_alone: int = 0) -> None:
     torch.set_num_threads(1)
-    progress = ProgressFile(config.progress)
-    text = data.load_part(config.shard, len(SLOWDOWN))
-    batches = data.batches(text, config.data_seed, BATCH, CONTEXT)
-    model = ByteModel(config.model_seed)
+    restarts = sum(line["event"] == "started" for line in Tail(folder.progress(name)).read())
+    progress, learner = ProgressFile(folder.progress(name)), REFERENCE if steps_alone else name
+    progress.write("started", pid=os.getpid())
+    part, data_seed = data_stream(seed, learner, restarts)
+    batches = data.batches(data.load_part(part, len(SLOWDOWN)), data_seed, BATCH, CONTEXT)
+    model = ByteModel(seed)
+    torch.optim.AdamW(model.parameters())  # Only then does AdamW.step run hooks, which scale the inner step.
     inner = TimedAdamW(model.parameters(), lr=LEARNING_RATE)
     opt: Any = inner
-    if config.syncer:
-        opt = diloco.DiLoCoOptimizer(
-            inner, model, syncer=config.syncer, learner_id=config.learner, ledger_dir=config.ledger_dir
-        )
-    progress.write("joined", pid=os.getpid(), state=state_of(opt))
+    while restarts and not folder.may_return.exists():
+        time.sleep(0.1)
+    if not steps_alone:
+        opt = diloco.DiLoCoOptimizer(inner, model)
+        opt.recover()
+    progress.write("joined")
 
-    def weights() -> dict[str, Any]:
-        copies = opt.learner.anchor_state_dict() if config.syncer else model.state_dict()
-        return {name: tensor.detach().clone() for name, tensor in copies.items()}
+    def keep_weights() -> None:
+        if learner == REFERENCE:
+            weights = model.state_dict() if steps_alone else opt.learner.anchor_state_dict()
+            save_weights(
+                {key: one.detach().clone() for key, one in weights.items()}, folder.weights(name), step, tokens
+            )
 
     step = tokens = 0
-    if config.weights:
-        save_weights(weights(), config.weights, step, tokens)
+    keep_weights()
     ended = time.perf_counter()
-    while not os.path.exists(config.stop) and (not config.max_steps or step < config.max_steps):
+    while step < steps_alone if steps_alone else not folder.stop.exists():
         start = time.perf_counter()
         inputs, targets = next(batches)
         loss = loss_of(model, inputs, targets)
@@ -76,32 +82,26 @@ def train(config: LearnerConfig) -> None:
         progress.write(
             "step", step=step, tokens=tokens, loss=loss.item(), busy_s=busy, inside_s=inside, gap_s=now - ended
         )
-        if config.slowdown > 1:
-            time.sleep(max(0.0, config.slowdown * full_speed(config, busy) - busy))
-        if config.weights and step % WEIGHTS_EVERY == 0:
-            save_weights(weights(), config.weights, step, tokens)
-        if step % 16 == 1:
-            progress.write("state", state=state_of(opt))
+        if not steps_alone:
+            opt.report_loss(loss)
+        if SLOWDOWN[learner] > 1:
+            time.sleep(max(0.0, SLOWDOWN[learner] * full_speed(folder, busy) - busy))
+        if step % WEIGHTS_EVERY == 0:
+            keep_weights()
         ended = time.perf_counter()  # gaps leave out the deliberate sleep and the demo's own copies
-    if config.weights:
-        save_weights(weights(), config.weights, step, tokens)
-    if config.syncer:
-        opt.close()
+    keep_weights()
+    if not steps_alone:
+        opt.close(finish=True)
     progress.write("closed")
 
 
-def full_speed(config: LearnerConfig, busy: float) -> float:
-    """Returns the seconds of a step at full speed, or this learner's own until the parent has told them."""
+def full_speed(folder: DemoFolder, busy: float) -> float:
+    """Returns the seconds of a step at full speed, or this learner's own until the demo has told them."""
     try:
-        return float(Path(config.pace).read_text())
+        return float(folder.pace.read_text())
     except (OSError, ValueError):
         return busy
 
 
-def state_of(opt: Any) -> str:
-    stats = getattr(opt, "stats", None)
-    return str(stats()["state"]) if stats else "alone"
-
-
 if __name__ == "__main__":
-    train(LearnerConfig(**json.loads(Path(sys.argv[1]).read_text())))
+    train(DemoFolder(Path(sys.argv[1])), Path(sys.argv[2]).name, *map(int, sys.argv[3:]))

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import statistics
-from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from diloco._lab.demo import report
 from diloco._lab.demo.experiment import run_experiment
 from diloco._lab.demo.plan import DemoOptions
-from diloco._lab.demo.table import DemoScreen
 from diloco._tools.report import common, finite, write_json
 
 LEAST_RATIO = 3.0
@@ -22,8 +21,7 @@ def measure_margin(options: DemoOptions, folder: Path) -> int:
     for seed in range(options.seed, options.seed + options.margin_seeds):
         place = folder / f"seed-{seed}"
         place.mkdir(parents=True, exist_ok=True)
-        with closing(DemoScreen(options.plain)) as screen:
-            record = run_experiment(seed, options.step_count(), options.quick, place, screen, all_baselines=False)
+        record = run_experiment(replace(options, seed=seed), place, all_baselines=False)
         losses = record.losses
         results.append({"seed": seed, "end": losses.end, "alone": losses.alone, "margin": losses.alone - losses.end})
         print(f"seed {seed}: global {losses.end:.4f}, alone {losses.alone:.4f}, margin {losses.alone - losses.end:.4f}")

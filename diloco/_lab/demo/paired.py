@@ -1,8 +1,8 @@
 """The paired run: the same step with and without DiLoCo, in turn, in one process.
 
-`python -m diloco._lab.demo.paired CONFIG.json`
+`python -m diloco._lab.demo.paired SYNCER SYNCER_PID PAIRS SEED OUT`
 
-Then the syncer is stopped, and the wrapped optimizer must go on without it. The result goes to `out` as JSON.
+Then the syncer is stopped, and the wrapped optimizer must go on without it. The result goes to OUT as JSON.
 """
 
 from __future__ import annotations
@@ -67,6 +67,4 @@ def measure(syncer: str, syncer_pid: int, pairs: int, seed: int) -> dict[str, An
 
 
 if __name__ == "__main__":
-    config = json.loads(Path(sys.argv[1]).read_text())
-    out = Path(config.pop("out"))
-    out.write_text(json.dumps(measure(**config)))
+    Path(sys.argv[5]).write_text(json.dumps(measure(sys.argv[1], *map(int, sys.argv[2:5]))))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 
 SLOWDOWN = {"learner-0": 1.0, "learner-1": 1.0, "learner-2": 1.5, "learner-3": 3.0}
 REFERENCE = "learner-0"  # full speed, never killed: its steps are the clock of the run
@@ -18,6 +19,30 @@ QUICK_STEPS = 384
 LEAST_STEPS = 144  # fewer leave no time to come back and be merged
 FREE_STEPS = 48  # that a learner must make while its syncer is stopped: three syncs of the preset
 WEIGHTS_EVERY = 48  # steps between two points of the loss curve
+
+
+def data_stream(seed: int, learner: str, restarts: int) -> tuple[int, int]:
+    """Returns a process's part of the text and its seed. After a restart, the learner continues with other data."""
+    number = sorted(SLOWDOWN).index(learner)
+    return number, 1000 * (10 * seed + number) + restarts
+
+
+class DemoFolder:
+    """The files of one run. Those that its script reads are written by the demo."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.run = path, path / "run"  # the latter is the launch's --out
+        self.events = self.run / "events.jsonl"
+        self.pace = path / "pace"  # the seconds of a step at full speed
+        self.may_return = path / "may-return"  # A restarted learner waits for it, so that its absence shows.
+        self.stop = path / "stop"
+
+    def progress(self, name: str) -> Path:
+        """Returns the file in which all processes of a learner or a baseline write a JSON line for each event."""
+        return self.path / f"{name}.progress"
+
+    def weights(self, name: str) -> Path:
+        return self.path / f"weights-{name}"
 
 
 @dataclass(frozen=True)

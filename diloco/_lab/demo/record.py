@@ -1,6 +1,6 @@
 """Plain data of one demo run: what `run` collects and what `checks`, `report` and `picture` read.
 
-Times `t` are seconds since the start of the run (the parent's monotonic clock), except in LearnerConfig.
+Times `t` are seconds since the start of the run (the parent's monotonic clock).
 """
 
 from __future__ import annotations
@@ -8,24 +8,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from typing import Any
-
-
-@dataclass(frozen=True)
-class LearnerConfig:
-    """Tells a learner process what to do, as JSON. Without `syncer` it trains alone."""
-
-    learner: str
-    shard: int
-    model_seed: int  # the same in all processes of a run
-    data_seed: int  # another one after a restart, so that the learner continues with other data
-    slowdown: float  # 1.0 = full speed; else the process sleeps until a step has taken so many times `pace`
-    progress: str  # file: one JSON line a step
-    pace: str  # file: seconds a step takes at full speed, kept up to date by the parent
-    stop: str  # the process ends after the step at which this file exists
-    max_steps: int = 0  # 0 = until `stop`
-    syncer: str = ""
-    ledger_dir: str = ""
-    weights: str = ""  # folder for copies of the global weights (alone: its own), "" = none
 
 
 @dataclass(frozen=True)
@@ -61,10 +43,8 @@ class ProcessRecord:
     pid: int
     started_s: float
     slowdown: float
-    state: str = "starting"
     joined_s: float | None = None
     ended_s: float | None = None
-    returncode: int | None = None
     incarnation: str = ""
     steps: list[Step] = field(default_factory=list)
 
@@ -94,7 +74,6 @@ class KillRecord:
     learner: str
     pid: int
     signal: int
-    wait_status: int
     at_s: float
     back_at_s: float
     back_incarnation: str = ""

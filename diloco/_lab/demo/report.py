@@ -22,7 +22,7 @@ from diloco._lab.demo.plan import LEARNING_RATE, PRESET
 from diloco._lab.demo.record import DemoRecord, Paired
 from diloco._tools.report import common, finite
 
-SCHEMA = "diloco.demo.1"
+SCHEMA = "diloco.demo.2"
 
 
 def build(record: DemoRecord, checks: list[DemoCheck], command: str) -> dict[str, Any]:

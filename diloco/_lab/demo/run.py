@@ -1,4 +1,4 @@
-"""Runs the demo: a syncer, four learners, a kill and a return, the baselines, the checks.
+"""Runs the demo: a launch of four learners, a kill and a return, the baselines, the checks.
 
 Returns 0 if every check holds, 1 if one fails or a process broke, 2 for arguments that cannot work.
 """
@@ -9,14 +9,13 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
 
 from diloco._base.display.command import CommandError, exits, handling
 from diloco._lab.demo import picture, report
 from diloco._lab.demo.plan import LEAST_STEPS, DemoOptions
-from diloco._lab.demo.table import DemoScreen
 from diloco._lab.testing import ProcessError
 from diloco._tools.report import check_outputs, write_json
 
@@ -71,8 +70,7 @@ def run_once(options: DemoOptions, folder: Path) -> int:
     from diloco._lab.demo.checks import run_checks
     from diloco._lab.demo.experiment import run_experiment
 
-    with closing(DemoScreen(options.plain)) as screen:
-        record = run_experiment(options.seed, options.step_count(), options.quick, folder, screen)
+    record = run_experiment(options, folder)
     checks = run_checks(record)
     values = report.build(record, checks, options.command())
     print(report.screen(values))

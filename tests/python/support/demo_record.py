@@ -24,16 +24,14 @@ def steps_of(start: float, end: float, period: float) -> list[Step]:
     return [Step(start + i * period, i, i * TOKENS, 3.0 - 0.01 * i, 1.0, 0.0001, period) for i in range(1, count + 1)]
 
 
-def process(learner: str, number: int, start: float, end: float, slowdown: float, code: int = 0) -> ProcessRecord:
+def process(learner: str, number: int, start: float, end: float, slowdown: float) -> ProcessRecord:
     return ProcessRecord(
         learner=learner,
         pid=100 + number,
         started_s=start - 1,
         slowdown=slowdown,
-        state="killed" if code else "closed",
         joined_s=start,
         ended_s=end,
-        returncode=code,
         incarnation=f"{number:016x}",
         steps=steps_of(start, end, slowdown),
     )
@@ -54,7 +52,7 @@ def rounds_of(processes: list[ProcessRecord]) -> list[Round]:
 def good_record() -> DemoRecord:
     processes = [
         process("learner-0", 1, 0.0, 60.0, 1.0),
-        process("learner-1", 2, 0.0, KILLED_S, 1.0, -9),
+        process("learner-1", 2, 0.0, KILLED_S, 1.0),
         process("learner-2", 3, 0.0, 60.0, 1.5),
         process("learner-3", 4, 0.0, 60.0, 3.0),
         process("learner-1", 5, BACK_S, 60.0, 1.0),
@@ -71,7 +69,7 @@ def good_record() -> DemoRecord:
         reference="learner-0",
         processes=processes,
         rounds=rounds,
-        kill=KillRecord("learner-1", 102, 9, 9, KILLED_S, BACK_S, f"{5:016x}", 34.0),
+        kill=KillRecord("learner-1", 102, 9, KILLED_S, BACK_S, f"{5:016x}", 34.0),
         losses=Losses(5.5, 2.22, 2.31, 2.2, curve, alone, together),
         audit={
             "ok": True,

@@ -90,11 +90,6 @@ def never_merged_again(record: DemoRecord) -> None:
     ]
 
 
-def died_otherwise(record: DemoRecord) -> None:
-    assert record.kill
-    record.kill = replace(record.kill, wait_status=256)
-
-
 def inexact(record: DemoRecord) -> None:
     record.audit.update(ok=False, errors=["gap [1, 2)"])
 
@@ -134,7 +129,6 @@ def blocking(record: DemoRecord) -> None:
         (rounds_nearly_stopped, "kill_unnoticed", "2 rounds during"),
         (no_kill, "came_back", "no learner was killed"),
         (never_merged_again, "came_back", "merged 0 times"),
-        (died_otherwise, "came_back", "did not die of that signal"),
         (inexact, "ledger_exact", "gap"),
         (no_audit, "ledger_exact", "did not run"),
         (rounds_missing_in_audit, "ledger_exact", "rounds"),

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from launch import forks
 
 import diloco
 from diloco._lab.demo import checks, experiment, paired
-from diloco._lab.demo.cluster import DemoCluster
+from diloco._lab.demo.plan import DemoFolder, DemoOptions
 from diloco._lab.demo.record import DemoRecord, Paired
-from diloco._lab.demo.table import DemoScreen
-from diloco._lab.testing import Process
 
 
 @pytest.mark.parametrize(("mode", "holds"), [("decoupled", True), ("lockstep", False)])
@@ -34,26 +30,18 @@ def test_a_learner_that_waits_for_its_syncer_is_blocked(
 
 
 @pytest.mark.timeout(400)
-def test_faults_of_a_real_run_fail_their_checks(nobody: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Merges hardly move the weights, the slowest and the restarted learner reach no syncer, and a ledger is lost."""
+def test_faults_of_a_real_run_fail_their_checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Merges hardly move the weights, and a ledger is lost."""
 
-    class Faulty(DemoCluster):
-        def start_syncer(self, name: str, *options: str) -> tuple[Process, str]:
-            return super().start_syncer(name, *options, "--outer-lr", "1e-4")
+    def without_a_ledger(folder: DemoFolder) -> dict[str, Any]:
+        next(folder.run.glob("ledgers/learner-2.*")).unlink()
+        return audit(folder)
 
-        def start_python(self, name: str, module: str, config: dict[str, Any], fork: bool = True) -> Process:
-            if name in ("learner-3.0", "learner-1.1"):
-                config["syncer"] = nobody
-            if name == "learner-2.0":
-                config["ledger_dir"] = str(tmp_path)
-            return super().start_python(name, module, config)
-
-    monkeypatch.setattr(experiment, "DemoCluster", Faulty)
-    monkeypatch.setattr(experiment, "ForkServer", lambda env: nullcontext(forks()))
-    monkeypatch.setattr(experiment, "MERGE_PATIENCE_S", 0.0)
+    audit = experiment._audit
+    monkeypatch.setattr(experiment, "_audit", without_a_ledger)
+    monkeypatch.setattr(experiment, "LAUNCH", [*experiment.LAUNCH, "--setting", "outer_lr=1e-4"])
     monkeypatch.setattr(experiment, "QUICK_PAIRS", 1)
-    record = experiment.run_experiment(0, 36, True, tmp_path, DemoScreen(plain=True))
-    found = {check.name: check for check in checks.run_checks(record)}
-    assert [name for name, check in found.items() if check.ok] == ["blocked"], found
+    record = experiment.run_experiment(DemoOptions(steps=36, quick=True), tmp_path)
+    failed = [check for check in checks.run_checks(record) if not check.ok]
+    assert [check.name for check in failed] == ["matches_data_parallel", "better_than_alone", "ledger_exact"], failed
     assert record.rounds and record.losses.end == pytest.approx(record.losses.start, rel=0.05)
-    assert [found[name].value for name in ("nobody_starved", "kill_unnoticed", "came_back")] == [0, 0, 0]

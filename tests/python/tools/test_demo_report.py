@@ -1,9 +1,8 @@
-"""The demo's report, picture and screens on an invented run; and the options it refuses before starting anything."""
+"""The demo's report and picture on an invented run; and the options it refuses before starting anything."""
 
 from __future__ import annotations
 
 import json
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ import pytest
 from demo_record import FRAGMENTS, good_record
 from matplotlib.image import imread
 
-from diloco._lab.demo import checks, picture, report, table
+from diloco._lab.demo import checks, picture, report
 from diloco._lab.demo.margin import summary
 from diloco._lab.demo.plan import FREE_STEPS
 from diloco._lab.demo.record import DemoRecord, Paired
@@ -34,7 +33,7 @@ def test_the_report_has_the_common_and_the_promised_keys() -> None:
     assert all(check.keys() >= {"ok", "value", "limit"} for check in values["checks"].values())
     kill = {"learner", "pid", "signal", "at_s", "back_at_s", "merged_again_at_s", "peers_longest_call_ratio"}
     assert kill <= values["kill"].keys()
-    assert values["kill"]["wait_status"] == 9
+    assert values["kill"]["signal"] == 9
     assert values["fragment_versions"] == [[1, 15]] * FRAGMENTS
     assert values["merged_fraction"]["learner-3"] == 0.94
     assert values["bytes_on_wire"] == {"in": 1000, "out": 2000}
@@ -110,38 +109,6 @@ def test_the_picture_of_an_empty_run_is_drawn(tmp_path: Path) -> None:
     assert imread(tmp_path / "picture.png")[..., :3].std() > 0
 
 
-def test_plain_lines_have_no_control_codes(capsys: pytest.CaptureFixture[str]) -> None:
-    with closing(table.DemoScreen(plain=False)) as screen:  # standard output is no terminal here
-        screen.show_run(replace(good_record(), trained_s=0.0), table.DemoPhase("training", 30, 60, 42.0))
-        screen.show_run(good_record(), table.DemoPhase("training", 31, 60, 41.0))  # too soon after the last
-        screen.say("hello")
-    lines = capsys.readouterr().out.splitlines()
-    assert "learner-1:48" in lines[0]  # both lives
-    assert len(lines) == 2 and "50%" in lines[0] and "about 42 s left" in lines[0] and lines[1] == "hello"
-    assert "\x1b" not in "".join(lines)
-
-
-def test_the_live_table_shows_learners_rounds_and_loss() -> None:
-    from rich.console import Console, Group
-
-    record = good_record()
-    console = Console(width=140, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-    phase = table.DemoPhase("training", 30, 60)
-    console.print(Group(table.header(record, phase), table.learner_table(record), table.round_table(record)))
-    text = console.export_text()
-    assert "killed (signal 9)" in text and "1/1.5" in text
-    assert "learner-2 0.25" in text
-    assert f"{record.losses.curve[-1].loss:.3f}" in text
-    assert f"data-parallel {record.losses.data_parallel_curve[-1].loss:.3f} at step 60" in text
-
-
-def test_tokens_per_s() -> None:
-    process = good_record().processes[0]
-    assert table.tokens_per_s(process) == pytest.approx(1024)
-    process.steps.clear()
-    assert table.tokens_per_s(process) == 0.0
-
-
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -183,8 +150,7 @@ def test_a_link_to_a_future_report_survives_the_test_of_its_name(tmp_path: Path)
 def test_the_directory_of_an_earlier_demo_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], seeds: int, place: str
 ) -> None:
-    (tmp_path / place).mkdir(exist_ok=True)
-    (tmp_path / place / "events.jsonl").touch()
+    (tmp_path / place / "run").mkdir(parents=True)
     assert run_demo(DemoOptions(keep=str(tmp_path), margin_seeds=seeds)) == 2
     assert "has the files of an earlier run" in capsys.readouterr().err
 

@@ -5,17 +5,15 @@ from __future__ import annotations
 import json
 import os
 import signal
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from ended import gone
-from launch import forks, run_diloco
+from launch import run_diloco
 from launched import until
 
-from diloco._lab.demo.cluster import DemoCluster
 from diloco._lab.testing import Process
 
 
@@ -34,7 +32,7 @@ def demo(program: Callable[..., Process], tmp_path: Path) -> Process:
     """A demo whose learners have begun to train; its folder is tmp_path / "work"."""
     whole_exit = "from diloco.cli import main; main()"  # A thread that is left in torch aborts at the very end.
     process = program("demo", "--plain", "--keep", tmp_path / "work", code=whole_exit)
-    files = [tmp_path / "work" / f"learner-{number}.0.progress" for number in range(4)]
+    files = [tmp_path / "work" / f"learner-{number}.progress" for number in range(4)]
     until(
         lambda: not process.running or all(file.exists() and '"step"' in file.read_text() for file in files),
         process.tail,
@@ -47,7 +45,7 @@ def demo(program: Callable[..., Process], tmp_path: Path) -> Process:
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_a_signal_leaves_no_child(demo: Process, number: int, status: int) -> None:
     children = below(demo.pid)
-    assert len(children) >= 6  # a syncer, the fork server and four learners
+    assert len(children) >= 6  # a launcher, a syncer and four learners
     demo.send_signal(number)
     assert demo.wait(30) == status, demo.tail()
     errors = "\n".join(demo.stderr_lines)
@@ -63,14 +61,14 @@ def test_killing_the_demo_itself_leaves_no_child(demo: Process) -> None:
 
 def test_a_learner_that_breaks_is_reported_with_its_last_words(demo: Process, tmp_path: Path) -> None:
     children = below(demo.pid)
-    victim = json.loads((tmp_path / "work" / "learner-2.0.progress").read_text().splitlines()[0])["pid"]
+    victim = json.loads((tmp_path / "work" / "learner-2.progress").read_text().splitlines()[0])["pid"]
     assert victim in children
     Path(f"/proc/{victim}/fd/2").write_text("the reason it broke\n")
     os.kill(victim, signal.SIGSEGV)
     assert demo.wait(30) == 1
     errors = "\n".join(demo.stderr_lines)
-    assert "learner-2 ended with -11" in errors and "the reason it broke" in errors
-    assert "the reason it broke" in (tmp_path / "work" / "learner-2.0.log").read_text()
+    assert "learner-2 has failed" in errors and "the reason it broke" in errors
+    assert "the reason it broke" in (tmp_path / "work/run/logs/learner-2.log").read_text()
     assert [pid for pid in children if not gone(pid, 0)] == []
 
 
@@ -79,22 +77,3 @@ def test_unwritable_report_is_refused_before_the_run(tmp_path: Path) -> None:
     assert run.returncode == 2
     assert "report.json cannot be written" in run.stderr
     assert run.stdout == ""
-
-
-def test_end_all_reaps_even_what_ignores_sigterm(tmp_path: Path) -> None:
-    cluster = DemoCluster(tmp_path, 0, None)
-    deaf = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf'); input()"
-    child = cluster.start("deaf", [sys.executable, "-c", deaf])
-    child.wait_line("deaf", stream="stdout")
-    cluster.end_all(patience_s=0.1)
-    assert child.returncode == -signal.SIGKILL
-    cluster.end_all()
-
-
-def test_kill_gives_the_wait_status(tmp_path: Path) -> None:
-    cluster = DemoCluster(tmp_path, 0, forks())
-    process, _ = cluster.start_learner("learner-1", 0, 0.0)
-    status = cluster.kill(process)
-    cluster.end_all()
-    assert os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGKILL
-    assert process.returncode == -signal.SIGKILL

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from diloco._lab.demo.plan import DemoFolder
 from diloco._lab.demo.record import DemoRecord, ProcessRecord
 from diloco._lab.demo.watch import Watcher
 from diloco._lab.workload.tail import Tail
@@ -32,10 +34,11 @@ def test_tail_gives_whole_lines_once(tmp_path: Path) -> None:
 
 
 def watched(tmp_path: Path) -> tuple[Watcher, ProcessRecord]:
-    watcher = Watcher(DemoRecord(seed=0, steps=60), tmp_path / "events")
-    process = ProcessRecord("a", 7, 0.0, 1.0)
-    watcher.follow(process, tmp_path / "progress")
-    return watcher, process
+    watcher = Watcher(DemoRecord(seed=0, steps=60), DemoFolder(tmp_path))
+    (tmp_path / "run").mkdir()
+    append(tmp_path / "learner-0.progress", {"event": "started", "t": watcher.origin, "pid": 7})
+    watcher.poll()
+    return watcher, watcher.record.processes[0]
 
 
 def test_progress_becomes_steps(tmp_path: Path) -> None:
@@ -43,30 +46,29 @@ def test_progress_becomes_steps(tmp_path: Path) -> None:
     at = watcher.origin
     step = {"event": "step", "loss": 3.0, "busy_s": 0.1, "inside_s": 0.001, "gap_s": 0.1}
     append(
-        tmp_path / "progress",
-        {"event": "joined", "t": at + 1, "state": "training"},
+        tmp_path / "learner-0.progress",
+        {"event": "joined", "t": at + 1},
         {**step, "t": at + 2, "step": 1, "tokens": 10},
         {**step, "t": at + 3, "step": 2, "tokens": 20},
-        {"event": "state", "t": at + 3, "state": "away"},
     )
     watcher.poll()
-    assert process.joined_s == pytest.approx(1) and process.state == "away"
+    assert process.joined_s == pytest.approx(1)
     assert [(s.step, s.tokens) for s in process.steps] == [(1, 10), (2, 20)]
     assert process.steps[1].t == pytest.approx(3)
     assert [watcher.record.tokens(until=t) for t in (0.5, 2.5, 9.0)] == [0, 10, 20]
-    append(tmp_path / "progress", {"event": "closed", "t": at + 4})
+    append(tmp_path / "learner-0.progress", {"event": "closed", "t": at + 4})
     watcher.poll()
-    assert process.ended_s == pytest.approx(4) and process.state == "closed"
+    assert process.ended_s == pytest.approx(4)
 
 
 def test_events_become_rounds_on_the_runs_clock(tmp_path: Path) -> None:
     watcher, process = watched(tmp_path)
-    member = {"learner": "a", "incarnation": "0f", "from": 10, "to": 40, "steps": 3, "clock": 9, "weight": 1.0}
+    member = {"learner": "learner-0", "incarnation": "0f", "from": 10, "to": 40, "steps": 3, "clock": 9, "weight": 1.0}
     append(
-        tmp_path / "events",
-        {"event": "start", "t": 0.0, "epoch": 1, "settings": {}},
+        tmp_path / "run/events.jsonl",
+        {"event": "start", "t": 0.0, "time": time.time() - watcher.now() + 1.0},
         {"event": "plan", "t": 0.6, "fragments": [{}, {}, {}]},
-        {"event": "join", "t": 0.7, "learner": "a", "incarnation": "0f", "host": "h", "pid": 7},
+        {"event": "join", "t": 0.7, "learner": "learner-0", "incarnation": "0f", "host": "h", "pid": 7},
         {"event": "open", "t": 0.8, "round": 1, "fragment": 2},
         {
             "event": "merge",
@@ -79,9 +81,6 @@ def test_events_become_rounds_on_the_runs_clock(tmp_path: Path) -> None:
             "wait_s": 0.25,
         },
     )
-    watcher.poll()
-    assert watcher.record.fragments == 0  # the two clocks are not related yet
-    watcher.syncer_is_up_for(watcher.now() - 1.0)
     watcher.poll()
     assert watcher.record.fragments == 3
     assert process.incarnation == "0f"
