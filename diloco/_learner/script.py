@@ -9,6 +9,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from diloco._base.display.units import DESCRIBED_AT, UNIT
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.parts.session import Session
 from diloco._model.state.schedules import has_stepped, plain
@@ -16,7 +17,6 @@ from diloco._model.state.state import State
 
 _LIBRARIES = ("diloco", "torch", "transformers", "tokenizers", "datasets")
 _OPTIONS = {"weight_decay": "weight decay", "betas": "betas", "momentum": "momentum", "eps": "eps"}
-_STEPS = 4  # show whether all have the same number of tokens
 _MOST, _LONGEST = 16, 200  # The protocol limits the number of texts and their length.
 
 
@@ -27,7 +27,7 @@ class ScriptReporter:
         self._session, self._state = session, state
         self.is_due = bool(session.syncer) and session.ranks.rank == 0
         self._first: dict[str, str] = {}
-        self._steps = 0
+        self._steps = self._first_samples = 0
 
     def attach(self, optimizer: Optimizer) -> None:
         """Notes the optimizer's first options. After any step its rate is left out, since a schedule may move it."""
@@ -37,11 +37,23 @@ class ScriptReporter:
 
     def after_step(self) -> None:
         self._steps += 1
-        if self._steps == _STEPS:
+        if self._steps == 1:
+            self._first_samples = self._samples()
+        if self._steps == DESCRIBED_AT:
             self.is_due = False
             now = {name: ascii(text)[1:-1][:_LONGEST] for name, text in self._described().items() if text}
             self._session.native.report_script(dict(list(now.items())[:_MOST]))
             self._warn_of_changes(now | self._shared_settings())
+
+    def _samples(self) -> int:
+        return sum(reader.samples_given for reader in self._session.readers.attached.values())
+
+    def _unit(self) -> str:
+        """Returns "steps" or "samples" if the script counts those as its tokens, judging by all but the first step."""
+        tokens = list(self._session.progress.recent)[1 - DESCRIBED_AT :]
+        if set(tokens) == {1}:
+            return "steps"
+        return "samples" if 0 < sum(tokens) <= self._samples() - self._first_samples else ""
 
     def _described(self) -> dict[str, str]:
         session, state = self._session, self._state
@@ -49,7 +61,10 @@ class ScriptReporter:
             f"the version of {name}": str(getattr(sys.modules.get(name), "__version__", "")) for name in _LIBRARIES
         }
         # A loader knows its batch, whereas samples of uneven length may have equal tokens by chance.
-        if "batch" not in session.described and len(tokens := set(list(session.progress.recent)[1 - _STEPS :])) == 1:
+        if (
+            "batch" not in session.described
+            and len(tokens := set(list(session.progress.recent)[1 - DESCRIBED_AT :])) == 1
+        ):
             found["tokens per step"] = f"{tokens.pop():,}"
         if optimizer := state.optimizer:
             found["optimizer"] = state.outline()["optimizer"]
@@ -57,7 +72,7 @@ class ScriptReporter:
             found |= {
                 name: text for key, name in _OPTIONS.items() if (text := self._first[key]) == _of_groups(optimizer, key)
             }
-        return session.described | found
+        return {UNIT: self._unit()} | session.described | found
 
     def _shared_settings(self) -> dict[str, str]:
         states = self._state.given.get("shared", {})
@@ -66,6 +81,7 @@ class ScriptReporter:
 
     def _warn_of_changes(self, now: dict[str, str]) -> None:
         now.pop("constants", "")  # They have a message of their own.
+        now.pop(UNIT, "")  # It is only inferred.
         if not (run := of_this_learner()):
             return
         file, before = run.learner_states / f"{self._session.learner_id}.script.json", {}

@@ -7,13 +7,13 @@ from typing import Annotated, Any
 
 import typer
 from rich.console import Console
-from rich.table import Column, Table
 
 import diloco
 from diloco._base.display import units
 from diloco._base.display.command import exits
 from diloco._base.display.inner_scale import inner_scale_text
 from diloco._base.display.metrics import metrics_text
+from diloco._base.display.status import LearnerRow, headline, learner_cells, progress_of, table, unit_of
 from diloco._base.display.terminal import LiteralConsole
 from diloco._base.errors import counted
 from diloco._base.shard_status import written_off
@@ -53,10 +53,11 @@ def show_status(
 
 
 def render(syncer: str, status: dict[str, Any], console: Console) -> None:
-    for line in headlines(syncer, status):
+    learners = [LearnerRow.of(row, _details(row)) for row in status["learners"]]
+    for line in [headline(progress_of(status), learners), *headlines(syncer, status)]:
         console.print(line, soft_wrap=True)
     tables = {"shards": [shard_row(shard) for shard in status["shards"]]} if "shards" in status else {}
-    tables["learners"] = [learner_row(learner) for learner in status["learners"]]
+    tables["learners"] = learner_cells(learners, unit_of(status))
     tables["fragments"] = [fragment_row(fragment, status["settings"]) for fragment in status["fragments"]]
     tables["open rounds"] = [round_row(round_) for round_ in status["rounds"]]
     for title, rows in tables.items():
@@ -65,10 +66,7 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
             continue
         console.print(f"{title} ({len(rows)})")
         if console.is_terminal and rows:
-            table = Table(*(Column(name, overflow="fold") for name in rows[0]))
-            for row in rows:
-                table.add_row(*map(str, row.values()))
-            console.print(table)
+            console.print(table(rows))
         else:
             for row in rows:
                 console.print("  " + " ".join(f"{column}={value}" for column, value in row.items()), soft_wrap=True)
@@ -76,12 +74,12 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
 
 def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     timings, memory, effective = status["timings"], status["memory"], status["effective"]
-    lost = written_off(status)
+    lost, unit = written_off(status), unit_of(status)
     restarted = f" since its restart (syncer epoch {status['epoch']})" if status["epoch"] > 1 else ""
     lines = [
         f"syncer {syncer}: {_kind(status['settings'])}, quorum {status['quorum']}, "
         f"up {units.duration(status['uptime_s'])}, {counted(status['rounds_merged'], 'round')} merged{restarted}",
-        f"tokens: {status['run_tokens'] + lost:,} trained{_fate_of_tokens(status)}",
+        f"{unit}: {status['run_tokens'] + lost:,} trained{_fate_of_tokens(status)}",
         f"times: step {units.duration(timings['step_s'])}, quorum wait {units.duration(timings['quorum_s'])}, "
         f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "
         f"measured sync_every {effective['sync_every']:.4g}, overlap_steps {effective['overlap_steps']:.3g}",
@@ -90,17 +88,15 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         f"{units.size(memory['payload_bytes'])} (limit {units.size(memory['payload_limit_bytes'])})",
     ]
     if lost:
-        lines.append(f"progress: {status['run_tokens']:,} tokens count, because the updates of {lost:,} were lost")
+        lines.append(f"progress: {status['run_tokens']:,} {unit} count, because the updates of {lost:,} were lost")
     if status["fitted"]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
     if factor := effective.get("extrapolation"):
         lines.append(f"extrapolation: the outer step is {factor:.2g} times the mean update, in its leading directions")
     if scale := inner_scale_text(status):
         lines.append(f"inner step: it uses {scale}")
-    if budget := int(status["settings"].get("max_tokens", 0)):
-        lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
     if figures := status.get("figures"):
-        lines.append(f"figures: {metrics_text(figures, most=len(figures))}")
+        lines.append(f"figures: {metrics_text(figures, len(figures), unit)}")
     if device := status.get("merge_device"):
         lines.append(f"merges: {units.device_merges(device)}")
     if kept := status.get("capture"):
@@ -166,10 +162,10 @@ def shard_row(shard: dict[str, Any]) -> dict[str, object]:
     }
 
 
-def learner_row(learner: dict[str, Any]) -> dict[str, object]:
+def _details(learner: dict[str, Any]) -> dict[str, object]:
     return {
-        **{key: learner[key] for key in ("id", "state", "step", "clock", "tokens")},
-        "tokens/s": f"{learner['tokens_per_s']:.0f}",
+        "clock": learner["clock"],
+        "trained": learner["tokens"],
         "merged": f"{learner['merged_fraction']:.0%}",
         "contact": f"{units.duration(learner['last_contact_s'])} ago",
         "bad": learner["bad_payloads"],

@@ -11,12 +11,12 @@ from typing import Any
 Metrics = Mapping[str, Mapping[str, Any]]  # by name, the `tokens` and the `value`, as a status has them
 
 
-def metrics_text(metrics: Metrics, most: int = 3) -> str:
+def metrics_text(metrics: Metrics, most: int = 3, unit: str = "tokens") -> str:
     """Formats the first few metrics. Losses come first, as on the page."""
     names, parts = sorted(metrics, key=lambda name: (not name.endswith("loss"), name)), []
     for name in names[:most]:
         value, tokens = metrics[name]["value"], metrics[name]["tokens"]
-        parts.append(f"{name} {'not finite' if value is None else format(value, '.4g')} at {tokens:,} tokens")
+        parts.append(f"{name} {'not finite' if value is None else format(value, '.4g')} at {tokens:,} {unit}")
     return ", ".join(parts) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 

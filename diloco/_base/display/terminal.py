@@ -24,23 +24,13 @@ class StatusScreen:
     Args:
         console: Where the status appears.
         line_every_s: The time between two lines while the state stays the same.
-        redraw_every_s: The least time between two pictures.
-        plain: Whether a terminal gets lines too.
         transient: Whether close() erases the picture.
     """
 
-    def __init__(
-        self,
-        console: Console,
-        line_every_s: float,
-        *,
-        redraw_every_s: float = 0.0,
-        plain: bool = False,
-        transient: bool = True,
-    ) -> None:
-        self._console, self.is_live = console, console.is_interactive and not plain
+    def __init__(self, console: Console, line_every_s: float, *, transient: bool = True) -> None:
+        self._console, self.is_live = console, console.is_interactive
         self._live = Live(console=console, auto_refresh=False, transient=transient)
-        self._every_s = redraw_every_s if self.is_live else line_every_s
+        self._every_s = 0.0 if self.is_live else line_every_s
         self._due_at = -math.inf
         self._state: object = None
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+DESCRIBED_AT = 4  # A learner describes its script at this step, when it shows whether all have the same tokens.
+UNIT = "the unit of their counts"  # Under this name a learner describes that it counts "samples" or "steps" as tokens.
+
 
 def duration(seconds: float | None) -> str:
     if seconds is None:
@@ -35,10 +38,6 @@ def bit_rate(bytes_per_s: float) -> str:
             return f"{bits:.3g} {unit}"
         bits /= 1000
     return f"{bits:.3g} Gbit/s"
-
-
-def tokens_of_budget(tokens: int, budget: int) -> str:
-    return f"{tokens:,} of {budget:,} tokens ({min(1, tokens / budget):.1%})" if budget else f"{tokens:,} tokens"
 
 
 def ledger_shares(ledger: dict[str, Any]) -> str:

@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing, nullcontext, suppress
 from pathlib import Path
 
 from diloco._base.display.command import CommandError
+from diloco._base.display.status import Display, progress_of
 from diloco._base.errors import coded, without_api_advice
 from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement
@@ -21,7 +22,7 @@ from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import summary, texts
 from diloco._launcher.shell.child import Child, module_child
-from diloco._launcher.shell.display import Display, progress_of, rows_of
+from diloco._launcher.shell.display import rows_of
 from diloco._launcher.shell.hosting import HostedShards
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.kernels import missing_kernels
@@ -320,7 +321,7 @@ class _Shell:
                 waiting = f"shard {min(view.silent)} is moving, or its host does not answer"
             if waiting and view.paused and not away:
                 waiting = "merging is paused; `diloco ctl DIRECTORY resume` at the first site resumes it"
-            self._display.show(progress_of(status), rows, waiting)
+            self._display.show(progress_of(status), rows, waiting and f"waiting: {waiting}")
         else:
             self._display.close()
         rotate(self._options.log("launch"))

@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 
 from diloco._base.display import units
 from diloco._base.display.metrics import metrics_text
+from diloco._base.display.status import LearnerRow, share_of_plan, unit_of
 from diloco._base.errors import coded, counted
 from diloco._base.shard_status import Status, written_off
 from diloco._launcher.core.events import Exit
 from diloco._launcher.core.process import ProcessState
 from diloco._launcher.core.view import site_of
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.display import LearnerRow, share_of_plan
 from diloco._launcher.state.event_logs import EventLog
 
 _WHOLE_PLAN = 0.99  # Unchanged scripts end a plan of steps by an estimate.
@@ -43,15 +43,15 @@ def of_first_site(
     first: Status, last: Status, rows: list[LearnerRow], seconds: float, logs: list[EventLog] | None = None
 ) -> Summary:
     """Summarises the run. It needs `logs` if learners may have outlived a shard's process and its ledger."""
-    tokens, budget = last["run_tokens"], int(last["settings"]["max_tokens"])
-    work = f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")
+    tokens, budget, unit = last["run_tokens"], int(last["settings"]["max_tokens"]), unit_of(last)
+    work = f"The run has trained on {tokens:,} {unit}" + (f" of a budget of {budget:,}." if budget else ".")
     summary = Summary(work, [*_undelivered(last)])
     if last["ledger"]["processed"]:
-        added = f" added {tokens - first['run_tokens']:,} tokens and" if first["run_tokens"] else ""
+        added = f" added {tokens - first['run_tokens']:,} {unit} and" if first["run_tokens"] else ""
         summary.work += f" This launch{added} {_took(seconds, rows)}."
         if logs is None or all(log.rounds for log in logs):  # A shard may keep its log on another disk.
             share, rounds = _merged(first, last, logs)
-            text = f"The syncer merged {share:g}% of the new tokens into the weights, in {counted(rounds, 'round')}."
+            text = f"The syncer merged {share:g}% of the new {unit} into the weights, in {counted(rounds, 'round')}."
             (summary.attention if share < _NEARLY_ALL else summary.details).append(text)
     elif last.get("learners"):
         summary.attention.append("The script made no step in this launch.")
@@ -112,7 +112,7 @@ def of_joined_site(
     options: LaunchOptions, status: Status, rows: list[LearnerRow], seconds: float, end: Exit
 ) -> Summary:
     own = sum(tokens for name, tokens in status["counted_tokens"].items() if name.startswith(f"{options.site}."))
-    work = f"The run has trained on {status['run_tokens']:,} tokens, {own:,} of them at this site."
+    work = f"The run has trained on {status['run_tokens']:,} {unit_of(status)}, {own:,} of them at this site."
     summary = Summary(f"{work} This launch {_took(seconds, rows)}.")
     if end.has_model:
         which = "The final weights are" if end.is_over else "The run is not over. Its present weights are"
@@ -131,7 +131,7 @@ def shares_of_sites(status: Status) -> str:
 
 
 def last_metrics(status: Status) -> str:
-    metrics = metrics_text(status.get("figures", {}))
+    metrics = metrics_text(status.get("figures", {}), unit=unit_of(status))
     return f"The scripts last reported {metrics}." if metrics else ""
 
 

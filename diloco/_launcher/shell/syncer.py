@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 import diloco
+from diloco._base.display.status import LearnerRow
 from diloco._base.errors import coded
 from diloco._base.shard_status import Status
 from diloco._checkpoint.links import target_of
@@ -21,7 +22,6 @@ from diloco._launcher.core.view import View
 from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
-from diloco._launcher.shell.display import LearnerRow
 from diloco._launcher.shell.gpus import survey_gpus
 from diloco._launcher.shell.lending import LentShards
 from diloco._launcher.shell.shards import ShardProcesses, event_log

@@ -100,6 +100,7 @@ class Source(ABC):
         self._data = data
         self.reads_ahead = False  # whether the loop takes a batch before it trains on the one before
         self.has_told_length = False
+        self.samples_given = 0
         self.origin: Origin | None = None  # until it is attached that of the script, and then that of the run
         self.described: dict[str, Any] = {}
         self._session_ref: weakref.ref[Session] | None = None  # A learner that is dropped must close at once.
@@ -184,6 +185,7 @@ class Source(ABC):
     def batches(self, cutter: Cutter) -> Iterator[Any]:
         for batch in self._rest_of_epoch(cutter):
             self._untrained = True
+            self.samples_given += cutter.step
             yield batch
             if self.reads_ahead:
                 self._confirm()

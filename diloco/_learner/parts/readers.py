@@ -10,6 +10,8 @@ from typing import Protocol
 class Reader(Protocol):
     """A source of samples whose position the run keeps."""
 
+    samples_given: int  # to all ranks of this process's learner
+
     def after_step(self) -> None: ...
     def close(self) -> None: ...
 

@@ -87,7 +87,7 @@ def test_status_without_a_terminal_is_plain(running: diloco.Syncer, tmp_path: Pa
     assert "\x1b" not in done.stdout
     assert f"syncer {running.endpoint}: decoupled, quorum 1" in done.stdout
     # Stalled: alive, but without a step for some seconds, which starting a program takes on a busy machine.
-    assert re.search(r"id=learner-a state=(live|stalled) step=1 ", done.stdout)
+    assert re.search(r"learner=learner-a state=training step=1 ", done.stdout)
     assert "tokens: 5 trained; " in done.stdout
     status = json.loads(file.read_text())
     assert status["learners"][0]["id"] == "learner-a"
@@ -100,7 +100,7 @@ def test_status_on_a_terminal_is_a_table(running: diloco.Syncer) -> None:
     render(running.endpoint, running.status(), console)
     text = console.export_text()
     assert "learners (1)" in text
-    assert "│ learner-a │" in text
+    assert re.search(r"\nlearner-a +training +1 ", text)
 
 
 def test_status_on_a_terminal_has_one_line_for_all_fragments(running: diloco.Syncer) -> None:

@@ -415,7 +415,7 @@ def main():
 sys.exit(main())
 """
     said = launch(loop, 3)
-    assert "with 1 learner restart" in said and "has trained on 252 tokens" in said
+    assert "with 1 learner restart" in said and "has trained on 252 samples" in said
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
@@ -450,7 +450,7 @@ assert not fails
     if leaves == "break":
         assert "[failed-after-training]" in launch(loop, 1, status=1)
     said = launch(loop, 1)
-    assert "has trained on 84 tokens" in said and "stopped the run early" not in said
+    assert "has trained on 84 samples" in said and "stopped the run early" not in said
 
 
 def test_a_loop_that_stops_within_an_epoch_may_load_other_weights(launch):

@@ -23,9 +23,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler
 
 import diloco
+from diloco._base.display.status import Display, Progress, share_of_plan
 from diloco._base.errors import Advised, log_warning, logger
 from diloco._checkpoint.run_directory import RunDirectory
-from diloco._launcher.shell.display import Display, Progress, share_of_plan
 from diloco._launcher.state.results import best_model
 from diloco._learner.data.identity import digests_of
 from diloco._learner.parts.ranks import Ranks

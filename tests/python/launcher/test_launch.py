@@ -29,11 +29,12 @@ from safetensors.torch import load_file
 from watching import view_at
 
 from diloco._base.display.command import CommandError
+from diloco._base.display.status import Display, LearnerRow, Progress, progress_of
 from diloco._base.light import light
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
-from diloco._launcher.shell.display import Display, LearnerRow, Progress, progress_of, rows_of
+from diloco._launcher.shell.display import rows_of
 from diloco._launcher.shell.summary import Summary, of_first_site
 from diloco._launcher.state import presence
 from diloco.sim import LearnerSpec, VirtualCluster
@@ -69,7 +70,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     stopped = saved_model(out)
     assert run_diloco("export", out / "state", tmp_path / "stored").returncode == 0
     torch.testing.assert_close(stopped, load_file(tmp_path / "stored"), rtol=0, atol=0)
-    (tokens,) = re.findall(r"has trained on ([\d,]+) tokens", "\n".join(first.stdout_lines))
+    (tokens,) = re.findall(r"has trained on ([\d,]+) steps", "\n".join(first.stdout_lines))
 
     second = program(*command, module="diloco")
     last = training(out, "learner-0", life=3), training(out, "learner-1", life=2)
@@ -273,7 +274,7 @@ def test_a_terminal_shows_tokens_rate_time_left_and_every_learner(monkeypatch, c
     for now, tokens in ((0.0, 0), (50.0, 100), (60.0, 1100)):  # the first 50 s are the start of the learners
         with monkeypatch.context() as patch:
             patch.setattr("time.monotonic", lambda now=now: now)
-            display.show(Progress(tokens, 4400), rows, "for a[/x]")
+            display.show(Progress(tokens, 4400), rows, "waiting: for a[/x]")
     display.close()
     shown = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", capsys.readouterr().out)
     assert "1,100 of 4,400 tokens (25.0%), 100 tokens/s, 33.0 s left" in shown
@@ -283,8 +284,7 @@ def test_a_terminal_shows_tokens_rate_time_left_and_every_learner(monkeypatch, c
 
 @pytest.mark.parametrize("step_s", [1, 20, 100])
 def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, capsys) -> None:
-    monkeypatch.setattr("diloco._launcher.shell.display._LINE_EVERY_S", 0)
-    display, said = Display(), ""
+    display, said = Display(line_every_s=0), ""
     for poll in range(1000):
         steps = poll // (4 * step_s)
         with monkeypatch.context() as patch:

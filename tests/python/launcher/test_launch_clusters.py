@@ -57,7 +57,7 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
     progress = out / "logs/launch.log"
     for text in ("The launch was stopped.", "load it with", "Continuing the run after"):
         assert text in progress.read_text(), logs(out)
-    assert "of the new tokens" not in progress.read_text()  # It is said only if some are not merged.
+    assert "% of the new " not in progress.read_text()  # It is said only if some are not merged.
 
     cluster.ask("scontrol", "update", "nodename=n2", "state=down", "reason=test")
     assert gone(lost["pid"], 60)

@@ -317,7 +317,7 @@ def test_a_host_that_fails_at_the_end_does_not_cost_the_model(sites, cleanup, tm
     (lyon / "ballast").unlink(missing_ok=True)
     assert first.wait(200) == 0, sites.story()
     assert ("recovered from this site's copy" in first.tail(99)) == (fault == "lost")
-    assert "[progress-lost]" not in first.tail(99) and "of the new tokens" not in first.tail(99), first.tail(99)
+    assert "[progress-lost]" not in first.tail(99) and "% of the new " not in first.tail(99), first.tail(99)
     model, last = load_file(sites.out / "model.safetensors"), load_file(tmp_path / "first.safetensors")
     torch.testing.assert_close(model, last, rtol=0, atol=0.02)
     assert not (sites.marks() or (sites.out / "state/last-copy").exists())

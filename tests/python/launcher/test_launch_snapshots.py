@@ -97,10 +97,11 @@ def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, progra
     for name in names:
         training(run.path, name, life=2)
     said = interrupt(launcher)
-    cleared = {name: one * 1e-12 for name, one in first_versions(good).items() if name.startswith("outer0.")}
+    cleared = {name: torch.zeros_like(one) for name, one in first_versions(good).items() if name.startswith("outer0.")}
     assert_equal(first_versions(run.path / "state"), first_versions(good) | cleared)
     ended = noted(tmp_path, "end", learners * ranks)
-    assert f"has trained on {tokens + sum(seen['loop'] for seen in ended):,} tokens" in said
+    unit = "steps" if ranks == 1 else "samples"  # Each rank counts its one sample.
+    assert f"has trained on {tokens + sum(seen['loop'] for seen in ended):,} {unit}" in said
 
     launcher, began = start("--snapshot-every-s", 0.2, "--keep-snapshots", 1)
     for seen, before in zip(began, ended, strict=True):

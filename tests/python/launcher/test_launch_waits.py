@@ -14,11 +14,11 @@ from safetensors.torch import load_file
 from slurm_cluster import Cluster
 
 from diloco._base.display import units, waiting
+from diloco._base.display.status import Display
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.view import LearnerView, View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import waits
-from diloco._launcher.shell.display import Display
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 

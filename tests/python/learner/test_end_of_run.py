@@ -13,8 +13,8 @@ from torch import nn
 from toys import LOCKSTEP, QUICK, small_model, train_step
 
 import diloco
+from diloco._base.display.status import headline, progress_of
 from diloco.cli.export import run_export
-from diloco.cli.status import headlines
 
 
 def counter(syncer, name, **options):
@@ -122,7 +122,7 @@ def test_a_run_that_is_started_again_goes_on_where_its_budget_was(tmp_path):
     with diloco.Syncer(**settings) as syncer:
         model, opt = counter(syncer.endpoint, "b")
         assert opt.progress == 0.6
-        assert "budget: 60 of 100 tokens (60.0%)" in headlines(syncer.endpoint, syncer.status())
+        assert headline(progress_of(syncer.status()), []).startswith("60 of 100 tokens (60.0%)")
         while not opt.finished:
             opt.step()
         opt.close(finish=True)

@@ -96,7 +96,7 @@ def report_of(out: Path) -> str:
 
 
 def has_merged_all(out: Path) -> bool:
-    return "merged 100% of the new tokens" in report_of(out)
+    return "merged 100% of the new " in report_of(out)
 
 
 def launch_example(name: str, steps: int, directory: Path, *options: str, ranks: int = 1, end: str = "") -> list[str]:

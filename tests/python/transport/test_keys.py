@@ -38,7 +38,7 @@ def test_keygen_makes_pairs_that_a_run_works_with(run: Any, tmp_path: Path) -> N
     learner = run.learner(syncer, "a", env=env)
     syncer.wait_merges("a", 2)
     shown = run_diloco("status", syncer.endpoint, env=env)
-    assert (shown.returncode, "id=a state=" in shown.stdout) == (0, True), shown
+    assert (shown.returncode, "learner=a state=" in shown.stdout) == (0, True), shown
     ready = run_diloco("doctor", "--syncer", syncer.endpoint, env=env)
     assert "a diloco syncer" in ready.stdout, ready.stdout
     unready = run_diloco("doctor", "--syncer", syncer.endpoint)

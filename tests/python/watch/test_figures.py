@@ -17,8 +17,8 @@ from watching import ODD_IDS, QUICK, fetch, installed, two_shards, url_of, view_
 
 import diloco
 from diloco._base.display.metrics import snapshot_texts
+from diloco._base.display.status import Display, progress_of
 from diloco._base.light import light
-from diloco._launcher.shell.display import Display, progress_of
 from diloco._learner.parts.metrics import Metrics
 from diloco.metrics import flatten
 

@@ -15,6 +15,7 @@ from watching import ODD_IDS, two_shards
 
 import diloco
 from diloco._lab.testing import Process
+from diloco.data import ShareLoader
 
 TERMINAL = {"FORCE_COLOR": "1", "TTY_COMPATIBLE": "1", "TERM": "xterm", "COLUMNS": "200", "LINES": "50"}
 
@@ -34,8 +35,8 @@ def test_watch_follows_a_sharded_run_without_torch_and_outlasts_the_syncer(synce
     drawn(r"of 100,000,000 tokens .* left[^$]*loss +\d.*\ntokens/s +[1-9].*\ncompleteness +\d+%.*\nlink use +\d.*bit/s")
     lines.wait_line("a[/x] training", stream="stdout")
     learners[0].kill()
-    lines.wait_line("a[/x] gone", stream="stdout")
-    drawn(r"'a\[/x\]' was last seen[^$]*a\[/x\] +gone .*=\S*x")
+    lines.wait_line("a[/x] disconnected", stream="stdout")
+    drawn(r"a\[/x\] +disconnected .*=\S*x[^$]*'a\[/x\]' was last seen")
 
     for shard in shards:
         shard.kill()
@@ -45,6 +46,21 @@ def test_watch_follows_a_sharded_run_without_torch_and_outlasts_the_syncer(synce
         assert one.wait() == 0, one.tail()
         imported = set(re.findall(r"\| +([\w.]+)$", "\n".join(one.stderr_lines), re.MULTILINE))
         assert "diloco.cli.watch" in imported and not imported & {"torch", "numpy", "diloco._C"}
+
+
+@pytest.mark.parametrize(("tokens", "unit"), [(1, "steps"), (8, "samples"), (64, "tokens")])
+def test_a_run_is_counted_in_its_scripts_unit_and_a_stopped_learner_has_left(tokens, unit, syncer, program) -> None:
+    running, loader = syncer(), ShareLoader(range(40), share=(0, 1), batch_size=8)
+    watch = program("status", "--watch", running.endpoint, module="diloco")
+    with diloco.Learner(torch.nn.Linear(2, 2), running.endpoint, learner_id="a") as learner:
+        loader.attach(learner)
+        for _ in loader:
+            learner.step(tokens)
+        until(lambda: diloco.status(running.endpoint)["learners"][0]["step"] == 5)
+        assert run_diloco("status", running.endpoint).stdout.startswith(f"{5 * tokens} {unit}")
+        learner.close(finish=True)
+    watch.wait_line("a left", stream="stdout")
+    assert "finished" not in watch.tail()
 
 
 @pytest.mark.parametrize(
@@ -62,7 +78,7 @@ def test_ids_are_shown_as_typed_by_status_ctl_and_the_log(syncer, cleanup) -> No
         running.wait_line(f"'{name}'", stream="stderr")
     table, lines = run_diloco("status", running.endpoint, env=TERMINAL), run_diloco("status", running.endpoint)
     for name in ODD_IDS:
-        assert f"│ {name} " in table.stdout and f"id={name} state=" in lines.stdout, table.stdout + table.stderr
+        assert f"\n{name} " in table.stdout and f"learner={name} state=" in lines.stdout, table.stdout + table.stderr
     unknown = run_diloco("ctl", "drain", "b[/x]", "--syncer", running.endpoint, env=TERMINAL)
     assert "'b[/x]'" in unknown.stderr
     assert "b[/x]" in run_diloco("b[/x]").stderr

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import copy
+import io
 import json
+from contextlib import closing, redirect_stdout
 from itertools import pairwise
 
 import pytest
 import torch
 
 import diloco
-from diloco._base.display.terminal import LiteralConsole
+from diloco._base.display.status import Display
 from diloco._base.light import light
-from diloco.cli.watch import picture
+from diloco.cli.watch import show
 
 
 @pytest.fixture(scope="module")
@@ -143,13 +145,15 @@ def test_the_timeline_has_each_change_also_while_the_syncer_is_away(status) -> N
     assert seen["learners"][0]["timeline"] == states
 
 
-def test_the_terminal_keeps_a_short_stall_visible(status) -> None:
-    view, console = light.RunView(), LiteralConsole(width=80)
+def test_the_terminal_keeps_a_short_stall_visible(status, monkeypatch) -> None:
+    view, printed = light.RunView(), io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     for now in range(97):
-        seen = update(view, now, status(a={"state": "stalled" if now == 50 else "live"}))
-    with console.capture() as printed:
-        console.print(picture(seen, ascii_only=True))
-    assert f" {'=' * 12}!{'=' * 11}" in printed.get() and printed.get().isascii()
+        seen = update(view, now, last := status(a={"state": "stalled" if now == 50 else "live"}))
+    for name, value in {"FORCE_COLOR": "1", "NO_COLOR": "1", "TERM": "xterm", "COLUMNS": "80"}.items():
+        monkeypatch.setenv(name, value)
+    with redirect_stdout(printed), closing(Display()) as display:
+        show(display, last, seen)
+    assert f" {'=' * 12}!{'=' * 11}".encode() in printed.detach().getvalue()
 
 
 def test_a_long_run_keeps_its_whole_history_in_bounded_space(status) -> None:

@@ -146,6 +146,11 @@ void Connections::on_optimizer(const OptimizerReported& optimizer) {
   }
 }
 
+void Connections::on_script(const ScriptReported& reported) {
+  counters().script = reported.script;
+  beat_now();
+}
+
 void Connections::on_batches(std::uint64_t digest) {
   counters().batches = digest;
   beat_now();

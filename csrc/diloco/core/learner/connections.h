@@ -23,6 +23,7 @@ class Connections : LearnerComponent {
   void broken(ShardLink& link, MessageType type, const std::string& text);
   void refuse(Reject reject);
   const std::string& welcome() const { return welcome_body_; }
+  void on_script(const ScriptReported& reported);
   void on_optimizer(const OptimizerReported& optimizer);
   void on_batches(std::uint64_t digest);
   void stop_early();

@@ -33,7 +33,7 @@ std::vector<LearnerAction> LearnerMachine::handle(const LearnerEvent& event, Tim
         if constexpr (std::is_same_v<E, MovedToDevice>) context().begin_preparing();
         if constexpr (std::is_same_v<E, LossReported>) context().counters().loss = e.loss;
         if constexpr (std::is_same_v<E, BatchesReported>) connections_.on_batches(e.digest);
-        if constexpr (std::is_same_v<E, ScriptReported>) context().counters().script = e.script;
+        if constexpr (std::is_same_v<E, ScriptReported>) connections_.on_script(e);
         if constexpr (std::is_same_v<E, OptimizerReported>) connections_.on_optimizer(e);
         if constexpr (std::is_same_v<E, StopEarly>) connections_.stop_early();
       },

@@ -1,0 +1,234 @@
+"""Shows a run in a terminal, for `diloco launch` and `diloco status`: as tables there, and as plain lines elsewhere."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from statistics import fmean
+from typing import NamedTuple
+
+from rich.console import Group, RenderableType
+from rich.progress_bar import ProgressBar
+from rich.table import Column, Table
+from rich.text import Text
+
+from diloco._base.display import units
+from diloco._base.display.metrics import metrics_text
+from diloco._base.display.terminal import LiteralConsole, StatusScreen
+from diloco._base.errors import counted
+from diloco._base.light import light
+from diloco._base.shard_status import Status
+
+_RATE_WINDOW_S = 60.0
+_LEAST_WINDOW_S = 5.0
+_LINE_EVERY_S = 30.0
+_AT_WORK = ("training", "stalled", "outlier", "leaving")
+_CONTROL = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+class LearnerRow(NamedTuple):
+    name: str
+    state: str
+    step: int
+    tokens_per_s: float
+    restarts: int | None = None  # Only the learner's own launcher counts them.
+    more: Mapping[str, object] = {}  # further columns
+
+    @classmethod
+    def of(cls, row: Status, more: Mapping[str, object]) -> LearnerRow:
+        """Describes a learner of the syncer's status."""
+        return cls(row["id"], state_of(row), row["step"], row["tokens_per_s"] * (row["state"] == "live"), None, more)
+
+
+def state_of(row: Status) -> str:
+    """Names the state of a learner. The syncer cannot tell whether one that has left has finished or was stopped."""
+    if row["state"] == "gone":
+        return "left" if row["finished"] else "disconnected"
+    if row["step"] == 0:
+        return "starting"
+    if row["finished"]:
+        return "leaving"
+    if row["state"] == "stalled":
+        return "training" if row["step"] == 1 else "stalled"  # Only the second step shows how long its steps take.
+    return "outlier" if row["suspect"] else "training"
+
+
+def unit_of(status: Status) -> str:
+    """Returns what the run's counts of tokens stand for, which is samples or steps if its scripts count no tokens."""
+    rows = [row for row in status.get("learners", ()) if row.get("script")]
+    told = {row["script"].get(units.UNIT) for row in rows}
+    if told == {"steps"} and all(row["tokens"] <= row["step"] for row in rows):
+        return "steps"
+    return "samples" if told == {"samples"} else "tokens"
+
+
+class Progress(NamedTuple):
+    tokens: int
+    budget: int = 0
+    of_plan: float = 0.0  # the merged share of what the scripts plan to train on
+    epochs: float = 0.0
+    loss: float | None = None  # the mean of the learners that train
+    metrics: str = ""
+    at_work: tuple[str, ...] = ()  # the learners of all sites that are connected and have made a step
+    unit: str = "tokens"
+    is_starting: bool = False  # The unit is not known yet.
+
+    @property
+    def share(self) -> float:
+        """The share of the run that is done, or 0 if its end is not known."""
+        return min(1.0, self.tokens / self.budget if self.budget else self.of_plan)
+
+
+def progress_of(status: Status) -> Progress:
+    learners = status["learners"]
+    connected = [row for row in learners if row["state"] != "gone"]
+    losses = [row["loss"] for row in connected if row["loss"] is not None]
+    sized = [record for record in status.get("data", ()) if record["size"]]
+    return Progress(
+        status["run_tokens"],
+        int(status["settings"]["max_tokens"]),
+        share_of_plan(status),
+        (sum(sized[-1]["read"][1::2]) - sum(sized[-1]["read"][::2])) / sized[-1]["size"] if sized else 0.0,
+        fmean(losses) if losses else None,
+        metrics_text(status.get("figures", {}), unit=unit_of(status)),
+        tuple(row["id"] for row in connected if row["step"]),
+        unit_of(status),
+        connected == learners and all(row["step"] <= units.DESCRIBED_AT and not row.get("script") for row in learners),
+    )
+
+
+def share_of_plan(status: Status) -> float:
+    """Returns how much of what the scripts plan to train on is merged, or 0 if they have not told a plan."""
+    return light.share_of_plan(json.dumps(status)) if status.get("data") else 0.0
+
+
+class _Rate:
+    """Measures how fast an amount grows. That happens in steps, so it measures from the end of one."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque()  # the time and the amount, whenever that has changed
+        self._amount: float | None = None
+
+    def per_second(self, amount: float) -> float:
+        """Returns the rate, or 0 if it is not known yet."""
+        now, samples = time.monotonic(), self._samples
+        if self._amount not in (None, amount):
+            samples.append((now, amount))
+        self._amount = amount
+        while len(samples) > 1 and samples[-1][0] - samples[1][0] >= _RATE_WINDOW_S:
+            samples.popleft()
+        if not samples or samples[-1][0] - samples[0][0] < _LEAST_WINDOW_S:
+            return 0.0
+        then, before = samples[0]
+        return max(0, amount - before) / (now - then)
+
+
+class _Console(LiteralConsole):
+    def on_broken_pipe(self) -> None:
+        self.quiet = True
+
+
+class Display:
+    """Shows the run's progress. A terminal that goes away does not keep the run from being saved."""
+
+    def __init__(self, line_every_s: float = _LINE_EVERY_S, *, transient: bool = True) -> None:
+        self.console = _Console()
+        self._screen = StatusScreen(self.console, line_every_s, transient=transient)
+        self._tokens, self._share = _Rate(), _Rate()
+        self._states: dict[str, str] = {}  # of the learners, as last printed
+        self._metrics = ""  # likewise
+
+    def say(self, text: str) -> None:
+        with suppress(OSError):
+            self._screen.say(_CONTROL.sub("", text))
+
+    def show(
+        self,
+        progress: Progress,
+        rows: list[LearnerRow],
+        note: str = "",
+        more: Sequence[RenderableType] = (),
+        state: object = None,
+    ) -> None:
+        """Redraws the table on a terminal, with `more` below it.
+
+        Elsewhere it prints each change of a learner's state, and a line with the `note` if that is due or `state` has
+        changed.
+        """
+        rate, pace = self._tokens.per_second(progress.tokens), self._share.per_second(progress.share)
+        first = headline(progress, rows, rate, pace)
+        if not self._screen.is_live:
+            for row in rows:
+                if self._states.get(row.name) != row.state:
+                    self._states[row.name] = row.state
+                    self.say(time.strftime("%T ") + f"{row.name} {row.state}")
+        with suppress(OSError):
+            self._screen.show(
+                lambda: Group(_picture(first, progress, rows, note), *more),
+                lambda: self._lines(first, progress.metrics, note),
+                state=(progress.tokens > 0 and not progress.is_starting, progress.share == 1, state),
+            )
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._screen.close()
+
+    def _lines(self, first: str, metrics: str, note: str) -> str:
+        """Returns the progress line, after one with the scripts' metrics if those are new."""
+        lines = [metrics if metrics != self._metrics else "", "; ".join(filter(None, [first, note]))]
+        self._metrics = metrics
+        return _CONTROL.sub("", "\n".join(time.strftime("%T ") + line for line in lines if line))
+
+
+def headline(progress: Progress, rows: Sequence[LearnerRow], rate: float = 0.0, pace: float = 0.0) -> str:
+    """Says how far the run has come. `rate` and `pace` are the tokens and the share of the run in a second."""
+    tokens, share, unit, parts = progress.tokens, progress.share, progress.unit, []
+    if progress.budget:
+        parts.append(f"{tokens:,} of {progress.budget:,} {unit} ({share:.1%})")
+    elif progress.is_starting or not tokens:
+        parts.append("starting")
+    else:
+        done = f" ({share:.1%})" if share else f" ({progress.epochs:.2f} epochs)" if progress.epochs else ""
+        parts.append(f"{tokens:,} {unit}{done}")
+    if progress.loss is not None:
+        parts.append(f"loss {progress.loss:.4g}")
+    if rate:
+        parts.append(f"{rate:,.0f} {unit}/s")
+    if pace and share < 1:
+        parts.append(f"{units.duration((1 - share) / pace)} left")
+    elsewhere = set(progress.at_work) - {row.name for row in rows}  # A joined site has rows only for its own.
+    learners = sum(row.state in _AT_WORK for row in rows) + len(elsewhere)
+    return ", ".join([*parts, counted(learners, "learner")] if learners else parts)
+
+
+def learner_cells(rows: Sequence[LearnerRow], unit: str) -> list[dict[str, object]]:
+    has_restarts = any(row.restarts is not None for row in rows)
+    return [
+        {"learner": row.name, "state": row.state, "step": f"{row.step:,}", f"{unit}/s": f"{row.tokens_per_s:,.0f}"}
+        | ({"restarts": "-" if row.restarts is None else row.restarts} if has_restarts else {})
+        | dict(row.more)
+        for row in rows
+    ]
+
+
+def table(rows: Sequence[Mapping[str, object]]) -> Table:
+    """Lays out rows that have the same columns."""
+    columns = (
+        Column(name, overflow="fold", no_wrap=isinstance(cell, Text)) for row in rows[:1] for name, cell in row.items()
+    )
+    made = Table(*columns, box=None, pad_edge=False)
+    for row in rows:
+        made.add_row(*(cell if isinstance(cell, Text) else str(cell) for cell in row.values()))
+    return made
+
+
+def _picture(first: str, progress: Progress, rows: list[LearnerRow], note: str) -> RenderableType:
+    bar = Table.grid()
+    if progress.budget or progress.share:
+        bar.add_row(ProgressBar(1, progress.share, width=60))
+    notes = (Text(_CONTROL.sub("", text)) for text in (progress.metrics, note) if text)
+    return Group(Text(first), bar, table(learner_cells(rows, progress.unit)), *notes)
