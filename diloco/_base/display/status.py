@@ -12,13 +12,14 @@ from statistics import fmean
 from typing import NamedTuple
 
 from rich.console import Group, RenderableType
+from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
 from diloco._base.display import units
 from diloco._base.display.metrics import metrics_text
-from diloco._base.display.terminal import LiteralConsole, StatusScreen
+from diloco._base.display.terminal import LiteralConsole
 from diloco._base.errors import counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
@@ -137,14 +138,16 @@ class Display:
 
     def __init__(self, line_every_s: float = _LINE_EVERY_S, *, transient: bool = True) -> None:
         self.console = _Console()
-        self._screen = StatusScreen(self.console, line_every_s, transient=transient)
+        self._live = Live(console=self.console, auto_refresh=False, transient=transient)
+        self._line_every_s, self._line_due_at = line_every_s, 0.0
+        self._state: object = None  # at the last line
         self._tokens, self._share = _Rate(), _Rate()
         self._states: dict[str, str] = {}  # of the learners, as last printed
         self._metrics = ""  # likewise
 
     def say(self, text: str) -> None:
         with suppress(OSError):
-            self._screen.say(_CONTROL.sub("", text))
+            self.console.print(_CONTROL.sub("", text), soft_wrap=True)
 
     def show(
         self,
@@ -161,27 +164,25 @@ class Display:
         """
         rate, pace = self._tokens.per_second(progress.tokens), self._share.per_second(progress.share)
         first = headline(progress, rows, rate, pace)
-        if not self._screen.is_live:
-            for row in rows:
-                if self._states.get(row.name) != row.state:
-                    self._states[row.name] = row.state
-                    self.say(time.strftime("%T ") + f"{row.name} {row.state}")
-        with suppress(OSError):
-            self._screen.show(
-                lambda: Group(_picture(first, progress, rows, note), *more),
-                lambda: self._lines(first, progress.metrics, note),
-                state=(progress.tokens > 0 and not progress.is_starting, progress.share == 1, state),
-            )
+        if self.console.is_interactive:
+            with suppress(OSError):
+                self._live.start()
+                self._live.update(Group(_picture(first, progress, rows, note), *more), refresh=True)
+            return
+        lines = [f"{row.name} {row.state}" for row in rows if self._states.get(row.name) != row.state]
+        self._states |= {row.name: row.state for row in rows}
+        state = progress.tokens > 0 and not progress.is_starting, progress.share == 1, state
+        if time.monotonic() >= self._line_due_at or state != self._state:
+            lines += [progress.metrics * (progress.metrics != self._metrics), "; ".join(filter(None, [first, note]))]
+            self._line_due_at, self._state = time.monotonic() + self._line_every_s, state
+            self._metrics = progress.metrics
+        for line in filter(None, lines):
+            self.say(time.strftime("%T ") + line)
 
     def close(self) -> None:
+        """Ends the redrawing. A later show() begins it again."""
         with suppress(OSError):
-            self._screen.close()
-
-    def _lines(self, first: str, metrics: str, note: str) -> str:
-        """Returns the progress line, after one with the scripts' metrics if those are new."""
-        lines = [metrics if metrics != self._metrics else "", "; ".join(filter(None, [first, note]))]
-        self._metrics = metrics
-        return _CONTROL.sub("", "\n".join(time.strftime("%T ") + line for line in lines if line))
+            self._live.stop()
 
 
 def headline(progress: Progress, rows: Sequence[LearnerRow], rate: float = 0.0, pace: float = 0.0) -> str:
