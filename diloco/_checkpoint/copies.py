@@ -44,7 +44,7 @@ def intact_copy(store: Store, on_fault: Callable[[str], None]) -> Checkpoint | N
         try:
             whole = joined(copy)
             _verify(whole.path)
-        except (ValueError, LookupError) as error:
+        except (ValueError, LookupError, FileNotFoundError) as error:
             on_fault(str(error))
         except OSError as error:
             raise OSError(
@@ -84,10 +84,13 @@ def joined(copy: Checkpoint) -> Checkpoint:
     with store.path.with_suffix(".lock").open("w") as lock:
         while light.try_lock(lock.fileno()) == "held":
             time.sleep(0.05)
-        if fault := copy.fault():
-            same = [one for one in store.checkpoints() if _has_same_weights(copy, one)]
-            if same and not any(one.names for one in same):  # Another process has joined it meanwhile.
-                return same[0]
+        fault, present = copy.fault(), store.checkpoints()
+        if copy.path not in [one.path for one in present]:  # Another process has joined or replaced it meanwhile.
+            for other in present:
+                if not other.names and _has_same_weights(copy, other):
+                    return other
+            raise FileNotFoundError(f"'{copy.path}' has just been replaced")
+        if fault:
             raise ValueError(fault)
         writer = Writer(store, "joined", uuid.uuid4().hex)
         writer.commit(1, {}, _record_in(copy.metadata), partial(_write, Parts(copy).tensor, copy.metadata), copy)

@@ -379,6 +379,12 @@ def test_a_stored_copy_opens_as_a_state_directory_from_which_a_syncer_starts(sam
     assert running.status()["run_tokens"] == 202
 
 
+def test_a_copy_that_another_process_has_joined_is_not_joined_again(tmp_path):
+    store = store_of(RunDirectory(stored_site(tmp_path / "site")))
+    in_parts = ranked_copies(store)[0]
+    assert joined(in_parts) == joined(in_parts) == ranked_copies(store)[0] != in_parts
+
+
 def test_a_full_disk_is_no_reason_to_take_an_older_copy(tmp_path, monkeypatch):
     store = store_of(RunDirectory(stored_site(tmp_path / "site")))
     before = store.checkpoints()
