@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from diloco._base.launch import this_launch
+from diloco._base.config import launched
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import site_directory
 from diloco._loop.plan import Plan
@@ -47,7 +47,7 @@ class FinalState:
 
     def store(self, metrics: dict[str, Any] | None = None) -> None:
         """Stores it. Without `metrics`, the last evaluation and checkpoint are still to come."""
-        if self._learner.ranks.rank > 0 or self.metrics is not None or not this_launch().is_launched:
+        if self._learner.ranks.rank > 0 or self.metrics is not None or not launched():
             return
         try:
             own = {name: one.capture() for name, one in self._holders.items()}
