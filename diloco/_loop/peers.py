@@ -34,8 +34,8 @@ def mark_finished() -> None:
 
 
 def data_of_run() -> tuple[DatasetState, ...]:
-    """Asks the syncer for its records of datasets. It needs no learner, but knows only a launcher's syncer."""
-    if not this_launch().is_launched:
+    """Asks the syncer for its records of datasets. It needs no learner, but only knows DILOCO_SYNCER."""
+    if not this_launch().syncer:
         return ()
     syncer, keys = this_launch().syncer, key_files(None, None)
     return run_state.ask(syncer, RECOVERY_S, keys, need_all=True, with_datasets=True).first.datasets
