@@ -413,7 +413,8 @@ def test_evaluation_sees_the_global_weights_and_leaves_the_training_alone(tmp_pa
         trainer.eval_dataset = {"rows": ROWS}
         trainer.optimizer = Averaging(model.parameters()) if schedule_free else None
         with alone(sync_every=1000) as syncer:
-            diloco.integrations.transformers.join(trainer, syncer.endpoint, share=(0, 1), evaluate_global=on_global)
+            options = {"learner_id": "a", "share": (0, 1), "evaluate_global": on_global}
+            diloco.integrations.transformers.join(trainer, syncer.endpoint, **options)
             trainer.train()
             figures[on_global] = {name: one["value"] for name, one in syncer.status()["figures"].items()}
         losses[on_global] = [row["eval_rows_loss"] for row in trainer.state.log_history if "eval_rows_loss" in row]
