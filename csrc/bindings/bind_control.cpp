@@ -88,10 +88,10 @@ void bind_records(py::module_& m) {
   (bind_record<Records>(m), ...);
 }
 
-py::tuple state_of_shard(const std::string& endpoint, double timeout_s, const PyKeys& keys, bool with_datasets) {
+py::tuple state_of_shard(const std::string& endpoint, double timeout_s, const PyKeys& keys, bool in_detail) {
   const auto [state, bytes] = [&] {
     const py::gil_scoped_release release;
-    return query_state(endpoint, with_datasets, timeout_s, key_files(keys));
+    return query_state(endpoint, in_detail, timeout_s, key_files(keys));
   }();
   return py::make_tuple(to_python(state), bytes);
 }
@@ -112,12 +112,12 @@ void bind_control(py::module_& m) {
   bind_enum<SiteStage>(m, "SiteStage");
   bind_records<Assignment, AssignmentGoal, AssignmentReport, SettingValue, ShardConfig, ShardPlacement, HostReport, ShardLease,
                Confirmation, SiteMessage, LearnerState, LearnerTotals, FragmentVersion, SiteState, LeaseState, DataOrigin, DatasetState,
-               ShardState>(m);
+               LedgerSums, ShardDetails, ShardState>(m);
   const py::handle assignment = class_of<Assignment>();
   assignment.attr("__str__") =
       py::cpp_function([](py::handle self) { return from_python<Assignment>(self).name(); }, py::is_method(assignment));
   m.def("assignment_named", [](const std::string& name) { return to_python(Assignment::named(name)); }, py::arg("name"));
-  m.def("query_state", &state_of_shard, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), py::arg("with_datasets"));
+  m.def("query_state", &state_of_shard, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), py::arg("in_detail"));
   m.def("send_site_message", &deliver_site_message, py::arg("endpoint"), py::arg("message"), py::arg("timeout_s"), py::arg("keys"));
 }
 

@@ -12,7 +12,7 @@ from diloco._base.errors import code_of
 from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
 from diloco._base.shard_status import addresses, check_answered, check_place
-from diloco._C_light import LearnerState, ShardState
+from diloco._C_light import LearnerState, LearnerTotals, LedgerSums, ShardDetails, ShardState
 
 
 class Answer(NamedTuple):
@@ -38,6 +38,22 @@ class RunState:
     def versions(self) -> dict[int, tuple[int, int]]:
         """The epoch and the outer steps of each fragment."""
         return {one.fragment: one[1:] for one in sorted(one for shard in self.shards for one in shard.versions)}
+
+    @property
+    def details(self) -> ShardDetails:
+        """Those of the first shard, if the state was asked for `in_detail`. All must have begun from its snapshot."""
+        every = [shard.details for shard in self.shards if shard.details]
+        return every[0]._replace(began_from=min(one.began_from for one in every))
+
+    def ledger_of(self, learner: str) -> LedgerSums:
+        """Adds up what the shards have counted. The state must have been asked for `in_detail`."""
+        rows = [one for shard in self.shards if shard.details for one in shard.details.ledgers if one.id == learner]
+        return LedgerSums(learner, sum(one.processed for one in rows), sum(one.merged for one in rows))
+
+    def totals_of(self, learner: str) -> LearnerTotals:
+        """Returns the highest count of any shard."""
+        rows = [one for shard in self.shards for one in shard.totals if one.id == learner]
+        return LearnerTotals(learner, *map(max, zip(*(one[1:] for one in rows), strict=True)))
 
     @property
     def learners(self) -> dict[str, LearnerState]:
@@ -71,7 +87,7 @@ def ask(
     keys: tuple[str, str],
     *,
     need_all: bool,
-    with_datasets: bool = False,
+    in_detail: bool = False,
     known: Mapping[int, Answer] | None = None,
 ) -> RunState:
     """Asks all shards at once, except those whose answers are `known`.
@@ -79,7 +95,7 @@ def ask(
     Raises ValueError if a shard is out of place, and ConnectionError if all are silent, or one with `need_all`.
     """
     shards, known = addresses(syncer), known or {}
-    query = partial(light.query_state, timeout_s=timeout_s, keys=keys, with_datasets=with_datasets)
+    query = partial(light.query_state, timeout_s=timeout_s, keys=keys, in_detail=in_detail)
     calls = {at: started(partial(query, address)) for at, address in enumerate(shards) if at not in known}
     answers = [known[at] if at in known else _answer(calls[at]) for at in range(len(shards))]
     for at, (state, *_) in enumerate(answers):

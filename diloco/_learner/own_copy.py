@@ -60,8 +60,8 @@ def _find(session: Session) -> tuple[str, int, int] | None:
     run, island = of_this_learner(), session.ranks.island
     if run and run.is_of_a_joined_site and not (island and island.split):
         with suppress(*_UNREADABLE):
-            copy, status = ranked_copies(Store(run.weights))[0], session.status()
-            pairs = zip(copy.metadata["versions"], status["fragments"], strict=True)
-            if any(fragment["version"][1] <= steps + 1 for (_, steps), fragment in pairs):
-                return str(joined(copy).path), len(status["fragments"]), int(status["settings"]["chunk_bytes"])
+            copy, state = ranked_copies(Store(run.weights))[0], session.run_state(in_detail=True)
+            pairs = zip(copy.metadata["versions"], state.versions.values(), strict=True)
+            if any(now <= kept + 1 for (_, kept), (_, now) in pairs):
+                return str(joined(copy).path), len(state.versions), state.details.chunk_bytes
     return None

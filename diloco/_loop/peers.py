@@ -38,7 +38,7 @@ def data_of_run() -> tuple[DatasetState, ...]:
     if not this_launch().syncer:
         return ()
     syncer, keys = this_launch().syncer, key_files(None, None)
-    return run_state.ask(syncer, RECOVERY_S, keys, need_all=True, with_datasets=True).first.datasets
+    return run_state.ask(syncer, RECOVERY_S, keys, need_all=True, in_detail=True).first.datasets
 
 
 def leads_site() -> bool:

@@ -75,9 +75,9 @@ std::string query_status(const std::string& endpoint, Seconds timeout, const Key
   return query(endpoint, {.type = MessageType::kStatus, .codec = kPackedChunk}, MessageType::kStatusReply, timeout, keys);
 }
 
-std::pair<control::ShardState, std::size_t> query_state(const std::string& endpoint, bool with_datasets, Seconds timeout,
+std::pair<control::ShardState, std::size_t> query_state(const std::string& endpoint, bool in_detail, Seconds timeout,
                                                         const KeyFiles& keys) {
-  const Header request{.type = MessageType::kState, .flags = with_datasets ? kStateDatasets : std::uint8_t{0}};
+  const Header request{.type = MessageType::kState, .flags = in_detail ? kStateInDetail : std::uint8_t{0}};
   const std::string body = query(endpoint, request, MessageType::kStateReply, timeout, keys);
   std::string why;
   auto state = control::decode_shard_state(std::as_bytes(std::span(body)), &why);

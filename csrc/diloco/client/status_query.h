@@ -15,7 +15,7 @@ namespace diloco {
 std::string query_status(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
 
 // Returns a shard's state, and the bytes of its unpacked body. Throws as query_status().
-std::pair<control::ShardState, std::size_t> query_state(const std::string& endpoint, bool with_datasets, Seconds timeout,
+std::pair<control::ShardState, std::size_t> query_state(const std::string& endpoint, bool in_detail, Seconds timeout,
                                                         const KeyFiles& keys = {});
 
 // Throws as give_order().

@@ -184,6 +184,22 @@ struct DatasetState {
   DILOCO_RECORD(DatasetState, name, samples, order, origin, digests, has_fixed_shares);
 };
 
+// What a shard has counted for a learner id in this process. Each token counts once for every fragment.
+struct LedgerSums {
+  std::string id;
+  std::uint64_t processed = 0, merged = 0;
+  DILOCO_RECORD(LedgerSums, id, processed, merged);
+};
+
+// What only a learner needs, when it restores its state.
+struct ShardDetails {
+  std::string began_from;  // It is the id of the snapshot from which this process has taken its weights, or "".
+  bool momentum_cleared = false;
+  std::uint64_t overlap_steps = 0, chunk_bytes = 0;
+  std::vector<LedgerSums> ledgers;
+  DILOCO_RECORD(ShardDetails, began_from, momentum_cleared, overlap_steps, chunk_bytes, ledgers);
+};
+
 // The body of STATE_REPLY.
 struct ShardState {
   std::uint32_t shard = 0, shards = 1;
@@ -210,11 +226,13 @@ struct ShardState {
   bool awaits_weights = false;  // The shard has lost its state, and takes only trained weights.
   std::vector<SiteState> sites;
   std::optional<ShardPlacement> placement;
-  std::optional<LeaseState> lease;     // Only a hosted shard has one.
-  std::vector<DatasetState> datasets;  // Shard 0 lists them if the request has the flag kStateDatasets. The oldest comes first.
+  std::optional<LeaseState> lease;      // Only a hosted shard has one.
+  std::vector<DatasetState> datasets;   // Shard 0 lists them if the request has the flag kStateInDetail. The oldest comes first.
+  std::optional<ShardDetails> details;  // It needs that flag too.
   DILOCO_RECORD(ShardState, shard, shards, epoch, uptime_s, tokens, budget, quorum, max_learners, sync_every, lockstep, error_feedback,
                 learners, totals, versions, weight_bytes, rounds_merged, rounds_open, in_flight, merge_s, waiting, storing, rounds_wait,
-                storage_error, paused, stopped_early, stopping, is_final, timeline, awaits_weights, sites, placement, lease, datasets);
+                storage_error, paused, stopped_early, stopping, is_final, timeline, awaits_weights, sites, placement, lease, datasets,
+                details);
 };
 
 std::string encode(const SiteMessage&);

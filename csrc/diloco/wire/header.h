@@ -53,7 +53,7 @@ enum class MessageType : std::uint8_t {
   kStateReply = 43,  // the way back, msgpack control::ShardState as one zstd frame of `total` bytes
   kSite = 44,        // launcher -> syncer, msgpack control::SiteMessage; needs no HELLO; back: kCtlReply
 };
-constexpr std::uint8_t kStateDatasets = 1;  // Header::flags of kState: the reply lists the run's datasets
+constexpr std::uint8_t kStateInDetail = 1;  // Header::flags of kState: the reply has the datasets and the details
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings
 constexpr std::uint8_t kProbeRefused = 2;  // reply: the body is a text, why; `offset` = ms until asking again makes sense

@@ -46,5 +46,5 @@ def _of_first_shard(placement: Placement) -> ShardState | None:
     keys = config.key_files(placement.keys / "operator.secret", placement.keys / "syncer.public")
     with suppress(OSError):
         address = f"{dialled_as(placement.host.strip('[]'))}:{placement.ports[0]}"
-        return light.query_state(address, FAR_S, keys, with_datasets=False)[0]
+        return light.query_state(address, FAR_S, keys, in_detail=False)[0]
     return None

@@ -17,7 +17,7 @@ from diloco._model.native import _C
 def origin_of_run(session: Session, own: DataOrigin) -> DataOrigin:
     """Returns the script's `own` origin only if the run is new. Otherwise it may have loaded one of its checkpoints."""
     try:
-        run = session.run_state(RECOVERY_S, with_datasets=True)
+        run = session.run_state(RECOVERY_S, in_detail=True)
     except ConnectionError:
         if any(own):  # A wrong guess would make the run read its data again.
             raise
@@ -27,7 +27,7 @@ def origin_of_run(session: Session, own: DataOrigin) -> DataOrigin:
 
 def is_first_dataset(session: Session, described: dict[str, Any]) -> bool:
     """Returns whether the run has begun with this dataset. The samples of its origin lie in no other."""
-    for first in session.run_state(RECOVERY_S, with_datasets=True).first.datasets[:1]:
+    for first in session.run_state(RECOVERY_S, in_detail=True).first.datasets[:1]:
         is_alike = (first.samples, first.order) == (described["samples"], described["order"])
         return is_alike and _C.digests_agree(list(first.digests), described["digests"])
     return True

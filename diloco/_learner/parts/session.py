@@ -45,9 +45,9 @@ class Session:
         """Asks all shards for the run's status. Raises ConnectionError if one does not answer."""
         return shard_status.joined(shard_status.ask(self.syncer, timeout_s, self.keys, need_all=True))
 
-    def run_state(self, timeout_s: float = ANSWER_S, *, with_datasets: bool = False) -> RunState:
+    def run_state(self, timeout_s: float = ANSWER_S, *, in_detail: bool = False) -> RunState:
         """Asks all shards for their typed state. Raises ConnectionError if one does not answer."""
-        return run_state.ask(self.syncer, timeout_s, self.keys, need_all=True, with_datasets=with_datasets)
+        return run_state.ask(self.syncer, timeout_s, self.keys, need_all=True, in_detail=in_detail)
 
     def has_global_weights(self) -> bool:
         """Returns whether the learner is connected and has adopted every fragment. Call it on rank 0."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from diloco._base.errors import Warn
 from diloco._base.launch import this_launch
-from diloco._base.shard_status import Status
+from diloco._base.run_state import RunState
 from diloco._checkpoint import released
 from diloco._checkpoint.manifest import OPTIMIZER, Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
@@ -73,9 +73,9 @@ def snapshot_folders(run: RunDirectory | None, named: Path | None, warn: Warn) -
     return [*reversed(taken), *([origin.folder] if origin else [])], False
 
 
-def in_snapshots(folders: Sequence[Path], learner: str, status: Status) -> Iterator[StoredLearner]:
+def in_snapshots(folders: Sequence[Path], learner: str, run: RunState) -> Iterator[StoredLearner]:
     """Yields the learner's state in each snapshot, or else that of the snapshot's first learner."""
-    has_trained = any(row["id"] == learner and row["ledger"]["processed"] for row in status["learners"])
+    has_trained = run.ledger_of(learner).processed > 0
     for folder in folders:
         try:
             index = read_index(folder)
@@ -85,14 +85,14 @@ def in_snapshots(folders: Sequence[Path], learner: str, status: Status) -> Itera
             step = 0
             with suppress(ValueError, LookupError):  # Damage is reported if the state is chosen.
                 step = unpack(learner_checkpoint(folder, whose).objects(OPTIMIZER)[0].file)["account"]["steps"]
-            is_current = whose == learner and status["snapshot"]["began_from"] == index["id"] and not has_trained
+            is_current = whose == learner and run.details.began_from == index["id"] and not has_trained
             version = run_version(index["versions"])
             yield StoredLearner(str(folder), whose, step, version, is_current=is_current, is_snapshot=True)
 
 
-def check_named(folder: Path, syncer: str, status: Status, versions: Sequence[Sequence[int]], warn: Warn) -> None:
+def check_named(folder: Path, syncer: str, run: RunState, versions: Sequence[Sequence[int]], warn: Warn) -> None:
     """Raises ValueError unless the run, whose weights have these versions, may come from the snapshot."""
-    index, began_from = read_index(folder), status["snapshot"]["began_from"]
+    index, began_from = read_index(folder), run.details.began_from
     is_behind = any(now[1] < then[1] for now, then in zip(versions, index["versions"], strict=False))
     is_taken_since = index["versions"][0][0] == versions[0][0]
     if is_behind or not (began_from in ("", index["id"]) or is_taken_since):

@@ -18,6 +18,7 @@ import torch
 
 from diloco._base.config import launched
 from diloco._base.errors import logger, name_list
+from diloco._base.run_state import RunState
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
@@ -70,7 +71,7 @@ def _await_weights(learner: LearnerContext) -> None:
 
 def _syncer_answers(session: Session) -> bool:
     try:
-        return not session.closed and bool(session.status(_SETTLE_S))
+        return not session.closed and bool(session.run_state(_SETTLE_S))
     except ConnectionError:
         return False
 
@@ -111,10 +112,10 @@ def _restore_masters(replica: Replica, state: dict[str, Any]) -> None:
             parameter.real.copy_(torch.where(near, saved, model))
 
 
-def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) -> list[int]:
+def steps_again(state: dict[str, Any], stats: dict[str, Any], *, is_lockstep: bool) -> list[int]:
     """Returns the token counts of the steps whose unmerged work has been restored."""
     window = [int(tokens) for tokens in state["window"]]
-    if mode != "lockstep":
+    if not is_lockstep:
         return window
     steps = max(0, int(state["clock"]) - int(stats["clock"]))  # In lockstep, the replay must end at the saved clock.
     return ([0] * steps + window)[-steps:] if steps else []
@@ -123,9 +124,8 @@ def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) 
 def _restore_unmerged(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
     """Puts unmerged work back. Returns the token counts of the steps that count again."""
     session, replica = learner.session, learner.replica
-    status, certain = _settle(learner, state)
+    known, is_lockstep, certain = _settle(learner, state)
     stats = session.ranks.of_leader(session.native.stats)
-    known = _account(status, session, state)
     merged, processed = known or (0, 0)
     session.progress.before.merged = merged - stats["tokens_merged"]
     session.progress.before.processed = processed - stats["tokens"] * len(stats["versions"])
@@ -135,7 +135,7 @@ def _restore_unmerged(learner: LearnerContext, state: dict[str, Any]) -> list[in
         return []
     nothing_merged = known is not None and known[0] == state["merged"]
     dropped = _put_back(session, replica, state, certain=certain, nothing_merged=nothing_merged)
-    again = steps_again(state, stats, status.get("mode"))
+    again = steps_again(state, stats, is_lockstep=is_lockstep)
     if dropped:
         session.warn(
             "work-dropped",
@@ -143,7 +143,7 @@ def _restore_unmerged(learner: LearnerContext, state: dict[str, Any]) -> list[in
             f"{len(replica.parameters) + len(replica.state.foreign)} tensors "
             f"({name_list(dropped)}): they have been merged since, or may be",
         )
-        return [0] * len(again) if status.get("mode") == "lockstep" else []
+        return [0] * len(again) if is_lockstep else []
     logger.log(
         logging.INFO if again else logging.DEBUG,  # accelerate loads a new optimizer's own state into it
         "[%s] resumed: the checkpoint's unmerged updates of %d steps (%d tokens) were applied on top of the global "
@@ -155,54 +155,53 @@ def _restore_unmerged(learner: LearnerContext, state: dict[str, Any]) -> list[in
     return again
 
 
-def _settle(learner: LearnerContext, state: dict[str, Any]) -> tuple[dict[str, Any], bool]:
-    """Returns the syncer's status, and whether the last incarnation certainly has nothing under way.
+def _settle(learner: LearnerContext, state: dict[str, Any]) -> tuple[tuple[int, int] | None, bool, bool]:
+    """Returns the learner's account, whether the run is in lockstep, and whether certainly nothing is under way.
 
-    That holds if it sent nothing, or if the syncer has no contribution and all its versions have arrived here.
+    That holds if the last incarnation sent nothing, or if the syncer has no contribution and all its versions are here.
     """
     session, deadline = learner.session, time.monotonic() + _SETTLE_S
-    status: dict[str, Any] = {}
+    run: RunState | None = None
 
-    def behind() -> bool:
+    def behind(run: RunState) -> bool:
         # A run that has grown has fragments that a learner may not have.
-        pairs = zip(session.native.stats()["versions"], status["fragments"], strict=False)
-        return any(tuple(have) < tuple(fragment["version"]) for have, fragment in pairs)
+        pairs = zip(session.native.stats()["versions"], run.versions.values(), strict=False)
+        return any(tuple(have) < newest for have, newest in pairs)
 
-    def look() -> tuple[dict[str, Any], bool] | None:
-        """Returns the result, or None if it is not known yet."""
-        nonlocal status
-        if not status or not behind():
+    def is_certain() -> bool | None:
+        """Returns None if that is not known yet."""
+        nonlocal run
+        if not run or not behind(run):
             try:
-                status = session.status(_SETTLE_S)
+                run = session.run_state(_SETTLE_S, in_detail=True)
             except ConnectionError:
-                return status, False
-            if _sent_nothing_since(status, _account(status, session, state), state):
-                return status, True
-        if not behind() and status["ledger"]["in_flight"] == 0:
-            return status, True
-        return (status, False) if time.monotonic() >= deadline else None
+                return False
+            if _sent_nothing_since(run, _account(run, session, state), state):
+                return True
+        if not (behind(run) or any(shard.in_flight for shard in run.shards)):
+            return True
+        return False if time.monotonic() >= deadline else None
 
-    while (found := session.ranks.of_leader(look)) is None:
+    while (certain := session.ranks.of_leader(is_certain)) is None:
         learner.join(_POLL_S)
         time.sleep(_POLL_S)
-    return found
+    return session.ranks.of_leader(lambda: (_account(run, session, state), bool(run and run.first.lockstep), certain))
 
 
-def _sent_nothing_since(status: dict[str, Any], known: tuple[int, int] | None, state: dict[str, Any]) -> bool:
+def _sent_nothing_since(run: RunState, known: tuple[int, int] | None, state: dict[str, Any]) -> bool:
     """Returns whether nothing was sent after the save. A staged copy may be sent even without another step."""
-    settings = status["settings"]
-    on_demand = settings["mode"] != "lockstep" or settings["overlap_steps"] != "0"
+    on_demand = not run.first.lockstep or run.details.overlap_steps > 0
     if state["under_way"] or (on_demand and not state["closed"]):
         return False
     return known is not None and known[1] == state["processed"]
 
 
-def _account(status: dict[str, Any], session: Session, state: dict[str, Any]) -> tuple[int, int] | None:
+def _account(run: RunState | None, session: Session, state: dict[str, Any]) -> tuple[int, int] | None:
     """Returns the merged and processed tokens of this learner's id, or None if the state or the run has no such id."""
-    for row in status.get("learners", ()):
-        if row["id"] == session.learner_id == state["learner_id"]:
-            return row["ledger"]["merged"], row["ledger"]["processed"]
-    return None
+    if not (run and session.learner_id == state["learner_id"] and session.learner_id in run.learners):
+        return None
+    ledger = run.ledger_of(session.learner_id)
+    return ledger.merged, ledger.processed
 
 
 def _is_another_run(state: dict[str, Any], stats: dict[str, Any], known: tuple[int, int] | None) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from diloco._base.config import launched
 from diloco._base.patience import RECOVERY_S
-from diloco._base.shard_status import Status
+from diloco._base.run_state import RunState
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._checkpoint.snapshot import read_index, verify
 from diloco._learner.parts.context import LearnerContext
@@ -51,13 +51,13 @@ class Recovered(NamedTuple):
 
 
 class _Survey(NamedTuple):
-    """Holds what rank 0 has found on the disk and in the syncer's status."""
+    """Holds what rank 0 has found on the disk and in the syncer's state."""
 
     stored: list[StoredLearner]
     fault: str = ""  # why the learner cannot start, or ""
     trained: int = 0  # the tokens of this learner's earlier incarnations
     written_off: int = 0  # how many of those the run has lost
-    mode: str = ""
+    is_lockstep: bool = False
     sync_every: int | None = None
     momentum_cleared: bool = False
 
@@ -90,7 +90,12 @@ def recover(learner: LearnerContext, named: Path | None, given_s: float | None) 
         # the old rate, so it is dropped too.
         keeps_work = not survey.momentum_cleared
         replay = restore_unmerged(
-            session, learner.replica, contents_of(source), survey.mode, survey.written_off, keeps_work=keeps_work
+            session,
+            learner.replica,
+            contents_of(source),
+            survey.written_off,
+            keeps_work=keeps_work,
+            is_lockstep=survey.is_lockstep,
         )
         index = read_index(folder := Path(source.path))
         if ranks.rank == 0 and (others := sorted({*index["learners"], *index["missing"]} - {source.learner})):
@@ -192,34 +197,36 @@ def _warning(state: State, plan: RestorePlan, donated: Donated, fresh_step: int)
 
 def _survey(session: Session, run: RunDirectory | None, named: Path | None, patience_s: float) -> _Survey:
     """Lists the stored states, and asks the syncer once for all that is needed to choose among them."""
-    name, status = session.learner_id, None
+    name, state = session.learner_id, None
     if run or named:
         with suppress(ConnectionError, ValueError):
             # The answer may wait behind the weights of other learners.
-            status = session.status(max(patience_s, ANSWER_S) if session.has_global_weights() else ANSWER_S)
-    trained = status["trained"].get(name, 0) if status else 0  # This incarnation has made no step yet.
-    stored = candidates.in_checkpoints(run, name, trained if status else None, session.warn) if run else []
+            timeout_s = max(patience_s, ANSWER_S) if session.has_global_weights() else ANSWER_S
+            state = session.run_state(timeout_s, in_detail=True)
+    trained = state.totals_of(name).tokens if state else None  # This incarnation has made no step yet.
+    stored = candidates.in_checkpoints(run, name, trained, session.warn) if run else []
     if any(one.is_current for one in stored):
         named = None  # A job script may still name a snapshot that was deleted long ago.
     try:
-        stored += _find_snapshots(session, run, named, status)
+        stored += _find_snapshots(session, run, named, state)
     except ValueError as error:
         return _Survey([], str(error))
     stored = candidates.with_versions(stored)
-    if status is None:
+    if state is None:
         return _Survey(stored)
+    totals = state.totals_of(name)
     return _Survey(
         stored,
-        trained=trained,
-        written_off=trained - status["counted_tokens"].get(name, 0),
-        mode=status["mode"],
-        sync_every=int(status["settings"]["sync_every"]),
-        momentum_cleared=bool(status["snapshot"].get("momentum_cleared")),
+        trained=totals.tokens,
+        written_off=totals.tokens - totals.counted_tokens,
+        is_lockstep=state.first.lockstep,
+        sync_every=state.first.sync_every,
+        momentum_cleared=state.details.momentum_cleared,
     )
 
 
 def _find_snapshots(
-    session: Session, run: RunDirectory | None, named: Path | None, status: Status | None
+    session: Session, run: RunDirectory | None, named: Path | None, state: RunState | None
 ) -> list[StoredLearner]:
     """Lists the learner's states in snapshots. Raises ValueError if the one that the script names cannot be used."""
     folders, is_named = candidates.snapshot_folders(run, named, session.warn)
@@ -231,16 +238,16 @@ def _find_snapshots(
                 f"snapshot '{folders[0]}' needs the run's weights, and they have not arrived; start the syncer at "
                 f"{session.syncer} with --from-snapshot, or raise patience_s"
             )
-        if status is None:
-            raise ValueError(f"snapshot '{folders[0]}' needs the status of {session.syncer}, and none came; try again")
+        if state is None:
+            raise ValueError(f"snapshot '{folders[0]}' needs an answer from {session.syncer}, and none came; try again")
     except ValueError as error:
         if is_named:
             raise
         candidates.warn_of_unusable(session.warn, error)
         return []
-    stored = [one._replace(is_named=is_named) for one in candidates.in_snapshots(folders, session.learner_id, status)]
+    stored = [one._replace(is_named=is_named) for one in candidates.in_snapshots(folders, session.learner_id, state)]
     if is_named:
-        candidates.check_named(folders[0], session.syncer, status, session.native.stats()["versions"], session.warn)
+        candidates.check_named(folders[0], session.syncer, state, session.native.stats()["versions"], session.warn)
         for one in stored:
             verify(folders[0], one.learner)
     return stored

@@ -17,7 +17,7 @@ from diloco._model.state.serialise import Shard, joined
 
 
 def restore_unmerged(
-    session: Session, replica: Replica, contents: Contents, mode: str, written_off: int, *, keeps_work: bool
+    session: Session, replica: Replica, contents: Contents, written_off: int, *, keeps_work: bool, is_lockstep: bool
 ) -> Replay:
     """Restores the unmerged work, and returns the steps that it stands for. All ranks call it together.
 
@@ -27,7 +27,7 @@ def restore_unmerged(
     parts, merged_to = contents.parts({}), contents.checkpoint.metadata["merged_to"]
     if keeps_work:
         _put_back(session, replica, parts, merged_to)
-    steps = steps_again(parts[0]["account"], session.ranks.of_leader(session.native.stats), mode)
+    steps = steps_again(parts[0]["account"], session.ranks.of_leader(session.native.stats), is_lockstep=is_lockstep)
     counted = max(min(merged_to), max(merged_to) - written_off)
     steps = _with_total(steps, parts[0]["life_tokens"] - counted if keeps_work else 0)
     return Replay(parts[0]["account"], steps)

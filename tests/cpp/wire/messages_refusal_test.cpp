@@ -50,7 +50,7 @@ TEST(WireRefusal, EveryMissingKeyIsNamed) {
       // Said by islands only, or of what has grown, or not by old learners.
       const std::string name = kind.name + "." + key;
       if (name == "HELLO.grown_from" || name == "WELCOME.grown_from" || name == "HELLO.codecs") continue;
-      if (name == "HELLO.gives_state" || name == "HELLO.digests" || name == "BEGIN.digest") continue;
+      if (name == "HELLO.gives_state" || name == "HELLO.digests" || name == "BEGIN.digest" || name == "STATE_REPLY.details") continue;
       if (name == "HELLO.source" || name == "HELLO.timeline" || name == "HELLO.contributors" || name == "HELLO.largest_step") continue;
       if (name == "HELLO.ranks" || name == "PULL.step" || name == "PULL.base" || name == "BEGIN.step" || key == "script") continue;
       if (key == "coarseness" || name == "HEARTBEAT.orthogonal" || name == "HEARTBEAT.stride" || name == "HEARTBEAT.batches") continue;

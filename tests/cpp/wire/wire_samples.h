@@ -272,6 +272,7 @@ inline control::ShardState any_shard_state(Random& random) {
   state.learners.emplace_back().outer_steps = {any_uint(random), any_uint(random)};
   state.sites.emplace_back().host = any_site_message(random).host;
   state.datasets.emplace_back().origin = {any_uint(random), 0.5};
+  state.details.emplace().ledgers = {{any_text(random, 20), any_uint(random), any_uint(random)}};
   return state;
 }
 

@@ -121,7 +121,7 @@ void Machine::on_frame(const FrameEvent& frame) {
   }
   if (header.type == MessageType::kState) {
     sites_.asked_by(frame.admitted_as);
-    send(frame.peer, MessageType::kStateReply, nullptr, encode(status_.state((header.flags & kStateDatasets) != 0)));
+    send(frame.peer, MessageType::kStateReply, nullptr, encode(status_.state((header.flags & kStateInDetail) != 0)));
     return;
   }
   if (header.type == MessageType::kSite) return sites_.on_message(frame);

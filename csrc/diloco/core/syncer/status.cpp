@@ -93,7 +93,7 @@ std::string Status::json_text() const {
   return out.dump(-1, ' ', false, json::error_handler_t::replace);  // The ids of an allow-list may be any bytes.
 }
 
-control::ShardState Status::state(bool with_datasets) const {
+control::ShardState Status::state(bool in_detail) const {
   control::ShardState out;
   out.shard = options().shard;
   out.shards = options().shards;
@@ -127,8 +127,29 @@ control::ShardState Status::state(bool with_datasets) const {
   out.paused = context().paused();
   out.stopped_early = context().has_stopped_early();
   sites_.add_to(out);
-  if (with_datasets) leases_.add_to(out);
+  if (!in_detail) return out;
+  leases_.add_to(out);
+  out.details = details();
   return out;
+}
+
+control::ShardDetails Status::details() const {
+  control::ShardDetails out;
+  out.began_from = bootstrap_.from_snapshot();
+  out.momentum_cleared = options().momentum_cleared;
+  out.overlap_steps = settings().overlap_steps;
+  out.chunk_bytes = settings().chunk_bytes;
+  for (const auto& [learner, sums] : sums_by_learner()) out.ledgers.push_back({learner, sums.processed, sums.merged});
+  return out;
+}
+
+std::map<std::string, LifeSums> Status::sums_by_learner() const {
+  std::map<std::string, LifeSums> sums;
+  for (const auto& [learner, total] : ledger_.retired().by_learner()) sums[learner] = total.sums;
+  const auto count = [&](const Life& life) { sums[life.learner].add(life, fragments_.owned(life.fragments)); };
+  for (const auto& [incarnation, life] : ledger_.past()) count(life);
+  for (const auto& [incarnation, account] : ledger_.accounts()) count(account);
+  return sums;
 }
 
 // A learner that is gone has no session.
@@ -239,15 +260,9 @@ void Status::add_learners(nlohmann::json& out) const {
   using nlohmann::json;
   std::map<Incarnation, const Session*> live;
   for (const Session& session : sessions_.live()) live[session.account->incarnation] = &session;
+  const std::map<std::string, LifeSums> by_learner = sums_by_learner();
   LifeSums all;
-  std::map<std::string, LifeSums> by_learner;
-  for (const auto& [learner, total] : ledger_.retired().by_learner()) all.add(by_learner[learner] = total.sums);
-  const auto count = [&](const Life& life) {
-    all.add(life, fragments_.owned(life.fragments));
-    by_learner[life.learner].add(life, fragments_.owned(life.fragments));
-  };
-  for (const auto& [incarnation, life] : ledger_.past()) count(life);
-  for (const auto& [incarnation, account] : ledger_.accounts()) count(account);
+  for (const auto& [learner, sums] : by_learner) all.add(sums);
   json learners = json::array();
   for (const auto& [incarnation, account] : ledger_.accounts()) {
     if (ledger_.is_superseded(incarnation)) continue;

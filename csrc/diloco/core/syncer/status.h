@@ -38,7 +38,7 @@ class Status : Component {
         figures_(figures) {}
 
   std::string json_text() const;
-  control::ShardState state(bool with_datasets) const;  // The shell adds the storage and the lease.
+  control::ShardState state(bool in_detail) const;  // The shell adds the storage and the lease.
   void say_waiting();
   void say_inner_scale();
   TimePoint next_reminder() const { return stuck_.next(); }
@@ -47,6 +47,8 @@ class Status : Component {
   void say_left_alone();
   std::string waiting_text() const;
   control::LearnerState learner_state(const Account& account, const Session* session) const;
+  control::ShardDetails details() const;
+  std::map<std::string, LifeSums> sums_by_learner() const;
   std::uint64_t tokens_in_flight() const;
   void add_learners(nlohmann::json& out) const;
   nlohmann::json fragments_json() const;
