@@ -20,7 +20,7 @@ from benchmarks.quality.script_tables import (
     speed_up_at,
     speed_up_of,
 )
-from benchmarks.quality.scripts import PANEL
+from benchmarks.quality.scripts import PANEL, SHORT
 
 LEARNERS, SEEDS = 8, (0, 1, 2)
 LINKS = 0.0, 8.0, 24.0, 64.0, 160.0
@@ -116,3 +116,19 @@ def against_rivals(results: Results) -> Table:
     yield ["steps for the model", "Mbit/s for 1 B at 1 s a step", *rows[0.0]]
     for link, row in rows.items():
         yield [f"{link:g}", f"{MBIT_OF_1B / link:,.0f}" if link else "unlimited", *map(str, row.values())]
+
+
+def for_forecasts(results: Results) -> tuple[dict[str, tuple[float, ...]], dict[str, tuple[float, ...]]]:
+    """Returns the two tables of diloco/_tools/forecast/study.py, which a test compares with these."""
+    by_learners = {
+        script: tuple(round(speed_up_of(results, ScriptRun(AUTO, script, count)).value, 1) for count in (2, 8, 16))
+        for script in (*PANEL, *SHORT)
+    }
+    by_link = {
+        script: tuple(
+            round(median([one for (one,) in by_seed(results, [on(link, script)], speed_up_of)]).value, 1)
+            for link in LINKS
+        )
+        for script in PANEL
+    }
+    return by_learners, by_link

@@ -6,7 +6,7 @@ Python3_add_library(_C MODULE WITH_SOABI bindings.cpp bind_learner.cpp bind_sync
   bind_collective.cpp bind_replay.cpp bind_buffers.cpp bind_leases.cpp learner_stats.cpp named_weights.cpp workloads.cpp)
 target_link_libraries(_C PRIVATE diloco::torch)
 set(library_layers ${DILOCO_TORCH_FREE_LAYERS})
-list(REMOVE_ITEM library_layers sim lab bench)
+list(REMOVE_ITEM library_layers forecast sim lab bench)
 diloco_link_first(_C ${library_layers} doctor)
 
 # The laboratory. It leaves out the layer `torch`, whose operators can be registered only once.
@@ -28,7 +28,7 @@ set_source_files_properties(cuda_kernels.cpp PROPERTIES COMPILE_DEFINITIONS DILO
 set_target_properties(_C_light PROPERTIES UNITY_BUILD ON)
 target_include_directories(_C_light PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
 target_link_libraries(_C_light PRIVATE torch_headers diloco_flags nlohmann_json::nlohmann_json)
-diloco_link_first(_C_light base kernels fragment codec outer wire merge rule quorum core storage transport client watch syncer)
+diloco_link_first(_C_light base kernels fragment codec outer wire merge rule quorum core forecast storage transport client watch syncer)
 
 install(TARGETS _C _C_light _C_lab LIBRARY DESTINATION diloco COMPONENT python)
 install(TARGETS diloco-syncer diloco-fleet RUNTIME DESTINATION diloco/bin COMPONENT python)

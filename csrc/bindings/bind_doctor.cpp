@@ -4,7 +4,6 @@
 #include "bindings.h"
 #include "diloco/base/run_settings.h"
 #include "diloco/syncer/memory_limit.h"
-#include "diloco/rule/rule.h"
 #include "diloco/core/memory_budget.h"
 #include "diloco/merge/merge_job.h"
 #include "diloco/client/link_probe.h"
@@ -21,14 +20,6 @@ Settings settings_of(const TextMap& given) {
   Settings settings = settings_of_run(Settings::from_map(given));
   settings.validate();
   return settings;
-}
-
-// Every setting, canonical, with those given; ConfigError if they do not fit together.
-TextMap complete_settings(const TextMap& given) { return settings_of(given).to_map(); }
-
-TextMap fitted_settings(const TextMap& given) {
-  const Settings settings = settings_of(given);
-  return rule::fitted_values(settings, {}, rule::plan(settings, {}, {}).state);
 }
 
 std::pair<LearnerBudget, SyncerBudget> memory_budget(const std::vector<PySpec>& tensors, const TextMap& given,
@@ -52,13 +43,19 @@ std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> iso_stacks(const 
   return stacks;
 }
 
-std::vector<double> work_by_fragment(const std::vector<PySpec>& tensors, const TextMap& given) {
+// For each fragment: the elements of its matrices, those of its other tensors, and the operations of its merge.
+std::vector<std::tuple<std::uint64_t, std::uint64_t, double>> fragment_loads(const std::vector<PySpec>& tensors, const TextMap& given) {
   const Settings settings = settings_of(given);
   const Layout layout = layout_of(tensors);
   const Plan plan = make_plan(layout, settings);
-  std::vector<double> work;
-  for (FragmentId p = 0; p < plan.size(); ++p) work.push_back(merge_work(fragment_format(layout, plan, p, settings)));
-  return work;
+  std::vector<std::tuple<std::uint64_t, std::uint64_t, double>> loads;
+  for (FragmentId p = 0; p < plan.size(); ++p) {
+    const FragmentFormat format = fragment_format(layout, plan, p, settings);
+    std::uint64_t of_matrices = 0;
+    for (const Segment& segment : format.contribution.segments) of_matrices += segment.halved ? segment.numel : 0;
+    loads.emplace_back(of_matrices, format.contribution.numel - of_matrices, merge_work(format));
+  }
+  return loads;
 }
 
 // Tensors of the run, or nothing if it has none yet.
@@ -137,11 +134,9 @@ void bind_doctor(py::module_& m) {
     const ProtocolAnswer answer = ask_protocol(endpoint, timeout_s, key_files(keys));
     return std::make_tuple(answer.protocol, answer.reject.code, answer.reject.text);
   }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
-  m.def("merge_work", &work_by_fragment, py::arg("tensors"), py::arg("settings"));
+  m.def("fragment_loads", &fragment_loads, py::arg("tensors"), py::arg("settings"));
   m.def("iso_stacks", &iso_stacks, py::arg("tensors"), py::arg("settings"));
   m.def("layout_difference", &layout_difference, py::arg("learners"), py::arg("runs"));
-  m.def("complete_settings", &complete_settings, py::arg("given"));
-  m.def("fitted_settings", &fitted_settings, py::arg("given"));
 }
 
 }  // namespace diloco::bindings

@@ -62,6 +62,14 @@ void bind_settings(py::module_& m) {
   m.def("presets", [] { return presets(); });
   m.def("settings_table", [] { return settings_table(); });
   m.def("check_settings", &check_settings, py::arg("given"));
+  m.def(
+      "complete_settings",
+      [](const SettingTexts& given) {
+        const Settings settings = settings_of_run(Settings::from_map(given));
+        settings.validate();
+        return settings.to_map();
+      },
+      py::arg("given"));
   m.def("settings_from_environment", &settings_from_environment, py::arg("environment"), py::arg("also_allowed"));
   m.def("settings_from_file", &settings_from_file, py::arg("path"));
   m.def("renamed_settings", &renamed_settings, py::arg("some"));

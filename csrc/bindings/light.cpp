@@ -24,7 +24,7 @@
 #include "diloco/base/version.h"
 #include "diloco/client/send_figures.h"
 #include "diloco/client/status_query.h"
-#include "diloco/quorum/pacing.h"
+#include "diloco/forecast/forecast.h"
 #include "diloco/rule/inner.h"
 #include "diloco/rule/rule.h"
 #include "diloco/storage/file_lock.h"
@@ -37,6 +37,7 @@
 #include "diloco/watch/run_state.h"
 #include "diloco/watch/run_view.h"
 #include "diloco/wire/header.h"
+#include "records.h"
 #include "syncer_program.h"
 #include "translate_errors.h"
 
@@ -74,31 +75,12 @@ std::string update_view(watch::RunView& view, const std::vector<std::pair<std::s
   return view.update(answers, now);
 }
 
-// The share of int4's bytes that the preset would send up and down, on a link on which one sync in int4 needs so many steps.
-std::pair<double, double> packed_shares(std::uint32_t sync_every, double up_steps, double down_steps) {
-  Settings settings;
-  settings.fit = true;
-  settings.wire_dtype = settings.downlink_dtype = WireDtype::kInt4;
-  settings.sync_every = sync_every;
-  const rule::RuleState state = rule::plan(settings, {.up_steps = up_steps, .down_steps = down_steps}, {}).state;
-  return {packed_share(state.coarse_up), packed_share(state.coarse_down)};
-}
-
-// Which links rounds wait for. Each is given as the seconds that one sync takes up and down.
-std::vector<bool> links_keep_up(const std::vector<std::pair<double, double>>& links, double step_s, std::uint32_t sync_every,
-                                std::uint32_t min_quorum, bool fitted) {
-  Settings settings;
-  settings.sync_every = sync_every;
-  settings.min_quorum = min_quorum;
-  settings.fit = fitted;
-  std::vector<LearnerSpeed> learners;
-  learners.reserve(links.size());
-  for (const auto& [up_s, down_s] : links) learners.push_back({{up_s, down_s}, step_s});
-  const Pacing pacing(learners, {1, 1}, settings);
-  std::vector<bool> keep_up;
-  keep_up.reserve(links.size());
-  for (const LearnerSpeed& learner : learners) keep_up.push_back(pacing.keeps_up(learner.link));
-  return keep_up;
+py::object forecast_run(py::handle given) {
+  const auto setup = from_python<forecast::RunSetup>(given);
+  return to_python([&] {
+    const py::gil_scoped_release release;
+    return forecast::forecast(setup);
+  }());
 }
 
 std::vector<std::string> public_keys_in(const std::string& text) {
@@ -185,15 +167,14 @@ void bind_light(py::module_& m) {
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("send_figures", &deliver_figures, py::arg("endpoint"), py::arg("incarnation"), py::arg("figures"), py::arg("timeout_s"),
         py::arg("keys"), GilFree());
-  m.def("packed_shares", &packed_shares, py::arg("sync_every"), py::arg("up_steps"), py::arg("down_steps"));
+  bind_records<forecast::FragmentLoad, forecast::SiteSetup, forecast::RunSetup, forecast::SiteOutcome, forecast::RunOutcome>(m);
+  m.def("forecast", &forecast_run, py::arg("setup"));
   m.attr("EARLY_STEPS") = rule::kEarlySteps;
   m.attr("LONGEST_BETA2") = rule::kLongestBeta2;
   m.attr("ORTHOGONAL_NAMES") = rule::kOrthogonalNames;
   m.attr("NORMALISED_NAMES") = rule::kNormalisedNames;
   m.def("stride", &rule::stride, py::arg("rate"), py::arg("normalises"), py::arg("orthogonal_side"));
   m.def("group_rate", &rule::group_rate, py::arg("rate"), py::arg("room"), py::arg("excess"));
-  m.def("links_keep_up", &links_keep_up, py::arg("links"), py::arg("step_s"), py::arg("sync_every"), py::arg("min_quorum"),
-        py::arg("fitted"));
   m.def("share_of_plan", &watch::share_of_plan, py::arg("status"));
   m.def("joined_status", &watch::joined_status_text, py::arg("answers"));
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));

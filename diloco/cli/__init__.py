@@ -13,6 +13,7 @@ from diloco._base.installed import torch_versions
 from diloco._base.light import light
 from diloco.cli.counts import CountsGroup
 from diloco.cli.ctl import give
+from diloco.cli.doctor import PANELS as DOCTOR_PANELS
 from diloco.cli.doctor import doctor
 from diloco.cli.export import run_export
 from diloco.cli.invite import invite
@@ -124,7 +125,7 @@ def _keygen(
 app.command("export")(run_export)
 app.command("snapshot")(run_snapshot)
 app.command("ctl")(give)
-app.command("doctor")(doctor)
+app.command("doctor", cls=command_with(DOCTOR_PANELS), context_settings={"allow_interspersed_args": False})(doctor)
 app.command("replay")(run_replay)
 
 

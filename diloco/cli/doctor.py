@@ -1,6 +1,6 @@
-"""`diloco doctor`: the words of diloco._tools.doctor on the screen, and as JSON.
+"""`diloco doctor`: its options, and its answer on the screen and as JSON.
 
-Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written.
+Exit status: 0 ready; 1 not, or the script has failed; 2 bad arguments or a FILE that cannot be written.
 """
 
 from __future__ import annotations
@@ -13,13 +13,69 @@ from typing import Annotated
 import typer
 
 from diloco._base.config import key_files
-from diloco._base.display.command import CommandError, exits, settings_from
+from diloco._base.display.command import CommandError, exits
 from diloco._tools.report import check_outputs, publish
+from diloco.cli.launch import check_script, is_given, refuse
 from diloco.cli.options import JsonFile, SyncerKeyFile
+
+_OF_SITES = ("link", "sites", "site", "first_site", "hosted", "shards")
+_OF_A_SCRIPT = ("trainer", "module", "ranks", "gpus", "accelerate_config", "max_tokens")
+_OF_A_RUN = ("learners", "preset", "setting", "config", "merge_threads", "merge_device")
+_OF_A_SYNCER = ("bind", "insecure", "allow_list")
+PANELS = {
+    "The sites": _OF_SITES,
+    "The script, as for diloco launch": (*_OF_A_SCRIPT, *_OF_A_RUN),
+    "Without a script": ("model", "step_s", "steps"),
+    "This machine as a learner": ("join", "proxy", "syncer", "syncer_key_file", "key_file", "timeout_s"),
+    "This machine as a syncer without the launcher": _OF_A_SYNCER,
+    "Output": ("json_file",),
+}
 
 
 @exits("doctor", {ValueError: 2})
 def doctor(
+    context: typer.Context,
+    script: Annotated[
+        str | None, typer.Argument(metavar="[SCRIPT]", help="Your training script. Options go before it.")
+    ] = None,
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]", help="The script's arguments.")] = None,
+    link: Annotated[
+        str | None,
+        typer.Option(metavar="RATE", help="Each site's link, such as 200Mbit, or UP,DOWN. The default is 1Gbit."),
+    ] = None,
+    sites: Annotated[
+        int, typer.Option(min=0, metavar="N", help="The number of sites. The default shows 1, 2, 4, 8 and 16.")
+    ] = 0,
+    site: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=VALUE,...",
+            help="Describes other sites by count, link, up, down, rtt_ms, speed, late_s and cores, as in "
+            "count=3,up=20Mbit,speed=0.5; may be repeated.",
+        ),
+    ] = None,
+    first_site: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME=VALUE,...",
+            help="Describes the first site by link, up, down, speed and cores. Add the word gpu if it merges on one.",
+        ),
+    ] = "",
+    hosted: Annotated[bool, typer.Option("--hosted", help="The other sites host shards.")] = False,
+    shards: Annotated[
+        int, typer.Option(min=1, max=256, metavar="N", help="Processes of the syncer. --hosted has one for each site.")
+    ] = 1,
+    trainer: Annotated[bool, typer.Option("--trainer", help="The script is an unchanged one.")] = False,
+    module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module.")] = False,
+    ranks: Annotated[int, typer.Option(min=1, max=256, metavar="N", help="Processes of each learner.")] = 1,
+    gpus: Annotated[int | None, typer.Option(min=0, max=256, metavar="N", help="GPUs of each learner.")] = None,
+    accelerate_config: Annotated[
+        str | None, typer.Option(metavar="FILE", help="With --trainer: accelerate's configuration.")
+    ] = None,
+    max_tokens: Annotated[str | None, typer.Option(metavar="N", help="The token budget, such as 1e9.")] = None,
+    steps: Annotated[
+        int, typer.Option(min=0, max=10**12, metavar="N", help="The steps of one learner alone, if no script tells.")
+    ] = 0,
     syncer: Annotated[
         str | None,
         typer.Option(metavar="HOST:PORT", help="Check this machine as a learner of the syncer at this address."),
@@ -43,19 +99,27 @@ def doctor(
     syncer_key_file: SyncerKeyFile = None,
     allow_list: Annotated[str | None, typer.Option(metavar="FILE", help="The same as for diloco-syncer.")] = None,
     learners: Annotated[
-        int, typer.Option(min=0, metavar="N", help="The expected number of learners. Default: min_quorum.")
+        int,
+        typer.Option(
+            min=0,
+            max=65536,
+            metavar="N",
+            help="With a script, those of each site: by default 1, or under --trainer what suits the GPUs. "
+            "Otherwise those of the run, each at its own site.",
+        ),
     ] = 0,
     setting: Annotated[
         list[str] | None, typer.Option(metavar="NAME=VALUE", help="A setting of the syncer; may be repeated.")
     ] = None,
-    config: Annotated[Path | None, typer.Option(metavar="FILE.toml", help="The same as for diloco-syncer.")] = None,
-    preset: Annotated[str | None, typer.Option(metavar="NAME", help="The same as for diloco-syncer.")] = None,
-    merge_threads: Annotated[
-        int | None, typer.Option(min=1, max=256, metavar="N", help="The same as for diloco-syncer.")
+    config: Annotated[
+        Path | None, typer.Option(metavar="FILE.toml", help="A file with settings of the syncer.")
     ] = None,
-    merge_device: Annotated[str | None, typer.Option(metavar="DEVICE", help="The same as for diloco syncer.")] = None,
-    link: Annotated[
-        str | None, typer.Option(metavar="RATE", help="Without --syncer: a learner's link, such as 100Mbit.")
+    preset: Annotated[str | None, typer.Option(metavar="NAME", help="The syncer's preset.")] = None,
+    merge_threads: Annotated[
+        int | None, typer.Option(min=1, max=256, metavar="N", help="Threads of each shard.")
+    ] = None,
+    merge_device: Annotated[
+        str | None, typer.Option(metavar="DEVICE", help="A GPU for the merge, such as cuda.")
     ] = None,
     timeout_s: Annotated[
         float, typer.Option("--timeout-s", min=1.0, help="Time limit in seconds for all requests to the syncer.")
@@ -71,40 +135,25 @@ def doctor(
         str | None, typer.Option(metavar="URL", help="With --join: the same as for diloco launch.")
     ] = None,
 ) -> int:
-    """Check whether this machine can run a syncer, or with --syncer or --join, a learner. Predict its syncs."""
+    """Forecast what several sites would gain with your script, or check this machine as a learner or a syncer.
+
+    Example: diloco doctor --trainer --link 200Mbit train.py --epochs 3
+    """
     from diloco._launcher.sites.proxy import given_proxy
 
     way_out = given_proxy(proxy)  # It hides a password before torch is imported, which takes seconds.
+    from diloco._launcher.clusters import layout
+    from diloco._launcher.options import LaunchOptions, checked_device, checked_settings
+    from diloco._launcher.planning import description, forecasts
     from diloco._launcher.sites.addresses import invitation_at
     from diloco._launcher.sites.checkup import check_invitation
     from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
-    from diloco._tools.doctor.interval import bytes_per_s
     from diloco._tools.doctor.report import SCHEMA
 
     check_outputs(json_file)
-    if proxy is not None and not join:
-        raise CommandError("--proxy has no effect without --join; add that, or leave it out")
-    if join and syncer_key_file:
-        raise CommandError("--syncer-key-file has no effect with --join, since the invitation has that key")
-    asks = "--join" if join else "" if syncer is None else "--syncer"
-    if asks and (bind is not None or insecure or allow_list or setting or config or learners):
-        raise CommandError(
-            f"{asks} looks at a learner's machine; --bind, --insecure, --allow-list, --setting, --config and "
-            "--learners belong to the syncer's machine: give either"
-        )
-    if asks and (preset or merge_threads or merge_device or link):
-        raise CommandError(
-            f"{asks} asks a running syncer and measures the link; leave out --preset, --merge-threads, "
-            f"--merge-device and --link, or {asks}"
-        )
-    if link is not None and not (model and step_s):
-        raise CommandError(f"--link serves to predict the sync interval; give {'--step-s' if model else '--model'} too")
-    if merge_device and not model:
-        raise CommandError("--merge-device is tried with a matrix of the model; give --model too")
+    _check_combination(context)
     if not math.isfinite(step_s):
         raise CommandError(f"--step-s: expected the seconds of one step, got {step_s}")
-    if syncer is None and syncer_key_file:
-        raise CommandError("--syncer-key-file is about a learner: give --syncer HOST:PORT too")
     model = model or ""
     if join:
         given = {"--join": join, "--syncer": syncer, "--proxy": way_out and way_out.url, "--key-file": key_file}
@@ -115,14 +164,58 @@ def doctor(
     elif syncer is not None:
         report = check_learner(LearnerSide(syncer, model, step_s, timeout_s, key_files(key_file, syncer_key_file)))
     else:
-        pairs = settings_from("--setting", setting or [])
-        if preset and pairs.setdefault("preset", preset) != preset:
-            raise CommandError(f"preset is given twice, as '{preset}' and as '{pairs['preset']}'; leave one out")
-        side = SyncerSide(settings=pairs, config_file=str(config or ""), model=model, learners=learners)
-        side.bind, side.insecure, side.step_s = bind or side.bind, insecure, step_s
+        options = LaunchOptions(
+            program=[*["-m"] * module, *filter(None, [script]), *(arguments or [])],
+            out="",
+            learners=(learners or 1) if script else 1,
+            ranks=ranks,
+            shards=shards,
+            gpus=gpus,
+            max_restarts=0,
+            stop_s=60.0,
+            settings=checked_settings(setting or [], preset, max_tokens),
+            config=config and str(config),
+            merge_device=checked_device(merge_device, on_cluster=False),
+            merge_threads=merge_threads or 0,
+            trainer=trainer,
+        )
+        count = sites if script or site else sites or min(learners, description.MOST_SITES)
+        layouts = description.layouts(count, link, first_site, site or [])
+        if script:
+            check_script(script, module=module)
+            if trainer:
+                named = [name for name in context.params if is_given(context, name)]
+                options = layout.laid_out(options, accelerate_config, named)[0]
+            answer = forecasts.for_script(forecasts.Question(options, layouts, hosted, steps))
+            publish("\n".join(answer.lines()), {"forecast": answer.values()}, json_file, SCHEMA)
+            return 0
+        side = SyncerSide(settings=options.settings, config_file=options.config or "", model=model, learners=learners)
+        side.bind, side.insecure = bind or side.bind, insecure
         side.key_file, side.allow_list = key_file or "", allow_list or ""
-        side.merge_threads, side.merge_device = merge_threads or 0, merge_device or ""
-        side.link_bytes_per_s = 0.0 if link is None else bytes_per_s(link)
+        side.merge_threads, side.merge_device = options.merge_threads, options.merge_device
         report = check_syncer(side)
+        if report.specs and step_s:
+            forecasts.add_to(report, forecasts.Question(options, layouts, hosted, steps), step_s)
     publish("\n".join(report.lines()), report.values(), json_file, SCHEMA)
     return 0 if report.ready else 1
+
+
+def _check_combination(context: typer.Context) -> None:
+    given = context.params
+    if not given["join"]:
+        refuse(context, ("proxy",), "without --join; add that, or leave it out")
+    if given["join"] or given["syncer"] is None:
+        why = "with --join, since the invitation has that key" if given["join"] else "without --syncer; add that"
+        refuse(context, ("syncer_key_file",), why)
+    if given["script"]:
+        of_machines = ("model", "step_s", "join", "syncer", "key_file", *_OF_A_SYNCER)
+        refuse(context, of_machines, "with a script, which is timed for a forecast; leave one of them out")
+    else:
+        refuse(context, _OF_A_SCRIPT, "without a script; name it after the options")
+    if not given["trainer"]:
+        refuse(context, ("accelerate_config",), "without --trainer; add that, or leave it out")
+    if given["join"] or given["syncer"] is not None:
+        why = f"with {'--join' if given['join'] else '--syncer'}, which asks a running syncer and measures the link"
+        refuse(context, (*_OF_SITES, *_OF_A_RUN, *_OF_A_SYNCER, "steps"), f"{why}; leave it out")
+    elif not (given["script"] or (given["model"] and given["step_s"])):
+        refuse(context, (*_OF_SITES, "steps"), "without a forecast; name a script, or give --model and --step-s")

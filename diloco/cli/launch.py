@@ -38,14 +38,27 @@ _MOST = {"learners": 65536, "ranks": 256, "gpus": 256, "nodes": 4096}
 _OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s", "syncer")
 
 
-def _is_given(context: typer.Context, name: str) -> bool:
+def is_given(context: typer.Context, name: str) -> bool:
     return bool((source := context.get_parameter_source(name)) and source.name == "COMMANDLINE")
 
 
-def _refuse(context: typer.Context, names: tuple[str, ...], why: str) -> None:
+def refuse(context: typer.Context, names: tuple[str, ...], why: str) -> None:
     for name in names:
-        if _is_given(context, name):
+        if is_given(context, name):
             raise CommandError(f"--{name.replace('_', '-')} has no effect {why}")
+
+
+def check_script(script: str, *, module: bool) -> None:
+    """With `module`, no such file need be here."""
+    if os.path.basename(script) in ("trl", "trl.cli"):
+        raise CommandError(
+            "expected a training script, got trl, which starts a launcher of its own; in place of `trl sft`, write "
+            "--trainer -m trl.scripts.sft"
+        )
+    if not module and not os.path.exists(script):
+        is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
+        advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
+        raise CommandError(f"expected a Python script, and there is no file '{script}'; {advice}")
 
 
 @exits("launch", {OSError: 1})
@@ -332,23 +345,23 @@ def launch(
             raise CommandError(f"--{name}: expected at most {most:,}, got {context.params[name]:,}")
     on_cluster = slurm or kubernetes is not None
     if join is None:
-        _refuse(context, _OF_A_JOINING_SITE, "without --join; add that, or leave it out")
+        refuse(context, _OF_A_JOINING_SITE, "without --join; add that, or leave it out")
     else:
-        _refuse(context, _OF_THE_SYNCER, "with --join, since the first site has the syncer; leave it out")
+        refuse(context, _OF_THE_SYNCER, "with --join, since the first site has the syncer; leave it out")
         if on_cluster:
-            _refuse(context, ("listen",), "with --join on a cluster, whose nodes cannot host shards; leave it out")
+            refuse(context, ("listen",), "with --join on a cluster, whose nodes cannot host shards; leave it out")
     if (nodes > 1 or shard_nodes) and not on_cluster:
-        _refuse(context, ("shard_nodes", "nodes"), "on one machine; add --slurm or --kubernetes, or leave it out")
+        refuse(context, ("shard_nodes", "nodes"), "on one machine; add --slurm or --kubernetes, or leave it out")
     if listen is None:
-        _refuse(context, ("bind",), "without --listen; add the address that other sites dial, or leave it out")
+        refuse(context, ("bind",), "without --listen; add the address that other sites dial, or leave it out")
     if kubernetes is not None:
-        _refuse(context, ("bind", "key_dir"), "with --kubernetes, which has Services and Secrets; leave it out")
+        refuse(context, ("bind", "key_dir"), "with --kubernetes, which has Services and Secrets; leave it out")
     else:
-        _refuse(context, ("secret", "env"), "without --kubernetes, since learners inherit your variables; leave it out")
+        refuse(context, ("secret", "env"), "without --kubernetes, since learners inherit your variables; leave it out")
     if from_snapshot is None:
-        _refuse(context, ("keep_momentum",), "without --from-snapshot; add that, or leave it out")
+        refuse(context, ("keep_momentum",), "without --from-snapshot; add that, or leave it out")
     if not trainer:
-        _refuse(context, ("accelerate_config",), "without --trainer; add that, or leave it out")
+        refuse(context, ("accelerate_config",), "without --trainer; add that, or leave it out")
     if not learners and (listen is None or join):
         raise CommandError("--learners: expected at least 1, or --listen so that other sites bring them; got 0")
     if slurm and kubernetes is not None:
@@ -363,15 +376,7 @@ def launch(
     for flag, seconds in (times | {"--stop-s": stop_s or 0}).items():
         if not math.isfinite(seconds):
             raise CommandError(f"{flag}: expected a finite number of seconds, got {seconds}")
-    if os.path.basename(script) in ("trl", "trl.cli"):
-        raise CommandError(
-            "expected a training script, got trl, which starts a launcher of its own; in place of `trl sft`, write "
-            "--trainer -m trl.scripts.sft"
-        )
-    if learners and not module and kubernetes is None and not os.path.exists(script):
-        is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
-        advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
-        raise CommandError(f"expected a Python script, and there is no file '{script}'; {advice}")
+    check_script(script, module=module or not learners or kubernetes is not None)
     if config is not None and not os.path.isfile(config):
         raise CommandError(f"--config: expected a TOML file, and there is no file '{config}'")
     if gpus and gpus < ranks:
@@ -420,7 +425,7 @@ def launch(
     is_meant = out is not None or bool(join or take_over or from_snapshot)
     digest, lines = ownership.digest_of(options), [ownership.check_command(options, is_meant=is_meant)]
     if trainer and learners:
-        named = [name for name in context.params if _is_given(context, name)]
+        named = [name for name in context.params if is_given(context, name)]
         options, line = layout.laid_out(options, accelerate_config, named)
         lines.append(line)
     for line in filter(None, lines):

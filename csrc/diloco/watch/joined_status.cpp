@@ -144,7 +144,7 @@ json joined_learner(const std::vector<Sighting>& sightings, double interval_s) {
   }
   combine(out, all_lives, total, {"ledger", "outliers", "suspect"});
   combine(out, all_lives, highest, {"lives"});
-  combine(out, this_life, total, {"pending_tokens", "bad_payloads", "finished"});
+  combine(out, this_life, total, {"pending_tokens", "bad_payloads", "finished", "upload_bytes_per_sync", "download_bytes_per_sync"});
   for (const char* key : {"upload_s_per_sync", "download_s_per_sync"}) {
     if (const Values times = members(this_life, key); !times.empty()) out[key] = on_one_link(times, interval_s);
   }

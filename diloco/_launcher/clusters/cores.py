@@ -19,14 +19,23 @@ class Cores(NamedTuple):
         return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(self.of_rank)}
 
 
-def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool) -> Cores:
-    """Divides the cores. The shards get half of the cores if only they compute on the CPU, else a quarter, and all if
-    they are alone. Each rank keeps one core, or OMP_NUM_THREADS."""
-    cores, given = len(os.sched_getaffinity(0)), os.environ.get("OMP_NUM_THREADS", "")
-    free = cores - ranks * (int(given) if given.isdecimal() else 1)
-    shards = options.shards_of_host
+def threads_of_shard(options: LaunchOptions, cores: int, ranks: int, ranks_have_gpus: bool) -> int:
+    """The shards get half of the cores if only they compute on the CPU, else a quarter, and all if they are alone."""
     part = 1 if not ranks else 2 if ranks_have_gpus and not options.torch_device else 4
-    of_shard = options.merge_threads or min(MOST_MERGE_THREADS, max(1, min(free, cores // part) // max(1, shards)))
+    of_all = min(_left_by(ranks, cores), cores // part)
+    return options.merge_threads or min(MOST_MERGE_THREADS, max(1, of_all // max(1, options.shards_of_host)))
+
+
+def _left_by(ranks: int, cores: int) -> int:
+    """Each rank keeps one core, or OMP_NUM_THREADS."""
+    given = os.environ.get("OMP_NUM_THREADS", "")
+    return cores - ranks * (int(given) if given.isdecimal() else 1)
+
+
+def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool) -> Cores:
+    cores = len(os.sched_getaffinity(0))
+    free, shards = _left_by(ranks, cores), options.shards_of_host
+    of_shard = threads_of_shard(options, cores, ranks, ranks_have_gpus)
     warning = ""
     if ranks and of_shard > 1 and of_shard * shards > free:
         warning = (

@@ -1,4 +1,4 @@
-"""What the launcher passes on while a run trains: the sync interval to expect, storage errors and warnings."""
+"""What the launcher passes on while a run trains: the site's batch, storage errors and warnings."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import math
 import re
 from collections.abc import Collection, Iterable, Iterator
 
-from diloco._base.display.forecast import Forecast, forecast_of
 from diloco._base.display.inner_scale import inner_scale_text
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
@@ -19,28 +18,16 @@ _OF_AN_ENDING = ("[work-not-delivered]", "[error-at-exit]")
 _OF_A_WAIT = ("long-wait", "state-arriving")
 _IN_SUMMARY = 20
 _AGAIN_S = 600.0
-_CHANGE = 1.25  # of the interval, from which on it is stated again
 _LASTS_S = 20.0
 
 
 class Notices:
     def __init__(self) -> None:
-        self._stated: Forecast | None = None
         self._has_stated_batch = self._has_stated_scale = False
-        self._held_at = 0.0  # when the stated forecast last held
         self._warned_at: dict[str, float] = {}
         self._kept: dict[str, tuple[str, list[str]]] = {}  # by gist, the first text and all who gave one
         self._held: dict[str, list[str]] = {}  # lines of a learner that is ending
         self._storage_fails, self._storage_said_at = False, -math.inf
-
-    def interval(self, status: Status, now: float, own: Collection[str] = ()) -> Iterator[str]:
-        """Reports the sync interval as soon as it is known, and again after a lasting change."""
-        found, stated = forecast_of(status, own), self._stated
-        if found is None or (stated and 1 / _CHANGE < found.steps / stated.steps < _CHANGE):
-            self._held_at = now
-        elif stated is None or now - self._held_at > max(_LASTS_S, stated.seconds):
-            self._stated, self._held_at = found, now
-            yield str(found)
 
     def batch(self, status: Status, names: Collection[str]) -> Iterator[str]:
         """Reports the site's whole batch once, when the first of its scripts has told its own."""

@@ -25,6 +25,7 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import summary, texts
 from diloco._launcher.shell.child import Child, module_child
 from diloco._launcher.shell.display import rows_of
+from diloco._launcher.shell.interval import IntervalNotice
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.kernels import missing_kernels
 from diloco._launcher.shell.notices import Notices
@@ -88,6 +89,7 @@ class _Shell:
         self._display, self._signals, self._notices = display, signals, Notices()
         self._machine, self._islands = Machine(options, placement.in_pod), Islands(options, placement)
         self._children: dict[str, Child] = {}
+        self._interval = IntervalNotice()
         self._kept_texts: dict[Say, str] = {}  # failure messages with the log that they quote, from before a restart
         self._client: SyncerClient | None = None
         self._hosted: HostShell | None = None  # at a joined site
@@ -309,7 +311,7 @@ class _Shell:
         view, away = self._view, isinstance(seen.answer, Silence)
         trains = self._machine.phase is Phase.TRAINING and not view.spent
         own = self._options.names if self._options.join else ()
-        lines = [*(notices.interval(status, now, own) if trains else ()), *notices.storage(status, now)]
+        lines = [*(self._interval.lines(status, now, own) if trains else ()), *notices.storage(status, now)]
         lines += [*notices.batch(status, self._options.names), *notices.inner_scale(status, own)]
         if trains and not self._has_checked_room and status["fragments"]:
             self._has_checked_room = True

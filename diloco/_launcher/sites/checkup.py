@@ -55,10 +55,10 @@ def check_invitation(
             client.send(SiteMessage(confirmation=LEFT))  # The run's end would wait for a site that has asked.
         for found in check_learner(replace(asked, syncer=client.address, keys=client.keys, is_invited=True)).checks:
             check = replace(found, text=client.tunnel.with_real_addresses(found.text))
-            if check.state == "fail" and check.name != "bandwidth":
+            if check.state == "fail":
                 report.wrong(check.name, Wrong(check.text, **check.values))
-            else:  # A site behind a slow link syncs less often, and the last check says how often.
-                report.checks.append(replace(check, state="note") if check.state == "fail" else check)
+            else:
+                report.checks.append(check)
     return report
 
 

@@ -17,18 +17,19 @@ from typing import Any
 import torch
 
 from diloco._base import config, shard_status
-from diloco._base.display.forecast import Forecast
 from diloco._base.display.units import bit_rate, duration, size
 from diloco._base.errors import code_of
 from diloco._base.footprint import Footprint
 from diloco._base.light import light
+from diloco._C_light import SiteSetup
 from diloco._model.native import _C
 from diloco._model.parameters import Spec
 from diloco._tools.doctor import machine
-from diloco._tools.doctor.interval import encode_seconds, report_interval
-from diloco._tools.doctor.merge import merge_seconds, report_merge
 from diloco._tools.doctor.model import fingerprint, load_specs, parameter_count
-from diloco._tools.doctor.report import Report, Wrong
+from diloco._tools.doctor.report import Report, Wrong, report_interval
+from diloco._tools.doctor.samples import merge_seconds
+from diloco._tools.forecast import running
+from diloco._tools.forecast.simulated import simulate
 from diloco._tools.report import cores
 
 _CONNECT_S = 5.0
@@ -74,7 +75,6 @@ class _Learner:
         self.status: dict[str, Any] = {}
         self.specs: list[Spec] = []
         self.link: _C.LinkProbe | None = None
-        self.transfer_s: dict[str, float] = {}  # of one sync, up and down
         self.own = config.take_own_settings({})
 
     @property
@@ -97,11 +97,8 @@ class _Learner:
         if self.specs and self.status:
             self.report.check("memory", self.check_memory)
             if self.link:
-                self.report.check("bandwidth", self.check_bandwidth)
-        if self.status and self.status["timings"]["merge_s_per_sync"] > 0:
-            self.report.check("merge", self.check_merge)
-        if self.transfer_s:
-            self.report.check("interval", self.check_interval)
+                self.report.check("window", self.check_window)
+                self.report.check("interval", self.check_interval)
         return self.report
 
     def check_shard(self, address: str, checks: Sequence[tuple[str, Callable[[], None]]]) -> bool:
@@ -347,80 +344,36 @@ class _Learner:
             "memory", "ok" if max(budget.most(), needs.learner_memory) <= have.available else "note", text, **values
         )
 
-    def check_bandwidth(self) -> None:
+    def check_window(self) -> None:
+        """No more than the credit windows of all lanes flows in a round trip."""
         assert self.link
-        settings = self.status["settings"]
-        step_s, whose = self.step_time()
-        plan, _ = _C.explain_plan(self.specs, settings)
-        every, tau = int(settings["sync_every"]), int(settings["overlap_steps"])
-        window, lanes = int(settings["credit_window_bytes"]), int(settings["lanes"])
-        # Credit is the most that is under way: more than a window of each lane per round trip never flows.
-        by_window = lanes * window / self.link.round_trip_s
-        ways = {
-            "up": (sum(f.up_bytes for f in plan.fragments), min(self.link.up_bytes_per_s, by_window)),
-            "down": (sum(f.down_bytes for f in plan.fragments), min(self.link.down_bytes_per_s, by_window)),
-        }
-        values: dict[str, Any] = {"step_s": step_s, "sync_every": every}
-        for way, (each, rate) in ways.items():
-            values |= {f"{way}_bytes_per_sync": each, f"{way}_needed_bytes_per_s": each / (every * step_s)}
-            self.transfer_s[way] = each / rate
-        worst = max(self.transfer_s.values())
-        need = " and ".join(
-            f"{bit_rate(each / (every * step_s))} {way} ({size(each)} every {every} steps)"
-            for way, (each, _) in ways.items()
-        )
-        have = " and ".join(f"{bit_rate(rate)} {way}" for way, (_, rate) in ways.items())
-        text = f"needs {need} at {duration(step_s)} a step ({whose}); can have {have}"
-        if worst > every * step_s:
-            advice = f"sync_every of at least {math.ceil(worst / step_s)}, a narrower wire_dtype, or a faster link"
-            fastest = max(each for each, _ in ways.values()) / (every * step_s)
-            if by_window < fastest:
-                least = math.ceil(fastest * self.link.round_trip_s / lanes)
-                advice = f"credit_window_bytes of at least {least} (now {window})"
-            raise Wrong(f"expected that a link {text}; give the syncer {advice}", **values)
-        largest = max(plan.fragments, key=lambda f: f.up_bytes + f.down_bytes)
-        trip = largest.up_bytes / ways["up"][1] + largest.down_bytes / ways["down"][1] + self.link.round_trip_s
-        values |= {"fragment_s": trip}
-        if trip > tau * step_s:
-            late = (
-                "learners wait for it"
-                if settings["mode"] == "lockstep"
-                else "it is adopted later, and no learner waits"
+        window, lanes = (int(self.status["settings"][name]) for name in ("credit_window_bytes", "lanes"))
+        rate = max(self.link.up_bytes_per_s, self.link.down_bytes_per_s)
+        if (least := math.ceil(rate * self.link.round_trip_s / lanes)) > window:
+            text = (
+                f"credit_window_bytes = {window} leaves {bit_rate(lanes * window / self.link.round_trip_s)} of this "
+                f"link; give the syncer a credit_window_bytes of at least {least}"
             )
-            text += (
-                f"; the largest fragment takes {duration(trip)} both ways, overlap_steps = {tau} leave "
-                f"{duration(tau * step_s)}: {late}"
-            )
-            return self.report.add("bandwidth", "note", text, **values)
-        self.report.add("bandwidth", "ok", text, **values)
-
-    def check_merge(self) -> None:
-        timings = self.status["timings"]
-        step_s = self.asked.step_s or timings["step_s"]
-        report_merge(
-            self.report,
-            timings["expected_merge_s_per_sync"] or timings["merge_s_per_sync"],
-            "measured by the syncer",
-            self.status["settings"],
-            step_s,
-        )
+            self.report.add("window", "note", text, least_bytes=least)
 
     def check_interval(self) -> None:
-        settings, on_device, caveat = self.status["settings"], "merge_device" in self.status, ""
-        merge_s = self.status["timings"]["expected_merge_s_per_sync"]
+        assert self.link
+        status, on_device = self.status, "merge_device" in self.status
+        (step_s, whose), merge_s = self.step_time(), status["timings"]["expected_merge_s_per_sync"]
+        assumed = f"A step takes {duration(step_s)} ({whose})."
         if not merge_s and on_device:
-            caveat = "The syncer has not timed its merge yet, so that is left out."
+            assumed += " The syncer has not timed its merge yet, so that is left out."
         elif not merge_s:
-            merge_s = merge_seconds(self.specs, settings, self.status["quorum"], cores()) / len(self.shards)
-            caveat = "The syncer has not timed its merge yet, so this assumes a machine like this one for it."
-        encode_s = 0.0  # a step that the run has timed includes it, and the kernels do it on the GPU
-        if self.asked.step_s and not (torch.cuda.is_available() and _has_kernels()):
-            encode_s = encode_seconds(self.specs, settings, self.own["staging_threads"])
-        fragments = max(1, len(_C.explain_plan(self.specs, settings)[0].fragments) // len(self.shards))
-        up_s, down_s = self.transfer_s.values()
-        forecast = Forecast(settings, self.step_time()[0], fragments, merge_s, up_s, down_s, encode_s, on_device)
-        forecast = forecast.with_fitted(self.status["fitted"])
-        report_interval(self.report, forecast, caveat)
+            merge_s = merge_seconds(self.specs, status["settings"], status["quorum"], cores()) / len(self.shards)
+            assumed += " The syncer has not timed its merge yet, so this assumes a machine like this one for it."
+        rates, delay_s = (self.link.up_bytes_per_s, self.link.down_bytes_per_s), self.link.round_trip_s / 2
+        learners = [SiteSetup(1, step_s, 0.0, *rates, delay_s)]
+        learners += [running.site_of(row) for row in status["learners"] if row["state"] == "live" and row["step_s"]]
+        setup = running.setup_with(status, learners, merge_s, _C.fragment_loads(self.specs, status["settings"]))
+        try:
+            report_interval(self.report, simulate(setup), assumed, merges_on_gpu=on_device)
+        except ValueError as error:
+            raise Wrong(str(error)) from None
 
     def step_time(self) -> tuple[float, str]:
         if self.asked.step_s > 0:
@@ -435,15 +388,11 @@ def _describe(tensors: list[Spec]) -> str:
     return f"{len(tensors)} tensors, {count} parameters, fingerprint {fingerprint(tensors)}"
 
 
-def _has_kernels() -> bool:
-    return torch._C._dispatch_has_kernel_for_dispatch_key("diloco::rda_merge", "CUDA")
-
-
 def _device_path(buffer_bytes: int) -> str:
     device = torch.accelerator.current_accelerator(check_available=True)
     if device is None:
         return ""
-    kernels = "has" if _has_kernels() else "has no"
+    kernels = "has" if light.CUDA_KERNELS else "has no"
     return (
         f". Parameters on {device.type} are copied asynchronously through {size(buffer_bytes)} of device "
         f"memory, by default more for a large model, and as much pinned memory. This build {kernels} CUDA kernels"

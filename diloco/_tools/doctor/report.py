@@ -6,6 +6,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from diloco._model.parameters import Spec
+from diloco._tools.forecast.simulated import Simulated
+
 State = Literal["ok", "note", "skipped", "fail"]
 SCHEMA = "diloco.doctor.1"
 
@@ -35,6 +38,9 @@ class Report:
     side: Literal["learner", "syncer"]
     next: str
     checks: list[Check] = field(default_factory=list)
+    specs: list[Spec] = field(default_factory=list)  # of the model that a syncer's checks have loaded
+    forecast: dict[str, Any] = field(default_factory=dict)
+    forecast_lines: list[str] = field(default_factory=list)
 
     @property
     def first_wrong(self) -> Check | None:
@@ -72,6 +78,7 @@ class Report:
         for check in self.checks:
             mark = {"ok": "ok", "note": "note", "skipped": "-", "fail": "FAIL"}[check.state]
             yield f"{mark:<5} {check.name:<{width}}  {check.text}"
+        yield from ["", *self.forecast_lines, ""] if self.forecast_lines else ()
         yield self.verdict
         yield f"next: {self.next}"
 
@@ -83,4 +90,10 @@ class Report:
             "verdict": self.verdict,
             "next": self.next,
             "checks": checks,
-        }
+        } | ({"forecast": self.forecast} if self.forecast else {})
+
+
+def report_interval(report: Report, run: Simulated, assumed: str, *, merges_on_gpu: bool) -> None:
+    values = {"steps": run.steps, "seconds": run.outcome.sync_s, "bound": run.bound}
+    text = f"Expect {run.text(merges_on_gpu=merges_on_gpu)} {assumed}".strip()
+    report.add("interval", "ok" if run.bound == "learner" else "note", text, **values)

@@ -10,23 +10,17 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any
 
 from diloco._base import config
-from diloco._base.display.forecast import Forecast
 from diloco._base.display.units import size
 from diloco._base.errors import counted
 from diloco._base.footprint import Footprint
 from diloco._base.light import light
 from diloco._model.native import _C
-from diloco._model.parameters import Spec
 from diloco._tools.doctor import machine
-from diloco._tools.doctor.interval import report_interval
-from diloco._tools.doctor.merge import merge_seconds, report_merge
 from diloco._tools.doctor.model import fingerprint, load_specs, parameter_count
 from diloco._tools.doctor.report import Report, Wrong
-from diloco._tools.report import cores
 
 _QUESTION_S = 1.0  # to whoever has the port: a syncer of this machine answers in milliseconds
 
@@ -36,7 +30,7 @@ class SyncerSide:
     """What to look at: the options diloco-syncer is going to be started with.
 
     settings: name and text, beside DILOCO_* variables and `config_file`. `learners`: how many are expected at a time,
-    0 = min_quorum. `step_s`: of one optimizer step, 0 = not known.
+    0 = min_quorum.
     """
 
     bind: str = "127.0.0.1:29400"
@@ -49,8 +43,6 @@ class SyncerSide:
     learners: int = 0
     memory: Callable[[], machine.Memory] = field(default=machine.memory)
     open_files_limit: Callable[[], int] = field(default=machine.open_files_limit)
-    step_s: float = 0.0
-    link_bytes_per_s: float = 0.0  # of a learner in each direction; 0 = not known
     merge_threads: int = 0
     merge_device: str = ""
 
@@ -67,8 +59,6 @@ class _Syncer:
         self.everywhere = self.host in machine.EVERYWHERE
         self.addresses: list[str] = []  # it would listen on
         self.settings: dict[str, str] = {}
-        self.fitted: dict[str, str] = {}  # those that the preset will choose
-        self.specs: list[Spec] = []
         self.allowed = 0  # keys that may connect
         self.report = Report("syncer", self.command())
 
@@ -95,10 +85,6 @@ class _Syncer:
         if self.report.check("settings", self.check_settings):
             self.report.check("descriptors", self.check_descriptors)
             self.report.check("memory", self.check_memory)
-            if self.specs and (self.asked.merge_device or _C.iso_stacks(self.specs, self.settings)):
-                self.report.check("merge", self.check_merge)
-            if self.specs and self.asked.step_s:
-                self.report.check("interval", self.check_interval)
         now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         text = f"{now}; it is used in time stamps of logs only, never to tell who is alive"
         self.report.add("clock", "ok", text, time=time.time())
@@ -209,7 +195,7 @@ class _Syncer:
             given = light.settings_from_file(self.asked.config_file) if self.asked.config_file else {}
             given |= config.environment_settings()
             given |= config.setting_texts(self.asked.settings, "--setting", ())
-            self.settings, self.fitted = _C.complete_settings(given), _C.fitted_settings(given)
+            self.settings = light.complete_settings(given)
         except (ValueError, TypeError) as error:
             raise Wrong(str(error), next="diloco-syncer --help") from None
         named = ", ".join(f"{name} = {self.settings[name]}" for name in sorted(given)) or "all as by default"
@@ -236,42 +222,6 @@ class _Syncer:
             limit=limit,
         )
 
-    @cached_property
-    def merge_s(self) -> float:
-        asked, members = self.asked, self.asked.learners or int(self.settings["min_quorum"])
-        if asked.merge_threads > cores():
-            raise Wrong(
-                f"--merge-threads: expected at most this machine's {counted(cores(), 'core')}, got "
-                f"{asked.merge_threads}; give fewer, or run this on the syncer's machine"
-            )
-        try:
-            return merge_seconds(self.specs, self.settings, members, asked.merge_threads or cores(), asked.merge_device)
-        except (ValueError, RuntimeError) as error:  # of the device
-            raise Wrong(str(error).partition("\n")[0]) from None
-
-    def check_merge(self) -> None:
-        where = self.asked.merge_device or counted(self.asked.merge_threads or cores(), "thread")
-        report_merge(
-            self.report,
-            self.merge_s,
-            f"estimated for {where} under this machine's present load",
-            self.settings,
-            self.asked.step_s,
-        )
-
-    def check_interval(self) -> None:
-        fragments, rate = _C.explain_plan(self.specs, self.settings)[0].fragments, self.asked.link_bytes_per_s
-        forecast = Forecast(
-            self.settings,
-            self.asked.step_s,
-            len(fragments),
-            self.merge_s,
-            up_s=rate and sum(fragment.up_bytes for fragment in fragments) / rate,
-            down_s=rate and sum(fragment.down_bytes for fragment in fragments) / rate,
-            on_device=bool(self.asked.merge_device),
-        ).with_fitted(self.fitted)
-        report_interval(self.report, forecast, "" if rate else "Give --link to take the link into account.")
-
     def check_memory(self) -> None:
         have = self.asked.memory()
         asked = int(self.settings["payload_memory_bytes"])
@@ -288,7 +238,7 @@ class _Syncer:
             return self.report.add(
                 "memory", "ok" if enough else "note", f"{text}. Give --model for what a run takes", **values
             )
-        specs = self.specs = load_specs(self.asked.model)
+        specs = self.report.specs = load_specs(self.asked.model)
         learners = self.asked.learners or int(self.settings["min_quorum"])
         _, budget = _C.memory_budget(specs, self.settings, 0, learners)
         base = budget.weights + budget.merging + budget.retained
@@ -299,10 +249,9 @@ class _Syncer:
             "least_bytes": budget.least,
             "comfortable_bytes": budget.comfortable,
         }
-        text = (
-            f"{size(base)} for weights, outer state and merging, and contributions of {counted(learners, 'learner')}: "
-            f"at least {size(budget.least)}, {size(budget.comfortable)} so that no learner waits for a turn; {text}"
-        )
+        needs = Footprint(parameter_count(specs), learners, outer_optimizer=self.settings["outer_optimizer"])
+        values |= {"peak_bytes": needs.syncer_memory, "disk_bytes": needs.disk, "snapshots_bytes": needs.snapshots()}
+        text = f"the syncer peaks at {size(needs.syncer_memory)} while it writes its state; {text}"
         if budget.least > payload:
             raise Wrong(
                 f"expected payload_memory_bytes of at least {budget.least}, got {payload}: learners would be refused; "
@@ -311,19 +260,13 @@ class _Syncer:
             )
         if base + budget.least > have.available:
             raise Wrong(
-                f"expected at least {size(base + budget.least)} available, got {size(have.available)}: {text}; free "
-                "memory, raise that bound, or take another machine",
+                f"expected {size(needs.syncer_memory)} available, got {size(have.available)}: {text}; free memory, "
+                "raise that bound, or take another machine",
                 **values,
             )
-        tight = budget.comfortable > payload or base + min(payload, budget.comfortable) > have.available
+        tight = budget.comfortable > payload or needs.syncer_memory > have.available
         if base + payload > have.available and not asked:
             bound = max(budget.least, have.available - base)
             text += f"; set payload_memory_bytes = {bound}, or the syncer may be killed before it reaches its own bound"
             tight = True
-        needs = Footprint(parameter_count(specs), learners, outer_optimizer=self.settings["outer_optimizer"])
-        values |= {"peak_bytes": needs.syncer_memory, "disk_bytes": needs.disk, "snapshots_bytes": needs.snapshots()}
-        text += (
-            f". Launched with Adam and preset = auto, it peaks at {size(needs.syncer_memory)} while it writes. With "
-            f"all learners at this site, --out needs {size(needs.disk)}, and {size(needs.snapshots())} for snapshots"
-        )
-        self.report.add("memory", "note" if tight or needs.syncer_memory > have.available else "ok", text, **values)
+        self.report.add("memory", "note" if tight else "ok", text, **values)

@@ -17,7 +17,7 @@ from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import group_wandb_runs
 
 
-def _run(program: list[str]) -> None:
+def run_program(program: list[str]) -> None:
     """Runs a script or a module as Python itself would."""
     if program[0] == "-m":
         sys.argv = program[1:]
@@ -36,17 +36,16 @@ def _drop_api_advice(record: logging.LogRecord) -> bool:
     return True
 
 
-def main() -> None:
-    program = sys.argv[1:]
+def main(program: list[str], *, is_first: bool) -> None:
     logger.addFilter(_drop_api_advice)
     group_wandb_runs()
-    script = UnchangedScript(is_first=leads_run())
+    script = UnchangedScript(is_first=is_first)
     fit_devices()
     HuggingFaceHooks(script)
     LightningHooks(script)
     loops = LoopHooks(script, os.path.basename(program[program[0] == "-m"]))
     try:
-        _run(program)
+        run_program(program)
     except SystemExit as ending:
         if type(ending) is not SystemExit:  # A learner that is stopped raises a subclass.
             raise
@@ -69,4 +68,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:], is_first=leads_run())

@@ -293,6 +293,8 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"scalable", account.scalable},
                         {"rate_scale", account.rate_scale},
                         {"in_rounds", session ? session->merging.in_rounds() : 0.0},
+                        {"upload_bytes_per_sync", traffic.up},
+                        {"download_bytes_per_sync", traffic.down},
                         {"upload_s_per_sync", traffic.up_s(cost)},
                         {"download_s_per_sync", traffic.down_s(cost)},
                         {"finished", account.finished},

@@ -1,0 +1,1 @@
+"""Tells what sites would buy before they exist: `diloco doctor` with a script or a model."""

@@ -1,0 +1,73 @@
+"""Keeps the script of a trial from changing the user's files.
+
+It works in a folder of links that looks like its own, so new files land there. An overlay takes the changes that
+Python makes to other files. The kernel refuses those of native code and of other programs, if it has Landlock.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+
+_MOST_LINKS = 5000  # Folders beyond so many entries are linked as a whole.
+_CACHES = ("~/.cache", "~/.triton", "~/.nv")
+_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME", "TRITON_CACHE_DIR")
+_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF, _NO_NEW_PRIVS = 444, 445, 446, 38  # the same on every architecture
+_ALL_CHANGES, _TRUNCATE = 0b11_1111_1111_0010, 1 << 14
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def mirror(folder: Path, scratch: Path) -> Path:
+    """Returns a folder in `scratch` that shows this one and its parents, by links to their files."""
+    root = scratch / "root"
+    (own := root / folder.relative_to("/")).mkdir(parents=True)
+    pending, links = deque([*folder.parents, folder]), 0
+    while pending:
+        real = pending.popleft()
+        with suppress(OSError):
+            for entry in os.scandir(real):
+                place = root / Path(entry).relative_to("/")
+                is_inside = real.is_relative_to(folder) and entry.is_dir(follow_symlinks=False)
+                if Path(entry) == scratch or place.exists():
+                    continue
+                if is_inside and not entry.name.startswith(".") and links + len(os.listdir(entry)) < _MOST_LINKS:
+                    place.mkdir()
+                    pending.append(Path(entry))
+                else:
+                    place.symlink_to(entry)
+                links += 1
+    return own
+
+
+def writable_places(scratch: Path) -> list[Path]:
+    """Returns where the script really writes. Downloads stay in the libraries' caches, for the launch to use."""
+    named = [*_CACHES, *filter(None, map(os.environ.get, _CACHE_VARIABLES)), "/dev", "/proc"]
+    places = (Path(one).expanduser().resolve() for one in named)
+    return [scratch, *(one for one in places if not Path.cwd().is_relative_to(one))]
+
+
+def can_confine() -> bool:
+    """Whether the kernel has Landlock. Its first version would forbid all moves between folders."""
+    return _landlock_version() >= 2
+
+
+def confine(places: list[Path]) -> None:
+    """Forbids this thread, and all that it starts, to change any file outside these folders."""
+    rights = _ALL_CHANGES | (_TRUNCATE if _landlock_version() >= 3 else 0)
+    rules = _libc.syscall(_CREATE_RULESET, struct.pack("=Q", rights), ctypes.c_size_t(8), 0)
+    for place in places:
+        with suppress(OSError):
+            place.mkdir(parents=True, exist_ok=True)
+            _libc.syscall(_ADD_RULE, rules, 1, struct.pack("=Qi", rights, folder := os.open(place, os.O_PATH)), 0)
+            os.close(folder)
+    if _libc.prctl(_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0))) or _libc.syscall(_RESTRICT_SELF, rules, 0):
+        raise OSError(ctypes.get_errno(), "the script cannot be kept from changing files")
+    os.close(rules)
+
+
+def _landlock_version() -> int:
+    return int(_libc.syscall(_CREATE_RULESET, None, ctypes.c_size_t(0), 1))

@@ -1,0 +1,119 @@
+"""Runs a script for a few steps as one site of a launch would, to learn its model, its speed and its length."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from diloco._base import run_state
+from diloco._base.display.command import CommandError
+from diloco._launcher.clusters import local
+from diloco._launcher.clusters.placement import Placement, Seat
+from diloco._launcher.node.processes import descendants
+from diloco._launcher.node.strays import no_process_left
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.planning import scratch
+from diloco._launcher.planning.timed import Timed, read_timed
+from diloco._launcher.shell.child import Child
+from diloco._launcher.shell.islands import Islands
+from diloco._launcher.shell.shards import SYNCER_PROGRAM, as_flags
+from diloco._launcher.sites.keys import make_keys
+from diloco._model.native import _C
+from diloco._model.parameters import Spec
+
+T = TypeVar("T")
+_ASK_S, _POLL_S = 30.0, 0.05
+_NO_TRACKERS = {
+    "WANDB_MODE": "disabled",
+    "COMET_START_ONLINE": "0",
+    "NEPTUNE_MODE": "debug",
+    "CLEARML_OFFLINE_MODE": "1",
+}
+
+
+class Trial(NamedTuple):
+    specs: list[Spec]
+    timed: Timed
+    start_s: float  # until the first step begins
+    tokens_per_step: float
+    memory: int  # the sum of the peaks of the learners' processes
+
+
+def run_trial(options: LaunchOptions) -> Trial:
+    """Raises CommandError with the script's last output if it fails. It leaves no file and no process."""
+    with tempfile.TemporaryDirectory(prefix="diloco-trial-") as name, no_process_left():
+        folder = Path(name).resolve()
+        wrapper = [
+            "-P",
+            "-m",
+            "diloco._launcher.planning.trial_rank",
+            str(folder),
+            str(scratch.mirror(Path.cwd(), folder)),
+        ]
+        program = [*wrapper, *["--trainer"] * options.trainer, *options.program]
+        options = replace(options, program=program, trainer=False, out=str(folder / "run"), shards=1, merge_device="")
+        options.make_directory()
+        make_keys(options.keys)
+        syncer, address = _start_syncer(options)
+        began_at = time.monotonic()
+        learners = Islands(options, _placement(options, folder)).children(address, options.settings).values()
+        for learner in learners:
+            learner.start()
+        timed = _wait_for(lambda: read_timed(folder), [syncer, *learners])
+        keys = str(options.keys / "operator.secret"), str(options.keys / "syncer.public")
+        first = run_state.ask(address, _ASK_S, keys, need_all=True).learners[options.names[0]]
+        memory = sum(_peak_memory(pid) for pid in descendants() if not _is_syncer(pid))
+        specs = _C.run_layout(address, _ASK_S, keys) or []
+        return Trial(specs, timed, max(0.0, timed.began_at - began_at), first.tokens / max(1, first.step), memory)
+
+
+def _start_syncer(options: LaunchOptions) -> tuple[Child, str]:
+    """It lacks a quorum, so no merge disturbs the timing, and it stores nothing."""
+    endpoint = Path(options.out, "endpoint")
+    flags = {"bind": "127.0.0.1:0", "endpoint_file": endpoint, "min_quorum": options.learners + 1}
+    flags |= {"key_file": options.keys / "syncer.secret", "allow_list": options.keys / "allowed"}
+    flags |= {"max_tokens": options.given_settings.get("max_tokens", 0), "preset": "auto"}
+    command = [str(SYNCER_PROGRAM), "--launched", *as_flags({name: str(one) for name, one in flags.items()})]
+    syncer = Child("the syncer", command, os.environ, options.log("syncer"), signal.SIGINT)
+    syncer.start()
+    return syncer, _wait_for(
+        lambda: endpoint.read_text().strip() if endpoint.exists() else None, [syncer]
+    ).removeprefix("tcp://")
+
+
+def _placement(options: LaunchOptions, folder: Path) -> Placement:
+    (folder / "tmp").mkdir()
+    quiet = _NO_TRACKERS | {"TMPDIR": str(folder / "tmp"), "PYTHONDONTWRITEBYTECODE": "1"}
+    placed = local.placement(options)
+    return replace(placed, seats=[Seat(variables=seat.variables | quiet) for seat in placed.seats])
+
+
+def _wait_for(look: Callable[[], T | None], children: Iterable[Child]) -> T:
+    while (found := look()) is None:
+        for child in children:
+            if child.returncode:
+                output = child.last_output()
+                advice = "\nThe trial lets no program change your files. If the script must, give --model and --step-s."
+                advice *= "Permission denied" in output
+                raise CommandError(f"{child.name} has failed in the trial. The end of its output:\n{output}{advice}", 1)
+        time.sleep(_POLL_S)
+    return found
+
+
+def _is_syncer(pid: int) -> bool:
+    return os.path.realpath(f"/proc/{pid}/exe") == os.path.realpath(SYNCER_PROGRAM)
+
+
+def _peak_memory(pid: int) -> int:
+    with suppress(OSError):
+        if found := re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text()):
+            return 1024 * int(found[1])
+    return 0
