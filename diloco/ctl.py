@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Callable
 from functools import partial
 
-from diloco._base import config, shard_status
+from diloco._base import config, run_state, shard_status
 from diloco._base.arguments import address, seconds, text
 from diloco._base.errors import code_of, with_code
 from diloco._base.interruptible import interruptible
 from diloco._base.light import light
-
-# Commands about one learner go to the shards that know it.
-_TO_SOME: dict[str, Callable[[shard_status.Status, str], bool]] = {
-    "drain": lambda status, name: any(row["id"] == name and row["state"] != "gone" for row in status["learners"]),
-    "readmit": lambda status, name: name in status["sent_away"],
-}
+from diloco._C_light import ShardState
 
 
 def ctl(
@@ -53,13 +47,12 @@ def ctl(
     syncer, order, learner = address("syncer", syncer), text("order", order, "pause"), text("learner", learner)
     within_s, timeout_s = seconds("within_s", within_s), seconds("timeout_s", timeout_s)
     order_id = text("order_id", order_id) or uuid.uuid4().hex[:16]
-    answers = shard_status.ask(syncer, timeout_s, keys, need_all=order != "drain")
-    shards = [(index, answer.address) for index, answer in enumerate(answers) if answer.status]
-    if order in _TO_SOME:
-        shards = [one for one in shards if _TO_SOME[order](answers[one[0]].status, learner)] or shards[:1]
+    states = run_state.ask_of_one_run(syncer, timeout_s, keys, need_all=order != "drain").shards
+    addresses = shard_status.addresses(syncer)
+    shards = [one.shard for one in states if _concerns(one, order, learner)] or [states[0].shard]
     replies: list[str] = []
-    for index, shard in shards:
-        give = partial(light.give_order, shard, order, texts, learner, within_s, order_id, timeout_s, keys)
+    for index in shards:
+        give = partial(light.give_order, addresses[index], order, texts, learner, within_s, order_id, timeout_s, keys)
         try:
             replies.append(interruptible(give))
         except (ValueError, ConnectionError) as error:
@@ -70,3 +63,10 @@ def ctl(
         if order == "drain":  # the learner tells the other shards itself
             break
     return replies[0]
+
+
+def _concerns(shard: ShardState, order: str, learner: str) -> bool:
+    """A command about one learner goes only to the shards that know it."""
+    if order == "drain":
+        return any(one.id == learner and one.connected for one in shard.learners)
+    return order != "readmit" or bool(shard.details and learner in shard.details.sent_away)

@@ -269,7 +269,4 @@ def description_of(loader: ShareLoader) -> str:
 
     Stored states are compared with it, so its wording must not change.
     """
-    described = dict(loader._source.described)
-    if any(origin := described.pop("origin", ())):
-        described["order"] += f", after {origin.samples} samples and {origin.progress:.9f} of the schedule"
-    return repr(described)
+    return repr({key: value for key, value in loader._source.described.items() if key != "origin"})

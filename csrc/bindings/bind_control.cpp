@@ -112,7 +112,7 @@ void bind_control(py::module_& m) {
   bind_enum<SiteStage>(m, "SiteStage");
   bind_records<Assignment, AssignmentGoal, AssignmentReport, SettingValue, ShardConfig, ShardPlacement, HostReport, ShardLease,
                Confirmation, SiteMessage, LearnerState, LearnerTotals, FragmentVersion, SiteState, LeaseState, DataOrigin, DatasetState,
-               LedgerSums, ShardDetails, ShardState>(m);
+               LedgerSums, MetricValue, ShardDetails, ShardState>(m);
   const py::handle assignment = class_of<Assignment>();
   assignment.attr("__str__") =
       py::cpp_function([](py::handle self) { return from_python<Assignment>(self).name(); }, py::is_method(assignment));

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -11,7 +12,7 @@ from typing import NamedTuple
 from diloco._base.errors import code_of
 from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
-from diloco._base.shard_status import addresses, check_answered, check_place
+from diloco._base.shard_status import addresses, check_answered, check_one_run, check_places
 from diloco._C_light import LearnerState, LearnerTotals, LedgerSums, ShardDetails, ShardState
 
 
@@ -56,6 +57,11 @@ class RunState:
         return LearnerTotals(learner, *map(max, zip(*(one[1:] for one in rows), strict=True)))
 
     @property
+    def totals(self) -> dict[str, LearnerTotals]:
+        names = dict.fromkeys(one.id for shard in self.shards for one in shard.totals)
+        return {name: self.totals_of(name) for name in names}
+
+    @property
     def learners(self) -> dict[str, LearnerState]:
         sightings: dict[str, list[LearnerState]] = {}
         for shard in self.shards:
@@ -67,16 +73,20 @@ class RunState:
         """A shard may still have an earlier incarnation. The one that has heard from the learner last knows best."""
         best = min(sightings, key=lambda one: (not one.connected, one.silent_s))
         same = [one for one in sightings if one.incarnation == best.incarnation]
-        uploads_s = [one.upload_s for one in same]
-        # Uploads follow each other while they fit into the interval. Beyond it, each time includes the other uploads.
-        upload_s = min(sum(uploads_s), self.first.sync_every * best.step_s) if best.step_s else sum(uploads_s)
+
+        def on_one_link(times: list[float]) -> float:
+            """Transfers follow each other while they fit into the interval. Beyond it, each includes the others."""
+            return max(min(sum(times), self.first.sync_every * best.step_s or math.inf), *times)
+
         return best._replace(
             step=max(one.step for one in same),
             clock=max(one.clock for one in same),
             delivered=any(one.delivered for one in same),
             merged=any(one.merged for one in same),
             silent_s=min(one.silent_s for one in same),
-            upload_s=max(upload_s, *uploads_s),
+            upload_s=on_one_link([one.upload_s for one in same]),
+            download_s=on_one_link([one.download_s for one in same]),
+            lags=any(one.lags for one in same),
             outer_steps=tuple(map(max, zip_longest(*(one.outer_steps for one in same), fillvalue=0))),
         )
 
@@ -98,11 +108,16 @@ def ask(
     query = partial(light.query_state, timeout_s=timeout_s, keys=keys, in_detail=in_detail)
     calls = {at: started(partial(query, address)) for at, address in enumerate(shards) if at not in known}
     answers = [known[at] if at in known else _answer(calls[at]) for at in range(len(shards))]
-    for at, (state, *_) in enumerate(answers):
-        if state:
-            check_place(shards[at], (state.shard, state.shards), (at, len(shards)))
+    check_places(shards, [answer.state for answer in answers])
     check_answered([(answer.error, answer.code) for answer in answers], need_all=need_all)
     return RunState(answers)
+
+
+def ask_of_one_run(syncer: str, timeout_s: float, keys: tuple[str, str], *, need_all: bool) -> RunState:
+    """Asks in detail at a list that a user has typed, and also raises ValueError if that mixes two runs."""
+    run = ask(syncer, timeout_s, keys, need_all=need_all, in_detail=True)
+    check_one_run(addresses(syncer), [answer.state for answer in run.answers])
+    return run
 
 
 def _answer(call: Future[tuple[ShardState, int]]) -> Answer:

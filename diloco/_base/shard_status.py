@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from diloco._base.errors import code_of, with_code
 from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
+from diloco._C_light import LearnerState, SettingValue, ShardDetails, ShardState
 
 Status = dict[str, Any]
 
@@ -54,15 +55,6 @@ def check_answered(errors: Sequence[tuple[str, str]], *, need_all: bool) -> None
         raise with_code(code, ConnectionError(f"shard {index}: {error}" if len(errors) > 1 else error))
 
 
-def check_place(address: str, own: tuple[int, int], listed: tuple[int, int]) -> None:
-    """Raises ValueError unless a shard's own index and count are those of its place in the list."""
-    if own != listed:
-        raise ValueError(
-            f"{address} is shard {own[0]} of {own[1]}, and stands for shard {listed[0]} of {listed[1]} in this list; "
-            f"expected the addresses of all {own[1]} shards in order, separated by commas"
-        )
-
-
 def _answer(address: str, call: Future[str]) -> Answer:
     try:
         return Answer(address, json.loads(result_of(call)), "")
@@ -72,26 +64,51 @@ def _answer(address: str, call: Future[str]) -> Answer:
 
 def check(answers: Sequence[Answer]) -> None:
     """Raises ValueError for the first shard that is out of place or of another run."""
-    here = [(index, answer) for index, answer in enumerate(answers) if answer.status]
-    for index, (address, status, *_) in here:
-        check_place(address, tuple(status["shard"]), (index, len(answers)))
-    for index, answer in here[1:]:
-        if why := _why_foreign(here[0][1].status, answer.status):
+    states = [_identity(answer.status) if answer.status else None for answer in answers]
+    check_places([answer.address for answer in answers], states)
+    check_one_run([answer.address for answer in answers], states)
+
+
+def _identity(status: Status) -> ShardState:
+    learners = (
+        LearnerState(row["incarnation"], row["step"], row["state"] == "live", id=row["id"])
+        for row in status["learners"]
+    )
+    details = ShardDetails(settings=tuple(SettingValue(*one) for one in status["settings"].items()))
+    return ShardState(status["shard"][0], status["shard"][1], learners=tuple(learners), details=details)
+
+
+def check_places(shards: Sequence[str], states: Sequence[ShardState | None]) -> None:
+    """Raises ValueError unless each shard's own index and count are those of its place in the list."""
+    for at, state in enumerate(states):
+        if state and (state.shard, state.shards) != (at, len(shards)):
             raise ValueError(
-                f"shard {here[0][0]} at {here[0][1].address} and shard {index} at {answer.address} belong to different "
-                f"runs: {why}. Correct the list, or give all shards the same settings"
+                f"{shards[at]} is shard {state.shard} of {state.shards}, and stands for shard {at} of {len(shards)} in "
+                f"this list; expected the addresses of all {state.shards} shards in order, separated by commas"
             )
 
 
-def _why_foreign(one: Status, other: Status) -> str:
+def check_one_run(shards: Sequence[str], states: Sequence[ShardState | None]) -> None:
+    """Raises ValueError if two shards belong to different runs. Their states must have the details."""
+    first, *others = filter(None, states) if any(states) else [ShardState()]
+    for other in others:
+        if why := _why_foreign(first, other):
+            raise ValueError(
+                f"shard {first.shard} at {shards[first.shard]} and shard {other.shard} at {shards[other.shard]} belong "
+                f"to different runs: {why}. Correct the list, or give all shards the same settings"
+            )
+
+
+def _why_foreign(*both: ShardState) -> str:
     live = {setting.name for setting in light.settings_table() if setting.live}
-    for name, value in one["settings"].items():
-        if name not in live and other["settings"][name] != value:
-            return f"{name} is '{value}' and '{other['settings'][name]}'"
+    settings, others = (dict(state.details.settings if state.details else ()) for state in both)
+    for name, value in settings.items():
+        if name not in live and others[name] != value:
+            return f"{name} is '{value}' and '{others[name]}'"
     # Learners join all shards at once, so two shards of one run that both have some have one in common.
-    ours, theirs = ({row["incarnation"] for row in status["learners"] if row["step"] > 0} for status in (one, other))
-    names = {row["id"] for row in one["learners"]} & {row["id"] for row in other["learners"]}
-    training = all(any(row["state"] == "live" for row in status["learners"]) for status in (one, other))
+    ours, theirs = ({one.incarnation for one in state.learners if one.step > 0} for state in both)
+    names = set.intersection(*({one.id for one in state.learners} for state in both))
+    training = all(any(one.connected and not one.stalled for one in state.learners) for state in both)
     return "they have no learner in common" if ours and theirs and not ours & theirs and (training or not names) else ""
 
 

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from diloco._base import config, shard_status
+from diloco._base import config, run_state, shard_status
 from diloco._base.arguments import address, path, seconds, text
 from diloco._base.interruptible import interruptible, started
 from diloco._base.light import light
@@ -66,10 +66,10 @@ def snapshot(
         raise OSError(f"'{target}' cannot be made ({error.strerror}); choose a writable directory") from error
     try:
         keys = config.key_files(key_file, syncer_key_file)
-        shards = shard_status.ask(syncer, patience_s, keys, need_all=True)
+        run_state.ask_of_one_run(syncer, patience_s, keys, need_all=True)
         with closing(_Collector(draft, progress)) as collector:
-            for shard in shards:
-                collector.connect(shard.address, keys, patience_s)
+            for shard in shard_status.addresses(syncer):
+                collector.connect(shard, keys, patience_s)
             index = collector.collect(text("learners", learners))
         for name in ("lock", "manifest.before.json"):
             (draft / name).unlink(missing_ok=True)

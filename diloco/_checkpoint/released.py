@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -63,6 +64,11 @@ def optimizer_part(part: dict[str, Any], kinds: Mapping[str, str]) -> dict[str, 
     outline = {"masters": []} | part["outline"]
     renamed = {name: kinds.get(name, kind) for name, kind in outline["shared"].items() if kind in _STAND_INS}
     return {"life_tokens": sys.maxsize} | part | {"outline": outline | {"shared": outline["shared"] | renamed}}
+
+
+def without_origin(stage: str) -> str:
+    """Takes a stored text that describes a run's dataset. Up to release 0.5.0 that named the run's origin too."""
+    return re.sub(r", after \d+ samples and [\d.]+ of the schedule", "", stage)
 
 
 def own_states(

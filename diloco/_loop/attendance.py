@@ -6,6 +6,7 @@ import math
 from contextlib import suppress
 
 from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.released import without_origin
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import leads_site, site_directory
 
@@ -75,7 +76,7 @@ class Attendance:
             return first
         with suppress(OSError, ValueError):
             recorded, _, stage = self._file.read_text().partition(" ")
-            if stage == self._stage:
+            if without_origin(stage) == self._stage:
                 return int(recorded)
         self._write(number)
         return number

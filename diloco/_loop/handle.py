@@ -91,13 +91,9 @@ class LearnerHandle:
         """Returns the version of each fragment that the learner has adopted. Other ranks than 0 get none."""
         return list(self._session.native.stats()["versions"]) if self.ranks.rank == 0 else []
 
-    def status(self) -> dict[str, Any]:
-        """Asks the syncer for the run's status. Raises ConnectionError if it does not answer."""
-        return self._session.status()
-
-    def run_state(self) -> RunState:
+    def run_state(self, *, in_detail: bool = False) -> RunState:
         """Asks the shards for their typed state. Raises ConnectionError if one does not answer."""
-        return self._session.run_state()
+        return self._session.run_state(in_detail=in_detail)
 
     def stop_early(self) -> None:
         """Tells all learners that the script has ended the run. It does not wait, and only rank 0's call counts."""

@@ -11,6 +11,7 @@ from diloco._base.config import key_files, launched
 from diloco._base.launch import this_launch
 from diloco._base.patience import RECOVERY_S
 from diloco._C_light import DatasetState
+from diloco._checkpoint.released import without_origin
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._loop.handle import LearnerHandle
 
@@ -68,7 +69,7 @@ def last_metrics(learner: LearnerHandle) -> dict[str, float]:
 
     def ask() -> dict[str, float]:
         with suppress(OSError, ValueError):
-            return {name: one["value"] for name, one in learner.status()["figures"].items() if one["value"] is not None}
+            return {name: float(value) for name, value in learner.run_state(in_detail=True).details.metrics}
         return {}
 
     return learner.ranks.of_leader(ask)
@@ -116,5 +117,5 @@ class EarlyStop:
 
     def _is_recorded(self) -> bool:
         with suppress(OSError, ValueError):
-            return self._file.read_text() == self._plan
+            return without_origin(self._file.read_text()) == self._plan
         return False

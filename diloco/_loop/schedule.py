@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from diloco._base.around import around_all
 from diloco._model.state.schedules import SCHEDULED, schedulers_in, step_together
+from diloco._model.state.schedules import follows_run as follows_run
 
 
 def schedulers_of(optimizer: Any, others: Iterable[Any] = ()) -> list[Any]:
@@ -26,10 +27,6 @@ def schedulers_of(optimizer: Any, others: Iterable[Any] = ()) -> list[Any]:
 
 def follows_metric(scheduler: Any) -> bool:
     return "metrics" in inspect.signature(scheduler.step).parameters
-
-
-def follows_run(scheduler: Any) -> bool:
-    return hasattr(scheduler, "_follows_the_run")
 
 
 class FirstValues:

@@ -8,6 +8,7 @@ None of them reaches a learner. They handle tensors, optimizers, the model's fol
 
 from diloco._checkpoint.atomic import move, replace_text, replacing
 from diloco._checkpoint.export.template import Entry, Template
+from diloco._checkpoint.released import without_origin
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._learner.data.strand import collated
 from diloco._learner.options import Selection

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._base import config, shard_status
+from diloco._base import config, run_state
 from diloco._launcher.sites.private import is_private, secrets_of
 
 ANSWER_S = 5.0
@@ -55,7 +55,7 @@ def find(given: str, key_file: str | None, syncer_key_file: str | None, timeout_
     for one in _candidates(run, launch):
         target = Target(one.address, key_file or one.key_file, syncer_key_file or one.syncer_key_file)
         try:
-            shard_status.ask(target.address, timeout_s, target.keys, need_all=False)
+            run_state.ask(target.address, timeout_s, target.keys, need_all=False)
         except ConnectionError as error:
             errors.append(f" ({error})")
         else:

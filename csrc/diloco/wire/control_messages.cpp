@@ -12,7 +12,6 @@ using namespace wire_detail;
 
 namespace {
 
-constexpr std::size_t kLongestRecordText = 60 << 10;
 constexpr std::size_t kLongestAddress = 260;  // The library's matcher needs stack in proportion to a text's length.
 
 // Paths and the ids of an allow-list may be any bytes, which a reader would refuse.
@@ -72,7 +71,7 @@ void unpack_value(const Value& packed, const std::string& what, T& value) {
   } else if constexpr (IsOptional<T>) {
     unpack_value(packed, what, value.emplace(typename T::value_type{}));
   } else if constexpr (std::is_same_v<T, std::string>) {
-    value = as_text(packed, what, kLongestRecordText, true);
+    value = as_text(packed, what, std::numeric_limits<std::size_t>::max(), true);  // The message's own limit bounds it.
   } else if constexpr (std::is_same_v<T, bool>) {
     if (!packed.get_if<bool>()) throw Refused(what + " must be true or false");
     value = *packed.get_if<bool>();

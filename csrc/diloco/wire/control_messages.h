@@ -133,17 +133,19 @@ struct LearnerState {
   std::string id, host;
   std::uint64_t clock = 0, tokens = 0;
   Seconds step_s = 0.0;
-  Seconds upload_s = 0.0;                  // It is for the updates of one sync, and 0 until that is measured.
-  std::vector<std::uint64_t> outer_steps;  // These are of the weights that it has adopted, by fragment.
+  Seconds upload_s = 0.0, download_s = 0.0;  // They are for one sync, and 0 until they are measured.
+  std::vector<std::uint64_t> outer_steps;    // These are of the weights that it has adopted, by fragment.
+  bool stalled = false;                      // Its next step is overdue.
+  bool lags = false;                         // Its link is so slow that rounds do not wait for it.
   DILOCO_RECORD(LearnerState, incarnation, step, connected, delivered, merged, silent_s, id, host, clock, tokens, step_s, upload_s,
-                outer_steps);
+                download_s, outer_steps, stalled, lags);
 };
 
 // What a learner id has trained in all launches. The counted work is merged or under way.
 struct LearnerTotals {
   std::string id;
-  std::uint64_t tokens = 0, counted_tokens = 0, counted_steps = 0;
-  DILOCO_RECORD(LearnerTotals, id, tokens, counted_tokens, counted_steps);
+  std::uint64_t tokens = 0, counted_tokens = 0, counted_steps = 0, merged_tokens = 0;
+  DILOCO_RECORD(LearnerTotals, id, tokens, counted_tokens, counted_steps, merged_tokens);
 };
 
 struct FragmentVersion {
@@ -181,7 +183,8 @@ struct DatasetState {
   DataOrigin origin;
   std::vector<std::uint64_t> digests;
   bool has_fixed_shares = false;
-  DILOCO_RECORD(DatasetState, name, samples, order, origin, digests, has_fixed_shares);
+  bool has_only_leases = false;  // Its record does not depend on the number of learners.
+  DILOCO_RECORD(DatasetState, name, samples, order, origin, digests, has_fixed_shares, has_only_leases);
 };
 
 // What a shard has counted for a learner id in this process. Each token counts once for every fragment.
@@ -191,13 +194,25 @@ struct LedgerSums {
   DILOCO_RECORD(LedgerSums, id, processed, merged);
 };
 
-// What only a learner needs, when it restores its state.
+// The newest finite value that a script has reported under a name. It is a text, because it may be negative.
+struct MetricValue {
+  std::string name, value;
+  DILOCO_RECORD(MetricValue, name, value);
+};
+
+// What is needed only now and then: by a learner that restores its state, by a command, and for a take-over.
 struct ShardDetails {
   std::string began_from;  // It is the id of the snapshot from which this process has taken its weights, or "".
   bool momentum_cleared = false;
   std::uint64_t overlap_steps = 0, chunk_bytes = 0;
   std::vector<LedgerSums> ledgers;
-  DILOCO_RECORD(ShardDetails, began_from, momentum_cleared, overlap_steps, chunk_bytes, ledgers);
+  std::vector<SettingValue> settings;
+  std::vector<std::string> fitted;     // The preset chooses these settings.
+  std::vector<std::string> sent_away;  // These learners are locked out.
+  std::vector<MetricValue> metrics;
+  std::string stored_data, stored_rule;  // These are JSON, in the form in which a state directory stores them. Only shard 0 has data.
+  DILOCO_RECORD(ShardDetails, began_from, momentum_cleared, overlap_steps, chunk_bytes, ledgers, settings, fitted, sent_away, metrics,
+                stored_data, stored_rule);
 };
 
 // The body of STATE_REPLY.
@@ -207,15 +222,18 @@ struct ShardState {
   Seconds uptime_s = 0.0;
   std::uint64_t tokens = 0, budget = 0;
   std::uint32_t quorum = 1, max_learners = 0, sync_every = 0;
-  bool lockstep = false, error_feedback = false;
+  bool lockstep = false, error_feedback = false, isotropic = false;
+  std::string outer_optimizer;
   std::vector<LearnerState> learners;
   std::vector<LearnerTotals> totals;
   std::vector<FragmentVersion> versions;
   std::uint64_t weight_bytes = 0, rounds_merged = 0;
+  std::uint64_t largest_fragment = 0;  // It counts elements.
   bool rounds_open = false;
-  bool in_flight = false;  // Delivered work waits for its merge.
-  Seconds merge_s = 0.0;   // It is for one sync.
-  std::string waiting;     // It tells a person why nothing is merged.
+  bool in_flight = false;    // Delivered work waits for its merge.
+  Seconds merge_s = 0.0;     // It is for one sync.
+  Seconds interval_s = 0.0;  // The steps between two syncs take this long, unless links or merges delay those.
+  std::string waiting;       // It tells a person why nothing is merged.
   bool storing = false;
   bool rounds_wait = false;  // They wait for the disk.
   std::string storage_error;
@@ -230,9 +248,9 @@ struct ShardState {
   std::vector<DatasetState> datasets;   // Shard 0 lists them if the request has the flag kStateInDetail. The oldest comes first.
   std::optional<ShardDetails> details;  // It needs that flag too.
   DILOCO_RECORD(ShardState, shard, shards, epoch, uptime_s, tokens, budget, quorum, max_learners, sync_every, lockstep, error_feedback,
-                learners, totals, versions, weight_bytes, rounds_merged, rounds_open, in_flight, merge_s, waiting, storing, rounds_wait,
-                storage_error, paused, stopped_early, stopping, is_final, timeline, awaits_weights, sites, placement, lease, datasets,
-                details);
+                isotropic, outer_optimizer, learners, totals, versions, weight_bytes, rounds_merged, largest_fragment, rounds_open,
+                in_flight, merge_s, interval_s, waiting, storing, rounds_wait, storage_error, paused, stopped_early, stopping, is_final,
+                timeline, awaits_weights, sites, placement, lease, datasets, details);
 };
 
 std::string encode(const SiteMessage&);

@@ -145,6 +145,11 @@ class Display:
         self._states: dict[str, str] = {}  # of the learners, as last printed
         self._metrics = ""  # likewise
 
+    @property
+    def is_due(self) -> bool:
+        """Whether show() is about to print the run's progress."""
+        return self.console.is_interactive or time.monotonic() >= self._line_due_at - 1.0
+
     def say(self, text: str) -> None:
         with suppress(OSError):
             self.console.print(_CONTROL.sub("", text), soft_wrap=True)

@@ -11,7 +11,7 @@ from contextlib import closing
 from functools import partial
 from typing import NamedTuple
 
-from diloco._base import shard_status
+from diloco._base import run_state, shard_status
 from diloco._base.display.waiting import WaitLine
 from diloco._base.errors import log_warning
 from diloco._base.interruptible import result_of, started
@@ -55,7 +55,7 @@ class Download:
             started(partial(_Shard, addresses, index, keys, patience_s, resumes)) for index in range(len(addresses))
         ]
         try:
-            shard_status.ask(syncer, patience_s, keys, need_all=True)
+            run_state.ask_of_one_run(syncer, patience_s, keys, need_all=True)
             first, *_ = self._shards = [result_of(call) for call in calls]
         finally:
             wait(calls, timeout=1.0)

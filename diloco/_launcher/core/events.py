@@ -324,7 +324,6 @@ class Observation(NamedTuple):
     uploaded: int = 0  # bytes so far of an export template that has not arrived completely
     new_model: object = None  # It identifies model.safetensors, if this launch has written that.
     activity: Mapping[str, float] = {}  # It changes while a learner or the fetch computes, transfers or writes.
-    gpu_bytes: int = 0  # that a shard would need on a GPU, while the merge bounds the sync interval
     gpus: Sequence[Gpu] = ()  # as last surveyed
     # These three are about hosted shards at the first site, and the last two at a host.
     hosts: Sequence[str] = ()  # the sites that may host

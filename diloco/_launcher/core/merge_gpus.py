@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from diloco._base.display import units
-from diloco._base.display.forecast import forecast_of
-from diloco._base.shard_status import Status
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Gpu, GpuShare, Outcome, Role, Say, SurveyGpus
 from diloco._launcher.core.shards import Shards
+from diloco._launcher.core.view import View
 
 SLOW_FOR_S = 60.0  # The move restarts the shards, so a passing load is no reason for it.
 SURVEY_EVERY_S = 15.0
@@ -20,12 +19,10 @@ _GROWTH = 0.25  # of the memory in use, which stays free for those who use it
 _IDLE_BYTES = 2**28  # A GPU with less in use has no learner.
 
 
-def wanted_bytes(status: Status) -> int:
+def wanted_bytes(view: View) -> int:
     """Returns the memory that a shard needs on a GPU, or 0 if none would shorten the sync interval."""
-    forecast = forecast_of(status) if status["settings"]["merge"] == "iso" else None
-    if not (forecast and forecast.bound == "merge" and forecast.merge_s >= LEAST_MERGE_S):
-        return 0
-    return _BYTES_PER_ELEMENT * max(int(fragment["numel"]) for fragment in status["fragments"])
+    is_slowest = 0 < view.interval_s < view.merge_s >= max(view.link_s, LEAST_MERGE_S)
+    return _BYTES_PER_ELEMENT * view.largest_fragment if view.isotropic and is_slowest else 0
 
 
 def shares_of(gpus: Sequence[Gpu], shards: int, wanted: int) -> list[GpuShare]:
@@ -62,7 +59,7 @@ class MergeGpus:
             elif any(share.gpu.used >= _IDLE_BYTES for share in shards.gpus.values()):
                 self._survey()
         elif not (self._has_borrowed or context.options.merge_device):
-            self._slow.run_while(may_move and can_store and self._all_train() and context.seen.gpu_bytes > 0)
+            self._slow.run_while(may_move and can_store and self._all_train() and wanted_bytes(context.view) > 0)
             if self._slow.elapsed_s >= SLOW_FOR_S:
                 self._borrow() if has_survey else self._survey()
         if self._has_borrowed:
@@ -82,10 +79,10 @@ class MergeGpus:
             self._context.do(SurveyGpus())
 
     def _borrow(self) -> None:
-        context, seen = self._context, self._context.seen
+        context, seen, wanted = self._context, self._context.seen, wanted_bytes(self._context.view)
         here = [index for index in range(self._shards.count) if not self._shards.role_of(index).parked]
-        size = units.size(seen.gpu_bytes + _CONTEXT_BYTES)
-        if shares := shares_of(seen.gpus, len(here), seen.gpu_bytes):
+        size = units.size(wanted + _CONTEXT_BYTES)
+        if shares := shares_of(seen.gpus, len(here), wanted):
             self._has_borrowed, self._shards.gpus = True, dict(zip(here, shares, strict=True))
             names = " and ".join(dict.fromkeys(f"GPU {share.gpu.number}" for share in shares))
             text = f"The syncer's cores cannot keep up, so it restarts and merges on {names}, in up to {size} a shard."

@@ -50,8 +50,12 @@ class View(NamedTuple):
     rounds_merged: int = 0
     in_flight: bool = False  # whether delivered work waits for its merge
     rounds_open: bool = False
-    merge_s: float = 0.0
+    merge_s: float = 0.0  # for one sync, at the slowest shard
+    interval_s: float = 0.0  # between two syncs, unless links or merges delay them
     size: int = 0  # of the weights, in bytes
+    largest_fragment: int = 0  # in elements
+    isotropic: bool = False  # whether the merge is
+    outer_optimizer: str = "nesterov"
     paused: bool = False
     storing: bool = False
     storage_error: str = ""
@@ -85,6 +89,12 @@ class View(NamedTuple):
         return [name for name, member in self.members.items() if member.connected]
 
     @property
+    def link_s(self) -> float:
+        """The time that one sync takes on the slowest link that rounds wait for."""
+        awaited = (one for one in self.members.values() if one.connected and one.step and not one.lags)
+        return max((max(one.upload_s, one.download_s) for one in awaited), default=0.0)
+
+    @property
     def steps(self) -> Steps:
         return {index: steps for index, (epoch, steps) in self.versions.items() if epoch}
 
@@ -112,6 +122,12 @@ class View(NamedTuple):
     def awaits_hosts(self) -> bool:
         """Whether only shards that are with other sites or on their way are silent. The first site sees to those."""
         return bool(self.silent) and self.silent <= self.assigned
+
+    @property
+    def news(self) -> object:
+        """A value that changes when something happens in the run, and not with its steps and merges."""
+        learners = {(one.incarnation, one.connected, one.delivered, one.step > 0) for one in self.members.values()}
+        return learners, self.timeline, self.silent, self.has_weights, self.spent, self.paused, self.final
 
     def has_trained(self, site: str) -> bool:
         return self.has_model and site in map(site_of, self.trained)
@@ -143,7 +159,11 @@ def view_of(run: RunState) -> View:
         in_flight=any(shard.in_flight for shard in shards),
         rounds_open=any(shard.rounds_open for shard in shards),
         merge_s=max(shard.merge_s for shard in shards),
+        interval_s=max(shard.interval_s for shard in shards),
         size=sum(shard.weight_bytes for shard in shards),
+        largest_fragment=max(shard.largest_fragment for shard in shards),
+        isotropic=first.isotropic,
+        outer_optimizer=first.outer_optimizer,
         paused=all(shard.paused for shard in shards),
         storing=any(shard.storing for shard in shards),
         storage_error=", ".join(dict.fromkeys(shard.storage_error for shard in shards if shard.storage_error)),

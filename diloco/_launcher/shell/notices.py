@@ -11,6 +11,7 @@ from diloco._base.display.inner_scale import inner_scale_text
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
+from diloco._launcher.core.view import View
 
 # A progress bar may stand before a line.
 _LINE = re.compile(r"\d\d:\d\d:\d\d diloco (?P<level>[A-Z]+) \[[^\]]*\] (?P<text>.*?(?: \[(?P<code>[a-z-]+)\])?)$")
@@ -62,12 +63,12 @@ class Notices:
                 "inner-scale", f"The inner step uses {scale}. The first site's setting scale_inner controls that."
             )
 
-    def storage(self, status: Status, now: float) -> Iterator[str]:
-        """Reports storage errors from the status, because the syncer's log may be on the full disk."""
-        error = status["storage"]["error"]
+    def storage(self, view: View, now: float) -> Iterator[str]:
+        """Reports storage errors from the shards' state, because the syncer's log may be on the full disk."""
+        error = view.storage_error
         if error and now - self._storage_said_at > (_AGAIN_S if self._storage_fails else _LASTS_S):
             self._storage_fails, self._storage_said_at = True, now
-            means = "No round ends" if status["storage"]["rounds_wait"] else "New weights are only in memory"
+            means = "No round ends" if view.rounds_wait else "New weights are only in memory"
             text = f"Error: the weights are not being stored: {error}. {means} until you make room or repair the disk."
             yield coded("storage-failed", text)
         elif self._storage_fails and not error:

@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing, nullcontext, suppress
 from pathlib import Path
 
 from diloco._base.display.command import CommandError
+from diloco._base.display.metrics import nearest_text
 from diloco._base.display.status import Display, progress_of
 from diloco._base.errors import coded, without_api_advice
 from diloco._base.shard_status import Status
@@ -16,7 +17,6 @@ from diloco._launcher.core import events
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Action, Ending, Observation, Outcome, Say, Silence
 from diloco._launcher.core.machine import Machine
-from diloco._launcher.core.merge_gpus import wanted_bytes
 from diloco._launcher.core.view import QUIET_S, REUSE_S, View
 from diloco._launcher.hosting import lost_shard
 from diloco._launcher.hosting.host_shell import HostShell
@@ -92,7 +92,8 @@ class _Shell:
         self._client: SyncerClient | None = None
         self._hosted: HostShell | None = None  # at a joined site
         self._first: Status = {}  # the status with which the launch began
-        self._feed, self._view = StatusFeed(follows_merges=bool(options.join)), View()
+        self._feed, self._view = StatusFeed(), View()
+        self._first_tokens = 0
         self._trains = self._has_checked_room = False
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
         self._earlier_model, self._how_to_load = _identity(options.model), ""
@@ -157,21 +158,22 @@ class _Shell:
             activity[events.FETCH] = last_write(self._options.directory)
         seen = seen._replace(new_model=None if model == self._earlier_model else model, activity=activity)
         if self._syncer:
-            if isinstance(seen.answer, View) and self._machine.phase is Phase.TRAINING:
-                seen = seen._replace(gpu_bytes=wanted_bytes(self._feed.status))
             return self._syncer.add_to(seen, self._machine.phase, shards_move=self._machine.moves_shards)
         return self._hosted.add_to(seen) if self._hosted else seen
 
     def _ask(self, client: SyncerClient) -> View | Silence:
-        """Asks for the run's state, and keeps the status that is shown in step with it."""
+        """Asks for the run's state, and keeps the record for a take-over and the shown status in step with it."""
         phase = self._machine.phase
         view = client.view(REUSE_S if self._options.join else _REUSE_OF_HOSTS_S[phase is Phase.TRAINING])
         if isinstance(view, Silence):
             return view
+        if isinstance(client, FollowingClient):
+            client.keep_record()
         processes = [(child.starts, child.returncode) for child in self._children.values()]
         is_final = view.final or (phase is not Phase.TRAINING and not self._options.join)
-        silence = self._feed.follow(client, view, (phase, processes), is_final=is_final)
-        if silence and phase is Phase.STARTING:  # The lines that open the launch's output need a status.
+        own_news = phase, processes, is_final and (view.tokens, view.versions)  # The summary needs the last counts.
+        silence = self._feed.follow(client, view, own_news, is_shown=phase is Phase.TRAINING and self._display.is_due)
+        if silence and phase is Phase.STARTING:  # The summary compares the last status with the first.
             return silence
         self._view = view
         return view
@@ -240,9 +242,9 @@ class _Shell:
             case events.Open():
                 tasks.start(action, self._open(syncer))
             case events.AnnounceSnapshots():
-                tasks.run(action, lambda: self._display.say(syncer.snapshots.announcement(self._feed.status)))
+                tasks.run(action, lambda: self._display.say(syncer.snapshots.announcement(self._view)))
             case events.TakeSnapshot():
-                tasks.start(action, syncer.snapshots.take(lambda: self._feed.status))
+                tasks.start(action, syncer.snapshots.take(lambda: self._view, self._metrics_at))
             case events.Rescue():
                 tasks.report(action, syncer.rescue())
             case events.WriteModel():
@@ -273,6 +275,10 @@ class _Shell:
         self._children |= {child.name: child for child in syncer.shards.children}
         self._connect(syncer.shards.client)
 
+    def _metrics_at(self, tokens: int) -> str:
+        status = self._client.status() if self._client else {}
+        return "" if isinstance(status, Silence) else nearest_text(status, tokens)
+
     def _write_folder(self) -> None:
         self._how_to_load = ""  # If the write fails, the advice for the earlier folder is void.
         self._how_to_load = write_folder(self._options)
@@ -281,7 +287,8 @@ class _Shell:
         options, syncer, self._first, self._trains = self._options, self._syncer, self._feed.status, trains
         address, settings = (syncer.shards.address, syncer.settings) if syncer else (options.join, options.settings)
         self._children |= self._islands.children(address, settings)
-        lines = syncer.begin(self._first, trains) if syncer else [texts.joining(options, self._first, trains)]
+        self._first_tokens = self._view.tokens
+        lines = syncer.begin(self._view, trains) if syncer else [texts.joining(options, self._view.tokens, trains)]
         if trains and options.learners:
             lines.append(texts.use_of_gpus(options, self._placement))
         with suppress(OSError):
@@ -309,11 +316,11 @@ class _Shell:
         view, away = self._view, isinstance(seen.answer, Silence)
         trains = self._machine.phase is Phase.TRAINING and not view.spent
         own = self._options.names if self._options.join else ()
-        lines = [*(notices.interval(status, now, own) if trains else ()), *notices.storage(status, now)]
+        lines = [*(notices.interval(status, now, own) if trains else ()), *notices.storage(view, now)]
         lines += [*notices.batch(status, self._options.names), *notices.inner_scale(status, own)]
-        if trains and not self._has_checked_room and status["fragments"]:
+        if trains and not self._has_checked_room and view.size:
             self._has_checked_room = True
-            lines += room.shortages(self._options, status, on_cluster=self._placement.on_cluster)
+            lines += room.shortages(self._options, view, on_cluster=self._placement.on_cluster)
         for name, child in self._children.items():
             read = notices.of_learner if name in self._options.names else notices.warnings
             lines += read(name, map(self._with_real_addresses, child.new_lines()), now)
@@ -345,7 +352,7 @@ class _Shell:
         options, status, say = self._options, self._feed.status, self._display.say
         self._waits.close()
         self._display.close()
-        is_repeat = not end.status and self._first.get("run_tokens") == status.get("run_tokens")
+        is_repeat = not end.status and self._first_tokens == self._view.tokens
         best = results.best_model(options.directory, is_repeat=is_repeat and options.trainer)
         how_to_load = self._how_to_load if options.model.exists() else ""
         if best and how_to_load:
@@ -357,7 +364,7 @@ class _Shell:
             saved = [results.saved_folders(options.directory), best]
             lines += [*self._summary(end, [*saved, how_to_load], was_stopped=was_stopped), *saved]
         if self._first and end.has_model and not end.status and (end.is_over or end.complete):
-            room.drop_older_weights(options, status)
+            room.drop_older_weights(options, self._view)
         lines.append(self._about_the_copy)
         if without := [site for site, has_it in end.sites.items() if not has_it]:
             lines.append(summary.without_model(options, without, may_train=bool(end.status) and not end.is_over))

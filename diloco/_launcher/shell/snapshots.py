@@ -9,17 +9,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from diloco._base.display import units
-from diloco._base.display.metrics import nearest_text
 from diloco._base.errors import coded, counted
 from diloco._base.footprint import MOMENTS, WEIGHTS, snapshots_that_fit
 from diloco._base.light import light
 from diloco._base.patience import PAUSE_S
-from diloco._base.shard_status import Status
 from diloco._checkpoint.atomic import move
 from diloco._checkpoint.export.extra_files import copy_extra_files, extra_files_of, template_of
 from diloco._checkpoint.snapshot import taken_at
 from diloco._launcher.core import retention
 from diloco._launcher.core.events import ending_of
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell.child import module_child
 from diloco._launcher.state.presence import read_record
@@ -41,27 +40,30 @@ class Snapshots:
         self._size = 0  # of the last one
         self._remove_drafts()
 
-    def take(self, status: Callable[[], Status]) -> Generator[None, None, None]:
-        """Yields until the snapshot is complete. Raises OSError. If it is cancelled, it leaves no unfinished one."""
+    def take(self, view: Callable[[], View], metrics_at: Callable[[int], str]) -> Generator[None, None, None]:
+        """Yields until the snapshot is complete. Raises OSError. If it is cancelled, it leaves no unfinished one.
+
+        `metrics_at` describes what the scripts have reported nearest to so many tokens.
+        """
         if not self._options.keep_snapshots:
-            self._thin(snapshots_that_fit(self._expected(status())) - 1)
-        self._make_room(self._expected(status()), self._reserve(status()))
+            self._thin(snapshots_that_fit(self._expected(view())) - 1)
+        self._make_room(self._expected(view()), self._reserve(view()))
         words = [f"--patience-s={PAUSE_S}", f"--learners={self._own}", *self._syncer, str(self._target.absolute())]
         child = module_child("snapshot", ["diloco", "snapshot", *words], self._options)
         child.start()
         try:
             while (code := child.returncode) is None:
-                self._check_room(status())
+                self._check_room(view())
                 yield
             if not self._is_complete():
                 said = child.last_output().rpartition("\n")[2]
                 raise OSError(f"its process {ending_of(code).text} ({said}); see {child.log}")
-            self._keep(status())
+            self._keep(metrics_at)
         finally:
             child.kill()
             if self._is_complete():  # It has become complete at the last moment.
                 with suppress(OSError):
-                    self._keep({})
+                    self._keep(lambda _: "")
             self._remove_drafts()
 
     def _is_complete(self) -> bool:
@@ -71,11 +73,11 @@ class Snapshots:
         for draft in self._directory.snapshots.glob(f"{self._target.name}*"):
             shutil.rmtree(draft, ignore_errors=True)
 
-    def announcement(self, status: Status) -> str:
-        options, each = self._options, self._expected(status)
+    def announcement(self, view: View) -> str:
+        options, each = self._options, self._expected(view)
         held, count = sum(map(_size_of, self._rotating())), options.keep_snapshots or snapshots_that_fit(each) - 1
         needed, free = (count + 1) * each, self._free()
-        short = needed - held + self._reserve(status) > free
+        short = needed - held + self._reserve(view) > free
         return (
             f"A snapshot goes to {self._directory.snapshots} every {units.duration(options.snapshot_every_s)}. With "
             f"Adam each takes about {units.size(each)}, so keeping {count} and writing the next needs "
@@ -99,20 +101,20 @@ class Snapshots:
                 _remove(folder)
                 self._say(f"{folder} was removed early, to make room for the next snapshot.")
 
-    def _check_room(self, status: Status) -> None:
-        if self._free() < self._reserve(status) and not self._target.exists():
+    def _check_room(self, view: View) -> None:
+        if self._free() < self._reserve(view) and not self._target.exists():
             drafts = self._directory.snapshots.glob(f"{self._target.name}.partial-*")
-            self._size = max(self._expected(status), sum(map(_size_of, drafts)))
+            self._size = max(self._expected(view), sum(map(_size_of, drafts)))
             raise OSError("it would have taken the disk space that the run needs")
 
-    def _keep(self, status: Status) -> None:
+    def _keep(self, metrics_at: Callable[[int], str]) -> None:
         copy_extra_files(self._directory.path, self._target)
         self._size = _size_of(self._target)
         tokens = light.stored_state(self._target)[1]
         taken = move(self._target, self._directory.next_snapshot(tokens))
         learners = _learners_in(taken)
         self._thin(snapshots_that_fit(self._size))
-        about = [units.size(self._size), counted(learners, "learner"), nearest_text(status, tokens)]
+        about = [units.size(self._size), counted(learners, "learner"), metrics_at(tokens)]
         self._say(f"Took the snapshot {taken} ({', '.join(filter(None, about))}).")
         for name, why in read_record(taken / "snapshot.json").get("missing", {}).items():
             self._say(coded("state-not-kept", f"Warning: learner '{name}' is not in that snapshot ({why})."))
@@ -132,16 +134,16 @@ class Snapshots:
         self._directory.snapshots.mkdir(exist_ok=True)
         return shutil.disk_usage(self._directory.snapshots).free
 
-    def _expected(self, status: Status) -> int:
-        connected = 0 if self._options.listen else sum(row["state"] != "gone" for row in status["learners"])
-        needs = footprint_of(self._options, status)
+    def _expected(self, view: View) -> int:
+        connected = 0 if self._options.listen else len(view.connected)
+        needs = footprint_of(self._options, view)
         return self._size or replace(needs, learners=max(needs.learners, connected)).snapshot
 
-    def _reserve(self, status: Status) -> int:
+    def _reserve(self, view: View) -> int:
         """Returns the bytes to leave for new versions, the model, its folder and the learners' exit checkpoints."""
         models = 2 if template_of(self._directory.path) else 1
         frozen = sum(file.stat().st_size for file in extra_files_of(self._directory.path))
-        needs = footprint_of(self._options, status)
+        needs = footprint_of(self._options, view)
         return frozen + needs.version + (WEIGHTS * models + MOMENTS * needs.learners) * needs.parameters
 
 

@@ -1,7 +1,8 @@
-"""Keeps the syncer's status current enough for the display, the notices and the summary."""
+"""Reads the syncer's status for what the launcher shows: the display, the notices and the summary."""
 
 from __future__ import annotations
 
+import math
 import time
 
 from diloco._base.shard_status import Status
@@ -9,34 +10,29 @@ from diloco._launcher.core.events import Silence
 from diloco._launcher.core.view import View
 from diloco._launcher.sites.client import SyncerClient
 
-_LONGEST_PAUSE_S = 2.0
+_REDRAW_S = 2.0
 _SHARE_OF_QUIET = 0.25  # A pause lasts this share of the time in which nothing has happened.
 
 
 class StatusFeed:
-    """Reads the status at once when something has happened in the run, and then less and less often.
+    """Reads the status at once when the typed state shows news, and then ever less often, unless it is being shown."""
 
-    A joined site `follows_merges` as closely as its link allows, because it records their counts for a take-over.
-    """
-
-    def __init__(self, *, follows_merges: bool) -> None:
+    def __init__(self) -> None:
         self.status: Status = {}
-        self._follows_merges, self._rounds_merged = follows_merges, 0
         self._news: object = None
-        self._news_at = self._read_at = 0.0
+        self._troubles: object = None
+        self._changed_at = self._read_at = 0.0
 
-    def follow(self, client: SyncerClient, view: View, own_news: object, *, is_final: bool) -> Silence | None:
-        """Reads the status if that is due, and returns why it has failed. With `is_final`, each merge is news."""
-        learners = {(one.incarnation, one.connected, one.delivered, one.step > 0) for one in view.members.values()}
-        of_run = view.timeline, view.silent, view.has_weights, view.spent, view.paused, view.final, view.storage_error
-        news, now = (own_news, learners, of_run, is_final and (view.tokens, view.versions)), time.monotonic()
-        is_behind = self._follows_merges and view.rounds_merged != self._rounds_merged
-        pause_s = 0.0 if is_behind else min(_LONGEST_PAUSE_S, _SHARE_OF_QUIET * (now - self._news_at))
+    def follow(self, client: SyncerClient, view: View, own_news: object, *, is_shown: bool) -> Silence | None:
+        """Reads the status if that is due, and returns why it has failed."""
+        news, now = (own_news, view.news), time.monotonic()
+        troubles = {name for name, one in view.members.items() if one.stalled}, bool(view.waiting)
+        if (news, troubles) != (self._news, self._troubles):
+            self._troubles, self._changed_at = troubles, now
+        pause_s = min(_REDRAW_S if is_shown else math.inf, _SHARE_OF_QUIET * (now - self._changed_at))
         if news == self._news and now < self._read_at + max(pause_s, client.poller.status_pause_s):
             return None
         if isinstance(status := client.status(of_all=news != self._news), Silence):
             return status
-        if news != self._news:
-            self._news, self._news_at = news, now
-        self.status, self._read_at, self._rounds_merged = status, now, view.rounds_merged
+        self.status, self._news, self._read_at = status, news, now
         return None

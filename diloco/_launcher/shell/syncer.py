@@ -17,7 +17,7 @@ from diloco._checkpoint.links import target_of
 from diloco._checkpoint.snapshot import taken_at
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import Ending, FoundOnDisk, Gpu, Observation, Outcome, WriteModel
+from diloco._launcher.core.events import Ending, FoundOnDisk, Gpu, Observation, Outcome, Silence, WriteModel
 from diloco._launcher.core.view import View
 from diloco._launcher.hosting.first_site_shell import FirstSiteShell
 from diloco._launcher.hosting.moving import is_marked, marked
@@ -31,7 +31,7 @@ from diloco._launcher.shell.summary import Summary, of_first_site
 from diloco._launcher.sites.admission import invited_sites, record_address
 from diloco._launcher.sites.keys import allow_list_of
 from diloco._launcher.sites.provision import provide_keys
-from diloco._launcher.state.changes import changes, settings_at_last
+from diloco._launcher.state.changes import changed_settings, changed_shares, settings_at_last
 from diloco._launcher.state.event_logs import EventLog, maintained
 from diloco._launcher.state.going_back import (
     clear_untrained,
@@ -143,7 +143,7 @@ class LaunchedSyncer:
         if not self._options.model.exists():  # the run has gone back, or that model is of other weights
             self._served = []
 
-    def begin(self, status: Status, trains: bool) -> list[str]:
+    def begin(self, view: View, trains: bool) -> list[str]:
         """Makes the changes to the run's directory final, and returns the lines that open the launch's output."""
         options = self._options
         self._undo.pop_all()
@@ -154,8 +154,11 @@ class LaunchedSyncer:
                 f"The run has gone back to {options.from_snapshot} already, so it continues. To go back to it once "
                 f"more, remove {options.directory.origin_file} and launch again."
             )
-        changed = changes(options, self._settings_before if status["run_tokens"] else {}, status)
-        return [*self._about_the_state, *texts.opening(options, self._placement, self.shards, status, trains, changed)]
+        changed = [*changed_settings(options, self._settings_before if view.tokens else {})]
+        if not isinstance(run := self.shards.client.in_detail(), Silence):
+            changed += changed_shares(options, run)
+        opening = texts.opening(options, self._placement, self.shards, view.tokens, trains, changed)
+        return [*self._about_the_state, *opening]
 
     def prepare(self, name: str) -> None:
         """Moves a shard that cannot write its state to another disk, before its process is started."""

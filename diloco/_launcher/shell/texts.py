@@ -7,7 +7,6 @@ import socket
 from collections.abc import Iterable, Iterator
 
 from diloco._base.errors import counted
-from diloco._base.shard_status import Status
 from diloco._launcher.clusters.cores import Cores
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.options import LaunchOptions
@@ -18,7 +17,7 @@ def opening(
     options: LaunchOptions,
     placement: Placement,
     shards: ShardProcesses,
-    status: Status,
+    tokens: int,
     trains: bool,
     changes: Iterable[str],
 ) -> Iterator[str]:
@@ -28,7 +27,7 @@ def opening(
             "--max-tokens trains it further, and another --out begins a new run."
         )
         return
-    verb = f"Continuing the run after {status['run_tokens']:,} tokens" if status["run_tokens"] else "Starting a run"
+    verb = f"Continuing the run after {tokens:,} tokens" if tokens else "Starting a run"
     ranks = f" of {options.ranks * options.nodes} ranks" if options.ranks * options.nodes > 1 else ""
     yield (
         f"{verb} with {counted(options.learners, 'learner')}{ranks}. The syncer is at {shards.public_address}, and the "
@@ -41,11 +40,11 @@ def opening(
         yield f"`diloco invite {shlex.quote(options.out)} SITE` lets another site join."
 
 
-def joining(options: LaunchOptions, status: Status, trains: bool) -> str:
+def joining(options: LaunchOptions, tokens: int, trains: bool) -> str:
     if not trains:
         return "The run is over or stopping, so the script is not started."
     return (
-        f"Joining the run at {options.join} after {status['run_tokens']:,} tokens, as the site {options.site} with "
+        f"Joining the run at {options.join} after {tokens:,} tokens, as the site {options.site} with "
         f"{counted(options.learners, 'learner')}. The logs are in {options.log('').parent}."
     )
 

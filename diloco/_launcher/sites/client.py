@@ -8,9 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from diloco._base import config, shard_status
+from diloco._base import config, run_state, shard_status
 from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
+from diloco._base.run_state import RunState
 from diloco._base.shard_status import Status
 from diloco._C_light import Order, ShardLease, SiteMessage
 from diloco._launcher.core.events import Command, Silence
@@ -54,8 +55,18 @@ class SyncerClient:
             self._answer_s = self._usual_s
         return view
 
+    def in_detail(self) -> RunState | Silence:
+        """Asks all shards for their state with its details."""
+        try:
+            return run_state.ask(self.address, FAR_S, self.keys, need_all=True, in_detail=True)
+        except (ConnectionError, ValueError) as error:
+            return self._silence(error)
+
     def status(self, *, of_all: bool = True) -> Status | Silence:
-        """Asks the shards of the last view for their whole status. Without `of_all`, distant parts may be old."""
+        """Asks the shards of the last view for their whole status, in order to show it.
+
+        Without `of_all`, distant parts may be old.
+        """
         if not self.poller.last and isinstance(silence := self.view(), Silence):
             return silence
         assert self.poller.last

@@ -13,8 +13,13 @@ from diloco._base import run_state, shard_status
 from diloco._base.run_state import Answer, RunState
 from diloco._C_light import ShardState
 
-# All sites and learners together get so many bytes of states, and as many of statuses. These count before packing.
-_BYTES_PER_S = 20 << 10
+# All sites and learners together get so many bytes of states, of details and of statuses. These count before packing.
+_BYTES_PER_S, _DETAIL_BYTES_PER_S, _STATUS_BYTES_PER_S = 20 << 10, 12 << 10, 6 << 10
+
+
+def pause_after(in_detail: RunState) -> float:
+    """Returns how long a joined site waits before it asks for the details again."""
+    return sum(one.size for one in in_detail.answers) * len(in_detail.first.sites) / _DETAIL_BYTES_PER_S
 
 
 class Poller:
@@ -73,7 +78,7 @@ class Poller:
         self._statuses = {at: one for at, one in (known | asked).items() if self._can_stand(run.answers[at].state)}
         if self._is_distant:
             size = sum(len(json.dumps(answer.status)) for answer in [*asked.values()][:2])
-            self.status_pause_s = size * len(run.first.sites) / _BYTES_PER_S
+            self.status_pause_s = size * len(run.first.sites) / _STATUS_BYTES_PER_S
         return answers
 
     def forget(self, shard: int) -> None:

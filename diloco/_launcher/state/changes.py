@@ -9,7 +9,7 @@ from pathlib import Path
 
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
-from diloco._base.shard_status import Status
+from diloco._base.run_state import RunState
 from diloco._launcher.options import LaunchOptions, learner_name
 
 _CHOSEN = "chosen by the preset"
@@ -35,23 +35,22 @@ def _settings_in(path: Path, event: str) -> dict[str, str]:
         return {}
 
 
-def changes(options: LaunchOptions, before: dict[str, str], status: Status) -> Iterator[str]:
+def changed_settings(options: LaunchOptions, before: dict[str, str]) -> Iterator[str]:
     """Describes what has changed. `before` are the settings of the last merge."""
     now = settings_at_last("start", options)
     if names := [name for name in before if now.get(name, before[name]) != before[name]]:
         listed = ", ".join(f"{name} from '{before[name]}' to '{now[name]}'" for name in names)
         text = f"This launch changes the settings of the run: {listed}. If you forgot an option, launch again with it."
         yield coded("settings-changed", text)
-    had = sum(name.startswith(learner_name("", options.site)) for name in status["trained"])
-    if options.learners and had not in (0, options.learners) and not _has_only_leases(status):
+
+
+def changed_shares(options: LaunchOptions, run: RunState) -> Iterator[str]:
+    """Warns of another number of learners. A run without records of its data may divide them in its script."""
+    had, datasets = sum(name.startswith(learner_name("", options.site)) for name in run.totals), run.first.datasets
+    has_only_leases = datasets and all(one.has_only_leases for one in datasets)
+    if options.learners and had not in (0, options.learners) and not has_only_leases:
         yield coded(
             "shares-overlap",
             f"Warning: {counted(had, 'learner')} trained in this run so far, and --learners is {options.learners}. The "
             "data shares depend on that option, so changing it repeats some samples and skips others.",
         )
-
-
-def _has_only_leases(status: Status) -> bool:
-    """Whether all data are leased. A run without records of its data may divide them in its script."""
-    datasets = status.get("data", ())
-    return bool(datasets) and all(one["read"] if one["kind"] == "sequence" else not one["places"] for one in datasets)

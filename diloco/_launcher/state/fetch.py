@@ -33,7 +33,6 @@ from diloco._checkpoint.store import Store, Writer
 from diloco._launcher.core.events import Silence
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.state.presence import write_record
-from diloco._launcher.state.site_copy import record_of
 
 _FETCH_S = 7 * 86400  # The launcher ends this process when the syncer is lost.
 
@@ -42,10 +41,11 @@ _FETCH_S = 7 * 86400  # The launcher ends this process when the syncer is lost.
 def main(out: str, address: str, key_file: str) -> int:
     site = RunDirectory(Path(out))
     line = FollowingClient(address, key_file, "", site)
-    asking, download = started(line.status), Download(address, line.keys, _FETCH_S, resumes=True)
-    if isinstance(status := result_of(asking), Silence):
-        raise CommandError(status.text, 1)
-    metadata: Metadata = record_of(status) | {"outline": download.outline}
+    asking = started(lambda: view if isinstance(view := line.view(), Silence) else line.record())
+    download = Download(address, line.keys, _FETCH_S, resumes=True)
+    if isinstance(record := result_of(asking), Silence):
+        raise CommandError(record.text, 1)
+    metadata = record | {"outline": download.outline}
     folder = site.of_timeline(metadata["timeline"])
     for draft in site.path.glob("model.safetensors.tmp.*"):  # of a fetch that was killed
         draft.unlink()

@@ -8,24 +8,22 @@ from contextlib import suppress
 
 from diloco._base.display.units import size
 from diloco._base.errors import coded, counted
-from diloco._base.footprint import LARGE, Footprint
+from diloco._base.footprint import LARGE, WEIGHTS, Footprint
 from diloco._base.light import light
-from diloco._base.shard_status import Status
 from diloco._checkpoint.copies import intact_copy
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.site_copy import store_of
 from diloco._launcher.state.writes import bytes_held
 
 
-def footprint_of(options: LaunchOptions, status: Status) -> Footprint:
-    parameters = sum(int(fragment["numel"]) for fragment in status["fragments"])
-    outer_optimizer, is_lockstep = status["settings"]["outer_optimizer"], status.get("mode") == "lockstep"
-    return Footprint(parameters, options.learners, bool(options.join), outer_optimizer, is_lockstep)
+def footprint_of(options: LaunchOptions, view: View) -> Footprint:
+    return Footprint(view.size // WEIGHTS, options.learners, bool(options.join), view.outer_optimizer, view.lockstep)
 
 
-def shortages(options: LaunchOptions, status: Status, *, on_cluster: bool) -> Iterator[str]:
+def shortages(options: LaunchOptions, view: View, *, on_cluster: bool) -> Iterator[str]:
     """Yields a warning for the memory and one for the disk, if they are too small. A cluster's nodes are not seen."""
-    needs = footprint_of(options, status)
+    needs = footprint_of(options, view)
     if needs.parameters < LARGE:
         return
     start = f"Warning: with {needs.parameters:,} parameters and Adam,"
@@ -41,9 +39,9 @@ def shortages(options: LaunchOptions, status: Status, *, on_cluster: bool) -> It
             yield coded("does-not-fit", f"{text} {size(room)}. Make room, or the run may not be able to store its end.")
 
 
-def drop_older_weights(options: LaunchOptions, status: Status) -> None:
+def drop_older_weights(options: LaunchOptions, view: View) -> None:
     """Removes the weights that would stand in for damaged newer ones. Call it once the final model is written."""
-    if footprint_of(options, status).parameters < LARGE:
+    if footprint_of(options, view).parameters < LARGE:
         return
     with suppress(OSError):  # They only take room.
         if options.join:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from diloco._base.display import units
 from diloco._base.errors import coded
-from diloco._base.shard_status import Status
+from diloco._base.run_state import RunState
 from diloco._checkpoint.copies import export_copy, intact_copy, ranked_copies
 from diloco._checkpoint.manifest import Checkpoint, Metadata
 from diloco._checkpoint.run_directory import RunDirectory
@@ -18,18 +19,22 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.presence import read_record
 
 
-def record_of(status: Status) -> Metadata:
+def record_of(run: RunState) -> Metadata:
     """Returns what a take-over needs beside the weights. Tokens that they lack are left to be trained again."""
-    under_way = sum(status["counted_tokens"].values()) - sum(status["merged_tokens"].values())
+    totals, details = run.totals.values(), run.details
+    under_way = sum(one.counted_tokens - one.merged_tokens for one in totals)
+    rule, *others = (json.loads(one.details.stored_rule or "{}") for one in run.shards if one.details)
+    for other in others if rule else ():  # Each shard has the factors of its own fragments.
+        rule["factors"] |= other.get("factors", {})
     return {
-        "timeline": status.get("sites", {}).get("timeline", ""),
-        "settings": status["settings"],
-        "fitted": sorted(status["fitted"]),
-        "tokens": max(0, status["run_tokens"] - under_way),
-        "trained": status["merged_tokens"],
-        "clock": max((row["clock"] for row in status["learners"]), default=0),
-        "data": {"format": 1, "datasets": status.get("data", []), "rule": status.get("rule", {})},
-        "outer_steps": [one["version"][1] for one in status["fragments"]],
+        "timeline": run.first.timeline,
+        "settings": dict(details.settings),
+        "fitted": sorted(details.fitted),
+        "tokens": max(0, run.tokens - under_way),
+        "trained": {one.id: one.merged_tokens for one in totals},
+        "clock": max((one.clock for one in run.learners.values()), default=0),
+        "data": {"format": 1, "datasets": json.loads(details.stored_data), "rule": rule},
+        "outer_steps": [steps for _, steps in run.versions.values()],
         "as_of": time.time(),
     }
 

@@ -6,7 +6,7 @@ import logging
 import os
 from typing import Any
 
-from diloco._base import run_state, shard_status
+from diloco._base import run_state
 from diloco._base.errors import log_warning, logger
 from diloco._base.light import light
 from diloco._base.run_state import RunState
@@ -40,10 +40,6 @@ class Session:
     def budget(self) -> tuple[int, int]:
         """Returns the run's tokens and its budget, which is 0 if it has none."""
         return self.native.budget()
-
-    def status(self, timeout_s: float = ANSWER_S) -> dict[str, Any]:
-        """Asks all shards for the run's status. Raises ConnectionError if one does not answer."""
-        return shard_status.joined(shard_status.ask(self.syncer, timeout_s, self.keys, need_all=True))
 
     def run_state(self, timeout_s: float = ANSWER_S, *, in_detail: bool = False) -> RunState:
         """Asks all shards for their typed state. Raises ConnectionError if one does not answer."""

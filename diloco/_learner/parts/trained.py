@@ -26,6 +26,5 @@ def counted_steps(session: Session) -> dict[str, int] | None:
     """Returns the steps that are merged or under way, by learner id, or None without a syncer. Call it on rank 0."""
     if session.has_global_weights():
         with suppress(ConnectionError, ValueError):
-            totals = (one for shard in session.run_state().shards for one in shard.totals)
-            return dict(sorted((one.id, one.counted_steps) for one in totals))  # The largest comes last, and counts.
+            return {name: one.counted_steps for name, one in session.run_state().totals.items()}
     return None

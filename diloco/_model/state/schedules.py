@@ -87,9 +87,14 @@ def advance(shared: Mapping[str, Any], made: Mapping[str, int], stored_step: int
     step_together(more)
 
 
+def follows_run(scheduler: Any) -> bool:
+    """Returns whether the run's progress moves this scheduler, so that it needs no steps."""
+    return hasattr(scheduler, "_follows_the_run")
+
+
 def _counters(shared: Mapping[str, Any]) -> dict[str, Any]:
     found = {name: step_counter(holder) for name, holder in shared.items()}
-    return {name: one for name, one in found.items() if one and not hasattr(one, "_follows_the_run")}
+    return {name: one for name, one in found.items() if one and not follows_run(one)}
 
 
 def step_together(counts: list[tuple[Any, int]]) -> None:
@@ -125,7 +130,7 @@ def _merged(ours: Any, theirs: Any, given: Any, is_scheduler: bool) -> Any:
 
 def _replay(schedulers: dict[str, Any], theirs: dict[str, Any]) -> bool:
     """Repeats the steps of changed schedulers if it can, because most derive a rate from the last one."""
-    if any(getattr(one, "last_epoch", None) != 0 or hasattr(one, "_follows_the_run") for one in schedulers.values()):
+    if any(getattr(one, "last_epoch", None) != 0 or follows_run(one) for one in schedulers.values()):
         return False
     step_together([(one, theirs[name].get("last_epoch", 0)) for name, one in schedulers.items()])
     return True

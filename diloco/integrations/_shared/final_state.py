@@ -10,7 +10,7 @@ from diloco._base.config import launched
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import site_directory
 from diloco._loop.plan import Plan
-from diloco._loop.toolkit import as_bytes, move, pack, replacing, unpack
+from diloco._loop.toolkit import as_bytes, move, pack, replacing, unpack, without_origin
 from diloco.integrations._shared.averages import AVERAGES
 
 _MISSED = (
@@ -81,4 +81,5 @@ class FinalState:
         except (OSError, ValueError) as error:
             self._learner.warn("state-not-restored", f"the Trainer's final state in {file} is unreadable: {error}")
             return {}
+        found["plan"] = without_origin(found["plan"])
         return found if found["plan"].startswith(f"{self._stage} ") else {}

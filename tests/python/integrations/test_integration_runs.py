@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 from toys import alone
 
 import diloco
+from diloco.cli.export import run_export
 from diloco.data import ShareLoader
 
 SAMPLES, LENGTH, BATCH = 40, 3, 4
@@ -154,6 +156,22 @@ def test_the_steps_the_samples_and_the_schedule_are_those_of_the_run(train: Trai
         train(models[1], syncer.endpoint, 10, share=share, schedule=schedule, learner_id="b")
     assert sorted(models[0].seen + models[1].seen) == list(range(SAMPLES))
     assert rates == pytest.approx([0.01 * 0.5**step for step in range(10)])
+
+
+def test_two_learners_share_one_plan_in_a_run_with_shards(train: Train, tmp_path: Path) -> None:
+    models = [Model(), Model()]
+    with ExitStack() as stack:
+        settings = {"sync_every": 3, "num_fragments": 2, "shutdown_s": 0.1}
+        shards = [stack.enter_context(diloco.Syncer(shard=f"{at}/2", **settings)) for at in range(2)]
+        address = ",".join(one.endpoint for one in shards)
+        train(models[0], address, 4)
+        (tmp_path / ".diloco-learner-a").unlink()
+        train(models[1], address, 10, learner_id="b")
+        status = diloco.status(address)
+        assert run_export(address, tmp_path / "model.safetensors") == 0
+    assert sorted(models[0].seen + models[1].seen) == list(range(SAMPLES))
+    assert status["merged_tokens"] == {"a": 4 * BATCH * LENGTH, "b": 6 * BATCH * LENGTH}
+    assert_equal(models[1].state_dict(), load_file(tmp_path / "model.safetensors"))
 
 
 def test_a_second_learner_gets_a_folder_inside_the_one_that_lightning_has_chosen(nobody: str, tmp_path: Path) -> None:

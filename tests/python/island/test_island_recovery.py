@@ -16,6 +16,7 @@ import diloco
 from diloco._checkpoint.copies import ranked_copies
 from diloco._checkpoint.mapped import MappedWeights
 from diloco._checkpoint.store import Store
+from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.state.site_copy import record_of
 
 SETTINGS = {"sync_every": 4, "num_fragments": 3, "outer_optimizer": "sgd", "outer_lr": 1, "max_carry_steps": 10**6}
@@ -118,7 +119,9 @@ def test_a_stored_sample_in_which_one_rank_lacks_its_own_objects_opens(syncer, i
 def joined(ranks, cleanup, tmp_path):
     def start(live, how, size, **options):
         (tmp_path / "timeline-a").mkdir(exist_ok=True)
-        (tmp_path / "timeline-a/run.json").write_text(json.dumps(record_of(live.status())))
+        (tmp_path / "timeline-a/run.json").write_text(
+            json.dumps(record_of(SyncerClient(live.endpoint, None).in_detail()))
+        )
         job = ranks("at_a_joined_site", size, how=how, syncer=live.endpoint, out=str(tmp_path), **options)
         cleanup.callback(job.end)
         return job

@@ -3,10 +3,11 @@
 import os
 
 import pytest
+import torch
 from launch import SUPPORT, run_python
-from launched import has_merged_all, logs, report_of
+from launched import has_merged_all, logs, report_of, until
 
-from diloco import _C
+import diloco
 from diloco._C_light import LearnerState
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import (
@@ -26,10 +27,13 @@ from diloco._launcher.core.merge_gpus import shares_of, wanted_bytes
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.gpus import usable_gpus
+from diloco._launcher.sites.client import SyncerClient
 
 GIB, DONE = 2**30, Ending(Outcome.FINISHED)
 MEMBER = LearnerState("1", 99, connected=True, delivered=False, merged=True)
 TRAINS = View({"learner-0": MEMBER}, max_learners=9, versions={0: (1, 5)}, tokens=5)
+TRAINS = TRAINS._replace(merge_s=20, interval_s=16, isotropic=True, largest_fragment=9 * GIB // 24)
+KEEPS_UP = TRAINS._replace(merge_s=10)
 
 
 def gpu(index, used):
@@ -37,24 +41,36 @@ def gpu(index, used):
 
 
 @pytest.mark.parametrize(
-    ("merge_s", "link_s", "step_s", "merge", "wants"),
+    ("facts", "link", "wants"),
     [
-        (20, 1, 1, "iso", True),
-        (10, 1, 1, "iso", False),
-        (20, 30, 1, "iso", False),
-        (20, 1, 1, "rda", False),
-        (0.5, 0.001, 0.001, "iso", False),
+        ({}, {"upload_s": 1}, True),
+        ({"merge_s": 10}, {}, False),
+        ({}, {"upload_s": 30}, False),
+        ({}, {"download_s": 30}, False),
+        ({}, {"download_s": 30, "lags": True}, True),
+        ({"isotropic": False}, {}, False),
+        ({"merge_s": 0.5, "interval_s": 0.016}, {}, False),
+        ({"interval_s": 0}, {}, False),
     ],
 )
-def test_a_gpu_is_wanted_only_where_it_would_shorten_the_interval(merge_s, link_s, step_s, merge, wants):
-    status = {
-        "settings": _C.complete_settings({}) | {"merge": merge},
-        "quorum": 1,
-        "fragments": [{"shard": 0, "numel": 1000 - index} for index in range(16)],
-        "learners": [{"state": "live", "step": 9, "upload_s_per_sync": link_s, "download_s_per_sync": link_s}],
-        "timings": {"step_s": step_s, "expected_merge_s_per_sync": merge_s},
-    }
-    assert wanted_bytes(status) == (24_000 if wants else 0)
+def test_a_gpu_is_wanted_only_where_it_would_shorten_the_interval(facts, link, wants):
+    view = TRAINS._replace(members={"learner-0": MEMBER._replace(**link)}, **facts)
+    assert wanted_bytes(view) == (9 * GIB if wants else 0)
+
+
+def test_the_shards_tell_what_that_decision_needs(syncer):
+    run = syncer(preset="auto", sync_every=4, num_fragments=2)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 8, bias=False), torch.nn.Linear(8, 4, bias=False))
+    with diloco.Learner(model, run.endpoint, learner_id="a", join_timeout_s=100) as learner:
+
+        def measured():
+            learner.step(1)
+            view = SyncerClient(run.endpoint, None).view()
+            return view if view.merge_s and view.interval_s else None
+
+        view = until(measured)
+    assert view.isotropic and view.largest_fragment == max(one["numel"] for one in run.status()["fragments"])
+    assert view.interval_s == pytest.approx(4 * view.members["a"].step_s)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +111,7 @@ class Launch:
     def __init__(self, gpus, max_restarts=0, **options):
         options = LaunchOptions([], "run", 1, 1, 2, None, max_restarts, 60, snapshot_every_s=0, **options)
         self.machine, self.names, self.now, self.said = Machine(options, in_pod=False), options.shard_names, 0, []
-        self.facts = {"answer": TRAINS, "gpus": gpus, "gpu_bytes": 9 * GIB, "stored": {0: 5}}
+        self.facts = {"answer": TRAINS, "gpus": gpus, "stored": {0: 5}}
         self.ended, self.results, self.roles, self.starts = {}, {}, {}, []
 
     def run(self, seconds, **facts):
@@ -118,8 +134,8 @@ class Launch:
 
 def test_only_a_lasting_slowness_moves_the_shards():
     launch = Launch([gpu(0, 70), gpu(1, 20)])
-    assert launch.run(50) == launch.run(1, gpu_bytes=0) == launch.run(50, gpu_bytes=9 * GIB) == []
-    assert launch.run(20) == launch.run(600, gpu_bytes=0) == ["1", "1"]
+    assert launch.run(50) == launch.run(1, answer=KEEPS_UP) == launch.run(50, answer=TRAINS) == []
+    assert launch.run(20) == launch.run(600, answer=KEEPS_UP) == ["1", "1"]
     assert launch.starts == launch.names and not launch.codes and "merges on GPU 1" in launch.said[-1].text
 
 
@@ -169,9 +185,9 @@ def test_a_learner_that_fails_gets_a_shared_gpu_back(used, kept):
 HASTY_LAUNCHER = """
 from diloco._base.light import light
 from diloco._launcher.core import merge_gpus
-from diloco._launcher.shell import run, shards
+from diloco._launcher.shell import shards
 from diloco.cli import main
-light.CUDA_KERNELS, merge_gpus.SLOW_FOR_S, run.wanted_bytes = True, 0.0, lambda status: 2**30
+light.CUDA_KERNELS, merge_gpus.SLOW_FOR_S, merge_gpus.wanted_bytes = True, 0.0, lambda view: 2**30
 shards.BORROWED_DEVICE = "{device}"
 main()
 """

@@ -16,6 +16,7 @@ from diloco._checkpoint.copies import ranked_copies
 from diloco._lab.bench.footprint import measure
 from diloco._launcher.clusters.pods import checked_requests, requests_of
 from diloco._launcher.core import retention
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state import room
 from diloco._launcher.state.site_copy import store_of
@@ -23,7 +24,7 @@ from diloco.cli.export import run_export
 
 ROOT = Path(__file__).parents[3]
 FIRST, JOINED = Footprint(8 * 10**9, 2), Footprint(8 * 10**9, 2, is_joined=True)
-STATUS = {"fragments": [{"numel": FIRST.parameters}], "settings": {"outer_optimizer": "nesterov"}}
+STATUS = View(size=4 * FIRST.parameters)
 
 
 def options_for(out, **more):

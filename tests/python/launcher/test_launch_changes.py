@@ -9,7 +9,7 @@ from launched import logs
 
 import diloco
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state.changes import changes, settings_at_last
+from diloco._launcher.state.changes import changed_settings, settings_at_last
 
 TRAINS = """
 import torch, diloco
@@ -107,5 +107,5 @@ def test_a_forgotten_setting_is_named_even_if_it_had_the_presets_value(tmp_path)
         before = settings_at_last("start", options)
         with diloco.Syncer(preset="auto", event_log=tmp_path / "events.jsonl", **given) as syncer:
             syncer.status()
-    (said,) = changes(options, before, {"trained": {}})
+    (said,) = changed_settings(options, before)
     assert ": sync_every from '16' to 'chosen by the preset'. " in said

@@ -125,13 +125,13 @@ def test_a_users_pause_outlasts_a_restart_of_the_syncer():
     assert [now for now, one in enumerate(seen) if Command(Order.PAUSE) in machine.handle(one, now)] == [5, 6]
 
 
-@pytest.mark.parametrize(("follows_merges", "in_second_minute"), [(False, 30), (True, 60)])
-def test_the_status_is_read_at_once_after_news_and_otherwise_seldom(monkeypatch, follows_merges, in_second_minute):
+@pytest.mark.parametrize(("is_shown", "in_second_minute"), [(False, 2), (True, 30)])
+def test_the_status_is_read_after_news_and_otherwise_only_to_show_it(monkeypatch, is_shown, in_second_minute):
     """The launcher looks four times a second, and a round is merged every second."""
-    clock, read_at, feed = SimpleNamespace(now=0.0), [], status_feed.StatusFeed(follows_merges=follows_merges)
+    clock, read_at, feed = SimpleNamespace(now=0.0), [], status_feed.StatusFeed()
     monkeypatch.setattr(status_feed, "time", SimpleNamespace(monotonic=lambda: clock.now))
     client = SimpleNamespace(poller=SimpleNamespace(status_pause_s=0), status=lambda of_all: read_at.append(clock.now))
     for turn in range(484):
         clock.now = turn / 4
-        feed.follow(client, View(rounds_merged=turn // 4, paused=turn > 480), None, is_final=False)
+        feed.follow(client, View(rounds_merged=turn // 4, paused=turn > 480), None, is_shown=is_shown)
     assert sum(60 <= at < 120 for at in read_at) == in_second_minute and read_at[-3:] == [120.25, 120.5, 120.75]

@@ -18,10 +18,12 @@ from launched import logs, status_of, training, until
 from recovering import assert_equal
 from safetensors.torch import load_file
 
+from diloco._C_light import LearnerState
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import read_index
 from diloco._lab.testing import Process
 from diloco._launcher.core import retention
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.state.going_back import clear_untrained, go_back, wanted_snapshot
@@ -209,21 +211,20 @@ def test_a_snapshot_that_cannot_be_used_changes_nothing(linked: bool, tmp_path: 
 def test_snapshots_leave_room_for_the_run_and_a_failed_one_leaves_nothing(monkeypatch, tmp_path: Path) -> None:
     options = LaunchOptions([], str(tmp_path), 1, 1, 1, None, 0, 1.0, snapshot_every_s=1e-9)
     options.make_directory()
-    status = {"rounds_merged": 1, "run_tokens": 5, "settings": {"outer_optimizer": "nesterov"}}
-    status |= {"fragments": [{"numel": 1000}], "learners": [{"state": "live", "step": 5}]}
+    view = View({"learner-0": LearnerState(connected=True)}, size=4000)
     for tokens in range(3):
         (folder := options.directory.next_snapshot(tokens)).mkdir(parents=True)
         (folder / "file").write_bytes(bytes(10_000))
     taken, said, disk = options.directory.taken(), [], SimpleNamespace(free=23_000)  # it needs 24,000 and spares 20,000
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     snapshots = Snapshots(options, ["no address"], said.append)
-    assert "too little" in snapshots.announcement(status)
+    assert "too little" in snapshots.announcement(view)
     with pytest.raises(OSError, match=r"it needs 23\.4 KiB"):
-        next(snapshots.take(lambda: status))
+        next(snapshots.take(lambda: view, str))
     assert options.directory.taken() == taken
 
     disk.free = 40_000
-    task = snapshots.take(lambda: status)
+    task = snapshots.take(lambda: view, str)
     with pytest.raises(OSError, match="no address"):
         until(lambda: next(task))
     assert "removed early" in said[0]

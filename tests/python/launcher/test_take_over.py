@@ -45,6 +45,7 @@ from diloco._launcher.core.timeline import follows, gone_back, taken_over
 from diloco._launcher.core.view import LEFT, View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import addresses, membership
+from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
 from diloco._launcher.state.roles import check_role, take_over_state, with_run_settings
@@ -312,8 +313,8 @@ def test_a_copy_counts_only_the_tokens_that_are_in_its_weights(syncer, shards):
     address = ",".join(syncer(options=["--shard", f"{at}/{shards}"], sync_every=200).endpoint for at in range(shards))
 
     def counts():
-        status = diloco.status(address)
-        return status["run_tokens"], record_of(status)["tokens"], record_of(status)["trained"]
+        run = SyncerClient(address, None).in_detail()
+        return run.tokens, record_of(run)["tokens"], record_of(run)["trained"]
 
     with diloco.Learner(torch.nn.Linear(4, 4), address, learner_id="a", join_timeout_s=100) as learner:
         learner.step(10)
@@ -475,3 +476,26 @@ def test_a_site_that_has_never_seen_the_lost_weights_in_a_status_fails_and_write
     actions += [action for now in range(2, 9) for action in machine.handle(Observation(answer=stopping), now)]
     end = next(action for action in actions if isinstance(action, Exit))
     assert end.status == 1 and ModelFromCopy() in actions
+
+
+def test_the_record_has_the_settings_the_data_and_the_rule_of_all_shards(syncer):
+    shards = [syncer(options=["--shard", f"{at}/2"], preset="auto", num_fragments=2) for at in range(2)]
+    address, model = (
+        ",".join(one.endpoint for one in shards),
+        torch.nn.Sequential(*map(torch.nn.Linear, [8, 8], [8, 8])),
+    )
+    optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, address, join_timeout_s=100)
+    loader = diloco.data.ShareLoader(range(40), "lease")
+    loader.attach(optimizer)
+    for _ in loader:
+        model(torch.randn(8)).sum().backward()
+        optimizer.add_tokens(1)
+        optimizer.step()
+    optimizer.close(finish=True)
+    run, status = SyncerClient(address, None).in_detail(), diloco.status(address)
+    record = record_of(run)
+    assert record["data"] == {"format": 1, "datasets": status["data"], "rule": status["rule"]} and status["data"]
+    assert (record["settings"], record["fitted"]) == (status["settings"], sorted(status["fitted"]))
+    rules = [json.dumps({"clock": at, "factors": {str(at): 0.5}}) for at in range(2)]
+    run.shards = [one._replace(details=one.details._replace(stored_rule=rules[one.shard])) for one in run.shards]
+    assert record_of(run)["data"]["rule"] == {"clock": 0, "factors": {"0": 0.5, "1": 0.5}}

@@ -220,7 +220,7 @@ def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, train
     a = donor(live, "a", **keys.files("a"))
     b = trainer(live, "b", **keys.files("b"))
     assert meanwhile(b.recover, a.idle).source == "donor"
-    assert len(b.opt.learner._runtime.session.status()["learners"]) == 2  # as load_state_dict() asks
+    assert len(b.opt.learner._runtime.session.run_state().learners) == 2  # as load_state_dict() asks
     with closing(Client(live.endpoint, tuple(keys.files().values()), 30.0, incarnation_of(b))) as client:
         for name in ("donors", f"donors/{incarnation_of(a)}/0/index"):
             with pytest.raises(ConnectionError, match="with its own key"):

@@ -100,8 +100,8 @@ def is_held(trainer):
     held = any(trainer.step >= int(hold.name.rpartition("-")[2]) for hold in holds)
     session = runtime_of(trainer.optimizers.learner).session
     if held and session.progress.steps > 0:  # a stalled learner is not asked
-        rows = {row["id"]: row for row in session.status()["learners"] if row["state"] != "gone"}
-        held = rows[session.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
+        rows = {name: row for name, row in session.run_state().learners.items() if row.connected}
+        held = not rows[session.learner_id].stalled or all(row.step for row in rows.values())
     votes = torch.tensor(int(held and not session.native.wanted_objects()))
     torch.distributed.all_reduce(votes, torch.distributed.ReduceOp.MIN)
     return bool(votes)

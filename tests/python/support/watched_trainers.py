@@ -21,8 +21,8 @@ def is_held(session):
     holds = Path().glob(f"hold-{session.learner_id}-*")
     held = any(session.progress.steps >= int(hold.name.rpartition("-")[2]) for hold in holds)
     if held and session.progress.steps:  # a stalled learner is not asked
-        rows = {row["id"]: row for row in session.status()["learners"] if row["state"] != "gone"}
-        held = rows[session.learner_id]["state"] == "live" or all(row["step"] for row in rows.values())
+        rows = {name: row for name, row in session.run_state().learners.items() if row.connected}
+        held = not rows[session.learner_id].stalled or all(row.step for row in rows.values())
     return held and not session.native.wanted_objects()
 
 
@@ -41,7 +41,7 @@ def watched(self, model, inputs, *more, step=Trainer.training_step):
     tokens = 0  # After a hold it goes on only when it has heard what the others have trained meanwhile.
     while session.ranks.of_leader(lambda: is_held(session)):
         time.sleep(0.1)
-        tokens = session.status()["run_tokens"] if session.ranks.size == 1 else 0
+        tokens = session.run_state().tokens if session.ranks.size == 1 else 0
     while session.budget()[0] < tokens:
         time.sleep(0.1)
     return step(self, model, inputs, *more)

@@ -212,6 +212,8 @@ def test_a_wrong_list_is_refused_by_name():
             with pytest.raises(ValueError, match=message):
                 diloco.status(wrong)
             with pytest.raises(ValueError, match=message):
+                diloco.ctl(wrong, "pause")
+            with pytest.raises(ValueError, match=message):
                 Trainer(wrong, "lost")
         for trainer in trainers:
             trainer.opt.close()
@@ -352,11 +354,15 @@ def test_states_and_statuses_take_two_percent_of_a_slow_link(monkeypatch):
         sent.append(shards.syncers[0].status()["bytes"]["out"])
         run = run_state.ask(shards.endpoint, 10, ("", ""), need_all=True)
         sent.append(shards.syncers[0].status()["bytes"]["out"])
+        details = run_state.ask(shards.endpoint, 10, ("", ""), need_all=True, in_detail=True)
+        sent.append(shards.syncers[0].status()["bytes"]["out"])
         for one in trainers:
             one.opt.close(flush_s=0)
-    status_bytes, state_bytes = (after - before + 1000 for before, after in pairwise(sent))  # with the handshake
+    status_bytes, state_bytes, detail_bytes = (
+        after - before + 1000 for before, after in pairwise(sent)
+    )  # with the handshake
     assert 1000 < state_bytes < status_bytes < len(json.dumps(statuses[0].status)) / 3
-    run.first = run.first._replace(sites=(SiteState(),) * 8)
+    run.first = details.first = run.first._replace(sites=(SiteState(),) * 8)
     clock, asked = SimpleNamespace(now=0.0), []
     monkeypatch.setattr(polling, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(run_state, "ask", lambda *_, known, **__: asked.append((8 - len(known)) * state_bytes) or run)
@@ -377,4 +383,5 @@ def test_states_and_statuses_take_two_percent_of_a_slow_link(monkeypatch):
         return sum(asked) / clock.now
 
     launcher, watchdog = bytes_per_s(REUSE_S, QUIET_S / 3, shows_status=True), bytes_per_s(60.0, 225.0)
+    launcher += 8 * detail_bytes / polling.pause_after(details)
     assert 8 * launcher + 16 * watchdog < 0.02 * 10e6 / 8

@@ -50,6 +50,14 @@ void Figures::recall(const FigureReport& earlier) {
   }
 }
 
+std::vector<control::MetricValue> Figures::newest() const {
+  std::vector<control::MetricValue> values;
+  for (const auto& [name, series] : by_name_) {
+    if (const auto& value = series.newest.value) values.push_back({name, fmt::to_string(*value)});
+  }
+  return values;
+}
+
 void Figures::add_to(nlohmann::json& status) const {
   using nlohmann::json;
   const auto value_of = [](const Figure& figure) { return figure.value ? json(*figure.value) : json(); };

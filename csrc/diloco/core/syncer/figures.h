@@ -6,6 +6,7 @@
 #include <string>
 
 #include "diloco/core/syncer/component.h"
+#include "diloco/wire/control_messages.h"
 #include "diloco/wire/figure_messages.h"
 
 namespace diloco::syncer_core {
@@ -18,6 +19,7 @@ class Figures : Component {
   // The last values of an earlier syncer are shown until their names are reported again, or new names need the room.
   void recall(const FigureReport& earlier);
   void add_to(nlohmann::json& status) const;
+  std::vector<control::MetricValue> newest() const;
 
  private:
   struct Series {

@@ -70,6 +70,8 @@ std::map<std::string, std::string> Fitter::values() const {
   return settings().fit ? rule::fitted_values(settings(), run_, stored_.state) : std::map<std::string, std::string>();
 }
 
+std::uint32_t Fitter::sync_every() const { return rule::sync_every(settings(), stored_.state); }
+
 void Fitter::plan(Clock clock) {
   measure_model();
   run_ = measure_run(clock);

@@ -35,6 +35,8 @@ class Fitter : Component {
   // The number of learners that the inner step is scaled for. It includes those that may only be restarting.
   std::size_t learners() const { return stored_.state.learners - std::min(run_.idle, stored_.state.learners); }
   std::map<std::string, std::string> values() const;
+  // The interval in steps that the run has once it is no longer young.
+  std::uint32_t sync_every() const;
 
  private:
   void plan(Clock clock);

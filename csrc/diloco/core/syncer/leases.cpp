@@ -150,10 +150,16 @@ void Leases::add_to(nlohmann::json& status) const {
 }
 
 void Leases::add_to(control::ShardState& state) const {
+  auto stored = nlohmann::json::array();
   for (const DataRecord* record : begun()) {
-    const bool has_shares = std::ranges::any_of(record->places_for(""), [](const auto& place) { return shares_of(place.second.at) > 0; });
-    state.datasets.push_back({record->name, record->key.samples, record->key.order, record->key.origin, record->digests, has_shares});
+    const DataRecord::Places places = record->places_for("");
+    const DatasetKey& key = record->key;
+    const bool has_shares = std::ranges::any_of(places, [](const auto& place) { return shares_of(place.second.at) > 0; });
+    const bool has_only_leases = key.kind == DatasetKind::kSequence ? !record->read.all().empty() : places.empty();
+    state.datasets.push_back({record->name, key.samples, key.order, key.origin, record->digests, has_shares, has_only_leases});
+    stored.push_back(record->to_json(false));
   }
+  if (state.details) state.details->stored_data = stored.dump(-1, ' ', true, nlohmann::json::error_handler_t::replace);
 }
 
 bool Leases::data_may_differ(const std::string& learner) const {

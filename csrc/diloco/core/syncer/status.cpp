@@ -106,30 +106,34 @@ control::ShardState Status::state(bool in_detail) const {
   out.sync_every = settings().sync_every;
   out.lockstep = settings().mode == Mode::kLockstep;
   out.error_feedback = settings().error_feedback;
+  out.isotropic = settings().merge == MergeKind::kIso;
+  out.outer_optimizer = settings().get("outer_optimizer");
   std::map<Incarnation, const Session*> live;
   for (const Session& session : sessions_.live()) live[session.account->incarnation] = &session;
   for (const auto& [incarnation, account] : ledger_.accounts()) {
     if (!ledger_.is_superseded(incarnation)) out.learners.push_back(learner_state(account, live[incarnation]));
   }
   for (const auto& [learner, total] : write_offs_.totals()) {
-    out.totals.push_back({learner, total.trained, total.counted, total.counted_steps});
+    out.totals.push_back({learner, total.trained, total.counted, total.counted_steps, total.merged});
   }
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;
     out.versions.push_back({p, fragments_[p].version().epoch, fragments_[p].version().n});
     out.weight_bytes += sizeof(float) * fragments_.plan().fragments[p].numel;
+    out.largest_fragment = std::max<std::uint64_t>(out.largest_fragment, fragments_.plan().fragments[p].numel);
   }
   out.rounds_merged = merging_.merged();
   out.rounds_open = rounds_.size() > 0;
   out.in_flight = tokens_in_flight() > 0;
   out.merge_s = rate_.expected_merge_s_per_sync();
+  out.interval_s = fitter_.sync_every() * sessions_.xi_step();
   out.waiting = waiting_text();
   out.paused = context().paused();
   out.stopped_early = context().has_stopped_early();
   sites_.add_to(out);
   if (!in_detail) return out;
-  leases_.add_to(out);
   out.details = details();
+  leases_.add_to(out);
   return out;
 }
 
@@ -140,6 +144,13 @@ control::ShardDetails Status::details() const {
   out.overlap_steps = settings().overlap_steps;
   out.chunk_bytes = settings().chunk_bytes;
   for (const auto& [learner, sums] : sums_by_learner()) out.ledgers.push_back({learner, sums.processed, sums.merged});
+  for (const auto& [name, value] : settings().to_map()) out.settings.push_back({name, value});
+  for (const auto& [name, value] : fitter_.values()) out.fitted.push_back(name);
+  for (const auto& [learner, until] : verdicts_.sent_away()) {
+    if (until > now()) out.sent_away.push_back(learner);
+  }
+  out.metrics = figures_.newest();
+  out.stored_rule = context().rule_state();
   return out;
 }
 
@@ -155,6 +166,7 @@ std::map<std::string, LifeSums> Status::sums_by_learner() const {
 // A learner that is gone has no session.
 control::LearnerState Status::learner_state(const Account& account, const Session* session) const {
   const Traffic traffic = pacer_.traffic_per_sync(session ? session->coarseness : 0, fragments_.coarseness());
+  const LinkCost cost = session ? session->link.cost() : LinkCost{};
   std::vector<std::uint64_t> outer_steps;
   outer_steps.reserve(account.adopted.size());
   for (const Version& version : account.adopted) outer_steps.push_back(version.n);
@@ -169,8 +181,11 @@ control::LearnerState Status::learner_state(const Account& account, const Sessio
           .clock = account.clock,
           .tokens = account.tokens,
           .step_s = session ? session->pace.step_s() : 0.0,
-          .upload_s = traffic.up_s(session ? session->link.cost() : LinkCost{}),
-          .outer_steps = std::move(outer_steps)};
+          .upload_s = traffic.up_s(cost),
+          .download_s = traffic.down_s(cost),
+          .outer_steps = std::move(outer_steps),
+          .stalled = session && sessions_.stalled(*session),
+          .lags = session && pacer_.lags(*session)};
 }
 
 std::uint64_t Status::tokens_in_flight() const {

@@ -11,7 +11,7 @@ import torch
 from diloco._base.errors import name_list
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.plan import Plan
-from diloco._loop.toolkit import replacing
+from diloco._loop.toolkit import replacing, without_origin
 from diloco.data import share
 from diloco.integrations._shared.averages import Averages
 from diloco.integrations._unchanged.loop.files import Files
@@ -206,7 +206,7 @@ class CatchUp:
                 "state-not-restored", f"the loop's variables in {self._file} cannot be read ({type(error).__name__})"
             )
             return None
-        return record if record.stage == self._stage else None
+        return record if without_origin(record.stage) == self._stage else None
 
     def _write(self, record: _Record) -> None:
         try:
