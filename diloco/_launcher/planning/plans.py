@@ -9,6 +9,7 @@ from functools import cached_property
 from statistics import fmean
 from typing import NamedTuple
 
+from diloco._base.errors import counted
 from diloco._launcher.clusters.cores import threads_of_shard
 from diloco._launcher.core.merge_gpus import LEAST_MERGE_S
 from diloco._launcher.hosting.placer import SETTLE_S
@@ -120,15 +121,16 @@ class Rental:
         else:
             yield Change("twice the links", "", replace(self, sites=list(map(_faster, self.sites))))
         best_first = sorted(others, key=lambda site: (-min(site.up, site.down), -site.speed, site.late_s))
-        fewer = [first, *best_first[: len(self.sites) // 2 - 1]]
-        yield Change(f"only {len(fewer)} of the sites", "", replace(self, sites=fewer))
+        for count in (2**power for power in range((len(self.sites) - 1).bit_length())):
+            yield Change(f"only {counted(count, 'site')}", "", replace(self, sites=[first, *best_first[: count - 1]]))
 
     def best_of(self, changes: list[Change]) -> Change | None:
-        def helps(change: Change) -> bool:
-            has_fewer = len(change.rental.sites) < len(self.sites)
-            return change.rental.gain >= self.gain * (_AS_GOOD if has_fewer else _WORTH_IT)
-
-        return max(filter(helps, changes), key=lambda change: change.rental.gain, default=None)
+        """Of changes that are about as good as the best, it takes the one with the fewest sites."""
+        best = max([_WORTH_IT * self.gain, *(change.rental.gain for change in changes)])
+        fewer = [change for change in changes if len(change.rental.sites) < len(self.sites)]
+        helpful = [change for change in changes if change.rental.gain == best]
+        as_good = [change for change in fewer if change.rental.gain >= _AS_GOOD * (best if helpful else self.gain)]
+        return next(iter(as_good + helpful), None)
 
 
 def _faster(site: Described) -> Described:

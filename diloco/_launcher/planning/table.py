@@ -34,11 +34,11 @@ class Column(NamedTuple):
         rental, found, change = self.rental, self.rental.prediction, self.change
         cells = {
             "The model is saved after": duration(found.time_s),
-            "Against this machine alone": f"{rental.sooner:.1f} times as fast",
-            "At equal loss*": _span(rental) or "not studied",
+            "Speed-up over this machine": f"{rental.sooner:.1f}",
+            "Speed-up at equal loss*": _span(rental) or "not studied",
             "Steps between syncs": f"{found.run.steps:,.0f}",
-            "The limit": rental.limit,
-            "The best change": f"{change.name}: {_span(change.rental) or f'{change.rental.sooner:.1f}'}"
+            "What limits the run": rental.limit,
+            "Best change, and its speed-up*": f"{change.name}: {_span(change.rental) or f'{change.rental.sooner:.1f}'}"
             if change
             else "-",
         }
