@@ -57,6 +57,7 @@ nav:
       - docs/reference/launcher.md
       - docs/reference/sites.md
       - docs/reference/gpus.md
+      - docs/reference/forecast.md
       - docs/reference/memory.md
       - docs/reference/by-hand.md
       - docs/reference/status.md

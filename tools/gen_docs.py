@@ -6,6 +6,7 @@ python tools/gen_docs.py --check   writes nothing; exit status 1, naming the fil
 
 import ast
 import difflib
+import math
 import os
 import re
 import subprocess
@@ -19,6 +20,10 @@ import typer.main
 
 from diloco._base.light import light
 from diloco._lab.simulate.config import FIELDS
+from diloco._model.native import _C
+from diloco._model.parameters import Spec
+from diloco._tools.forecast.prediction import Prediction
+from diloco._tools.forecast.workload import MergeCost, Site, Workload
 from diloco.cli import app
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -332,7 +337,43 @@ def python_page() -> str:
     return "\n\n".join(blocks) + "\n"
 
 
+def llama(width: int, hidden: int, layers: int, of_keys: int) -> list[Spec]:
+    shapes = {"q": [width, width], "k": [of_keys, width], "v": [of_keys, width], "o": [width, width]}
+    shapes |= {"gate_proj": [hidden, width], "up": [hidden, width], "down": [width, hidden], "norm": [2 * width]}
+    named = {f"layers.{at}.{name}.weight": shape for at in range(layers) for name, shape in shapes.items()}
+    tables = ["embed_tokens.weight", "lm_head.weight"][: 1 + (layers > 16)]
+    return [(name, shape, "bfloat16", []) for name, shape in (named | {key: [128256, width] for key in tables}).items()]
+
+
+def sizing_page() -> str:
+    """Fills the guide's table with the forecasts for eight sites whose links and cores bound nothing."""
+    needs_of = [label for what in ("Memory", "Disk") for label in (f"{what} of the first site", "Of each other")]
+    table: list[list[object]] = [
+        ["Model", "Step", "Shards", "Link of the first site", "Of each other", "Cores to merge", "Or GPUs", *needs_of]
+    ]
+    for name, specs, step_s, shards in (
+        ("1 B", llama(2048, 8192, 16, 512), 2, 1),
+        ("8 B", llama(4096, 14336, 32, 1024), 2, 4),
+        ("70 B", llama(8192, 28672, 80, 1024), 10, 8),
+    ):
+        loads = _C.fragment_loads(specs, {})
+        work = Workload(loads, MergeCost.assumed(loads), step_s, 10**6, reacts_late=True)
+        found = Prediction(work, [Site(1e12, 1e12, shards=shards, merge_threads=10**4), *[Site(1e12, 1e12)] * 7])
+        needs, sync_s = [found.needs(0), found.needs(1)], found.run.outcome.sync_s
+        cores, gpus = work.merge.seconds(8, 1) / sync_s, work.merge.gpu_s / sync_s
+        links = (f"{float(f'{8e-9 * one.up_bytes_per_s:.2g}'):g} Gbit/s" for one in needs)
+        sizes = [*(one.memory for one in needs), *(one.disk for one in needs)]
+        rounded = (f"{float(f'{one / 2**30:.2g}'):,.0f} GiB" for one in sizes)
+        table.append([name, f"{step_s} s", shards, *links, f"{float(f'{cores:.2g}'):,.0f}", math.ceil(gpus), *rounded])
+    table.insert(1, ["---"] * len(table[0]))
+    rows = "".join(f"| {' | '.join(map(str, row))} |\n" for row in table)
+    return re.sub(
+        r"(?<=<!-- large_models -->\n\n)(\|.*\n)*\n?", f"{rows}\n", (ROOT / "docs/guides/sizing.md").read_text()
+    )
+
+
 PAGES = {
+    "docs/guides/sizing.md": sizing_page,
     "docs/reference/python.md": python_page,
     "docs/reference/settings.md": settings_page,
     "docs/reference/cli.md": cli_page,

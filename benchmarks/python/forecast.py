@@ -16,6 +16,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,7 +28,7 @@ from diloco._launcher.node.processes import parents
 HERE = Path(__file__).resolve().parent
 RECORD, PAGE = HERE / "forecast.json", HERE.parents[1] / "docs/reference/forecast.md"
 TOLERANCE, PEAK_TOLERANCE, PATIENCE_S = 0.2, 0.1, 900.0
-SMALL, WIDE = ("16", "384", "0.25"), ("8", "1536", "0.25")  # of 2.4 M and 19 M parameters
+SMALL, MEDIUM = ("16", "384", "0.25"), ("64", "384", "0.25")  # of 2.4 M and 9.5 M parameters
 
 
 class Site(NamedTuple):
@@ -47,14 +48,13 @@ def alike(count: int, mbit: float) -> list[Site]:
 
 
 SET_UPS = {
-    "fast links": SetUp((*SMALL, "700"), alike(2, 200)),
-    "a full link at the first site": SetUp((*SMALL, "2000"), alike(4, 2)),
+    "a full link at the first site": SetUp((*MEDIUM, "2000"), alike(4, 8)),
+    "the same with a quarter of the model and link": SetUp((*SMALL, "2000"), alike(4, 2)),
     "asymmetric links": SetUp((*SMALL, "1200"), [Site(50, 50), Site(0.4, 8, 19), Site(0.4, 8, 23)]),
-    "hosted shards": SetUp((*SMALL, "3000"), alike(4, 3), is_hosted=True),
+    "hosted shards": SetUp((*MEDIUM, "3000"), alike(4, 12), is_hosted=True),
     "a slow merge": SetUp(("4", "2560", "0.2", "1000"), alike(2, 1000)),
-    "a late site": SetUp((*SMALL, "1200"), [Site(10, 10), Site(10, 10, 19), Site(10, 10, 70)]),
-    "a larger model": SetUp((*WIDE[:2], "0.5", "600"), alike(3, 60)),
-    "sites that wait for the model": SetUp((*SMALL, "400"), alike(4, 1)),
+    "a late site": SetUp((*SMALL, "1000"), [Site(10, 10), Site(10, 10, 19), Site(10, 10, 70)]),
+    "sites that wait for the model": SetUp((*MEDIUM, "400"), alike(4, 4)),
 }
 
 
@@ -65,7 +65,10 @@ def forecast_of(set_up: SetUp, folder: Path) -> dict[str, Any]:
         words += ["--site", f"up={site.up_mbit}Mbit,down={site.down_mbit}Mbit,late_s={site.late_s},rtt_ms=0"]
     command = [sys.executable, "-m", "diloco", "doctor", "--json", "-", "--gpus", "0", *words, *program_of(set_up)]
     forecast = json.loads(subprocess.run(command, cwd=folder, check=True, stdout=subprocess.PIPE).stdout)["forecast"]
-    column = forecast["columns"][-1]
+    return figures_of(forecast["columns"][-1]) | {"workload": forecast["workload"]}
+
+
+def figures_of(column: dict[str, Any]) -> dict[str, Any]:
     peaks = {
         f"{site} {what}": column[site][what] for site in ("first_site", "other_sites") for what in ("memory", "disk")
     }
@@ -145,7 +148,7 @@ def interval_of(folder: Path) -> float:
         last = max(one["clock"] for one in merges)
         for fragment in {one["fragment"] for one in merges}:
             clocks = [one["clock"] for one in merges if one["fragment"] == fragment]
-            gaps += [late - early for early, late in zip(clocks, clocks[1:-1], strict=False) if late >= last / 2]
+            gaps += [late - early for early, late in pairwise(clocks[:-1]) if late >= last / 2]
     return statistics.fmean(gaps)
 
 

@@ -174,7 +174,7 @@ def doctor(
             max_restarts=0,
             stop_s=60.0,
             settings=checked_settings(setting or [], preset, max_tokens),
-            config=config and str(config),
+            config=str(config) if config else None,
             merge_device=checked_device(merge_device, on_cluster=False),
             merge_threads=merge_threads or 0,
             trainer=trainer,

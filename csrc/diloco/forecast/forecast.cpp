@@ -60,8 +60,8 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
   bool has_ended() const;
   Counts count();
   void skip(const Counts& period);
-  Seconds bring_shards_back();
-  RunOutcome outcome(Seconds end_s);
+  void bring_shards_back();
+  RunOutcome outcome();
 
   const RunSetup& setup_;
   Agenda agenda_;
@@ -73,7 +73,6 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
   Deadline next_site_;
   std::vector<std::optional<Seconds>> first_step_s_;  // by site
   std::size_t merges_ = 0, moves_ = 0;
-  TimePoint last_merge_at_ = 0.0;
   bool is_ending_ = false;
   std::vector<Counts> at_syncs_;
   std::size_t unchanged_since_ = 0;  // an index of at_syncs_
@@ -153,7 +152,6 @@ bool SimulatedRun::is_changing() const {
 }
 
 void SimulatedRun::has_merged() {
-  last_merge_at_ = agenda_.now();
   if (++merges_ % setup_.fragments.size() != 0 || is_ending_) return;
   at_syncs_.push_back(count());
   if (is_changing()) unchanged_since_ = at_syncs_.size() - 1;
@@ -197,9 +195,9 @@ void SimulatedRun::skip(const Counts& period) {
   start_sites();
 }
 
-// Nobody waits for a learner that has made no step.
+// The first site saves the model when all learners have left with the final weights. It does not wait for one that has made no step.
 bool SimulatedRun::has_ended() const {
-  return is_ending_ && std::ranges::all_of(learners_, [](const LearnerNode& one) { return one.finished_at() || one.steps() == 0; });
+  return is_ending_ && std::ranges::all_of(learners_, [](const LearnerNode& one) { return one.has_left() || one.steps() == 0; });
 }
 
 RunOutcome SimulatedRun::to_its_end() {
@@ -213,16 +211,11 @@ RunOutcome SimulatedRun::to_its_end() {
     if (tasks % kMostTasks == 0 && !is_ending_) skip(count().since(before));
     if (tasks % (kMostTasks / 2) == 0) before = count();
   }
-  TimePoint merged_at = last_merge_at_;
-  for (const LearnerNode& learner : learners_) {
-    if (learner.site() == 0) merged_at = std::max(merged_at, learner.finished_at().value_or(0.0));
-  }
-  const Seconds returning_s = bring_shards_back();
-  return outcome(skipped_s_ + merged_at + returning_s);
+  bring_shards_back();
+  return outcome();
 }
 
-Seconds SimulatedRun::bring_shards_back() {
-  const TimePoint began = agenda_.now();
+void SimulatedRun::bring_shards_back() {
   std::size_t away = 0;
   for (const ShardNode& shard : shards_) {
     if (shard.site() == 0) continue;
@@ -230,15 +223,16 @@ Seconds SimulatedRun::bring_shards_back() {
     wiring_.copy(shard, 0, [&] { agenda_.after(kRestartS, [&away] { --away; }); });
   }
   while (away > 0) agenda_.advance();
-  return agenda_.now() - began;
 }
 
-RunOutcome SimulatedRun::outcome(Seconds end_s) {
+RunOutcome SimulatedRun::outcome() {
   const Counts& last = at_syncs_.back();
-  const auto halfway = std::ranges::find_if(at_syncs_.rbegin(), at_syncs_.rend(), [&](const Counts& one) { return one.time <= last.time / 2; });
-  const Counts period = longest_skip_s_ > last.time / 2 ? *settled_ : last.since(*halfway);
+  const auto is_in_first_half = [&](const Counts& one) { return one.time <= last.time / 2; };
+  auto from = static_cast<std::size_t>(std::ranges::count_if(at_syncs_, is_in_first_half)) - 1;
+  if (unchanged_since_ + kFewestSyncs / 2 < at_syncs_.size()) from = std::max(from, unchanged_since_);
+  const Counts period = longest_skip_s_ > last.time / 2 ? *settled_ : last.since(at_syncs_[from]);
   const std::valarray<double> kept_steps = skipped_steps_ + count().kept_steps;
-  RunOutcome result{.end_s = end_s, .sync_s = period.time / std::max(1.0, period.syncs), .sites = {}};
+  RunOutcome result{.end_s = skipped_s_ + agenda_.now(), .sync_s = period.time / std::max(1.0, period.syncs), .sites = {}};
   double squares = 0.0;  // Each learner counts by its steps, so that one that joins during the period hardly does.
   for (std::size_t site = 0; site < setup_.sites.size(); ++site) {
     squares += period.steps[site] * period.steps[site] / std::max(1U, setup_.sites[site].learners);

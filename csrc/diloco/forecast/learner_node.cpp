@@ -113,7 +113,6 @@ void LearnerNode::leave_boundary() {
     state_ = State::kHolding;
   } else if (is_finishing_) {
     state_ = State::kClosed;
-    finished_at_ = agenda_.now();
     handle(CloseEvent{kPatienceS});
   } else {
     begin_step();

@@ -36,7 +36,7 @@ class LearnerNode {
   double kept_steps() const { return exact_steps() - dropped_steps_; }
   std::uint64_t run_steps() const { return core_ ? core_->progress().tokens : 0; }
   bool is_finishing() const { return is_finishing_; }
-  std::optional<TimePoint> finished_at() const { return finished_at_; }
+  bool has_left() const { return state_ == State::kClosed; }
 
  private:
   enum class State { kJoining, kStepping, kHolding, kClosed };
@@ -59,7 +59,6 @@ class LearnerNode {
   std::uint64_t steps_ = 0;
   TimePoint step_began_at_ = 0.0, step_ends_at_ = 0.0;
   double dropped_steps_ = 0.0;  // on average over the fragments
-  std::optional<TimePoint> finished_at_;
 };
 
 }  // namespace diloco::forecast

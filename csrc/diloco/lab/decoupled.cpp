@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 #include <memory>
+#include <utility>
 
 #include <fmt/format.h>
 
@@ -122,13 +123,17 @@ DecoupledResult run_decoupled(const DecoupledRun& run, double token_budget) {
   std::vector<Slices> slices;
   for (const auto& learner : run.learners) slices.emplace_back(learner.life);
   sim::Cluster* clock = nullptr;
-  double processed = 0.0;
+  double processed = 0.0, worked = 0.0;  // The second counts a step by the time that it has taken, which jitters.
+  std::vector<TimePoint> stepped_at;
+  for (const auto& learner : run.learners) stepped_at.push_back(learner.from_s);
   result.budget_s = run.horizon_s;
   options.training.step = [&](std::size_t i, sim::Tensors& local) {
     auto& tensor = local[processed == 0.0 ? 0 : static_cast<std::size_t>(processed) / kTokens % local.size()];
     tensor[0] += 1e-3f;  // so that what is sent differs from the last time
     const std::uint64_t tokens = slices[i].tokens(clock->now());
     processed += static_cast<double>(tokens);
+    const double steps = (clock->now() - std::exchange(stepped_at[i], clock->now())) / run.learners[i].step_s;
+    worked += static_cast<double>(tokens) * (steps > 1.0 + run.learners[i].jitter ? 1.0 : steps);  // A longer one has had a pause.
     if (token_budget > 0.0 && result.budget_s == run.horizon_s && processed >= token_budget * kTokens) result.budget_s = clock->now();
     return tokens;
   };
@@ -151,8 +156,8 @@ DecoupledResult run_decoupled(const DecoupledRun& run, double token_budget) {
     members += static_cast<double>(merge.members.size());
     for (const auto& member : merge.members) merged += static_cast<double>(member.to - member.from);
   }
-  result.goodput = processed / whole;
-  result.merged_goodput = merged / run.settings.num_fragments / whole;
+  result.goodput = worked / whole;
+  result.merged_goodput = result.goodput * merged / run.settings.num_fragments / std::max(1.0, processed);
   result.uptime = uptime(run);
   result.outer_progress = outer_progress(cluster.merges(), fastest_s, run.horizon_s);
   result.core_events = cluster.events();

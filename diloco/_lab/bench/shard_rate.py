@@ -22,7 +22,7 @@ from diloco._lab.bench.rows import Row
 from diloco._lab.bench.timing import ratios, spread
 from diloco._lab.testing import Keys, SyncerProcess
 
-LEARNERS, CORES, GBIT_PER_S = 8, 5, 4.4  # the first row of shards in docs/reference/memory.md
+LEARNERS, CORES, GBIT_PER_S = 8, 5, 4.4  # of a shard that syncs 8 B parameters with eight learners once a minute
 _BITS = 4.125  # of an element in int4
 _TENSORS = 16
 _MERGE_THREAD = "diloco-worker"  # There are as many of these as cores.
@@ -39,7 +39,10 @@ def measure(elements: int, turns: int) -> Iterator[Row]:
         ("thread", "its busiest thread", busiest, ""),
     ):
         rates = [8e-9 * size / one for one in seconds]
-        text, beside = f"a shard's rate each way, int4 with keys, by {limit}", f"the sizing guide{remark}"
+        text, beside = (
+            f"a shard's rate each way, int4 with keys, by {limit}",
+            f"8 B, 8 learners and a sync a minute{remark}",
+        )
         ratio = spread([rate / GBIT_PER_S for rate in rates])
         yield Row.beside(
             f"exchange_int4_{name}", text, statistics.median(rates), "Gb/s", GBIT_PER_S, beside, ratio, ">=", 1.0

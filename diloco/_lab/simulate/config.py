@@ -68,22 +68,23 @@ FIELDS: dict[str, dict[str, Field]] = {
         "learners": Field(8, 1, 256, is_count=True, help="number of islands, M"),
         "min_quorum": Field(1, 1, 256, is_count=True, help="learners that a round needs, K"),
         "sync_every": Field(
-            value("sync_every"),
-            low=1,
-            high=100000,
-            is_count=True,
-            unit="steps",
-            help="time between two syncs of a fragment, H",
+            16, 1, 100000, is_count=True, unit="steps", help="time between two syncs, H; the preset fits the default"
         ),
-        "num_fragments": Field(value("num_fragments"), low=1, high=1000, is_count=True, help="parts of the model, P"),
+        "num_fragments": Field(16, low=1, high=1000, is_count=True, help="parts of the model, P"),
         "overlap_steps": Field(
             value("overlap_steps"), high=1000, is_count=True, unit="steps", help="time that a transfer may take, tau"
         ),
-        "grace": Field("adaptive", choices=("adaptive", "auto", "none"), help="whether a merge waits for more than K"),
-        "wire_bits": Field(16, 1, 32, help="uplink bits per parameter, such as 16 for bf16"),
+        "grace": Field("auto", choices=("adaptive", "auto", "none"), help="whether a merge waits for more than K"),
+        "wire_bits": Field(
+            4, 1, 32, help="uplink bits per parameter, such as 16 for bf16; the preset fits the default"
+        ),
     },
     "network": {
         "gbit_per_s": Field(10.0, above=True, high=1e6, unit="Gbit/s", help="bandwidth of an island in each direction"),
+        "first_gbit_per_s": Field(
+            0.0, high=1e6, unit="Gbit/s", help="that of the island with the syncer, if it differs"
+        ),
+        "shards": Field(1, 1, 256, is_count=True, help="processes of the syncer, which serve 8 Gbit/s each"),
         "delay_s": Field(0.02, high=60, unit="s", help="one-way delay to the syncer"),
     },
     "goal": {

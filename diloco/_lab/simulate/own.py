@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 
 from diloco._base.display.command import exits
-from diloco._lab.simulate.bandwidth import GRID, METHODS, fragment_gbit, needed, utilisations
-from diloco._lab.simulate.config import read, with_defaults
+from diloco._lab.simulate.bandwidth import GRID, METHODS, needed, utilisations
+from diloco._lab.simulate.config import FIELDS, read, with_defaults
 from diloco._lab.simulate.core import Spec, goodput, percents, run_all
 from diloco._lab.simulate.goodput import seed_of
 from diloco._lab.simulate.trace import analyse_trace, trace_text
+from diloco._tools.forecast.prediction import Prediction
+from diloco._tools.forecast.simulated import ENDLESS
+from diloco._tools.forecast.workload import MergeCost, Site, Workload
 from diloco._tools.report import (
     check_outputs,
     finite,
@@ -20,11 +24,10 @@ from diloco._tools.report import (
 
 SCHEMA = "diloco.simulate.run.1"
 Config = dict[str, dict[str, Any]]
-SIMULATED_ELEMENTS = 4096  # of a fragment: so many that headers are nothing beside them
-DOWN_BITS = 16  # weights travel as bf16
+MOST_FORECAST = 16  # So many learners stand for more, on their share of the first one's link.
+OTHERS_BITS = 16  # with which the methods that wait for the network send
 SHORT_HOURS = 0.5  # of a simulation that looks for K
 MOST_LEARNERS = 256
-KEEPS_UP = 1.25  # sync_every may become so many times longer
 IMPROVED = 2.0
 IMPROVEMENTS = (  # name of the change, field, factor
     ("chips that fail half as often", "mtbi_chip_s", IMPROVED),
@@ -51,23 +54,27 @@ def closed(failures: Spec, hours: float) -> Spec:
     return goodput(failures, 3600.0 * hours)
 
 
-def link_of(config: Config) -> Spec:
-    """Returns the simulated link, which is slower by the factor by which the simulated fragments are smaller."""
-    model, run = config["model"], config["run"]
-    real = model["parameters"] / run["num_fragments"]
-    bytes_per_s = config["network"]["gbit_per_s"] * 1e9 / 8.0
-    simulated = 4.0 * SIMULATED_ELEMENTS
-    return {
-        "parameters": SIMULATED_ELEMENTS * run["num_fragments"],
-        "delay_s": config["network"]["delay_s"],
-        "up_bytes_per_s": bytes_per_s * simulated / (real * run["wire_bits"] / 8.0),
-        "down_bytes_per_s": bytes_per_s * simulated / (real * DOWN_BITS / 8.0),
-    }
+def forecast_of(config: Config) -> Prediction:
+    """Forecasts the run without failures, as `diloco doctor` does. The merge is taken to keep up."""
+    model, run, network = config["model"], config["run"], config["network"]
+    names = ("sync_every", "num_fragments", "overlap_steps", "grace")
+    settings = {name: str(run[name]) for name in names if run[name] != FIELDS["run"][name].default}
+    if (bits := run["wire_bits"]) != FIELDS["run"]["wire_bits"].default:
+        wide = next((codec for least, codec in ((16, "f32"), (8, "bf16"), (4, "int8")) if bits > least), "")
+        settings |= {"wire_dtype": wide} if wide else {"wire_bits": str(bits)}
+    count, elements = min(run["learners"], MOST_FORECAST), math.ceil(model["parameters"] / run["num_fragments"])
+    rate = network["gbit_per_s"] * 1e9 / 8
+    of_first = (network["first_gbit_per_s"] * 1e9 / 8 or rate) * max(1, count - 1) / max(1, run["learners"] - 1)
+    sites = [Site(of_first, of_first, shards=min(network["shards"], run["num_fragments"]))]
+    sites += [Site(rate, rate, network["delay_s"])] * (count - 1)
+    loads = [(elements, 0, 1.0)] * run["num_fragments"]
+    return Prediction(Workload(loads, MergeCost(0, 0, 0), model["step_s"], ENDLESS, settings, reacts_late=True), sites)
 
 
 def spec_of(config: Config, learners: int, quorum: int, seed: int, hours: float) -> Spec:
-    run = config["run"]
-    chips = config["fleet"]["chips"]
+    """Describes the failures. The links are left out, and the forecast's interval stands for them."""
+    interval = max(config["run"]["overlap_steps"] + 1, round(forecast_of(config).run.steps))
+    run, chips = config["run"] | {"sync_every": interval}, config["fleet"]["chips"]
     names = ("sync_every", "num_fragments", "overlap_steps", "grace")
     return {
         "settings": {name: str(run[name]) for name in names} | {"min_quorum": str(quorum)},
@@ -82,21 +89,17 @@ def spec_of(config: Config, learners: int, quorum: int, seed: int, hours: float)
         ],
         "horizon_s": 3600.0 * hours,
         "seed": seed,
-        **link_of(config),
+        "delay_s": config["network"]["delay_s"],
     }
 
 
 def rates(config: Config) -> dict[str, float]:
-    """Returns the Gbit/s that an island needs and has in one direction."""
-    model, run = config["model"], config["run"]
-    step, parameters = model["step_s"], model["parameters"]
-    job = {"layers": model["layers"], "parameters": parameters, "step_s": step, **METHODS["data-parallel"]}
+    """Returns the Gbit/s that an island uses and has."""
+    model, used = config["model"], forecast_of(config).needs(-1)
+    job = {name: model[name] for name in ("layers", "parameters", "step_s")} | METHODS["data-parallel"]
     return {
-        "up_sustained": run["wire_bits"] * parameters / (run["sync_every"] * step) / 1e9,
-        "down_sustained": DOWN_BITS * parameters / (run["sync_every"] * step) / 1e9,
-        "up_within_overlap": fragment_gbit(
-            parameters, run["wire_bits"], run["num_fragments"], run["overlap_steps"], step
-        ),
+        "up_sustained": 8 * used.up_bytes_per_s / 1e9,
+        "down_sustained": 8 * used.down_bytes_per_s / 1e9,
         "data_parallel_95": needed(job, (0.95,))[0],
         "there_is": config["network"]["gbit_per_s"],
     }
@@ -108,10 +111,10 @@ def curves(config: Config) -> dict[str, Any]:
     base = {"layers": model["layers"], "parameters": model["parameters"], "step_s": model["step_s"]}
     each = {
         "data-parallel": METHODS["data-parallel"],
-        "DiLoCo": {"exchange": "diloco", "bits": run["wire_bits"], "sync_every": run["sync_every"]},
+        "DiLoCo": {"exchange": "diloco", "bits": OTHERS_BITS, "sync_every": run["sync_every"]},
         "Streaming": {
             "exchange": "streaming",
-            "bits": run["wire_bits"],
+            "bits": OTHERS_BITS,
             "sync_every": run["sync_every"],
             "overlap_steps": run["overlap_steps"],
             "fragment_layers": min(3, model["layers"]),
@@ -179,8 +182,7 @@ def analyse(config: Config, seed: int, workers: int) -> dict[str, Any]:
     run, model, hours = config["run"], config["model"], config["simulate"]["hours"]
     learners = run["learners"]
     result = run_all([spec_of(config, learners, run["min_quorum"], seed, hours)], workers)[0]
-    steps = result["outer_progress"] * 3600.0 * hours / model["step_s"]
-    effective = steps * run["num_fragments"] / result["merges"] if result["merges"] else 0.0
+    forecast = forecast_of(config).run
     tokens = model["tokens_per_step"] * 86400.0 / model["step_s"]
     rows = by_learners(config)
     parallel = {}
@@ -195,8 +197,9 @@ def analyse(config: Config, seed: int, workers: int) -> dict[str, Any]:
         "closed_form": 100.0 * closed(failures_of(config, learners), hours)["closed_form"],
         **percents(result, "goodput", "merged_goodput", "uptime", "outer_progress"),
         "members": result["members"],
-        "effective_sync_every": effective,
-        "keeps_up": effective <= KEEPS_UP * run["sync_every"],
+        "effective_sync_every": forecast.steps,
+        "keeps_up": forecast.is_on_schedule,
+        "interval": forecast.text(),
         "failures": result["failures"],
         "core_events": result["core_events"],
         "hours": hours,
@@ -225,11 +228,9 @@ def text(report: dict[str, Any]) -> str:
         f"tokens a day    {report['tokens_per_day']:.4g}; data-parallel {parallel['elastic']['tokens_per_day']:.4g} "
         f"elastic (goodput {parallel['elastic']['goodput']:.1f} %), "
         f"{parallel['non_elastic']['tokens_per_day']:.4g} not elastic",
-        f"Gbit/s, island  {rate['up_sustained']:.3g} up and {rate['down_sustained']:.3g} down all the time, "
-        f"{rate['up_within_overlap']:.3g} for a fragment within the overlap; there are {rate['there_is']:g}; "
-        f"data-parallel at 95 % needs {rate['data_parallel_95']:.4g}",
-        f"sync_every      {report['effective_sync_every']:.1f} steps in effect"
-        + ("" if report["keeps_up"] else ": the network does not keep up"),
+        f"Gbit/s, island  {rate['up_sustained']:.3g} up and {rate['down_sustained']:.3g} down; there are "
+        f"{rate['there_is']:g}; data-parallel at 95 % needs {rate['data_parallel_95']:.4g}",
+        f"interval        {report['interval']}",
     ]
     if goal["reached"]:
         lines.append(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from diloco._base.display.units import bit_rate, duration
@@ -50,9 +50,8 @@ class Answer:
         yield from ["", text_of(self.columns), *self._notes]
 
     def values(self) -> dict[str, Any]:
-        work = self._work
-        known = {"parameters": work.parameters, "step_s": work.step_s, "steps": work.steps, "learners": work.learners}
-        return known | {"columns": [column.values() for column in self.columns]}
+        columns = [column.values() for column in self.columns]
+        return {"parameters": self._work.parameters, "workload": asdict(self._work), "columns": columns}
 
 
 def _link(site: Described) -> str:

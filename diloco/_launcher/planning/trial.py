@@ -44,7 +44,7 @@ class Trial(NamedTuple):
     timed: Timed
     start_s: float  # until the first step begins
     tokens_per_step: float
-    memory: int  # the sum of the peaks of the learners' processes
+    memory: int  # the sum of the peaks of the site's processes but the launcher and the syncer
 
 
 def run_trial(options: LaunchOptions) -> Trial:
@@ -70,7 +70,8 @@ def run_trial(options: LaunchOptions) -> Trial:
         timed = _wait_for(lambda: read_timed(folder), [syncer, *learners])
         keys = str(options.keys / "operator.secret"), str(options.keys / "syncer.public")
         first = run_state.ask(address, _ASK_S, keys, need_all=True).learners[options.names[0]]
-        memory = sum(_peak_memory(pid) for pid in descendants() if not _is_syncer(pid))
+        # This process stands for those that a launch starts to fetch the model or to take a snapshot.
+        memory = sum(_peak_memory(pid) for pid in (os.getpid(), *descendants()) if not _is_syncer(pid))
         specs = _C.run_layout(address, _ASK_S, keys) or []
         return Trial(specs, timed, max(0.0, timed.began_at - began_at), first.tokens / max(1, first.step), memory)
 

@@ -84,7 +84,7 @@ def test_known_models_get_even_fragments_and_keep_their_hidden_matrices_whole(na
 
 def test_the_table_of_llama_adds_at_most_three_tenths_to_the_operations_of_a_sync():
     specs = [(name, list(tensor.shape), "float32", []) for name, tensor in MODELS["llama-3.2-1b"]().items()]
-    work, averaged = (sum(_C.merge_work(specs, {"preset": "auto"} | more)) for more in ({}, {"iso_floor": "0"}))
+    work, averaged = (sum(one[2] for one in _C.fragment_loads(specs, more)) for more in ({}, {"iso_floor": "0"}))
     assert averaged < work <= 1.3 * averaged
 
 

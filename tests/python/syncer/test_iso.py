@@ -10,7 +10,8 @@ from typer.testing import CliRunner
 import diloco
 from diloco._C_lab import isotropic
 from diloco._lab.bench.pretrain import eager_isotropic
-from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
+from diloco._tools.doctor import LearnerSide, check_learner
+from diloco._tools.doctor.samples import merge_cost
 from diloco.cli import app
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -85,22 +86,10 @@ def test_a_rule_of_the_user_adds_to_that_of_pretrain_and_the_log_names_the_excep
     assert [name in line for name in names] == [True, False, True, False]
 
 
-def merge_check(report):
-    return next(check for check in report.checks if check.name == "merge")
-
-
-def test_doctor_estimates_the_merge_before_a_run():
-    def asked(step_s, preset="auto"):
-        side = SyncerSide("127.0.0.1:0", settings={"preset": preset}, model="test_iso:hidden_layers", step_s=step_s)
-        return check_syncer(side)
-
-    assert asked(1e3).ready
-    crowded = SyncerSide("127.0.0.1:0", settings={"merge": "iso"}, model="test_iso:hidden_layers", merge_threads=9999)
-    assert "--merge-threads: expected at most this machine's" in check_syncer(crowded).verdict
-    assert "give --step-s" in merge_check(asked(0.0)).text
-    wrong = asked(1e-9).first_wrong
-    assert wrong.name == "merge" and "--merge-threads" in wrong.text and "Raise sync_every to" in wrong.text
-    assert asked(1e-9, preset="finetune").ready
+def test_doctor_times_the_merge_before_a_run():
+    specs = [(f"w{i}.weight", [512, 512], "float32", []) for i in range(4)]
+    isotropic, averaged = (merge_cost(specs, {"preset": preset}) for preset in ("auto", "finetune"))
+    assert isotropic.seconds(2, 1) > averaged.seconds(2, 1) > 0
 
 
 def test_doctor_reports_the_merge_time_of_a_running_syncer():
@@ -112,6 +101,6 @@ def test_doctor_reports_the_merge_time_of_a_running_syncer():
     ):
         for step in range(20):
             train_step(model, optimizer, step)
-        slow, quick = (merge_check(check_learner(LearnerSide(syncer.endpoint, step_s=s))) for s in (1e3, 1e-9))
-    assert "measured by the syncer" in slow.text and "expected" not in slow.text
-    assert "expected a merge that keeps up" in quick.text
+        asked = (LearnerSide(syncer.endpoint, step_s=step_s) for step_s in (10.0, 1e-6))
+        slow, quick = (check_learner(one).checks[-1] for one in asked)
+    assert "has not timed" not in slow.text and slow.values["bound"] == "learner" != quick.values["bound"]

@@ -14,5 +14,5 @@ def test_every_promised_row_is_measured():
 
 def test_the_baseline_has_the_operations_that_the_syncer_counts():
     specs = [(f"w{i}", list(shape), "float32", []) for i, shape in enumerate(pretrain.LLAMA_LAYER)]
-    (iso,), (mean,) = (_C.merge_work(specs, {"merge": rule, "num_fragments": "1"}) for rule in ("iso", "mean"))
+    iso, mean = (_C.fragment_loads(specs, {"merge": rule, "num_fragments": "1"})[0][2] for rule in ("iso", "mean"))
     assert iso - mean == pretrain.operations(pretrain.LLAMA_LAYER)

@@ -87,9 +87,9 @@ def test_a_learner_that_is_ready(running: diloco.Syncer, tmp_path: Path) -> None
     assert (report["side"], report["ready"], report["verdict"]) == ("learner", True, "ready")
     checks = {check["name"]: check for check in report["checks"]}
     assert list(checks) == [
-        "address", "connect", "syncer", "clock", "settings", "link", "model", "memory", "bandwidth", "interval",
+        "address", "connect", "syncer", "clock", "settings", "link", "model", "memory", "interval",
     ]  # fmt: skip
-    assert checks.pop("interval")["steps"] == QUICK["sync_every"]
+    assert checks.pop("interval")["steps"] == pytest.approx(QUICK["sync_every"], rel=0.05)
     assert {check["state"] for check in checks.values()} == {"ok"}
     assert (checks["connect"]["local_address"], checks["connect"]["interface"]) == ("127.0.0.1", "lo")
     assert checks["syncer"]["learners"] == 1
@@ -98,9 +98,6 @@ def test_a_learner_that_is_ready(running: diloco.Syncer, tmp_path: Path) -> None
     assert checks["link"]["down_bytes_per_s"] > 1e6
     assert checks["link"]["round_trip_s"] > 0
     assert checks["model"]["fingerprint"] == fingerprint(specs(small_model()))
-    plan = diloco.explain(small_model(), **QUICK)
-    assert checks["bandwidth"]["up_bytes_per_sync"] == sum(f.up_bytes for f in plan.fragments)
-    assert checks["bandwidth"]["sync_every"] == QUICK["sync_every"]
     assert [one["id"] for one in running.status()["learners"]] == ["learner-a"]  # nobody joined for it
 
 
@@ -228,7 +225,7 @@ def test_a_model_before_anybody_has_joined() -> None:
         report = learner(syncer, model=MODEL)
     assert report.ready
     assert "no learner has joined yet" in found(report, "model").text
-    assert found(report, "bandwidth").state == "ok"
+    assert found(report, "interval").state in ("ok", "note")
 
 
 def test_without_a_model_the_runs_is_taken(running: diloco.Syncer) -> None:
@@ -236,7 +233,7 @@ def test_without_a_model_the_runs_is_taken(running: diloco.Syncer) -> None:
     assert report.ready
     assert found(report, "model").state == "skipped"
     assert f"fingerprint {fingerprint(specs(small_model()))}" in found(report, "model").text
-    assert found(report, "bandwidth").state == "ok"
+    assert found(report, "interval").state in ("ok", "note")
 
 
 @pytest.mark.parametrize(
@@ -270,7 +267,7 @@ def test_too_little_memory_for_a_learner(running: diloco.Syncer) -> None:
     said = wrong(report, "memory")
     assert "got 1.0 MiB" in said
     assert "bound by control group /sys/fs/cgroup/job" in said
-    assert found(report, "bandwidth").state == "ok"
+    assert found(report, "interval").state in ("ok", "note")
 
 
 def test_a_link_that_is_too_slow(running: diloco.Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -278,16 +275,8 @@ def test_a_link_that_is_too_slow(running: diloco.Syncer, monkeypatch: pytest.Mon
         up_bytes_per_s=100.0, down_bytes_per_s=1e6, round_trip_s=0.01, up_bytes=1, down_bytes=1, waited_s=0.0
     )
     monkeypatch.setattr(_C, "probe_link", lambda endpoint, timeout_s, keys: slow)
-    plan = diloco.explain(small_model(), **QUICK)
-    up = sum(f.up_bytes for f in plan.fragments)
-    said = wrong(learner(running, step_s=0.1), "bandwidth")
-    assert f"needs {bit_rate(up / 0.4)} up" in said
-    assert "can have 800 bit/s up" in said
-    assert f"sync_every of at least {-(-up // 10)}," in said
-    # Fast enough on average, not within the overlap: nobody waits, so it is only told.
-    report = learner(running, step_s=up / 100 / 4 * 1.01)
-    assert report.ready
-    assert "it is adopted later, and no learner waits" in found(report, "bandwidth").text
+    report = learner(running, step_s=0.1)
+    assert report.ready and found(report, "interval").values["bound"] == "link"
 
 
 def test_a_window_that_is_too_small_for_the_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -296,9 +285,9 @@ def test_a_window_that_is_too_small_for_the_round_trip(monkeypatch: pytest.Monke
     )
     monkeypatch.setattr(_C, "probe_link", lambda endpoint, timeout_s, keys: far)
     with diloco.Syncer(chunk_bytes=64, credit_window_bytes=64, **QUICK) as syncer:
-        said = wrong(learner(syncer, model=MODEL, step_s=0.1), "bandwidth")
-    assert "give the syncer credit_window_bytes of at least" in said
-    assert "(now 64)" in said
+        report = learner(syncer, model=MODEL, step_s=0.1)
+    assert found(report, "window").values["least_bytes"] == 5e8
+    assert found(report, "interval").values["steps"] > 2 * QUICK["sync_every"]
 
 
 # -- the syncer's machine ----------------------------------------------------------------------------------------------
@@ -390,7 +379,7 @@ def test_a_shell_reads_the_next_command_as_it_is_meant() -> None:
 def test_too_little_memory_for_a_syncer() -> None:
     little = Memory(100, "the machine")
     asked = SyncerSide(bind="127.0.0.1:0", model=MODEL, memory=lambda: little)
-    assert "expected at least" in wrong(check_syncer(asked), "memory")
+    assert "available, got 100 B: the syncer peaks at" in wrong(check_syncer(asked), "memory")
     asked = SyncerSide(bind="127.0.0.1:0", model=MODEL, settings={"payload_memory_bytes": "64"})
     assert "expected payload_memory_bytes of at least" in wrong(check_syncer(asked), "memory")
     bounded = Memory(1 << 20, "control group /sys/fs/cgroup/job (limit 1048576 bytes)")
@@ -414,11 +403,15 @@ def test_settings_that_do_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["--syncer", "a:1", "--bind", "b:2"], "give either"),
-        (["--syncer-key-file", "syncer.public"], "give --syncer"),
+        (["--syncer", "a:1", "--bind", "b:2"], "--bind has no effect with --syncer"),
+        (["--syncer-key-file", "syncer.public"], "without --syncer"),
         (["--setting", "min_quorum"], "expected NAME=VALUE"),
         (["--json", "/nowhere/at/all.json"], "cannot be written"),
         (["--syncer", "localhost"], "expected HOST:PORT"),
+        (["--link", "1Gbit"], "name a script, or give --model and --step-s"),
+        (["--trainer"], "without a script"),
+        (["--model", "a:b", "train.py"], "--model has no effect with a script"),
+        (["nowhere.py"], "there is no file 'nowhere.py'"),
     ],
 )
 def test_bad_arguments(arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]) -> None:

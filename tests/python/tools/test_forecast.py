@@ -1,37 +1,162 @@
-"""The sync interval that doctor and the launcher tell users to expect."""
+"""The forecast of a run: the simulation, what the launcher and the doctor make of it, and the study behind it."""
 
 import json
 import re
+import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
 from launch import run_diloco
 
-from diloco._base.display.forecast import Forecast, forecast_of
-from diloco._launcher.shell.notices import Notices
-from diloco._model.native import _C
-from diloco._tools.doctor.interval import bytes_per_s
+from diloco._base.light import light
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.planning.description import Described, bytes_per_s, layouts
+from diloco._launcher.planning.plans import Rental
+from diloco._launcher.planning.table import columns_of
+from diloco._launcher.shell.interval import IntervalNotice
+from diloco._tools.forecast import study
+from diloco._tools.forecast.prediction import Prediction
+from diloco._tools.forecast.running import setup_of
+from diloco._tools.forecast.simulated import simulate
+from diloco._tools.forecast.workload import MergeCost, Site, Workload
 from diloco.sim import LearnerSpec, VirtualCluster
 
-PRETRAIN = _C.complete_settings({"preset": "auto"})
+ROOT = Path(__file__).resolve().parents[3]
+sys.path.append(str(ROOT))
+from benchmarks.python import forecast as real_launches  # noqa: E402
+
+MBIT, FREE = 1e6 / 8, 1e12
+BILLION = Workload([(62_500_000, 0, 1.0)] * 16, MergeCost(1.0, 0.0, 0.1), step_s=1.0, steps=100_000)
+INT4_BYTES = 1e9 * 66 / 128
+OPTIONS = LaunchOptions([], "", 1, 1, 1, None, 0, 60.0, merge_threads=1)
+
+
+def predicted(count, rate, work=BILLION, first=None, **others):
+    return Prediction(work, [Site(first or rate, first or rate, shards=1), *[Site(rate, rate, **others)] * (count - 1)])
+
+
+def rental(count, mbit, work=BILLION, first_mbit=0, late_s=60.0):
+    first, other = (Described(rate * MBIT, rate * MBIT, late_s=late_s) for rate in (first_mbit or mbit, mbit))
+    return Rental(work, OPTIONS, [replace(first, late_s=0.0, rtt_ms=0.0), *[other] * (count - 1)])
+
+
+@pytest.mark.parametrize(("count", "steps"), [(1, 16), (4, 16), (8, 8)])
+def test_free_links_keep_the_presets_interval_and_no_more_than_the_sites_speed(count, steps):
+    found = predicted(count, FREE)
+    assert (found.run.bound, found.run.steps) == ("learner", pytest.approx(steps, rel=0.05))
+    assert 100_000 / count < found.time_s < 1.01 * 100_000 / count
+    assert found.needs(0).up_bytes_per_s == pytest.approx((count - 1) * INT4_BYTES / steps / 0.94, rel=0.05)
+
+
+def test_the_first_sites_link_carries_a_sync_for_each_other_site():
+    found = predicted(8, FREE, first=200 * MBIT)
+    assert found.run.steps == pytest.approx(7 * INT4_BYTES * 1.5 / 4 / (0.94 * 200 * MBIT), rel=0.15)
+    assert found.run.bound == "link" and "The first site's link bounds it" in found.run.text()
+
+
+def test_a_slow_uplink_bounds_the_interval_although_the_downlink_is_fast():
+    found = Prediction(BILLION, [Site(FREE, FREE, shards=1), *[Site(30 * MBIT, 1000 * MBIT)] * 2])
+    assert found.run.steps == pytest.approx(INT4_BYTES * 1.5 / 4 / (0.94 * 30 * MBIT), rel=0.15)
+    assert found.run.bound == "link" and not found.run.is_first_link_full
+
+
+def test_a_slow_merge_bounds_the_interval():
+    found = predicted(2, FREE, replace(BILLION, merge=MergeCost(50.0, 0.0, 0.1)))
+    assert (found.run.bound, found.run.steps) == ("merge", pytest.approx(50, rel=0.05))
+
+
+def test_only_a_site_that_misses_the_first_steps_must_download_the_model():
+    together, late = (predicted(2, 100 * MBIT, late_s=late_s).waits_s[1] for late_s in (0.0, 600.0))
+    assert together < 30 and 0.7 * 2e9 < late * 100 * MBIT < 4e9
+
+
+def test_a_site_that_starts_in_the_skipped_part_of_a_run_trains_from_then_on():
+    found = predicted(2, FREE, late_s=60_000.0)
+    assert [site.steps for site in found.run.outcome.sites] == pytest.approx([80_000, 20_000], rel=0.01)
+    assert found.time_s == pytest.approx(80_000, rel=0.01)
+
+
+def test_a_slower_site_makes_fewer_of_the_steps():
+    assert predicted(2, FREE, speed=0.25).time_s == pytest.approx(80_000, rel=0.01)
+
+
+def test_in_lockstep_the_learners_wait_for_the_link():
+    work = replace(BILLION, settings={"preset": "streaming"})
+    free, slow = (predicted(2, rate, work) for rate in (FREE, 100 * MBIT))
+    assert slow.time_s > 2 * free.time_s and slow.run.steps == pytest.approx(100, rel=0.05) and slow.worth is None
 
 
 @pytest.mark.parametrize(
-    ("times", "steps", "bound", "flag"),
+    ("plan", "limit", "change"),
     [
-        ({}, 16, "learner", "sync_every"),
-        ({"encode_s": 9}, 16, "learner", "DILOCO_STAGING_THREADS"),
-        ({"merge_s": 19}, 38, "merge", "--merge-device cuda"),
-        ({"merge_s": 19, "on_device": True}, 38, "merge", "--shards"),
-        ({"merge_s": 19, "down_s": 30}, 60, "link", "and --setting downlink_bits=2 "),
-        ({"merge_s": 7, "fragments": 1}, 18, "merge", "num_fragments"),
+        (rental(4, 10_000), "the learners' speed", None),
+        (rental(8, 200), "the first site's link", "hosted shards"),
+        (rental(2, 20, first_mbit=1000, work=replace(BILLION, steps=20_000)), "the sites' links", "twice the links"),
+        (rental(4, 10_000, replace(BILLION, merge=MergeCost(200.0, 0.0, 1.0))), "the merge", "a merge on a GPU"),
+        (rental(4, 20, replace(BILLION, steps=500)), "the download of the model", "only 1 site"),
     ],
+    ids=["free", "first link", "own link", "merge", "download"],
 )
-def test_the_slowest_stage_sets_the_interval(times, steps, bound, flag):
-    forecast = Forecast(PRETRAIN, 0.5, **{"fragments": 16, "merge_s": 1, "up_s": 1, "down_s": 1} | times)
-    assert (forecast.steps, forecast.bound) == (steps, bound)
-    assert f"every {steps} steps" in str(forecast) and flag in str(forecast)
+def test_the_table_names_the_limit_and_the_change_that_helps_most(plan, limit, change):
+    (column,) = columns_of([plan])
+    assert (column.values()["limit"], column.values()["change"]) == (limit, change)
+
+
+def test_hosted_shards_spread_the_traffic_and_the_memory():
+    central = rental(4, 500)
+    hosted = replace(central, is_hosted=True)
+    assert [site.shards for site in hosted.prediction.sites] == [1, 1, 1, 1]
+    assert hosted.prediction.needs(1).memory - central.prediction.needs(1).memory > 31e9 / 4
+    assert hosted.prediction.needs(0).up_bytes_per_s == pytest.approx(
+        hosted.prediction.needs(1).up_bytes_per_s, rel=0.1
+    )
+
+
+def test_the_first_site_of_8_b_needs_at_least_the_guides_peak():
+    work = replace(BILLION, loads=[(500_000_000, 0, 1.0)] * 16)
+    assert 248e9 + 112e9 < predicted(2, FREE, work).needs(0).memory < 1.1 * (248e9 + 112e9)
+
+
+# ---- against real launches ----
+
+
+@pytest.mark.parametrize("name", ["a full link at the first site", "asymmetric links", "a late site"])
+def test_the_forecast_of_a_recorded_launch_stays_within_its_bounds(name):
+    """The workload is the one that the doctor measured then, and the simulation is today's."""
+    forecast, real = json.loads(real_launches.RECORD.read_text())[name]
+    work = Workload(**forecast["workload"] | {"merge": MergeCost(*forecast["workload"]["merge"])})
+    sites = real_launches.SET_UPS[name].sites
+    described = [Described(one.up_mbit * MBIT, one.down_mbit * MBIT, 0.0, late_s=one.late_s) for one in sites]
+    (column,) = columns_of([Rental(work, OPTIONS, described)])
+    assert not real_launches.misses(real_launches.figures_of(column.values()), real)
+
+
+# ---- the speed-up at equal loss ----
+
+
+def test_the_studys_figures_are_those_of_its_recorded_runs():
+    from benchmarks.quality.link_tables import LINKS, for_forecasts
+    from benchmarks.quality.results import Results
+    from benchmarks.quality.scripts import SCRIPTS
+
+    by_learners, by_link = for_forecasts(Results())
+    recorded = {name: (SCRIPTS[name].steps, by_learners[name], by_link.get(name, ())) for name in by_learners}
+    assert (recorded, LINKS) == (study.PANEL | study.SHORT, study.LINKS)
+
+
+def test_the_estimate_falls_with_the_link_rises_with_the_length_and_stays_below_the_learners():
+    assert study.speed_ups(1, 0, 1000) == (1, 1)
+    assert study.speed_ups(8, 0, 1280) == pytest.approx((6.7, 8))
+    by_link = [study.speed_ups(8, link, 1280) for link in (0, 24, 160, 900, 1e5)]
+    by_length = [study.speed_ups(8, 160, steps) for steps in (60, 320, 1280, 3840)]
+    for rising in (by_link[::-1], by_length):
+        assert all(list(ends) == sorted(ends) and ends[0] < ends[-1] for ends in zip(*rising, strict=True))
+    assert by_link[-1] == (1, 1) and study.speed_ups(8, 160, 10**6)[0] == by_length[-1][0]
+
+
+# ---- a run that is under way ----
 
 
 def simulated(link_steps, **settings):
@@ -45,82 +170,97 @@ def simulated(link_steps, **settings):
     rate = 16 * 128 * 66 / link_steps
     learners = [LearnerSpec(name, 1.0) for name in "ab"]
     cluster = VirtualCluster(learners, layout=layout, bytes_per_s=rate, step=step, preset="auto", **settings)
-    while (forecast := forecast_of(cluster.status())) is None:
+    while (setup := setup_of(cluster.status())) is None:
         assert len(cluster.merges()) < 16
         cluster.run_until(cluster.now + 1)
     cluster.run_until(cluster.now + 8 * max(16, link_steps))
-    return forecast, cluster.status()["effective"]["sync_every"]
+    return simulate(setup), cluster.status()["effective"]["sync_every"]
 
 
-def test_a_run_has_the_interval_of_its_first_forecast_and_the_advice_lifts_it():
-    free, slow = simulated(4), simulated(48, fit=False)
-    advised = simulated(48, **dict(re.findall(r"--setting (\w+)=(\w+)", slow[0].remedy)))
-    assert [forecast.bound for forecast, _ in (free, slow, advised)] == ["learner", "link", "link"]
-    for forecast, measured in (free, slow, advised):
-        assert forecast.steps == pytest.approx(measured, rel=0.25)
-    assert advised[1] < 0.6 * slow[1]
+@pytest.mark.parametrize(
+    ("link_steps", "settings", "bound"), [(4, {}, "learner"), (48, {}, "link"), (48, {"fit": False}, "link")], ids=str
+)
+def test_a_run_has_the_interval_of_its_first_forecast(link_steps, settings, bound):
+    forecast, measured = simulated(link_steps, **settings)
+    assert (forecast.bound, forecast.steps) == (bound, pytest.approx(measured, rel=0.2))
 
 
-def test_the_first_forecast_expects_the_codec_that_the_preset_will_choose():
-    forecast, measured = simulated(48)
-    assert forecast.steps == pytest.approx(measured, rel=0.25) and measured < 30 and "--setting" not in forecast.remedy
+def status_with(merge_s, **more):
+    learner = {"id": "a", "state": "live", "step": 9, "step_s": 1.0, "upload_s_per_sync": 1, "download_s_per_sync": 1}
+    learner |= {"upload_bytes_per_sync": 500_000, "download_bytes_per_sync": 500_000}
+    status = {"settings": light.complete_settings({}), "quorum": 1, "fragments": [{"shard": 0, "numel": 62_500}] * 16}
+    return status | {"learners": [learner] * 2, "timings": {"expected_merge_s_per_sync": merge_s}} | more
 
 
 def test_the_launcher_restates_the_interval_only_after_a_lasting_change():
     def said(merge_s, now, epoch=1):
-        learner = {"state": "live", "step": 9, "upload_s_per_sync": 1, "download_s_per_sync": 1}
-        status = {"settings": PRETRAIN, "quorum": 1, "fragments": [{"shard": 0}] * 16, "epoch": epoch}
-        status["learners"] = [learner, learner | {"upload_s_per_sync": 900}]  # rounds do not wait for that one
-        status["timings"] = {"step_s": 1.0, "expected_merge_s_per_sync": merge_s}
-        return [int(text.split()[4]) for text in notices.interval(status, now)]
+        return [int(text.split()[4]) for text in notice.lines(status_with(merge_s, epoch=epoch), now)]
 
-    notices = Notices()
+    notice = IntervalNotice()
     assert not said(3, 0, epoch=2)  # Those steps may be replayed ones.
-    run = [(0, 0), (3, 1), (3, 90), (40, 91), (3, 92), (40, 93), (40, 120), (42, 900)]
-    assert [said(*moment) for moment in run] == [[], [16], [], [], [], [], [40], []]
+    run = [(0, 0), (3, 1), (3, 90), (40, 91), (3, 92), (40, 93), (40, 120), (42, 900), (5, 901), (5, 999), (9, 2000)]
+    assert [said(*moment) for moment in run] == [[], [16], [], [], [], [], [40], [], [], [16], []]
 
 
 @pytest.mark.parametrize(("steps", "begins"), [(2, "The run syncs every 2 steps now"), (16, "Expect a sync every 16")])
 def test_a_young_run_states_the_interval_that_it_has(steps, begins):
-    learner = {"state": "live", "step": 9, "upload_s_per_sync": 1, "download_s_per_sync": 1}
-    status = {"settings": PRETRAIN, "quorum": 1, "fragments": [{"shard": 0}] * 16, "learners": [learner]}
-    status |= {"fitted": {"sync_every": "16"}, "rule": {"round_steps": steps}, "rounds_merged": 16}
-    status["timings"] = {"step_s": 1.0, "expected_merge_s_per_sync": 1}
-    assert next(Notices().interval(status, 0)).startswith(begins)
+    status = status_with(1, fitted={"sync_every": "16"}, rule={"round_steps": steps})
+    assert next(IntervalNotice().lines(status, 0)).startswith(begins)
 
 
-@pytest.mark.parametrize(
-    ("given", "group_bytes"), [([], 66 * 1.5 / 4), (["--setting", "wire_dtype=int4"], 66)], ids=str
-)
-def test_doctor_states_the_interval_for_a_model_a_step_and_a_link(tmp_path, given, group_bytes):
-    torch.save({f"w{i}": torch.zeros(128, 128) for i in range(16)}, tmp_path / "model.pt")
-    words = ["--bind", "127.0.0.1:0", "--preset", "auto", "--model", tmp_path / "model.pt", "--step-s", 10]
-    done = run_diloco("doctor", *words, *given, "--link", "1kbit", "--merge-threads", 1, "--json", "-")
-    (check,) = (check for check in json.loads(done.stdout)["checks"] if check["name"] == "interval")
-    assert (check["bound"], check["steps"]) == ("link", pytest.approx(16 * 128 * group_bytes / 125 / 10))
+def test_the_first_forecast_of_a_joining_site_has_its_own_link():
+    size, layout = 16 * 128 * 66, {f"w{i}": (32, 512) for i in range(16)}
+    learners = [LearnerSpec("a"), LearnerSpec("lyon.a", start_s=50, bytes_per_s=size / 14)]
+    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=size / 0.855, preset="auto", fit=False)
+    while not (lines := list(IntervalNotice().lines(cluster.status(), 0, ["lyon.a"]))):
+        assert cluster.now < 2000
+        cluster.run_until(cluster.now + 2)
+    assert "A learner's link bounds it" in lines[0]
+    assert float(re.search(r"([\d.]+) kbit/s up", lines[0])[1]) == pytest.approx(8e-3 * size / 16, rel=0.2)
+
+
+# ---- the doctor's options ----
+
+
+def test_doctor_counts_the_first_sites_link_for_a_model(tmp_path):
+    torch.save({f"w{i}": torch.zeros(256, 256) for i in range(16)}, tmp_path / "model.pt")
+    words = ["--bind", "127.0.0.1:0", "--model", tmp_path / "model.pt", "--step-s", 0.5, "--steps", 50_000]
+    report = json.loads(run_diloco("doctor", *words, "--learners", 4, "--link", "0.3Mbit", "--json", "-").stdout)
+    (check,) = (check for check in report["checks"] if check["name"] == "interval")
+    alone, four = report["forecast"]["columns"]
+    assert (alone["sites"], four["sites"], four["limit"]) == (1, 4, "the first site's link")
+    assert check["bound"] == "link" and check["steps"] == four["steps_between_syncs"] > 30 and report["ready"]
 
 
 def test_a_link_is_given_in_bits():
     assert {bytes_per_s(text) for text in ("100Mbit", " 100 mbit/s", "0.1Gbps", "100 Mb/s")} == {12.5e6}
     for text in ("100", "100MB/s", "100MBps", "0Mbit", "1,5Gbit", "-1Gbit", ""):
-        with pytest.raises(ValueError, match="expected a rate in bits"):
-            bytes_per_s(text)
+        with pytest.raises(ValueError, match="--link: expected a rate in bits"):
+            layouts(0, text, "", [])
 
 
-def test_only_a_slow_direction_that_is_open_to_fitting_gets_fewer_bits():
-    int4 = Forecast(PRETRAIN, step_s=2.0, fragments=16, merge_s=0.0, up_s=30.0, down_s=64.0)
-    fitted = int4.with_fitted({"wire_bits", "downlink_bits"})
-    assert (fitted.up_s, fitted.down_s, fitted.settings) == (30, 32, PRETRAIN | {"downlink_bits": "2"})
-    assert int4.with_fitted({"wire_bits"}) == int4
-    assert replace(int4, settings=PRETRAIN | {"wire_bits": "1"}).with_fitted(()).up_s == 7.5
+def test_sites_are_counted_or_described():
+    assert [len(one) for one in layouts(0, None, "", [])] == [1, 2, 4, 8, 16]
+    _, sites = layouts(0, "8Mbit,80Mbit", "gpu, cores=32,link=8Gbit", ["count=2,speed=.5", "up=16Mbit, late_s=600"])
+    assert sites == [
+        Described(1e9, 1e9, 0.0, late_s=0.0, cores=32, gpu=True),
+        *[Described(1e6, 1e7, speed=0.5)] * 2,
+        Described(2e6, 1e7, late_s=600.0),
+    ]
 
 
-@pytest.mark.parametrize("link_s", [11, 60], ids=["rounds wait for it", "rounds do not"])
-def test_the_first_forecast_of_a_joining_site_has_its_own_link(link_s):
-    size, layout = 16 * 128 * 66, {f"w{i}": (32, 512) for i in range(16)}
-    learners = [LearnerSpec("a"), LearnerSpec("b"), LearnerSpec("lyon.a", start_s=50, bytes_per_s=size / link_s)]
-    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=size / 0.855, preset="auto", fit=False)
-    while not (lines := list(Notices().interval(cluster.status(), 0, ["lyon.a"]))):
-        assert cluster.now < 2000
-        cluster.run_until(cluster.now + 2)
-    assert float(re.search(r"([\d.]+) s on the link", lines[0])[1]) == pytest.approx(link_s, rel=0.2)
+@pytest.mark.parametrize(
+    ("count", "site", "words"),
+    [
+        (0, "sped=2", "did you mean speed="),
+        (0, "speed=0", "speed: expected a number from 0.01"),
+        (0, "speed=nan", "speed: expected a number"),
+        (0, "count=1.5", "count: expected a whole number"),
+        (0, "up=5", "up: expected a rate in bits"),
+        (0, "gpu", "'gpu' is unknown"),
+        (5, "count=2", "--sites: expected 3"),
+    ],
+)
+def test_a_wrong_description_is_named(count, site, words):
+    with pytest.raises(ValueError, match=words):
+        layouts(count, None, "", [site])

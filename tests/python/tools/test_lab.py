@@ -16,6 +16,7 @@ from diloco._lab.native import _C_lab
 from diloco._lab.simulate import bandwidth, goodput, hetero, parameters, published, scavenge
 from diloco._lab.simulate.command import TABLES, run_table
 from diloco._lab.simulate.config import FIELDS, with_defaults
+from diloco._lab.simulate.core import decoupled
 from diloco._lab.simulate.fleet import fleet_failures, pauses
 from diloco._lab.simulate.goodput import closed_form
 from diloco._lab.simulate.table import text
@@ -239,6 +240,7 @@ OWN: dict[str, dict[str, Any]] = {
     "fleet": {"chips": 65536, "chips_per_slice": 64, "mtbi_chip_s": 3.0e6},
     "model": {"parameters": 7e9, "tokens_per_step": 4e6},
     "run": {"learners": 4},
+    "network": {"shards": 2},
     "simulate": {"hours": 1},
 }
 
@@ -262,7 +264,7 @@ def test_a_cluster_of_ones_own(tmp_path: Path) -> None:
     assert found["goodput"] - 2.0 < found["merged_goodput"] <= found["goodput"]
     assert found["uptime"] > 99.0
     assert found["tokens_per_day"] == pytest.approx(4e6 * 86400 * found["goodput"] / 100.0)
-    assert found["gbit_per_s"]["up_sustained"] == pytest.approx(16 * 7e9 / 24 / 1e9)
+    assert found["gbit_per_s"]["up_sustained"] == pytest.approx(4.125 * 7e9 / 16 / 0.94e9, rel=0.05)
     goal = found["goal"]
     assert goal["reached"] and goal["learners"] > 4 and 1 <= goal["min_quorum"] <= goal["learners"]
     gains = [row["gain"] for row in found["sensitivity"]]
@@ -276,7 +278,14 @@ def test_a_network_that_is_too_slow_is_said(tmp_path: Path) -> None:
     config.write_text(toml_of(OWN, network={"gbit_per_s": 1.0}, simulate={"hours": 0.2}, goal={"goodput": 10}))
     done = run("run", "--config", config)
     assert done.returncode == 0, done.stderr
-    assert "the network does not keep up" in done.stdout
+    assert "instead of every 16. The first site's link bounds it" in done.stdout
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_jitter_of_steps_gives_no_goodput_above_all_the_time(seed: int) -> None:
+    learners = [{"step_s": 1.0, "jitter": 0.5}] * 2
+    found = decoupled({"settings": {}, "learners": learners, "horizon_s": 200.0, "seed": seed})
+    assert 0.99 < found["goodput"] <= 1.0 and found["merged_goodput"] <= found["goodput"]
 
 
 @pytest.mark.parametrize(
@@ -284,7 +293,7 @@ def test_a_network_that_is_too_slow_is_said(tmp_path: Path) -> None:
     [
         ({"run": {"min_quorum": 5}}, "[run] min_quorum must be from 1 to learners = 4, got 5"),
         ({"run": {"sync_every": 0}}, "[run] sync_every must be a whole number at least 1 and at most 100000, got 0"),
-        ({"run": {"overlap_steps": 25}}, "[run] overlap_steps must be from 0 to sync_every = 24, got 25"),
+        ({"run": {"overlap_steps": 17}}, "[run] overlap_steps must be from 0 to sync_every = 16, got 17"),
         ({"network": {"gbit_per_s": 0}}, "[network] gbit_per_s must be above 0 and at most 1e+06, got 0"),
         ({"fleet": {"downscale_s": -1}}, "[fleet] downscale_s must be at least 0, got -1"),
         ({"fleet": {"mtbi_chip_s": 0}}, "[fleet] mtbi_chip_s must be above 0, got 0"),

@@ -1,0 +1,111 @@
+"""`diloco doctor` with a script: what the trial learns, and that it leaves the user's files alone."""
+
+import json
+import os
+import textwrap
+from pathlib import Path
+
+import pytest
+from launch import run_diloco
+
+from diloco._launcher.planning import scratch
+
+LOOP = """
+import time, torch, diloco
+model = torch.nn.Linear(64, 32)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, tokens=lambda: 50)
+for step in {steps}:
+    model(torch.randn(4, 64)).sum().backward()
+    optimizer.step()
+    time.sleep(0.2)
+"""
+VANDAL = """
+import os, shutil, sqlite3, subprocess, sys, safetensors.torch, torch
+elsewhere = sys.argv[1]
+assert open("data/train.txt").read() == open("../beside.txt").read() == open(f"{elsewhere}/old.txt").read() == "mine"
+for name in "log.txt", "data/train.txt", "../beside.txt", f"{elsewhere}/old.txt", f"{elsewhere}/new.txt":
+    open(name, "w").write("the script's")
+    assert open(name).read() == "the script's"
+shutil.rmtree("out")
+os.makedirs("out/deeper")
+os.rename("best.pt", "older.pt")
+for folder in "out", elsewhere:
+    torch.save({}, f"{folder}/best.pt")
+    safetensors.torch.save_file({"a": torch.ones(1)}, f"{folder}/best.safetensors")
+    assert torch.load(f"{folder}/best.pt") == {}
+sqlite3.connect("runs.db").execute("create table runs (loss)")
+if sys.argv[2] == "True":
+    assert subprocess.run(["sh", "-c", f"echo > data/train.txt || rm {elsewhere}/old.txt"]).returncode
+"""
+
+
+def doctor(folder, script, *words, arguments=()):
+    (folder / "train.py").write_text(textwrap.dedent(script))
+    return run_diloco("doctor", "--json", "-", "--sites", 2, "--gpus", 0, *words, "train.py", *arguments, cwd=folder)
+
+
+def forecast_of(done):
+    assert done.returncode == 0, done.stderr
+    forecast = json.loads(done.stdout)["forecast"]
+    return forecast | forecast["workload"]
+
+
+def contents(folder):
+    return {file: file.is_file() and (file.read_bytes(), file.stat().st_mtime_ns) for file in Path(folder).rglob("*")}
+
+
+def test_the_trial_learns_the_script_and_changes_none_of_the_users_files(tmp_path):
+    work, elsewhere = tmp_path / "project/work", tmp_path / "disk"
+    for file in (*(work / name for name in ("log.txt", "data/train.txt", "out/best.pt", "best.pt", "../beside.txt")),):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text("mine")
+    elsewhere.mkdir()
+    (elsewhere / "old.txt").write_text("mine")
+    before = contents(tmp_path)
+    script = VANDAL + LOOP.format(steps="optimizer.steps(5000)")
+    found = forecast_of(doctor(work, script, arguments=[elsewhere, scratch.can_confine()]))
+    (work / "train.py").unlink()
+    assert contents(tmp_path) == before
+    assert (found["parameters"], found["steps"], found["learners"]) == (64 * 32 + 32, 5000, 1)
+    alone, two = found["columns"]
+    assert found["step_s"] >= 0.2 and alone["time_s"] > 5000 * found["step_s"] and 1 < two["sooner"] < 2
+    assert two["first_site"]["memory"] > 100e6
+
+
+@pytest.mark.parametrize(
+    ("steps", "words", "expected"),
+    [("range(10**9)", ["--max-tokens", "1e6", "--learners", 2], 20_000), ("range(3)", [], 3)],
+    ids=["a budget", "fewer steps than a trial"],
+)
+def test_a_loop_without_a_plan_has_the_length_of_its_budget_or_its_end(tmp_path, steps, words, expected):
+    assert forecast_of(doctor(tmp_path, LOOP.format(steps=steps), *words))["steps"] == expected
+
+
+@pytest.mark.parametrize(
+    ("script", "words"),
+    [("raise KeyError('no such column')", "no such column"), ("print('hello')", "add --trainer")],
+    ids=["an error", "no training"],
+)
+def test_a_script_that_fails_or_never_trains_ends_the_doctor_with_its_output(tmp_path, script, words):
+    done = doctor(tmp_path, script)
+    assert done.returncode == 1 and words in done.stderr
+
+
+@pytest.mark.frameworks
+def test_an_unchanged_trainer_gives_its_steps_and_keeps_its_output_folder(tmp_path):
+    pytest.importorskip("transformers")
+    script = """
+        import torch, transformers
+        config = transformers.GPT2Config(vocab_size=50, n_positions=8, n_embd=16, n_layer=1, n_head=1)
+        rows = [{"input_ids": row, "labels": row} for row in torch.randint(50, (40_000, 8))]
+        arguments = transformers.TrainingArguments(
+            "out", per_device_train_batch_size=4, gradient_accumulation_steps=2, num_train_epochs=3, use_cpu=True,
+            save_steps=3, save_total_limit=1, push_to_hub=True, report_to=[],
+        )
+        transformers.Trainer(transformers.GPT2LMHeadModel(config), arguments, train_dataset=rows).train()
+    """
+    (tmp_path / "out/checkpoint-1").mkdir(parents=True)
+    (tmp_path / "out/checkpoint-1/model.safetensors").write_text("mine")
+    before = contents(tmp_path / "out")
+    assert forecast_of(doctor(tmp_path, script, "--trainer"))["steps"] == 3 * 40_000 // 8
+    assert contents(tmp_path / "out") == before and sorted(os.listdir(tmp_path)) == ["out", "train.py"]
