@@ -17,6 +17,7 @@ namespace {
 // A run has settled once it has been unchanged for so many syncs, or for fewer that have taken so many steps. Their second half is
 // measured, and stands for the rest of the run up to the next change.
 constexpr std::size_t kMostSyncs = 16, kFewestSyncs = 6;
+constexpr std::size_t kMostSyncsToCatchUp = 32;  // A learner that takes longer stays behind, which is then the settled state.
 constexpr double kEnoughSteps = 512.0;
 constexpr std::uint64_t kMostTasks = 4'000'000;  // A run that has not settled by then is measured as it is.
 constexpr Seconds kRestartS = 2.0;               // for the launchers to stop a shard, and to start it elsewhere
@@ -52,6 +53,7 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
   void cut(PeerId peer) override { wiring_.cut(peer); }
   bool is_complete(std::uint64_t run_steps) const override { return static_cast<double>(run_steps) >= steps_to_simulate_; }
   void has_begun(LearnerNode& learner) override;
+  void catches_up() override { has_fetched_whole_ = true; }
   void has_merged() override;
 
   void start_sites();
@@ -74,6 +76,8 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
   std::vector<std::optional<Seconds>> first_step_s_;  // by site
   std::size_t merges_ = 0, moves_ = 0;
   bool is_ending_ = false;
+  bool has_fetched_whole_ = false;  // whether a learner has missed a delta, and caught up in this sync
+  std::size_t syncs_since_joins_ = 0;
   std::vector<Counts> at_syncs_;
   std::size_t unchanged_since_ = 0;  // an index of at_syncs_
   std::optional<Counts> settled_;    // of the longest period that was skipped
@@ -154,7 +158,9 @@ bool SimulatedRun::is_changing() const {
 void SimulatedRun::has_merged() {
   if (++merges_ % setup_.fragments.size() != 0 || is_ending_) return;
   at_syncs_.push_back(count());
-  if (is_changing()) unchanged_since_ = at_syncs_.size() - 1;
+  syncs_since_joins_ = is_changing() ? 0 : syncs_since_joins_ + 1;
+  const bool is_behind = std::exchange(has_fetched_whole_, false) && syncs_since_joins_ < kMostSyncsToCatchUp;
+  if (is_changing() || is_behind) unchanged_since_ = at_syncs_.size() - 1;
   const std::size_t syncs = at_syncs_.size() - 1 - unchanged_since_;
   const bool are_long = at_syncs_.back().since(at_syncs_[unchanged_since_]).time >= kEnoughSteps * setup_.sites[0].step_s;
   if (syncs < (are_long ? kFewestSyncs : kMostSyncs)) return;

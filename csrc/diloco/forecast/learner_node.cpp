@@ -69,6 +69,7 @@ bool LearnerNode::handle(const LearnerEvent& event) {
       has_staged = true;
     } else if (const auto* adoption = std::get_if<AdoptFragment>(&action)) {
       busy_s_ += setup_.adopt_s * model_.share_of(core_->payload(adoption->fragment, PayloadKind::kImage));
+      if (adoption->image && !adoption->change && model_.settings().sends_changes()) peers_.catches_up();
     } else if (const auto* dropped = std::get_if<Discard>(&action)) {
       dropped_steps_ += static_cast<double>(dropped->to - dropped->from) / static_cast<double>(setup_.fragments.size());
     } else if (const auto* connect = std::get_if<ConnectChannel>(&action)) {

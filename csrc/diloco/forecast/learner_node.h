@@ -20,6 +20,7 @@ class LearnerNode {
     virtual void disconnect(LearnerNode& learner, std::uint32_t shard, Channel channel) = 0;
     virtual void send(LearnerNode& learner, SendOn& frame) = 0;
     virtual void has_begun(LearnerNode& learner) = 0;
+    virtual void catches_up() = 0;
     virtual bool is_complete(std::uint64_t run_steps) const = 0;
   };
 
