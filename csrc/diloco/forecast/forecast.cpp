@@ -19,7 +19,7 @@ namespace {
 constexpr std::size_t kMostSyncs = 16, kFewestSyncs = 6;
 constexpr std::size_t kMostSyncsToCatchUp = 32;  // A learner that takes longer stays behind, which is then the settled state.
 constexpr double kEnoughSteps = 512.0;
-constexpr std::uint64_t kMostTasks = 4'000'000;  // A run that has not settled by then is measured as it is.
+constexpr std::uint64_t kMostTasks = 2'000'000;  // A run that has not settled by then is measured as it is, unless sites are joining.
 constexpr Seconds kRestartS = 2.0;               // for the launchers to stop a shard, and to start it elsewhere
 
 // What has been counted up to some moment. The arrays are by site, or by shard.
@@ -51,8 +51,9 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
   void send(LearnerNode& learner, SendOn& one) override { wiring_.send_up(learner, shards_[one.shard], one.channel, std::move(one.frame)); }
   void send(SendTo& one) override { wiring_.send_down(one.peer, std::move(one.frame)); }
   void cut(PeerId peer) override { wiring_.cut(peer); }
-  bool is_complete(std::uint64_t run_steps) const override { return static_cast<double>(run_steps) >= steps_to_simulate_; }
+  bool is_complete(std::uint64_t run_steps) const override { return is_ending_ || static_cast<double>(run_steps) >= steps_to_simulate_; }
   void has_begun(LearnerNode& learner) override;
+  Seconds longest_wait_s() const override;
   void catches_up() override { has_fetched_whole_ = true; }
   void has_merged() override;
 
@@ -155,6 +156,16 @@ bool SimulatedRun::is_changing() const {
   return moves_ > 0 || std::ranges::any_of(learners_, is_joining) || std::ranges::none_of(learners_, is_past_early_phase);
 }
 
+// That is the last sync, or the present one if that is longer, or a part of a learner's wait for the weights.
+Seconds SimulatedRun::longest_wait_s() const {
+  const TimePoint last = at_syncs_.back().time;
+  Seconds wait_s = std::max(agenda_.now() - last, at_syncs_.size() > 1 ? last - at_syncs_[at_syncs_.size() - 2].time : 0.0);
+  for (const LearnerNode& one : learners_) {
+    if (one.has_started() && one.steps() == 0) wait_s = std::max(wait_s, (agenda_.now() + skipped_s_ - setup_.sites[one.site()].start_s) / 4);
+  }
+  return wait_s;
+}
+
 void SimulatedRun::has_merged() {
   if (++merges_ % setup_.fragments.size() != 0 || is_ending_) return;
   at_syncs_.push_back(count());
@@ -171,9 +182,8 @@ void SimulatedRun::has_merged() {
 Counts SimulatedRun::count() {
   const std::valarray<double> by_site(setup_.sites.size()), by_shard(shards_.size());
   const double syncs = static_cast<double>(merges_) / static_cast<double>(setup_.fragments.size());
-  Counts counts{agenda_.now(), syncs, 0.0, by_site, by_site, by_site, by_site, by_shard};
+  Counts counts{agenda_.now(), syncs, shards_.front().run_steps(), by_site, by_site, by_site, by_site, by_shard};
   for (const LearnerNode& learner : learners_) {
-    counts.run_steps = std::max(counts.run_steps, static_cast<double>(learner.run_steps()));
     counts.steps[learner.site()] += learner.exact_steps();
     counts.kept_steps[learner.site()] += learner.kept_steps();
   }
@@ -187,7 +197,7 @@ Counts SimulatedRun::count() {
 
 // Counts the time up to the next site's start, or to the end, as further periods like this one. The cores do not notice that.
 void SimulatedRun::skip(const Counts& period) {
-  const double gained = std::min(period.run_steps, period.steps.sum());  // The learners hear of each other's steps in bursts.
+  const double gained = std::min(period.run_steps, period.steps.sum());  // The syncer counts only whole steps.
   if (gained <= 0.0) throw ConfigError("the run would make no progress with these settings and links");
   double periods = (steps_to_simulate_ - count().run_steps) / gained;
   for (const LearnerNode& learner : learners_) {
@@ -209,13 +219,15 @@ bool SimulatedRun::has_ended() const {
 RunOutcome SimulatedRun::to_its_end() {
   Counts before = count();
   for (std::uint64_t tasks = 1; !has_ended(); ++tasks) {
-    if (!agenda_.advance() || tasks > 4 * kMostTasks) throw ConfigError("the run would not end with these settings and links");
+    if (!agenda_.advance() || tasks > (is_changing() && !is_ending_ ? 1 : 2) * kMostTasks) {
+      throw ConfigError("the run cannot be forecast, because its transfers take too many steps; try fewer sites or faster links");
+    }
     if (!is_ending_ && std::ranges::any_of(learners_, &LearnerNode::is_finishing)) {
       is_ending_ = true;
       at_syncs_.push_back(count());
     }
-    if (tasks % kMostTasks == 0 && !is_ending_) skip(count().since(before));
-    if (tasks % (kMostTasks / 2) == 0) before = count();
+    if (tasks == kMostTasks && !is_ending_ && !is_changing()) skip(count().since(before));
+    if (tasks == kMostTasks / 2) before = count();
   }
   bring_shards_back();
   return outcome();

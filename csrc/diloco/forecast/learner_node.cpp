@@ -9,11 +9,14 @@
 #include <utility>
 
 #include "diloco/base/errors.h"
+#include "diloco/rule/constants.h"
 
 namespace diloco::forecast {
 namespace {
 
 constexpr double kStepJitter = 0.03;  // Without any, all learners would stay in phase, as real ones never do.
+// During a longer wait, one boundary stands for several steps. All of the rule's thresholds are far below.
+constexpr double kMostBoundaries = 400.0;
 constexpr Seconds kPatienceS = 1e9;
 
 }  // namespace
@@ -40,7 +43,7 @@ void LearnerNode::start(std::uint32_t shards) {
 
 double LearnerNode::exact_steps() const {
   const double done = state_ == State::kStepping ? (agenda_.now() - step_began_at_) / (step_ends_at_ - step_began_at_) : 0.0;
-  return static_cast<double>(steps_) + done;
+  return static_cast<double>(steps_) + done * static_cast<double>(stride_);
 }
 
 void LearnerNode::feed(const LearnerEvent& event) {
@@ -88,16 +91,18 @@ void LearnerNode::begin_step() {
   state_ = State::kStepping;
   const double turn = std::fmod(std::numbers::phi * static_cast<double>((steps_ + 1) * (index_ + 1)), 1.0);
   const Seconds step_s = setup_.sites[site_].step_s * (1.0 + kStepJitter * (2.0 * turn - 1.0));
+  const bool may_stride = steps_ >= rule::kEarlySteps && model_.settings().mode == Mode::kDecoupled;
+  stride_ = may_stride ? 1 + static_cast<std::uint64_t>(peers_.longest_wait_s() / (kMostBoundaries * step_s)) : 1;
   step_began_at_ = agenda_.now();
-  step_ends_at_ = step_began_at_ + step_s + std::exchange(busy_s_, 0.0);
+  step_ends_at_ = step_began_at_ + static_cast<double>(stride_) * step_s + std::exchange(busy_s_, 0.0);
   agenda_.at(step_ends_at_, [this] { end_step(); });
 }
 
 void LearnerNode::end_step() {
-  ++steps_;
+  steps_ += stride_;
   if (is_copying_) handle(CopiesDone{});
-  handle(Boundary{});
-  is_finishing_ = peers_.is_complete(run_steps());
+  handle(Boundary{stride_});
+  is_finishing_ = peers_.is_complete(core_->progress().tokens);
   is_copying_ = setup_.reacts_late && model_.settings().mode == Mode::kDecoupled && !is_finishing_;
   handle(StagesDone{is_copying_});
   if (is_finishing_) {

@@ -21,6 +21,7 @@ class LearnerNode {
     virtual void send(LearnerNode& learner, SendOn& frame) = 0;
     virtual void has_begun(LearnerNode& learner) = 0;
     virtual void catches_up() = 0;
+    virtual Seconds longest_wait_s() const = 0;  // for a transfer
     virtual bool is_complete(std::uint64_t run_steps) const = 0;
   };
 
@@ -35,7 +36,6 @@ class LearnerNode {
   std::uint64_t steps() const { return steps_; }
   double exact_steps() const;  // with the part of the present step that is done
   double kept_steps() const { return exact_steps() - dropped_steps_; }
-  std::uint64_t run_steps() const { return core_ ? core_->progress().tokens : 0; }
   bool is_finishing() const { return is_finishing_; }
   bool has_left() const { return state_ == State::kClosed; }
 
@@ -57,7 +57,7 @@ class LearnerNode {
   State state_ = State::kJoining;
   bool is_copying_ = false, is_finishing_ = false;
   Seconds busy_s_ = 0.0;  // that this boundary has taken
-  std::uint64_t steps_ = 0;
+  std::uint64_t steps_ = 0, stride_ = 1;  // The present boundary comes after so many steps.
   TimePoint step_began_at_ = 0.0, step_ends_at_ = 0.0;
   double dropped_steps_ = 0.0;  // on average over the fragments
 };

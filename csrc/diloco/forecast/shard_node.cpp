@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <limits>
 #include <memory>
+#include <nlohmann/json.hpp>
 #include <random>
 #include <utility>
 
@@ -38,6 +39,8 @@ void ShardNode::feed(const SyncerEvent& event) {
   for (SyncerAction& action : core_->handle(event, agenda_.now())) carry_out(action);
   tick_.set(core_->next_deadline());
 }
+
+double ShardNode::run_steps() const { return nlohmann::json::parse(core_->status_json(agenda_.now())).at("run_tokens"); }
 
 double ShardNode::stored_bytes() const {
   double bytes = 0.0;

@@ -34,6 +34,7 @@ class ShardNode {
   Seconds merging_s() const { return merging_s_; }  // in all, until now
   double most_held_bytes() const { return model_.scale() * static_cast<double>(most_held_); }
   double stored_bytes() const;
+  double run_steps() const;  // that it counts, without those that are written off
 
  private:
   void carry_out(SyncerAction& action);

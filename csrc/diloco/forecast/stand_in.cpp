@@ -28,7 +28,7 @@ Seconds resolution_s(const RunSetup& setup, double parameters) {
   const Seconds step_s = std::ranges::min(setup.sites, {}, &SiteSetup::step_s).step_s;
   const double rate = setup.sites.front().up_bytes_per_s;
   const Seconds sync_s = rate > 0.0 ? static_cast<double>(setup.sites.size()) * parameters / 2.0 / rate : 0.0;
-  return std::clamp(sync_s / 32.0, step_s / 2.0, 8.0 * step_s);
+  return std::max(sync_s / 128.0, std::clamp(sync_s / 32.0, step_s / 2.0, 8.0 * step_s));
 }
 
 }  // namespace

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from rich.table import Table
@@ -72,8 +73,15 @@ def columns_of(rentals: list[Rental]) -> list[Column]:
     """Simulates the runs and their changes, on all cores."""
     with ThreadPoolExecutor(cores()) as pool:
         changes = list(pool.map(lambda rental: list(rental.changes()), reversed(rentals)))
-        list(pool.map(lambda change: change.rental.gain, [change for some in changes for change in some]))
-    return [Column(rental, rental.best_of(some)) for rental, some in zip(rentals, reversed(changes), strict=True)]
+        usable = [pool.map(_if_it_can_be_forecast, some) for some in changes]
+        best = [one.best_of([*filter(None, some)]) for one, some in zip(rentals, reversed(usable), strict=True)]
+    return list(map(Column, rentals, best))
+
+
+def _if_it_can_be_forecast(change: Change) -> Change | None:
+    with suppress(ValueError):
+        return change if change.rental.gain else None
+    return None
 
 
 def text_of(columns: list[Column]) -> str:

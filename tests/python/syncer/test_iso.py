@@ -99,8 +99,9 @@ def test_doctor_reports_the_merge_time_of_a_running_syncer():
         diloco.Syncer(preset="auto", mode="lockstep", shutdown_s=0.1) as syncer,
         diloco.DiLoCoOptimizer(inner, model, syncer=syncer.endpoint, tokens=lambda: 1) as optimizer,
     ):
-        for step in range(20):
+        before = check_learner(LearnerSide(syncer.endpoint, step_s=1.0)).checks[-1]
+        for step in range(40):
             train_step(model, optimizer, step)
-        asked = (LearnerSide(syncer.endpoint, step_s=step_s) for step_s in (10.0, 1e-6))
-        slow, quick = (check_learner(one).checks[-1] for one in asked)
-    assert "has not timed" not in slow.text and slow.values["bound"] == "learner" != quick.values["bound"]
+        after = check_learner(LearnerSide(syncer.endpoint, step_s=1.0)).checks[-1]
+    assert "has not timed its merge" in before.text and "has not timed" not in after.text
+    assert after.values["steps"] == pytest.approx(16, rel=0.05)

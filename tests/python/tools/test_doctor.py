@@ -312,7 +312,7 @@ def test_a_syncer_that_is_ready() -> None:
     assert budget.values["least_bytes"] == 2 * largest
     assert budget.values["comfortable_bytes"] == 6 * sum(f.up_bytes for f in plan.fragments) + 2 * largest
     assert [check.name for check in report.checks] == [
-        "address", "reach", "port", "settings", "descriptors", "memory", "merge", "clock",
+        "address", "reach", "port", "settings", "descriptors", "memory", "clock",
     ]  # fmt: skip
 
 

@@ -47,18 +47,18 @@ def test_free_links_keep_the_presets_interval_and_no_more_than_the_sites_speed(c
     found = predicted(count, FREE)
     assert (found.run.bound, found.run.steps) == ("learner", pytest.approx(steps, rel=0.05))
     assert 100_000 / count < found.time_s < 1.01 * 100_000 / count
-    assert found.needs(0).up_bytes_per_s == pytest.approx((count - 1) * INT4_BYTES / steps / 0.94, rel=0.05)
+    assert found.needs(0).up_bytes_per_s == pytest.approx((count - 1) * INT4_BYTES / steps / 0.9, rel=0.05)
 
 
 def test_the_first_sites_link_carries_a_sync_for_each_other_site():
     found = predicted(8, FREE, first=200 * MBIT)
-    assert found.run.steps == pytest.approx(7 * INT4_BYTES * 1.5 / 4 / (0.94 * 200 * MBIT), rel=0.15)
+    assert found.run.steps == pytest.approx(7 * INT4_BYTES * 1.5 / 4 / (0.9 * 200 * MBIT), rel=0.15)
     assert found.run.bound == "link" and "The first site's link bounds it" in found.run.text()
 
 
 def test_a_slow_uplink_bounds_the_interval_although_the_downlink_is_fast():
     found = Prediction(BILLION, [Site(FREE, FREE, shards=1), *[Site(30 * MBIT, 1000 * MBIT)] * 2])
-    assert found.run.steps == pytest.approx(INT4_BYTES * 1.5 / 4 / (0.94 * 30 * MBIT), rel=0.15)
+    assert found.run.steps == pytest.approx(INT4_BYTES * 1.5 / 4 / (0.9 * 30 * MBIT), rel=0.15)
     assert found.run.bound == "link" and not found.run.is_first_link_full
 
 

@@ -264,7 +264,7 @@ def test_a_cluster_of_ones_own(tmp_path: Path) -> None:
     assert found["goodput"] - 2.0 < found["merged_goodput"] <= found["goodput"]
     assert found["uptime"] > 99.0
     assert found["tokens_per_day"] == pytest.approx(4e6 * 86400 * found["goodput"] / 100.0)
-    assert found["gbit_per_s"]["up_sustained"] == pytest.approx(4.125 * 7e9 / 16 / 0.94e9, rel=0.05)
+    assert found["gbit_per_s"]["up_sustained"] == pytest.approx(4.125 * 7e9 / 16 / 0.9e9, rel=0.05)
     goal = found["goal"]
     assert goal["reached"] and goal["learners"] > 4 and 1 <= goal["min_quorum"] <= goal["learners"]
     gains = [row["gain"] for row in found["sensitivity"]]
