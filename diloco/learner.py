@@ -304,7 +304,7 @@ class Learner:
                 "no-global-weights",
                 "global_weights(): none have been received yet, so the block sees the model's initial weights",
             )
-        return runtime.replica.weights.showing_global()
+        return runtime.showing_global()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns what a restart needs: the anchors with their versions, the trained tensors and the counters.

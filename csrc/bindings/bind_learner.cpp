@@ -314,6 +314,8 @@ void bind_learner(py::module_& m) {
       .def("has_stopped_early", [](PyLearner& self) { return self.get().has_stopped_early(); }, GilFree())
       .def("is_fitted", [](PyLearner& self) { return self.get().is_fitted(); }, GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
+      .def("begin_activity", [](PyLearner& self, std::uint8_t activity) { self.get().begin_activity(Activity{activity}); },
+           py::arg("activity"), GilFree())
       .def("report_script", [](PyLearner& self, std::map<std::string, std::string> script) { self.get().report_script(std::move(script)); },
            py::arg("script"), GilFree())
       .def("report_batches", [](PyLearner& self, std::uint64_t digest) { self.get().report_batches(digest); }, py::arg("digest"), GilFree())

@@ -197,7 +197,6 @@ void bind_light(py::module_& m) {
   m.def("share_of_plan", &watch::share_of_plan, py::arg("status"));
   m.def("joined_status", &watch::joined_status_text, py::arg("answers"));
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
-  m.def("data_notes", &watch::data_notes, py::arg("records"));
   m.def("pause_between_statuses", &watch::pause_between_statuses, py::arg("status_bytes"));
   bind_syncer_program(m, nullptr);
 }

@@ -52,14 +52,15 @@ class RunState:
         return LedgerSums(learner, sum(one.processed for one in rows), sum(one.merged for one in rows))
 
     def totals_of(self, learner: str) -> LearnerTotals:
-        """Returns the highest count of any shard."""
-        rows = [one for shard in self.shards for one in shard.totals if one.id == learner]
-        return LearnerTotals(learner, *map(max, zip(*(one[1:] for one in rows), strict=True)))
+        return self.totals.get(learner, LearnerTotals(learner))
 
     @property
     def totals(self) -> dict[str, LearnerTotals]:
-        names = dict.fromkeys(one.id for shard in self.shards for one in shard.totals)
-        return {name: self.totals_of(name) for name in names}
+        """The highest counts of any shard, by learner id."""
+        found: dict[str, LearnerTotals] = {}
+        for one in (one for shard in self.shards for one in shard.totals):
+            found[one.id] = LearnerTotals(one.id, *map(max, one[1:], found.get(one.id, one)[1:]))
+        return found
 
     @property
     def learners(self) -> dict[str, LearnerState]:
@@ -87,6 +88,8 @@ class RunState:
             upload_s=on_one_link([one.upload_s for one in same]),
             download_s=on_one_link([one.download_s for one in same]),
             lags=any(one.lags for one in same),
+            downloading_s=max(one.downloading_s for one in same),
+            evaluating_s=max(one.evaluating_s for one in same),
             outer_steps=tuple(map(max, zip_longest(*(one.outer_steps for one in same), fillvalue=0))),
         )
 

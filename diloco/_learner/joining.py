@@ -14,6 +14,7 @@ from diloco._learner.constants import Constants
 from diloco._learner.options import LearnerOptions, Selection
 from diloco._learner.own_copy import OwnCopy
 from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.goodput import Activity
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
@@ -72,7 +73,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     try:
         if copy and copy.digests:
             copy.write_anchors()
-        with context.adopting():
+        with context.adopting(), session.doing(Activity.DOWNLOADING):
             has_weights = _wait_for_weights(context, limit_s, may_evaluate=not has_optimizer and not config.launched())
         if copy and copy.digests:
             replica.weights.take_global()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -25,6 +26,7 @@ from diloco._learner.data import unattached
 from diloco._learner.inner_step import InnerStep
 from diloco._learner.late_load import LateLoads
 from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.goodput import Activity
 from diloco._learner.placement import DevicePlacement, RingOptions
 from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.keeper import LastCopyKeeper, SiteCopyKeeper
@@ -200,6 +202,11 @@ class Runtime:
             self._leave_on_request(leave_within_s)
         self._end_step()
         return StepResult(adopted, self._to_reset(reset))
+
+    @contextmanager
+    def showing_global(self) -> Iterator[None]:
+        with self.session.doing(Activity.EVALUATING), self.replica.weights.showing_global():
+            yield
 
     def donate_between_steps(self) -> bool:
         """Answers a request for state while the training pauses, and returns False if it has none to answer."""

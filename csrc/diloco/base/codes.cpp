@@ -397,6 +397,9 @@ std::span<const CodeInfo> codes_table() {
       {"gpu-returned", kOther, "The syncer has given back a GPU that it had borrowed, and merges on the CPU for the rest of this launch.",
        "If the merge then bounds the sync interval, give the syncer more `--merge-threads`, or a GPU of its own with `--merge-device "
        "cuda`."},
+      {"site-idle", kOther, "For several syncs, less than a quarter of a site's time has gone into work that was merged.",
+       "The message says [where the time went](launcher.md#what-the-run-gained), and what would help. If nothing does, `diloco stop` at a "
+       "joined site takes it out of the run."},
       {"merge-device-lost", kOther, "The merge device keeps failing, so the shard exits for its launcher to restart it.",
        "If it recurs, check the device, or launch without `--merge-device`."},
       {"no-cuda-kernels", kOther, "The launch uses GPUs, and diloco was built without its CUDA kernels.",

@@ -76,6 +76,10 @@ struct MovedToDevice {};  // between two boundaries: the learner `prepares` from
 struct LossReported {  // heartbeats carry it from now on
   double loss = 0.0;
 };
+enum class Activity : std::uint8_t { kOther, kDownloading, kEvaluating };
+struct ActivityBegun {  // The time until the next one counts for the heartbeats' TimeSpent.
+  Activity activity = Activity::kOther;
+};
 struct BatchesReported {  // heartbeats carry it from now on
   std::uint64_t digest = 0;
 };
@@ -109,7 +113,7 @@ struct CloseEvent {
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
                                   CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported, BatchesReported,
-                                  ScriptReported, OptimizerReported, MovedToDevice, StopEarly>;
+                                  ScriptReported, OptimizerReported, MovedToDevice, StopEarly, ActivityBegun>;
 
 // ---- actions ----
 struct ConnectChannel {

@@ -261,6 +261,7 @@ void Learner::report_script(std::map<std::string, std::string> script) {
   impl_->tell_core("report_script()", ScriptReported{std::move(script)});
 }
 void Learner::report_loss(double loss) { impl_->tell_core("report_loss()", LossReported{loss}); }
+void Learner::begin_activity(Activity activity) { impl_->tell_core("begin_activity()", ActivityBegun{activity}); }
 void Learner::report_optimizer(const OptimizerReported& optimizer) { impl_->tell_core("step()", optimizer); }
 
 void Learner::stop_early() { impl_->tell_core("stop_early()", StopEarly{}); }

@@ -107,6 +107,7 @@ class Learner {
   BoundaryResult boundary(const Boundary& event, const std::function<void()>& interrupted = {});
   // For the syncer's status, with the next heartbeat. It does nothing on the ranks behind a leader. Any thread.
   void report_loss(double loss);
+  void begin_activity(Activity activity);
   // Tells all learners that the script has ended the run, and whether any has. Only a rank with a core does either.
   void stop_early();
   bool has_stopped_early() const;

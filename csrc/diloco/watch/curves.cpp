@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <iterator>
 #include <nlohmann/json.hpp>
+#include <utility>
 
 namespace diloco::watch {
 namespace {
@@ -30,6 +31,7 @@ void Curves::update(const RunState& run, const std::vector<SnapshotFolder>& fold
   tokens_ = run.tokens;
   if (restart_ && follow(*restart_, run)) restart_.reset();
   for (const auto& [learner, last] : run.last_refused) mark_refusal(learner, last.first, last.second);
+  drop_replaced(run.figures);
   take_figures(run.figures);
   take_snapshots(folders);
   for (auto& [name, curve] : curves_) thin(curve);
@@ -97,6 +99,20 @@ void Curves::mark_refusal(const std::string& learner, std::uint64_t tokens, cons
   });
   if (near == marks_.end()) return mark({kRefusal, tokens, tokens, learner, cause});
   near->until = std::max(near->until, tokens);
+}
+
+// A value that has left the recent ones, and not for its age, was replaced by another learner's for the same evaluation.
+void Curves::drop_replaced(const std::vector<Figure>& figures) {
+  for (const Figure& before : std::exchange(taken_, figures)) {
+    std::size_t recent = 0;
+    bool has_older = false;
+    for (const Figure& figure : figures) {
+      recent += figure.name == before.name ? 1 : 0;
+      has_older = has_older || (figure.name == before.name && figure.tokens < before.tokens);
+    }
+    // take_figures() brings those back that are still recent.
+    if (has_older || (recent > 0 && recent < kRecentFigures)) curves_[before.name].erase(before.tokens);
+  }
 }
 
 // Names that were reported only to earlier syncers give way to new ones.

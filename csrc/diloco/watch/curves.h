@@ -55,11 +55,13 @@ class Curves {
   void mark(const Event& event);
   void mark_refusal(const std::string& learner, std::uint64_t tokens, const std::string& cause);
   void take_figures(const std::vector<Figure>& figures);
+  void drop_replaced(const std::vector<Figure>& figures);
   void take_snapshots(const std::vector<SnapshotFolder>& folders);
   void find_nearest(Kept& snapshot) const;
   static void thin(Curve& curve);
 
   std::map<std::string, Curve> curves_;
+  std::vector<Figure> taken_;  // in the last update
   std::vector<Event> marks_;
   std::vector<Kept> snapshots_;
   std::optional<Restart> restart_;

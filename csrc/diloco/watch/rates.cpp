@@ -9,8 +9,7 @@ void Rates::append(std::deque<ShardCounters>& samples, const ShardCounters& now,
     const ShardCounters last = samples.back();
     if (now.uptime_s == last.uptime_s) return;
     const bool restarted = now.uptime_s < last.uptime_s || now.rounds < last.rounds || now.bytes_in < last.bytes_in;
-    rounds_ += now.rounds - (restarted ? 0 : last.rounds);
-    incomplete_rounds_ += now.incomplete_rounds - (restarted ? 0 : std::min(last.incomplete_rounds, now.incomplete_rounds));
+    for (const auto& [name, sum] : kSums) sums_.*sum += now.*sum - (restarted ? 0 : std::min(last.*sum, now.*sum));
     // In a new syncer epoch the run's tokens jump to what the learners or the state directory had.
     if (restarted || now.epoch != last.epoch || now.run_tokens < last.run_tokens) samples.clear();
   }

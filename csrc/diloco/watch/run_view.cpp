@@ -62,7 +62,7 @@ void RunView::resume(const std::string& view) {
   for (const auto& one : earlier.at("history")) {
     const auto known = [&](const char* key) { return one.at(key).is_null() ? std::nullopt : std::optional(one.at(key).get<double>()); };
     Point& point = next.resumed_;
-    point.at = one.at("at_s");
+    const Seconds before = std::exchange(point.at, one.at("at_s").get<Seconds>());
     point.recent.tokens_per_s = known("tokens_per_s");
     point.recent.bytes_in_per_s = known("bytes_in_per_s");
     point.recent.bytes_out_per_s = known("bytes_out_per_s");
@@ -71,8 +71,10 @@ void RunView::resume(const std::string& view) {
     point.loss_min = known("loss_min");
     point.loss_max = known("loss_max");
     point.effective_sync_every = known("effective_sync_every");
-    point.rounds = one.at("rounds");
-    point.incomplete_rounds = one.at("incomplete_rounds");
+    // Up to release 0.5.0, a history had only the rates of the bytes.
+    point.sums.bytes_in += static_cast<std::uint64_t>(std::max(0.0, point.recent.bytes_in_per_s.value_or(0.0) * (point.at - before)));
+    point.sums.bytes_out += static_cast<std::uint64_t>(std::max(0.0, point.recent.bytes_out_per_s.value_or(0.0) * (point.at - before)));
+    for (const auto& [name, sum] : Rates::kSums) point.sums.*sum = one.value(name, point.sums.*sum);
     point.tokens = one.at("tokens");
     point.loss_sum = known("loss_sum").value_or(0.0);
     point.losses = one.at("losses");
@@ -93,8 +95,7 @@ RunView::Point RunView::measure(const RunState& run, Seconds at) {
   Point point;
   point.at = at;
   point.recent = rates_.add(run);
-  point.rounds = resumed_.rounds + rates_.rounds();
-  point.incomplete_rounds = resumed_.incomplete_rounds + rates_.incomplete_rounds();
+  for (const auto& [name, sum] : Rates::kSums) point.sums.*sum = resumed_.sums.*sum + rates_.sums().*sum;
   point.tokens = run.tokens;
   if (run.step_s > 0.0) point.effective_sync_every = run.effective_sync_every;
   double sum = 0.0, count = 0.0;
@@ -185,9 +186,8 @@ std::string RunView::json_text(const RunState& run) const {
                        {"effective_sync_every", or_null(point.effective_sync_every)},
                        {"tokens", point.tokens},
                        {"loss_sum", point.loss_sum},
-                       {"losses", point.losses},
-                       {"rounds", point.rounds},
-                       {"incomplete_rounds", point.incomplete_rounds}});
+                       {"losses", point.losses}});
+    for (const auto& [name, sum] : Rates::kSums) history.back()[name] = point.sums.*sum;
   }
   json learners = json::array();
   for (const Track* track : shown_learners()) {

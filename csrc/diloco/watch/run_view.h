@@ -36,7 +36,8 @@ class RunView {
     Seconds at = 0.0;  // since the first sample
     Rates::Recent recent;
     std::optional<double> loss, loss_min, loss_max, effective_sync_every;
-    std::uint64_t rounds = 0, incomplete_rounds = 0, tokens = 0;
+    ShardCounters sums;  // those of Rates, since the first sample
+    std::uint64_t tokens = 0;
     double loss_sum = 0.0, losses = 0.0;  // of all samples since the point before
 
     void absorb(const Point& earlier) { loss_sum += earlier.loss_sum, losses += earlier.losses; }

@@ -137,8 +137,10 @@ struct LearnerState {
   std::vector<std::uint64_t> outer_steps;    // These are of the weights that it has adopted, by fragment.
   bool stalled = false;                      // Its next step is overdue.
   bool lags = false;                         // Its link is so slow that rounds do not wait for it.
+  // These are its TimeSpent, which only shard 0 knows.
+  Seconds downloading_s = 0.0, evaluating_s = 0.0;
   DILOCO_RECORD(LearnerState, incarnation, step, connected, delivered, merged, silent_s, id, host, clock, tokens, step_s, upload_s,
-                download_s, outer_steps, stalled, lags);
+                download_s, outer_steps, stalled, lags, downloading_s, evaluating_s);
 };
 
 // What a learner id has trained in all launches. The counted work is merged or under way.

@@ -135,6 +135,13 @@ struct Step {
   std::vector<Adopted> adopted;
 };
 
+// What an incarnation has done in place of training, while it was connected.
+struct TimeSpent {
+  Seconds downloading_s = 0.0;  // It has waited for weights, or for a donor's state.
+  Seconds evaluating_s = 0.0;   // Its script has used the global weights.
+  bool operator==(const TimeSpent&) const = default;
+};
+
 struct Heartbeat {
   bool probe = false;  // "answer at once"
   // Learner -> syncer only: totals so far, summed over fragments.
@@ -150,6 +157,7 @@ struct Heartbeat {
   double peak_stride = 0.0;                        // at the top of its schedule; 0 = not known
   bool scalable = false;                           // it can apply an InnerScale to that optimizer
   double rate_scale = 1.0;                         // the InnerScale::rate of its last step; lr and the strides do not contain it
+  TimeSpent spent = {};                            // Only shard 0 gets it, and only when it has changed.
   // Syncer -> learner only, each when it has changed.
   std::optional<InnerScale> inner_scale = {};  // of shard 0
   std::optional<std::string> rule_state = {};  // at most kMaxRuleStateBytes of text, which the learner gives back in HELLO

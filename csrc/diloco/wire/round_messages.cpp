@@ -155,6 +155,8 @@ constexpr auto kHeartbeatFields = [](auto& io, auto& m) {
   io.field_if(!m.siblings.empty(), "siblings", m.siblings);
   io.field_if(!m.script.empty(), "script", m.script, form(read_script));
   io.field_if(m.batches != 0, "batches", m.batches);
+  io.field_if(m.spent.downloading_s != 0.0, "downloading_s", m.spent.downloading_s);
+  io.field_if(m.spent.evaluating_s != 0.0, "evaluating_s", m.spent.evaluating_s);
   // A body may hold only finite numbers, so any other loss travels as a flag.
   const auto read_flag = [&m](const Map& map, const char* key) {
     return map.boolean(key) ? std::numeric_limits<double>::quiet_NaN() : m.loss;

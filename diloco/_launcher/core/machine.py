@@ -5,11 +5,13 @@ from __future__ import annotations
 import signal
 
 from diloco._base.patience import WHILE_PROGRESSING_S
+from diloco._launcher.core.accounts import Accounts
 from diloco._launcher.core.conclusion import Conclusion
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import Action, Observation, Outcome, Say
 from diloco._launcher.core.export import FolderExport
 from diloco._launcher.core.first_site import FirstSite
+from diloco._launcher.core.idle_sites import IdleSites
 from diloco._launcher.core.joined_site import JoinedSite
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.options import LaunchOptions
@@ -28,6 +30,8 @@ class Machine:
         self.learners = Learners(self._context)
         self._site = (JoinedSite if options.join else FirstSite)(self._context, self.learners)
         self._folder = FolderExport(self._context)
+        self.accounts = Accounts(self._context)
+        self.idle_sites = IdleSites(self._context, self.accounts)
         self._used_signals = 1  # The first signal stops the launch, and the second kills its learners if any still run.
         self._interrupted = False
 
@@ -51,6 +55,9 @@ class Machine:
             seen = seen._replace(stop_asked=False)
         self._context.observe(seen, now)
         self._folder.observe()
+        self.accounts.observe(trains=self.phase in (Phase.STARTING, Phase.TRAINING, Phase.DRAINING, Phase.FINALISING))
+        if self.phase is Phase.TRAINING:
+            self.idle_sites.advance()
         if self.phase is not Phase.EXPORTING:
             self._supervise(seen)
         elif self._folder.finish():

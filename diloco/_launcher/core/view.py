@@ -7,7 +7,16 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from diloco._base.run_state import RunState
-from diloco._C_light import Confirmation, HostReport, LearnerState, LeaseState, ShardPlacement, ShardState, SiteStage
+from diloco._C_light import (
+    Confirmation,
+    HostReport,
+    LearnerState,
+    LearnerTotals,
+    LeaseState,
+    ShardPlacement,
+    ShardState,
+    SiteStage,
+)
 
 Steps = Mapping[int, int]  # the number of outer steps, by fragment
 ACTIVE, LEFT, STORING = map(Confirmation, (SiteStage.ACTIVE, SiteStage.LEFT, SiteStage.STORING))
@@ -47,6 +56,7 @@ class View(NamedTuple):
     versions: Mapping[int, tuple[int, int]] = {}  # (0, 0) until a learner has joined this process of the shard
     silent: frozenset[int] = frozenset()  # the shards that have not answered
     trained: frozenset[str] = frozenset()  # the learners that have made a step in any launch
+    totals: Mapping[str, LearnerTotals] = {}
     rounds_merged: int = 0
     in_flight: bool = False  # whether delivered work waits for its merge
     rounds_open: bool = False
@@ -155,6 +165,7 @@ def view_of(run: RunState) -> View:
         versions=run.versions,
         silent=frozenset(index for index, answer in enumerate(run.answers) if not answer.state),
         trained=frozenset(one.id for shard in shards for one in shard.totals if one.tokens),
+        totals=run.totals,
         rounds_merged=sum(shard.rounds_merged for shard in shards),
         in_flight=any(shard.in_flight for shard in shards),
         rounds_open=any(shard.rounds_open for shard in shards),

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from diloco._base.display.command import CommandError
 from diloco._base.display.metrics import nearest_text
-from diloco._base.display.status import Display, progress_of
+from diloco._base.display.status import Display, progress_of, unit_of
 from diloco._base.errors import coded, without_api_advice
 from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement
@@ -22,7 +22,7 @@ from diloco._launcher.hosting import lost_shard
 from diloco._launcher.hosting.host_shell import HostShell
 from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell import summary, texts
+from diloco._launcher.shell import gain, summary, texts
 from diloco._launcher.shell.child import Child, module_child
 from diloco._launcher.shell.display import rows_of
 from diloco._launcher.shell.islands import Islands
@@ -380,6 +380,7 @@ class _Shell:
             how_to_load=how_to_load,
             working_directory=self._working_directory,
             cut_short=end.lost_state,
+            gain=gain.record(gained) if (gained := self._machine.accounts.gain()) else None,
         )
         if end.complete:
             self._islands.forget()
@@ -403,10 +404,14 @@ class _Shell:
         else:
             found = summary.of_joined_site(options, status, rows, seconds, end)
         attention = [*found.attention, *self._notices.summary()]
-        lines = [f"{title} {found.work}".strip(), summary.last_metrics(status), *attention]
+        gains, picture, warned = [], "", self._machine.idle_sites.warned
+        if gained := self._machine.accounts.gain():
+            gains = [*gain.sentences(gained, unit_of(status), warned, in_lockstep=self._view.lockstep)]
+            picture = gain.picture(gained, gains)
+        lines = [f"{title} {found.work}".strip(), *gains, summary.last_metrics(status), *attention]
         failures = [failure.text for failure in end.failures]
-        opening = [*failures, found.work, *attention, summary.shares_of_sites(status), *found.details, *models]
-        if self._syncer and (report := results.open_report(options.directory, title, opening)):
+        opening = [*failures, found.work, *attention, *found.details, *models]
+        if self._syncer and (report := results.open_report(options.directory, title, picture, opening)):
             return [*lines, f"{Path(options.out, report.name)} shows how the run went."]
         return [*lines, *found.details]
 

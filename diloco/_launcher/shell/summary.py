@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -13,7 +12,6 @@ from diloco._base.errors import coded, counted
 from diloco._base.shard_status import Status, written_off
 from diloco._launcher.core.events import Exit
 from diloco._launcher.core.process import ProcessState
-from diloco._launcher.core.view import site_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.event_logs import EventLog
 
@@ -118,16 +116,6 @@ def of_joined_site(
         which = "The final weights are" if end.is_over else "The run is not over. Its present weights are"
         summary.attention.append(f"{which} in {options.model} ({units.size(options.model.stat().st_size)}).")
     return summary
-
-
-def shares_of_sites(status: Status) -> str:
-    by_site: Counter[str] = Counter()
-    for learner, tokens in status["counted_tokens"].items():
-        by_site[site_of(learner) or "the first site"] += tokens
-    if len(+by_site) < 2:
-        return "One site did all the work."
-    shares = (f"{site} {tokens / by_site.total():.0%}" for site, tokens in by_site.most_common())
-    return f"The sites' shares of the work are: {', '.join(shares)}."
 
 
 def last_metrics(status: Status) -> str:

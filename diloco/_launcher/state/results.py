@@ -60,13 +60,13 @@ def _of_scripts(run: RunDirectory, learner: str = "*", *, also_earlier: bool = F
     return []
 
 
-def open_report(run: RunDirectory, title: str, lines: list[str]) -> Path | None:
-    """Puts this text at the top of the syncer's report, in place of what the syncer last waited for.
+def open_report(run: RunDirectory, title: str, picture: str, lines: list[str]) -> Path | None:
+    """Puts this text and the `picture`, which is HTML, at the top of the syncer's report.
 
-    Returns the report, or None if it cannot be written.
+    They replace what the syncer last waited for. Returns the report, or None if it cannot be written.
     """
     rows = "".join(f"<div>{html.escape(line)}</div>" for line in lines if line)
-    opening = f'<section id="ending"><h1>{html.escape(title)}</h1>{rows}</section><p id="limit" hidden>'
+    opening = f'<section id="ending"><h1>{html.escape(title)}</h1>{picture}{rows}</section><p id="limit" hidden>'
     with suppress(OSError, UnicodeError):
         report = run.path / "report.html"
         replace_text(report, _OPENING.sub(lambda _: opening, report.read_text("utf-8"), count=1))

@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from typing import Any
+
+
+class Activity(enum.IntEnum):
+    """What a learner does in place of training. The syncer hears the seconds of each, as `core/learner_core.h` says."""
+
+    OTHER = 0
+    DOWNLOADING = 1
+    EVALUATING = 2
 
 
 def lost_share(stats: Mapping[str, Any]) -> float:

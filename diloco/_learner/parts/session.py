@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from diloco._base import run_state
 from diloco._base.errors import log_warning, logger
 from diloco._base.light import light
 from diloco._base.run_state import RunState
+from diloco._learner.parts.goodput import Activity
 from diloco._learner.parts.progress import Progress
 from diloco._learner.parts.ranks import Ranks
 from diloco._learner.parts.readers import Readers
@@ -32,6 +35,7 @@ class Session:
         self.described: dict[str, str] = {}
         self.closed = False
         self.pid = os.getpid()
+        self._activity = Activity.OTHER
 
     def open(self, native: _C.Learner) -> None:
         """Takes the native learner, which all other methods need."""
@@ -44,6 +48,21 @@ class Session:
     def run_state(self, timeout_s: float = ANSWER_S, *, in_detail: bool = False) -> RunState:
         """Asks all shards for their typed state. Raises ConnectionError if one does not answer."""
         return run_state.ask(self.syncer, timeout_s, self.keys, need_all=True, in_detail=in_detail)
+
+    @contextmanager
+    def doing(self, activity: Activity) -> Iterator[None]:
+        """Counts the time of the block for this activity, in the launcher's account of the site's time."""
+        before = self._activity
+        self._begin(activity)
+        try:
+            yield
+        finally:
+            self._begin(before)
+
+    def _begin(self, activity: Activity) -> None:
+        self._activity = activity
+        if self.syncer and not self.closed and os.getpid() == self.pid:
+            self.native.begin_activity(activity)
 
     def has_global_weights(self) -> bool:
         """Returns whether the learner is connected and has adopted every fragment. Call it on rank 0."""

@@ -20,6 +20,7 @@ from diloco._base.config import launched
 from diloco._base.errors import logger, name_list
 from diloco._base.run_state import RunState
 from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.goodput import Activity
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.parts.transfers import FirstWeights
@@ -91,10 +92,11 @@ def wait_for_weights(learner: LearnerContext, patience_s: float) -> None:
 
     if not session.ranks.of_leader(waits):
         return
-    while session.ranks.of_leader(waits):
-        time.sleep(pause_s := min(1.1 * pause_s, _LONGEST_POLL_S))
-        learner.join(0.0)
-        session.write_log()
+    with session.doing(Activity.DOWNLOADING):
+        while session.ranks.of_leader(waits):
+            time.sleep(pause_s := min(1.1 * pause_s, _LONGEST_POLL_S))
+            learner.join(0.0)
+            session.write_log()
     if session.ranks.of_leader(session.ever_adopted):
         learner.replica.anchors.fill_uninitialised()
     elif session.ranks.rank == 0 and session.native.stats()["adoptions"]:

@@ -13,6 +13,7 @@ from diloco._base.run_state import RunState
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._checkpoint.snapshot import read_index, verify
 from diloco._learner.parts.context import LearnerContext
+from diloco._learner.parts.goodput import Activity
 from diloco._learner.parts.session import ANSWER_S, Session
 from diloco._learner.parts.trained import counted_steps
 from diloco._learner.recovery import candidates
@@ -146,7 +147,8 @@ def _load(
         if isinstance(plan.schedule, StoredLearner):
             loader.load_schedule(plan.schedule, schedule)
         elif plan.schedule is Live.DONORS:
-            donated = load_from_donors(session, state, patience_s, adopt, need_of(plan, situation))
+            with session.doing(Activity.DOWNLOADING):
+                donated = load_from_donors(session, state, patience_s, adopt, need_of(plan, situation))
             trim_heap()
             adopt()
             if donated.step is None:

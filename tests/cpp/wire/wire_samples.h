@@ -165,6 +165,7 @@ inline Heartbeat any_heartbeat(Random& random) {
   m.script = {{"optimizer", any_text(random, 20)}};
   m.scalable = m.stopped_early = m.orthogonal;
   m.rate_scale = 1.0 + m.lr;
+  m.spent = {m.lr, 2 * m.lr};
   if (m.probe) m.inner_scale = InnerScale{m.rate_scale, 3.0, 0.125};
   if (m.batches % 2 == 0) m.rule_state = m.script.begin()->second;
   return m;

@@ -79,6 +79,31 @@ def test_an_evaluator_reports_at_the_tokens_of_the_weights_that_it_took(syncer) 
     until(lambda: running.status()["figures"]["score"] == {"tokens": 20, "value": 2, "recent": [[20, 2], [10, 1]]})
 
 
+@pytest.mark.parametrize("earlier", [0, 20])
+def test_an_evaluation_has_one_result_however_many_learners_make_it(syncer, tmp_path, earlier) -> None:
+    running = recording(syncer, tmp_path, **QUICK)
+    url, before = url_of(running), [[tokens, 9.0] for tokens in range(earlier)]
+    with joined(running.endpoint) as a, joined(running.endpoint, "b") as b, joined(running.endpoint, "c") as c:
+        for one in (a, b, c):
+            one.step(1000)
+        until(lambda: running.status()["run_tokens"] == 3000)
+
+        def shows(learner, tokens, value, curve):
+            light.send_figures(running.endpoint, int(learner.incarnation, 16), [("loss", tokens, value)], 60, ("", ""))
+            assert running.status()["figures"]["loss"]["recent"] == (before + curve)[-16:]
+            until(lambda: view_at(url)["curves"]["figures"].get("loss") == before + curve)
+
+        for start in range(0, earlier, 10):
+            figures = [("loss", *point) for point in before[start : start + 10]]
+            light.send_figures(running.endpoint, int(a.incarnation, 16), figures, 60, ("", ""))
+            until(lambda: view_at(url)["curves"]["figures"].get("loss") == before[: start + 10])  # noqa: B023
+        shows(a, 100, 3.0, [[100, 3.0]])
+        shows(b, 110, 2.9, [[110, 2.9]])
+        shows(c, 105, 2.95, [[110, 2.9]])
+        shows(b, 200, 2.0, [[110, 2.9], [200, 2.0]])
+        shows(a, 210, math.nan, [[110, 2.9], [200, 2.0], [210, None]])
+
+
 def test_what_cannot_be_shown_is_said_once_and_stops_nothing(syncer, caplog) -> None:
     running = syncer(**QUICK)
     with joined(running.endpoint) as one, joined(running.endpoint, "b") as other:

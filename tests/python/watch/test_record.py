@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,7 @@ def test_the_history_survives_the_syncer_and_ends_as_a_report(syncer, learner, c
     second = recording(syncer, tmp_path)
     after = view_at(url_of(second))["history"]
     assert after[: len(before)] == before and after[-1]["rounds"] >= before[-1]["rounds"] > 0
+    assert all(after[-1][key] >= before[-1][key] > 0 for key in ("bytes_in", "bytes_out", "expected", "contributions"))
     assert second.stop() == 0
 
     browser = Browser(installed("chromium-headless-shell"), tmp_path / "profile")
@@ -54,7 +56,31 @@ def test_the_history_survives_the_syncer_and_ends_as_a_report(syncer, learner, c
 def test_a_stored_history_continues(syncer, tmp_path):
     sample = Path(shutil.copy(SAMPLE, tmp_path))
     points = json.loads(sample.read_text())["history"]
-    assert view_at(url_of(recording(syncer, tmp_path)))["history"][: len(points)] == points
+    continued = view_at(url_of(recording(syncer, tmp_path)))["history"][: len(points)]
+    assert [{key: one[key] for key in points[0]} for one in continued] == points
+    traffic = sum((now["bytes_in_per_s"] or 0) * (now["at_s"] - then["at_s"]) for then, now in pairwise(points))
+    assert continued[-1]["bytes_in"] == pytest.approx(traffic, abs=len(points)) and traffic > 10 * len(points)
+
+
+def test_a_report_gives_its_rates_over_the_whole_run(syncer, cleanup, tmp_path):
+    """The run idles for 90 s, has ten good seconds, and then waits for a site."""
+    view = json.loads(SAMPLE.read_text())
+    idle = view["history"][-1] | {"tokens": 0, "bytes_in": 0, "bytes_out": 0, "expected": 0, "contributions": 0}
+    good = idle | {"tokens": 10**6, "bytes_in": 10**6, "bytes_out": 2 * 10**6, "expected": 10, "contributions": 7}
+    good |= {"tokens_per_s": 10**5, "bytes_in_per_s": 10**5, "completeness": 1, "effective_sync_every": 10}
+    history = [idle | {"at_s": 0}, idle | {"at_s": 90, "effective_sync_every": 110}, good | {"at_s": 100}]
+    history.append(good | {"at_s": 200, "effective_sync_every": None})
+    assert recording(syncer, tmp_path).stop() == 0
+    record = re.compile(r'(?<=id="record">).*?(?=</script>)')
+    page = record.sub(
+        lambda _: json.dumps(json.loads(_[0]) | {"history": history}), (tmp_path / "report.html").read_text()
+    )
+    (tmp_path / "report.html").write_text(page)
+    browser = Browser(installed("chromium-headless-shell"), tmp_path / "profile")
+    cleanup.callback(browser.close)
+    browser.open((tmp_path / "report.html").as_uri())
+    figures = until(lambda: browser.texts("#charts strong"), lambda: str(browser.complaints()))
+    assert figures[-4:] == ["10,000", "70%", "80 kbit/s in", "100 steps"]
 
 
 @pytest.mark.parametrize("start", [[], [90, 40]], ids=["gentle", "steep"])

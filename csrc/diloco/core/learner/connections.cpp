@@ -107,6 +107,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   say_versions(link, *welcome);
   link.lanes = static_cast<std::uint16_t>(settings().lanes);
   link.lanes_up = 0;
+  link.told_spent = {};
   link.let_go = false;
   link.settled.reset();
   link.bulk.open(settings());
@@ -383,6 +384,7 @@ Heartbeat Connections::heartbeat_for(const ShardLink& link) const {
   beat.loss = counters().loss;
   beat.batches = counters().batches;
   if (link.script_told_in != link.session) beat.script = counters().script;
+  if (link.shard == 0 && link.told_spent != counters().spent) beat.spent = counters().spent;
   beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;
   beat.stopped_early = counters().stops_early;
@@ -406,6 +408,7 @@ void Connections::beat(ShardLink& link) {
   if (Heartbeat next = heartbeat_for(link); !steps_suffice(link, next)) {
     links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(next));
     if (!next.script.empty()) link.script_told_in = link.session;
+    link.told_spent = counters().spent;
     link.last_beat = std::move(next);
     link.beat_at = now();
   }

@@ -25,6 +25,8 @@ class LearnerContext {
     OptimizerReported optimizer;
     std::optional<double> loss;
     std::uint64_t batches = 0;
+    Activity activity = Activity::kOther;
+    TimeSpent spent;
     std::map<std::string, std::string> script;
     RunProgress others;                        // as the syncer has told
     std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of

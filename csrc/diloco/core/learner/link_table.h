@@ -33,6 +33,7 @@ struct ShardLink {
   SessionId session = 0;        // 0: not WELCOMEd since the last loss
   std::uint32_t fragments = 0;  // of the last WELCOME's plan; a syncer without state may have fewer than are known here
   SessionId script_told_in = 0;
+  TimeSpent told_spent;  // in this session
   std::uint64_t lane_token = 0;
   std::uint16_t lanes = 1;  // of the last WELCOME
   std::uint16_t lanes_up = 0;

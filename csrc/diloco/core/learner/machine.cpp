@@ -8,6 +8,7 @@
 namespace diloco::learner_core {
 
 std::vector<LearnerAction> LearnerMachine::handle(const LearnerEvent& event, TimePoint time) {
+  count_time(time - now());
   context().set_time(time);
   if (!started_) {
     started_ = true;
@@ -32,6 +33,7 @@ std::vector<LearnerAction> LearnerMachine::handle(const LearnerEvent& event, Tim
         if constexpr (std::is_same_v<E, CloseEvent>) leaving_.on_close(e);
         if constexpr (std::is_same_v<E, MovedToDevice>) context().begin_preparing();
         if constexpr (std::is_same_v<E, LossReported>) context().counters().loss = e.loss;
+        if constexpr (std::is_same_v<E, ActivityBegun>) context().counters().activity = e.activity;
         if constexpr (std::is_same_v<E, BatchesReported>) connections_.on_batches(e.digest);
         if constexpr (std::is_same_v<E, ScriptReported>) connections_.on_script(e);
         if constexpr (std::is_same_v<E, OptimizerReported>) connections_.on_optimizer(e);
@@ -40,6 +42,17 @@ std::vector<LearnerAction> LearnerMachine::handle(const LearnerEvent& event, Tim
       event);
   on_time();
   return context().take_actions();
+}
+
+// A learner that holds is waiting for new weights.
+void LearnerMachine::count_time(Seconds passed) {
+  if (passed <= 0.0 || !links_.begin()->up()) return;
+  LearnerContext::Counters& counters = context().counters();
+  if (counters.activity == Activity::kEvaluating) {
+    counters.spent.evaluating_s += passed;
+  } else if (counters.activity == Activity::kDownloading || boundaries_.holding()) {
+    counters.spent.downloading_s += passed;
+  }
 }
 
 TimePoint LearnerMachine::next_deadline() const {

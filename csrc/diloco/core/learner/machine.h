@@ -24,6 +24,7 @@ class LearnerMachine : public LearnerComponent {
   void on_frame(const ChannelFrame& frame);
   void on_message(ShardLink& link, const ChannelFrame& frame);
   void on_time();
+  void count_time(Seconds passed);
   const char* state() const;
 
   // Each component is given only those that are declared before it.

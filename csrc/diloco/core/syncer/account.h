@@ -66,6 +66,7 @@ struct Account : Life {
   bool scalable = false;                             // likewise
   double rate_scale = 1.0;                           // likewise; the strides do not contain it
   std::map<std::string, std::string> script;         // as in the last heartbeat that had it
+  TimeSpent spent;                                   // likewise
   std::vector<Version> adopted;                      // last known
   unsigned unheard = 0;                              // its sessions that timed out without any message after the WELCOME
   bool finished = false;                             // has said FINISH: no more steps come

@@ -23,20 +23,37 @@ CtlReply Figures::answer(const FrameEvent& frame) {
   }
   std::set<std::string> left_out;
   for (const Figure& figure : report->figures) {
-    if (!take(figure)) left_out.insert(figure.name);
+    if (!take(figure, frame.header.incarnation)) left_out.insert(figure.name);
   }
   if (left_out.empty()) return {true, ""};
   return {true, fmt::format("expected at most {} names in a run, got also {}; report fewer", kMostFigureNames,
                             name_list(std::vector(left_out.begin(), left_out.end())))};
 }
 
-bool Figures::take(const Figure& figure) {
+// A process that only evaluates has a result of its own each time.
+std::set<Incarnation> Figures::training_beside(Incarnation reporter) const {
+  std::set<Incarnation> others;
+  if (ledger_.life_of(reporter)->steps == 0) return others;
+  for (const auto& [incarnation, account] : ledger_.accounts()) {
+    if (incarnation != reporter && account.steps > 0) others.insert(incarnation);
+  }
+  return others;
+}
+
+// All learners run the same script, and so each reports every evaluation. Of their values, that of the latest weights is kept.
+bool Figures::take(const Figure& figure, Incarnation reporter) {
   if (!by_name_.contains(figure.name) && by_name_.size() == kMostFigureNames) {
     const auto unused = std::ranges::find_if(by_name_, [](const auto& one) { return one.second.recent.empty(); });
     if (unused == by_name_.end()) return false;
     by_name_.erase(unused);
   }
-  auto& [newest, recent] = by_name_[figure.name];
+  auto& [newest, recent, awaited] = by_name_[figure.name];
+  if (awaited.erase(reporter) == 0) {
+    awaited = training_beside(reporter);
+  } else if (figure.value && recent.back().value) {
+    if (figure.tokens < recent.back().tokens) return true;
+    recent.pop_back();
+  }
   if (recent.empty() || figure.tokens >= newest.tokens) newest = figure;
   std::erase_if(recent, [&](const Figure& one) { return one.tokens == figure.tokens; });
   if (recent.size() == kRecentFigures) recent.erase(recent.begin());

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <map>
+#include <set>
 #include <string>
 
 #include "diloco/core/syncer/component.h"
@@ -25,10 +26,12 @@ class Figures : Component {
   struct Series {
     Figure newest;
     std::vector<Figure> recent;  // It is in the order of arrival, and empty if `newest` is only recalled.
+    std::set<Incarnation> awaited = {};  // These have not reported the evaluation that the last of `recent` stands for.
   };
 
   CtlReply answer(const FrameEvent& frame);
-  bool take(const Figure& figure);
+  bool take(const Figure& figure, Incarnation reporter);
+  std::set<Incarnation> training_beside(Incarnation reporter) const;
 
   std::map<std::string, Series> by_name_;
 };

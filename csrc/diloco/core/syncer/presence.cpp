@@ -48,6 +48,7 @@ bool Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->momentum = heartbeat.momentum;
   session.account->scalable = heartbeat.scalable;
   session.account->rate_scale = heartbeat.rate_scale;
+  if (heartbeat.spent != TimeSpent{}) session.account->spent = heartbeat.spent;
   if (!heartbeat.script.empty()) {
     session.account->script = heartbeat.script;
     if (refuses_constants(session)) return false;

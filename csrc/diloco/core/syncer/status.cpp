@@ -185,7 +185,9 @@ control::LearnerState Status::learner_state(const Account& account, const Sessio
           .download_s = traffic.down_s(cost),
           .outer_steps = std::move(outer_steps),
           .stalled = session && sessions_.stalled(*session),
-          .lags = session && pacer_.lags(*session)};
+          .lags = session && pacer_.lags(*session),
+          .downloading_s = account.spent.downloading_s,
+          .evaluating_s = account.spent.evaluating_s};
 }
 
 std::uint64_t Status::tokens_in_flight() const {

@@ -72,19 +72,37 @@ function lossNote(view, now) {
 // A young run syncs more often than its fitted interval says.
 const fittedText = (name, values) => `${name === "sync_every" ? "at most " : ""}${values.join(" or ")}`;
 
+// A report gives each rate over the whole run. The last sample may be of a moment in which all went well, or nothing did.
+function overWholeRun(history) {
+  const { rounds, tokens } = history.at(-1); // The syncer may have stayed for long after the last merge.
+  const [first, last] = [history[0], history.find((point) => point.rounds === rounds && point.tokens === tokens)];
+  const ratio = (amount, per) => (per > 0 ? Math.max(0, amount) / per : null);
+  const timed = history.slice(1).map((point, index) => [point.effective_sync_every, point.at_s - history[index].at_s]).filter(([steps]) => steps);
+  const sum = (of) => timed.reduce((total, one) => total + of(one), 0);
+  return {
+    loss: history.findLast((point) => point.loss !== null)?.loss ?? null,
+    tokens_per_s: ratio(last.tokens - first.tokens, last.at_s),
+    bytes_in_per_s: ratio(last.bytes_in, last.at_s),
+    bytes_out_per_s: ratio(last.bytes_out, last.at_s),
+    completeness: ratio(last.contributions, last.expected),
+    effective_sync_every: ratio(sum(([steps, seconds]) => steps * seconds), sum(([, seconds]) => seconds)),
+  };
+}
+
 function charts(view, now) {
+  const span = isRecord() ? ", over the whole run" : "";
   const loss = { title: "Loss", value: precise(now.loss), note: lossNote(view, now),
     lines: { loss_min: "faint", loss_max: "faint", loss: "" }, format: precise, including: [], skipsRepeats: true };
   return [
     ...(isRecord() && lossPoints(view.history).length >= 2 ? [] : [loss]),
-    { title: "Tokens per second", value: count(now.tokens_per_s), note: "of all learners",
+    { title: "Tokens per second", value: count(now.tokens_per_s), note: `of all learners${span}`,
       lines: { tokens_per_s: "" }, format: count, including: [0] },
-    { title: "Completeness of rounds", value: percent(now.completeness), note: "of the expected contributions were in their round",
+    { title: "Completeness of rounds", value: percent(now.completeness), note: `of the expected contributions were in their round${span}`,
       lines: { completeness: "" }, format: percent, including: [0, 1] },
-    { title: "Link use of the syncer", value: `${bitRate(now.bytes_in_per_s)} in`, note: `${bitRate(now.bytes_out_per_s)} out (amber)`,
+    { title: "Link use of the syncer", value: `${bitRate(now.bytes_in_per_s)} in`, note: `${bitRate(now.bytes_out_per_s)} out (amber)${span}`,
       lines: { bytes_out_per_s: "second", bytes_in_per_s: "" }, format: bitRate, including: [0] },
     { title: "Effective sync interval", value: `${count(now.effective_sync_every)} steps`,
-      note: `${view.sync_interval_s ? `${duration(view.sync_interval_s)}; ` : ""}sync_every is ${view.fitted?.sync_every ? fittedText("sync_every", view.fitted.sync_every) : view.sync_every}`,
+      note: `${isRecord() ? "on average; " : view.sync_interval_s ? `${duration(view.sync_interval_s)}; ` : ""}sync_every is ${view.fitted?.sync_every ? fittedText("sync_every", view.fitted.sync_every) : view.sync_every}`,
       lines: { effective_sync_every: "" }, format: count, including: [0, 2 * view.sync_every] },
   ].map((one) => chart(view.history, one));
 }
@@ -264,7 +282,7 @@ function draw(view) {
   for (const id of ["data", "differences"]) show(id, (view[id] ?? []).map((sentence) => html("div", {}, sentence)));
   byId("tokens").textContent = progressText(view);
   Object.assign(byId("bar"), { hidden: !hasEnd(view), value: shareDone(view) });
-  byId("charts").replaceChildren(...charts(view, (isRecord() && view.history.findLast((point) => point.loss !== null)) || now));
+  byId("charts").replaceChildren(...charts(view, isRecord() ? overWholeRun(view.history) : now));
   byId("learners").replaceChildren(...learnerRows(view.learners, now));
   show("figures", figurePlots(view));
   show("curve", lossCurve(view));
