@@ -219,6 +219,7 @@ class Learner:
         It is plotted at the tokens that the run had at this learner's last step, or when it joined or finished. The
         call reads a tensor at once, but does not wait for the network. It also works after `close()`, and then waits
         up to 10 s for the syncer. An island reports what its rank 0 is given, and on other ranks the call does nothing.
+        If all learners report an evaluation, the run keeps the value of the latest weights.
 
         A run shows at most 32 printable names of up to 64 bytes. Others are left out with a warning. NaN and Inf cause
         a warning too, and are shown as not finite.

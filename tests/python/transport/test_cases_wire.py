@@ -307,13 +307,13 @@ def test_hello_that_cannot_be_read(cluster: Cluster, body: bytes, words: str) ->
     assert cluster.syncer.memory_bytes() < before + 16 * MIB
 
 
-@pytest.mark.parametrize("protocol", [11, 13, 65535], ids=["older", "newer", "newest"])
+@pytest.mark.parametrize("protocol", [12, 14, 65535], ids=["older", "newer", "newest"])
 def test_another_protocol_is_refused_naming_both(cluster: Cluster, protocol: int) -> None:
     with cluster.peer() as peer:
         peer.send("hello", b"whatever that version says", incarnation=5, protocol=protocol)
         refused = refusal(peer.rest())
     assert refused["code"] == "protocol"
-    assert f"this syncer speaks protocol 12, the learner speaks {protocol}" in refused["text"]
+    assert f"this syncer speaks protocol 13, the learner speaks {protocol}" in refused["text"]
     assert "install the same diloco version on both sides" in refused["text"]
     cluster.syncer.wait_line("[refused-protocol]")
 

@@ -25,7 +25,7 @@ class Figures : Component {
  private:
   struct Series {
     Figure newest;
-    std::vector<Figure> recent;  // It is in the order of arrival, and empty if `newest` is only recalled.
+    std::vector<Figure> recent;          // It is in the order of arrival, and empty if `newest` is only recalled.
     std::set<Incarnation> awaited = {};  // These have not reported the evaluation that the last of `recent` stands for.
   };
 
