@@ -166,7 +166,7 @@ TEST(WireHeader, OtherVersionsOtherMessagesAreRefusedNamingBoth) {
   h.protocol = 8;
   const std::string why = refusal(encode_header(h));
   EXPECT_NE(why.find("version 8"), std::string::npos) << why;
-  EXPECT_NE(why.find("expected 12"), std::string::npos) << why;
+  EXPECT_NE(why.find("expected 13"), std::string::npos) << why;
 }
 
 TEST(WireHeader, LimitsExistForEveryTypeAndOnlyChunksFollowChunkBytes) {
