@@ -55,6 +55,7 @@ TEST(WireRefusal, EveryMissingKeyIsNamed) {
       if (name == "HELLO.ranks" || name == "PULL.step" || name == "PULL.base" || name == "BEGIN.step" || key == "script") continue;
       if (key == "coarseness" || name == "HEARTBEAT.orthogonal" || name == "HEARTBEAT.stride" || name == "HEARTBEAT.batches") continue;
       if (key == "inner_scale" || key == "rule_state" || key == "scalable" || key == "rate_scale" || key == "stopped_early") continue;
+      if (key == "downloading_s" || key == "evaluating_s") continue;
       json without = whole;
       without.erase(key);
       std::string why;
