@@ -2,9 +2,9 @@
 
     python -m benchmarks.python.forecast [--write] [SET-UP ...]
 
-Each site is a network namespace behind a link to a router. It needs root and an idle machine, and takes two or three
-minutes for each set-up. --write records the results for tests/python/tools/test_forecast.py, and rewrites the table of
-docs/reference/forecast.md. The exit status is 1 if a forecast misses its bounds.
+Each site is a network namespace behind a link to a router. It needs root and an idle machine, and takes three to seven
+minutes for each set-up. --write records the launches for tests/python/tools/test_forecast.py, and rewrites the table of
+docs/reference/forecast.md from all recorded ones. The exit status is 1 if a forecast misses its bounds.
 """
 
 import argparse
@@ -24,6 +24,11 @@ from benchmarks.pages import filled
 from diloco._lab.testing import Host, Process, connect
 from diloco._lab.testing.link import Shape
 from diloco._launcher.node.processes import parents
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.planning.description import Described
+from diloco._launcher.planning.plans import Rental
+from diloco._launcher.planning.table import Column
+from diloco._tools.forecast.workload import MergeCost, Workload
 
 HERE = Path(__file__).resolve().parent
 RECORD, PAGE = HERE / "forecast.json", HERE.parents[1] / "docs/reference/forecast.md"
@@ -66,6 +71,14 @@ def forecast_of(set_up: SetUp, folder: Path) -> dict[str, Any]:
     command = [sys.executable, "-m", "diloco", "doctor", "--json", "-", "--gpus", "0", *words, *program_of(set_up)]
     forecast = json.loads(subprocess.run(command, cwd=folder, check=True, stdout=subprocess.PIPE).stdout)["forecast"]
     return figures_of(forecast["columns"][-1]) | {"workload": forecast["workload"]}
+
+
+def forecast_again(name: str, workload: dict[str, Any]) -> dict[str, Any]:
+    """Returns today's forecast from what the doctor measured before a recorded launch, on two cores."""
+    work, set_up = Workload(**workload | {"merge": MergeCost(*workload["merge"])}), SET_UPS[name]
+    sites = [Described(1e6 / 8 * up, 1e6 / 8 * down, 0.0, late_s=late_s, cores=2) for up, down, late_s in set_up.sites]
+    rental = Rental(work, LaunchOptions([], "", 1, 1, 1, 0, 0, 60.0), sites, is_hosted=set_up.is_hosted)
+    return figures_of(Column(rental, None).values())
 
 
 def figures_of(column: dict[str, Any]) -> dict[str, Any]:
@@ -149,7 +162,7 @@ def interval_of(folder: Path) -> float:
         for fragment in {one["fragment"] for one in merges}:
             clocks = [one["clock"] for one in merges if one["fragment"] == fragment]
             gaps += [late - early for early, late in pairwise(clocks[:-1]) if late >= last / 2]
-    return statistics.fmean(gaps)
+    return statistics.fmean(gaps or [last / 2])
 
 
 def misses(forecast: dict[str, Any], real: dict[str, float]) -> list[str]:
@@ -193,9 +206,13 @@ def main() -> int:
             results[name] = forecast_of(set_up, folder), launch(set_up, folder, stack)
         print(json.dumps({name: results[name], "misses": misses(*results[name])}), flush=True)
     if given.write:
-        recorded = (json.loads(RECORD.read_text()) if RECORD.exists() else {}) | results
-        RECORD.write_text(json.dumps(recorded, indent=1) + "\n")
-        PAGE.write_text(filled(PAGE.read_text(), {"forecasts": table_of(recorded)}))
+        recorded = json.loads(RECORD.read_text())
+        recorded |= {name: {"workload": one["workload"], "real": real} for name, (one, real) in results.items()}
+        RECORD.write_text(
+            "{\n" + ",\n".join(f"{json.dumps(k)}: {json.dumps(v)}" for k, v in recorded.items()) + "\n}\n"
+        )
+        again = {name: (forecast_again(name, one["workload"]), one["real"]) for name, one in recorded.items()}
+        PAGE.write_text(filled(PAGE.read_text(), {"forecasts": table_of(again)}))
     return int(any(misses(*one) for one in results.values()))
 
 

@@ -129,7 +129,7 @@ void SimulatedRun::start_sites() {
 
 void SimulatedRun::has_begun(LearnerNode& learner) {
   const std::size_t site = learner.site();
-  if (first_step_s_[site]) return;
+  if (first_step_s_[site] || is_ending_) return;
   first_step_s_[site] = agenda_.now() + skipped_s_;
   for (ShardNode& shard : shards_) {
     if (site == 0 || hosts_[shard.index()] != site) continue;
@@ -211,9 +211,10 @@ void SimulatedRun::skip(const Counts& period) {
   start_sites();
 }
 
-// The first site saves the model when all learners have left with the final weights. It does not wait for one that has made no step.
+// The first site saves the model when all learners have left with the final weights. Only a budget ends one that is still joining.
 bool SimulatedRun::has_ended() const {
-  return is_ending_ && std::ranges::all_of(learners_, [](const LearnerNode& one) { return one.has_left() || one.steps() == 0; });
+  const auto is_awaited = [this](const LearnerNode& one) { return model_.has_budget() ? one.steps() > 0 : one.has_started(); };
+  return is_ending_ && std::ranges::all_of(learners_, [&](const LearnerNode& one) { return one.has_left() || !is_awaited(one); });
 }
 
 RunOutcome SimulatedRun::to_its_end() {

@@ -52,7 +52,7 @@ void LearnerNode::feed(const LearnerEvent& event) {
     handle(JoinAdopt{});
     handle(AdoptsDone{});
     peers_.has_begun(*this);
-    begin_step();
+    peers_.is_complete(0) ? leave() : begin_step();
   } else if (state_ == State::kHolding) {
     if (handle(Recheck{})) handle(StagesDone{});
     leave_boundary();
@@ -118,11 +118,15 @@ void LearnerNode::leave_boundary() {
   if (holds) {
     state_ = State::kHolding;
   } else if (is_finishing_) {
-    state_ = State::kClosed;
-    handle(CloseEvent{kPatienceS});
+    leave();
   } else {
     begin_step();
   }
+}
+
+void LearnerNode::leave() {
+  state_ = State::kClosed;
+  handle(CloseEvent{kPatienceS});
 }
 
 }  // namespace diloco::forecast

@@ -46,6 +46,7 @@ class LearnerNode {
   void begin_step();
   void end_step();
   void leave_boundary();
+  void leave();
 
   Agenda& agenda_;
   StandIn& model_;

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 #include <random>
+#include <utility>
 
 #include "diloco/base/run_settings.h"
 #include "diloco/codec/codec.h"
@@ -56,7 +57,7 @@ StandIn::StandIn(const RunSetup& setup) : settings_(settings_given_in(setup)) {
   settings_.lanes = 1;
   settings_.bandwidth_cap_bytes_per_s = scaled(settings_.bandwidth_cap_bytes_per_s);
   settings_.payload_memory_bytes = scaled(settings_.payload_memory_bytes);
-  settings_.max_tokens = 0;
+  has_budget_ = std::exchange(settings_.max_tokens, 0) > 0;
   settings_.outliers = Outliers::kWarn;  // The noise does not grow with the steps, as an update does.
   const double rarer = std::max(1.0, resolution_s(setup, scale_ * numel_) / settings_.heartbeat_interval_s);
   settings_.heartbeat_interval_s *= rarer;

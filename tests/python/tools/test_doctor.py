@@ -284,7 +284,7 @@ def test_a_window_that_is_too_small_for_the_round_trip(monkeypatch: pytest.Monke
         up_bytes_per_s=1e9, down_bytes_per_s=1e9, round_trip_s=0.5, up_bytes=1, down_bytes=1, waited_s=0.0
     )
     monkeypatch.setattr(_C, "probe_link", lambda endpoint, timeout_s, keys: far)
-    with diloco.Syncer(chunk_bytes=64, credit_window_bytes=64, **QUICK) as syncer:
+    with diloco.Syncer(chunk_bytes=64, credit_window_bytes=64, **QUICK | {"heartbeat_timeout_s": 10.0}) as syncer:
         report = learner(syncer, model=MODEL, step_s=0.1)
     assert found(report, "window").values["least_bytes"] == 5e8
     assert found(report, "interval").values["steps"] > 2 * QUICK["sync_every"]

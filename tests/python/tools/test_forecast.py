@@ -78,6 +78,13 @@ def test_a_site_that_starts_in_the_skipped_part_of_a_run_trains_from_then_on():
     assert found.time_s == pytest.approx(80_000, rel=0.01)
 
 
+def test_only_a_budget_ends_a_run_whose_sites_still_wait_for_the_model():
+    planned = replace(BILLION, steps=300)
+    with_budget = replace(planned, settings={"max_tokens": "300"})
+    waits, ends = (predicted(2, 20 * MBIT, work, late_s=60.0).time_s for work in (planned, with_budget))
+    assert ends < 320 and waits > 600
+
+
 def test_a_slower_site_makes_fewer_of_the_steps():
     assert predicted(2, FREE, speed=0.25).time_s == pytest.approx(80_000, rel=0.01)
 
@@ -122,15 +129,13 @@ def test_the_first_site_of_8_b_needs_at_least_the_guides_peak():
 # ---- against real launches ----
 
 
-@pytest.mark.parametrize("name", ["a full link at the first site", "asymmetric links", "a late site"])
+@pytest.mark.parametrize(
+    "name", ["a full link at the first site", "asymmetric links", "hosted shards", "a slow merge", "a late site"]
+)
 def test_the_forecast_of_a_recorded_launch_stays_within_its_bounds(name):
     """The workload is the one that the doctor measured then, and the simulation is today's."""
-    forecast, real = json.loads(real_launches.RECORD.read_text())[name]
-    work = Workload(**forecast["workload"] | {"merge": MergeCost(*forecast["workload"]["merge"])})
-    sites = real_launches.SET_UPS[name].sites
-    described = [Described(one.up_mbit * MBIT, one.down_mbit * MBIT, 0.0, late_s=one.late_s) for one in sites]
-    (column,) = columns_of([Rental(work, OPTIONS, described)])
-    assert not real_launches.misses(real_launches.figures_of(column.values()), real)
+    recorded = json.loads(real_launches.RECORD.read_text())[name]
+    assert not real_launches.misses(real_launches.forecast_again(name, recorded["workload"]), recorded["real"])
 
 
 # ---- the speed-up at equal loss ----
