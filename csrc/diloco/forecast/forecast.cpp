@@ -29,14 +29,8 @@ struct Counts {
   std::valarray<double> steps, kept_steps, sent, received, merging_s;
 
   Counts since(const Counts& then) const {
-    return {time - then.time,
-            syncs - then.syncs,
-            run_steps - then.run_steps,
-            steps - then.steps,
-            kept_steps - then.kept_steps,
-            sent - then.sent,
-            received - then.received,
-            merging_s - then.merging_s};
+    return {time - then.time, syncs - then.syncs,       run_steps - then.run_steps, steps - then.steps, kept_steps - then.kept_steps,
+            sent - then.sent, received - then.received, merging_s - then.merging_s};
   }
 };
 
@@ -47,7 +41,9 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
 
  private:
   void connect(LearnerNode& learner, std::uint32_t shard, Channel channel) override { wiring_.connect(learner, shards_[shard], channel); }
-  void disconnect(LearnerNode& learner, std::uint32_t shard, Channel channel) override { wiring_.disconnect(learner, shards_[shard], channel); }
+  void disconnect(LearnerNode& learner, std::uint32_t shard, Channel channel) override {
+    wiring_.disconnect(learner, shards_[shard], channel);
+  }
   void send(LearnerNode& learner, SendOn& one) override { wiring_.send_up(learner, shards_[one.shard], one.channel, std::move(one.frame)); }
   void send(SendTo& one) override { wiring_.send_down(one.peer, std::move(one.frame)); }
   void cut(PeerId peer) override { wiring_.cut(peer); }
@@ -111,7 +107,8 @@ SimulatedRun::SimulatedRun(const RunSetup& setup)
       learners_.emplace_back(agenda_, model_, of_learners, setup, site, learners_.size());
     }
   }
-  if (learners_.size() < model_.settings().min_quorum) throw ConfigError("min_quorum is above the number of learners, so nothing would be merged");
+  if (learners_.size() < model_.settings().min_quorum)
+    throw ConfigError("min_quorum is above the number of learners, so nothing would be merged");
   at_syncs_.push_back(count());
   start_sites();
 }
@@ -161,7 +158,8 @@ Seconds SimulatedRun::longest_wait_s() const {
   const TimePoint last = at_syncs_.back().time;
   Seconds wait_s = std::max(agenda_.now() - last, at_syncs_.size() > 1 ? last - at_syncs_[at_syncs_.size() - 2].time : 0.0);
   for (const LearnerNode& one : learners_) {
-    if (one.has_started() && one.steps() == 0) wait_s = std::max(wait_s, (agenda_.now() + skipped_s_ - setup_.sites[one.site()].start_s) / 4);
+    if (one.has_started() && one.steps() == 0)
+      wait_s = std::max(wait_s, (agenda_.now() + skipped_s_ - setup_.sites[one.site()].start_s) / 4);
   }
   return wait_s;
 }
@@ -201,7 +199,8 @@ void SimulatedRun::skip(const Counts& period) {
   if (gained <= 0.0) throw ConfigError("the run would make no progress with these settings and links");
   double periods = (steps_to_simulate_ - count().run_steps) / gained;
   for (const LearnerNode& learner : learners_) {
-    if (!learner.has_started()) periods = std::min(periods, (setup_.sites[learner.site()].start_s - skipped_s_ - agenda_.now()) / period.time);
+    if (!learner.has_started())
+      periods = std::min(periods, (setup_.sites[learner.site()].start_s - skipped_s_ - agenda_.now()) / period.time);
   }
   if (periods <= 0.0) return;
   if (periods * period.time > longest_skip_s_) settled_ = period, longest_skip_s_ = periods * period.time;

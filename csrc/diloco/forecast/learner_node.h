@@ -57,7 +57,7 @@ class LearnerNode {
   Deadline tick_;
   State state_ = State::kJoining;
   bool is_copying_ = false, is_finishing_ = false;
-  Seconds busy_s_ = 0.0;  // that this boundary has taken
+  Seconds busy_s_ = 0.0;                  // that this boundary has taken
   std::uint64_t steps_ = 0, stride_ = 1;  // The present boundary comes after so many steps.
   TimePoint step_began_at_ = 0.0, step_ends_at_ = 0.0;
   double dropped_steps_ = 0.0;  // on average over the fragments

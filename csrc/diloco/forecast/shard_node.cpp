@@ -10,7 +10,9 @@
 namespace diloco::forecast {
 
 ShardNode::ShardNode(Agenda& agenda, StandIn& model, Peers& peers, const RunSetup& setup, std::uint32_t index, std::uint32_t shards)
-    : agenda_(agenda), model_(model), peers_(peers), setup_(setup), index_(index), shards_(shards), tick_(agenda, [this] { feed(Tick{}); }) {}
+    : agenda_(agenda), model_(model), peers_(peers), setup_(setup), index_(index), shards_(shards), tick_(agenda, [this] {
+        feed(Tick{});
+      }) {}
 
 void ShardNode::start_at(std::size_t site) {
   site_ = site;

@@ -21,7 +21,7 @@ class StandIn {
 
   const Layout& layout() const { return layout_; }
   const Settings& settings() const { return settings_; }  // of the run, with sizes that are scaled down
-  bool has_budget() const { return has_budget_; }  // The simulated cores are not told of it.
+  bool has_budget() const { return has_budget_; }         // The simulated cores are not told of it.
   double scale() const { return scale_; }
   double window_bytes() const { return window_bytes_; }  // of a real connection
   double share_of(const PayloadLayout& fragment) const { return static_cast<double>(fragment.numel) / numel_; }

@@ -14,7 +14,8 @@ constexpr double kTripsToConnect = 4.0;  // for TCP, ZeroMQ's greeting and the k
 
 Wiring::Wiring(Agenda& agenda, const StandIn& model, const RunSetup& setup, std::uint32_t shards)
     : agenda_(agenda), model_(model), setup_(setup), network_(agenda, model.settings().heartbeat_interval_s) {
-  for (const SiteSetup& site : setup.sites) sites_.push_back({network_.add_link(site.up_bytes_per_s), network_.add_link(site.down_bytes_per_s)});
+  for (const SiteSetup& site : setup.sites)
+    sites_.push_back({network_.add_link(site.up_bytes_per_s), network_.add_link(site.down_bytes_per_s)});
   while (shards_.size() < shards) shards_.push_back({network_.add_link(kShardBytesPerS), network_.add_link(kShardBytesPerS)});
 }
 
