@@ -3,8 +3,8 @@
 # NCCL loads libibverbs and its providers at run time, and without them it silently uses TCP in place of InfiniBand.
 FROM debian:12-slim
 
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates g++ cmake ninja-build python3-dev python3-venv \
-    libzmq3-dev libfmt-dev nlohmann-json3-dev libxxhash-dev libzstd-dev libcli11-dev libtomlplusplus-dev libevent-dev \
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates g++ python3-dev python3-venv \
+    libzmq3-dev libfmt-dev nlohmann-json3-dev libxxhash-dev libzstd-dev libcli11-dev libevent-dev \
     libibverbs1 ibverbs-providers ibverbs-utils openssh-client \
     && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 1000 --create-home diloco && install -d -o diloco -g diloco /opt/venv /app

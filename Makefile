@@ -1,6 +1,9 @@
 # Each target does all the set-up it needs on a fresh machine.
 .PHONY: help setup demo test test-all docs wheel test-gpu soak studies soak-peers race
 
+# tools/setup.sh puts a CMake there if that of the system is too old.
+export PATH := $(CURDIR)/.venv/build-tools:$(PATH)
+
 help:
 	@echo "make setup       install system packages and torch, create .venv, and build"
 	@echo "make demo        train four learners, kill one, and compare with data-parallel training"
@@ -31,7 +34,7 @@ docs:
 	@tools/check_docs.sh
 
 wheel:
-	@tools/build_wheel.sh
+	@tools/build_wheel.sh $(ARGS)
 
 test-gpu:
 	@$${PYTHON:-python3} tools/test_gpu.py $(ARGS)

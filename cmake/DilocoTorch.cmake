@@ -1,18 +1,23 @@
 # torch as imported targets. Not find_package(Torch): that one refuses a CUDA wheel on a machine without the
 # toolkit even for a CPU-only build, and adds flags nobody here needs.
-find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter Development.Module)
+find_package(Python3 3.10 REQUIRED COMPONENTS Interpreter OPTIONAL_COMPONENTS Development.Module)
+if(NOT Python3_Development.Module_FOUND)
+  set(python python${Python3_VERSION_MAJOR}.${Python3_VERSION_MINOR})
+  message(FATAL_ERROR "diloco needs the headers of ${Python3_EXECUTABLE}. Install them with one of these lines:\n"
+                      "  apt-get install ${python}-dev\n  dnf install ${python}-devel")
+endif()
 execute_process(
   COMMAND ${Python3_EXECUTABLE} -c "import torch; print(torch.__path__[0], torch.__version__, torch.version.cuda or 'NO', sep=';')"
   OUTPUT_VARIABLE torch_found OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET RESULT_VARIABLE torch_result)
 if(NOT torch_result EQUAL 0)
-  message(FATAL_ERROR "${Python3_EXECUTABLE} cannot import torch; install torch 2.11 or newer there, or configure "
+  message(FATAL_ERROR "${Python3_EXECUTABLE} cannot import torch; install torch 2.9 or newer there, or configure "
                       "with -DDILOCO_BUILD_PYTHON=OFF.")
 endif()
 list(GET torch_found 0 TORCH_ROOT)
 list(GET torch_found 1 torch_version)
 list(GET torch_found 2 TORCH_CUDA_VERSION)
-if(torch_version VERSION_LESS 2.11)
-  message(FATAL_ERROR "${Python3_EXECUTABLE} has torch ${torch_version}; 2.11 or newer is needed.")
+if(torch_version VERSION_LESS 2.9)
+  message(FATAL_ERROR "${Python3_EXECUTABLE} has torch ${torch_version}; 2.9 or newer is needed.")
 endif()
 message(STATUS "torch ${torch_version} in ${TORCH_ROOT}")
 

@@ -1,7 +1,7 @@
 """Checked against the built module by mypy.stubtest (tests/python/project/test_stub.py)."""
 
 from collections.abc import Callable, Iterable, Sequence
-from enum import Enum, StrEnum
+from enum import Enum
 from os import PathLike
 from typing import Final, Literal, NamedTuple, TypeAlias
 
@@ -24,7 +24,7 @@ RECENT_FIGURES: Final[int]
 ZMQ_VERSION: Final[str]
 
 # wire/control_messages.h defines and explains the classes from here to ShardState.
-class Order(StrEnum):
+class Order(str, Enum):
     SET = "set"
     PAUSE = "pause"
     RESUME = "resume"
@@ -33,19 +33,19 @@ class Order(StrEnum):
     STOP = "stop"
     FINALISE = "finalise"
 
-class DesiredState(StrEnum):
+class DesiredState(str, Enum):
     WAIT = "wait"
     COPY = "copy"
     SERVE = "serve"
     RETURN = "return"
 
-class ActualState(StrEnum):
+class ActualState(str, Enum):
     WAITING = "waiting"
     SERVING = "serving"
     PARKED = "parked"
     FAILED = "failed"
 
-class SiteStage(StrEnum):
+class SiteStage(str, Enum):
     ACTIVE = "active"
     LEFT = "left"
     STORING = "storing"
@@ -315,6 +315,7 @@ def run_syncer_program(arguments: list[str]) -> int: ...
 def parse_count(text: str) -> int | None: ...
 def read_document(path: str | bytes, kind: str, most_mebibytes: int) -> bytes: ...
 def memory_limit_bytes() -> int: ...
+def usable_cores(root: str = "/") -> int: ...
 def link_target(path: str) -> str: ...
 def obey_sigterm_only_from(sender: int) -> None: ...
 def try_lock(fd: int, exclusive: bool = True) -> Literal["locked", "held", "unsupported"]: ...

@@ -39,7 +39,7 @@ install() {
   rm -rf "$work"
   make_environment
   case $version in
-    oldest) pip_install "torch==$(grep -oP '"torch>=\K[0-9.]+' pyproject.toml)" ;;
+    oldest) pip_install "torch==$(grep -oP 'OLDEST_TORCH = "\K[0-9.]+' setup.py)" ;;
     newest) pip_install torch ;;
     *) pip_install "torch==$version" ;;
   esac

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `make setup`: system packages, .venv with torch, the package built in place. Seconds when nothing changed.
 # `tools/setup.sh test` also installs the extra `test` (170 MB to download), Prometheus and, as root, headless Chromium, squid and
-# sshd, for `make test-all`. `tools/setup.sh system` stops after the system packages of the C++ build.
+# sshd, for `make test-all`. `tools/setup.sh system` stops after the system packages of the C++ build, and any that follow that word.
 # `tools/setup.sh frameworks` adds only the extra `test`, for `make test-gpu`.
 # `tools/setup.sh quality` adds the texts, images and libraries of the quality study.
 #   PYTHON      interpreter the environment is made from (default: python3)
@@ -11,13 +11,19 @@ cd "$(dirname "$0")/.."
 PYTHON=${PYTHON:-python3}
 TORCH=2.13.0
 VENV_PYTHON=$PWD/.venv/bin/python
+export PATH=$PWD/.venv/build-tools:$PATH
 
 say() { printf 'setup: %s\n' "$*"; }
 stop() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 
+check_python() {  # the interpreter, and what mends an old one
+  if "$1" -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null || ! command -v "$1" >/dev/null; then return; fi
+  stop "expected Python 3.10 or newer, and $1 is $("$1" --version 2>&1). Install one, and run \`$2\`"
+}
+
 system_packages() {
   local wanted=(g++ cmake ninja-build ccache libzmq3-dev libfmt-dev nlohmann-json3-dev libxxhash-dev libzstd-dev
-                libcli11-dev libtomlplusplus-dev libevent-dev libgtest-dev iproute2 iptables libfaketime)
+                libcli11-dev libevent-dev libgtest-dev iproute2 iptables libfaketime)
   # Only root can run the test on Slurm, and only that test needs these.
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(slurmctld slurmd slurm-client munge); fi
   # The tests that need a browser or perf are skipped without them, so only root installs them unasked.
@@ -26,6 +32,7 @@ system_packages() {
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then
     wanted+=(openssh-client libwrap0 libecap3 libltdl7 libnetfilter-conntrack3)
   fi
+  if [ "${1:-}" = system ]; then wanted+=("${@:2}"); fi
   if [ "${1:-}" = quality ]; then wanted+=(python3-doc perl-doc fortunes dataset-fashion-mnist); fi
   if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then wanted+=(python3 python3-venv); fi
   if ! "$PYTHON" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null; then
@@ -49,11 +56,11 @@ system_packages() {
   DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# Folder that holds an importable torch >= 2.11 of the given interpreter, or nothing.
+# Folder that holds an importable torch >= 2.9 of the given interpreter, or nothing.
 torch_folder() {
   "$1" - 2>/dev/null <<'PY' || true
 import pathlib, torch
-if tuple(int(n) for n in torch.__version__.split("+")[0].split(".")[:2]) >= (2, 11):
+if tuple(int(n) for n in torch.__version__.split("+")[0].split(".")[:2]) >= (2, 9):
     print(pathlib.Path(torch.__file__).parent.parent)
 PY
 }
@@ -76,6 +83,16 @@ install_torch() {
   pip install -q "torch==$TORCH"
 }
 
+# Ubuntu 22.04 has CMake 3.22. The Makefile puts this folder on PATH too.
+install_cmake() {
+  if printf '3.25\n%s\n' "$(cmake --version 2>/dev/null | grep -om1 '[0-9][0-9.]*')" | sort -CV && command -v ninja >/dev/null; then return; fi
+  say "installing CMake and ninja"
+  pip install -q cmake ninja
+  mkdir -p .venv/build-tools
+  ln -sf ../bin/{cmake,ctest,ninja} .venv/build-tools/
+  hash -r
+}
+
 # Everything the Python side of the set-up depends on; C++ sources are ninja's matter.
 fingerprint() {
   cat pyproject.toml setup.py version.txt tools/setup.sh
@@ -87,10 +104,12 @@ build() {
   local tag dir
   tag=$("$VENV_PYTHON" -c 'import sys; print(sys.implementation.cache_tag)')
   dir=${DILOCO_BUILD_DIR:-build/$tag}
-  if [ ! -f "$dir/CMakeCache.txt" ] || [ "$1" = configure ]; then
+  # `pip install .` configures the same folder with a ninja that it then removes.
+  if ! grep -qs "^CMAKE_MAKE_PROGRAM:.*=$(command -v ninja)\$" "$dir/CMakeCache.txt" || [ "$1" = configure ]; then
     # The same arguments as setup.py's, so that pip finds everything built; here the progress is seen.
     # shellcheck disable=SC2086
-    cmake -S . -B "$dir" -G Ninja -DPython3_EXECUTABLE="$VENV_PYTHON" -DDILOCO_BUILD_PYTHON=ON ${CMAKE_ARGS:-} >/dev/null
+    cmake -S . -B "$dir" -G Ninja -DCMAKE_MAKE_PROGRAM="$(command -v ninja)" -DPython3_EXECUTABLE="$VENV_PYTHON" \
+      -DDILOCO_BUILD_PYTHON=ON ${CMAKE_ARGS:-} >/dev/null
   fi
   cmake --build "$dir" --target diloco_python --parallel "$(nproc)"
   cmake --install "$dir" --component python --prefix "$PWD" >/dev/null
@@ -99,8 +118,8 @@ build() {
 # Libraries that integrations are tested with; torch and numpy stay as they are.
 test_packages() {
   local mark=.venv/diloco-test.stamp wanted
-  wanted=$("$VENV_PYTHON" -c 'import tomllib
-for name in tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["test"]: print(name)')
+  wanted=$("$VENV_PYTHON" -c 'import tomli
+for name in tomli.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["test"]: print(name)')
   if [ -f "$mark" ] && [ "$wanted" = "$(cat "$mark")" ]; then return; fi
   say "installing what the integrations are tested with: about 170 MB"
   "$VENV_PYTHON" -c 'import numpy, torch
@@ -127,7 +146,12 @@ unpack() {
   rm -rf "$work"
 }
 
-system_packages "${1:-}"
+if [ -x "$VENV_PYTHON" ]; then
+  check_python "$VENV_PYTHON" "rm -r .venv && make setup PYTHON=python3.11"
+else
+  check_python "$PYTHON" "make setup PYTHON=python3.11"
+fi
+system_packages "$@"
 if [ "${1:-}" = system ]; then exit 0; fi
 if [ ! -x "$VENV_PYTHON" ]; then
   say "creating .venv from $("$PYTHON" --version)"
@@ -138,8 +162,9 @@ if [ -f "$stamp" ] && [ "$(fingerprint | sha256sum)" = "$(cat "$stamp")" ]; then
   build incremental
 else
   install_torch
+  install_cmake
   say "installing Python packages"
-  pip install -q "setuptools>=77" wheel numpy rich typer matplotlib safetensors python-socks \
+  pip install -q "setuptools>=77" wheel numpy rich typer matplotlib safetensors python-socks tomli typing-extensions \
     pytest pytest-timeout pytest-xdist hypothesis ruff mypy
   say "building (the first time takes a few minutes)"
   build configure

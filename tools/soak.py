@@ -17,13 +17,14 @@ import subprocess
 import sys
 import tempfile
 import time
-import tomllib
 import xml.etree.ElementTree as ET
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+import tomli
 
 from diloco._lab.chaos.invariants import LOSS_TOLERANCE
 from diloco._lab.chaos.report import text as chaos_text
@@ -119,7 +120,7 @@ def gates(folder: Path) -> Part:
     # A gate that calls make must not inherit the ARGS of `make soak`.
     env = ["env", "-u", "MAKEFLAGS", "-u", "ARGS", "CI=true", "MPLBACKEND=Agg"]
     rows, worst = [], 0
-    for command in tomllib.loads((ROOT / "tests" / "suites.toml").read_text())["slow"]["gates"]:
+    for command in tomli.loads((ROOT / "tests" / "suites.toml").read_text())["slow"]["gates"]:
         began = time.monotonic()
         status = call(*env, *shlex.split(command), soak=False)
         rows.append(Row(command, time.monotonic() - began, f"exit status {status}" if status else "passed"))

@@ -7,9 +7,10 @@ Further arguments name Python test files that count as quick this time.
 
 import re
 import sys
-import tomllib
 from collections.abc import Sequence
 from pathlib import Path
+
+import tomli
 
 ROOT = Path(__file__).resolve().parent.parent
 SUITES = ("quick", "rest", "slow", "all")
@@ -30,7 +31,7 @@ def arguments(suite: str, runner: str, root: Path = ROOT, also: Sequence[str] = 
         raise SystemExit(f"suites: expected one of {', '.join(SUITES)}, got '{suite}'")
     if suite == "all":
         return []
-    lists = tomllib.loads((root / "tests" / "suites.toml").read_text())
+    lists = tomli.loads((root / "tests" / "suites.toml").read_text())
     if runner == "ctest":
         long, slow = "|".join(lists["long_cpp"]), "|".join(lists["slow"]["cpp"])
         return {

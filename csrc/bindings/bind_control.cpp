@@ -68,7 +68,7 @@ template <class Enum>
 void bind_enum(py::module_& m, const char* name) {
   py::dict members;
   for (const char* value : value_names(Enum{})) members[py::str(value).attr("upper")()] = value;
-  m.attr(name) = py::module_::import("enum").attr("StrEnum")(name, members, py::arg("module") = m.attr("__name__"));
+  m.attr(name) = py::module_::import("diloco._base.old_python").attr("StrEnum")(name, members, py::arg("module") = m.attr("__name__"));
   class_of<Enum>() = m.attr(name);
 }
 

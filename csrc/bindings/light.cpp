@@ -21,6 +21,7 @@
 #include "bindings.h"
 #include "cuda_kernels.h"
 #include "diloco/base/codes.h"
+#include "diloco/base/cores.h"
 #include "diloco/base/version.h"
 #include "diloco/client/send_figures.h"
 #include "diloco/client/status_query.h"
@@ -179,6 +180,7 @@ void bind_light(py::module_& m) {
   m.def("obey_sigterm_only_from", &obey_sigterm_only_from, py::arg("sender"));
   m.def("open_files_for", &open_files_for, py::arg("learners"), py::arg("lanes"));
   m.def("memory_limit_bytes", [] { return memory_limit_bytes("/"); });
+  m.def("usable_cores", &usable_cores, py::arg("root") = "/");
   m.def("link_target", &link_target, py::arg("path"));
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),

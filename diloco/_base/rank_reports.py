@@ -15,12 +15,13 @@ from functools import cache
 from typing import NamedTuple
 
 from diloco._base.launch import this_launch
+from diloco._base.old_python import StrEnum
 
 _PULSE_S = 0.5
 _semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the thread, which a forked child lacks.
 
 
-class Event(enum.StrEnum):
+class Event(StrEnum):
     TRAINS = enum.auto()  # The learner has made its first step.
     PULSE = enum.auto()  # The main thread has run Python again.
     WAITS = enum.auto()  # A transfer that the rank waits for is making progress.

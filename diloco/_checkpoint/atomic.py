@@ -94,7 +94,7 @@ def write_hashed(draft: Path, chunks: Chunks) -> str:
 def sha256_of(content: Path | Chunks) -> str:
     if isinstance(content, Path):
         with content.open("rb") as opened:
-            return hashlib.file_digest(opened, "sha256").hexdigest()
+            return sha256_of(iter(lambda: opened.read(1 << 18), b""))
     digest = hashlib.sha256()
     for chunk in content:
         digest.update(chunk)

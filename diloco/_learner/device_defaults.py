@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 
 import torch
 from torch import Tensor
 
 from diloco._base import config
+from diloco._base.light import light
 
 _RING_BYTES_PER_PARAMETER = 0.6  # two of 16 fragments in f32, beside the kernels' scratch
 _MOST_THREADS = 8  # they are bound by memory
@@ -29,4 +29,4 @@ def _cores_of_rank() -> int:
     if config.launched():  # the launcher has divided the cores, whereas torchrun gives every rank one thread
         return torch.get_num_threads()
     ranks = config.variable("LOCAL_WORLD_SIZE")
-    return len(os.sched_getaffinity(0)) // max(int(ranks) if ranks.isdecimal() else torch.accelerator.device_count(), 1)
+    return light.usable_cores() // max(int(ranks) if ranks.isdecimal() else torch.accelerator.device_count(), 1)

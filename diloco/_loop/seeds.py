@@ -52,7 +52,7 @@ class Seeds:
 
         def seed(is_seeded: bool, *drawn: object) -> int:
             text = repr((learner, None if is_seeded else rank, drawn))
-            return int.from_bytes(blake2b(text.encode(), digest_size=4).digest())
+            return int.from_bytes(blake2b(text.encode(), digest_size=4).digest(), "big")
 
         seeded, self.are_common = set(self._seeded), False
         of_gpu = torch.cuda.is_initialized() and torch.cuda.initial_seed()  # type: ignore[no-untyped-call]

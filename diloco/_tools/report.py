@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from diloco._base.display.command import CommandError
+from diloco._base.light import light
 
 
 def check_writable(option: str, path: str) -> None:
@@ -105,7 +106,7 @@ def commit() -> str:
 
 
 def cores() -> int:
-    return len(os.sched_getaffinity(0))
+    return light.usable_cores()
 
 
 def total_memory() -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -134,8 +135,12 @@ def _syncer(context: typer.Context) -> int:
     words = ["diloco syncer", *context.args]
     if not any(word.startswith("--merge-device") for word in words):
         return light.run_syncer_program(words)
+    import torch
+
     from diloco._model.native import _C
 
+    if (share := os.environ.get("SYNCER_GPU_SHARE")) and torch.cuda.is_available():  # A launcher has borrowed the GPU.
+        torch.cuda.set_per_process_memory_fraction(float(share))
     return _C.run_syncer_program(words)
 
 

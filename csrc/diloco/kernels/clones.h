@@ -13,8 +13,15 @@
 
 #if defined(DILOCO_NO_CLONES) || defined(__SANITIZE_THREAD__) || !defined(__x86_64__) || !defined(__linux__)
 #define DILOCO_CLONES
+#elif __GNUC__ == 11
+// It cannot dispatch on a level, and a clone has only one feature. Without FMA, each fused product would be a call into libm.
+#define DILOCO_CLONES __attribute__((target_clones("avx512f", "avx2", "default")))
+#define DILOCO_FMA_CLONES __attribute__((target_clones("avx512f", "fma", "default")))
 #else
 #define DILOCO_CLONES __attribute__((target_clones("arch=x86-64-v4", "arch=x86-64-v3", "default")))
+#endif
+#ifndef DILOCO_FMA_CLONES
+#define DILOCO_FMA_CLONES DILOCO_CLONES
 #endif
 
 // Helpers must be inlined into the clone, or they would run with the default instruction set. nvcc compiles the same ones for

@@ -28,8 +28,13 @@ DILOCO_INLINE void stream_vector(Vector vector, void* out) {
     typedef long long Quads __attribute__((vector_size(32)));
     static_assert(sizeof(Vector) == sizeof(Quads));
     const Quads quads = reinterpret_cast<Quads>(vector);
+#if __has_builtin(__builtin_shufflevector)
     _mm_stream_si128(static_cast<__m128i*>(out), __builtin_shufflevector(quads, quads, 0, 1));
     _mm_stream_si128(static_cast<__m128i*>(out) + 1, __builtin_shufflevector(quads, quads, 2, 3));
+#else
+    _mm_stream_si128(static_cast<__m128i*>(out), __m128i{quads[0], quads[1]});
+    _mm_stream_si128(static_cast<__m128i*>(out) + 1, __m128i{quads[2], quads[3]});
+#endif
   }
 #else
   std::memcpy(out, &vector, sizeof(vector));

@@ -31,6 +31,16 @@ DILOCO_INLINE void store(Vector vector, void* to) {
   std::memcpy(to, &vector, sizeof(vector));
 }
 
+// The elements kAt of the two vectors, which are numbered through.
+template <int... kAt, typename Vector>
+DILOCO_INLINE Vector shuffled(Vector first, Vector second) {
+#if __has_builtin(__builtin_shufflevector)
+  return __builtin_shufflevector(first, second, kAt...);
+#else
+  return __builtin_shuffle(first, second, decltype(first == second){kAt...});
+#endif
+}
+
 DILOCO_INLINE Magnitudes magnitudes(Words bits) { return reinterpret_cast<Magnitudes>(bits & kMagnitude); }
 DILOCO_INLINE Magnitudes larger(Magnitudes a, Magnitudes b) { return a > b ? a : b; }
 DILOCO_INLINE std::uint32_t largest_of(Magnitudes lanes) {
@@ -42,17 +52,16 @@ DILOCO_INLINE std::uint32_t largest_of(Magnitudes lanes) {
 // bf16_bits() of each value of two vectors, none of which is NaN: callers find that out by the largest magnitude.
 DILOCO_INLINE Halves halves_of(Floats first, Floats second) {
   const Words a = reinterpret_cast<Words>(first), b = reinterpret_cast<Words>(second);
-  return __builtin_shufflevector(reinterpret_cast<Halves>(a + 0x7fffu + ((a >> 16) & 1u)),
-                                 reinterpret_cast<Halves>(b + 0x7fffu + ((b >> 16) & 1u)),
-                                 1, 3, 5, 7, 9, 11, 13, 15, 17, 19, 21, 23, 25, 27, 29, 31);
+  return shuffled<1, 3, 5, 7, 9, 11, 13, 15, 17, 19, 21, 23, 25, 27, 29, 31>(reinterpret_cast<Halves>(a + 0x7fffu + ((a >> 16) & 1u)),
+                                                                             reinterpret_cast<Halves>(b + 0x7fffu + ((b >> 16) & 1u)));
 }
 
 // bf16 in pairs, as they lie in the words of memory: those with even numbers, and those with odd ones.
 DILOCO_INLINE Floats evens(Words pairs) { return reinterpret_cast<Floats>(pairs << 16); }
 DILOCO_INLINE Floats odds(Words pairs) { return reinterpret_cast<Floats>(pairs & 0xffff0000u); }
 // One behind the other again: the first and the second half of them.
-DILOCO_INLINE Floats first_half(Floats even, Floats odd) { return __builtin_shufflevector(even, odd, 0, 8, 1, 9, 2, 10, 3, 11); }
-DILOCO_INLINE Floats second_half(Floats even, Floats odd) { return __builtin_shufflevector(even, odd, 4, 12, 5, 13, 6, 14, 7, 15); }
+DILOCO_INLINE Floats first_half(Floats even, Floats odd) { return shuffled<0, 8, 1, 9, 2, 10, 3, 11>(even, odd); }
+DILOCO_INLINE Floats second_half(Floats even, Floats odd) { return shuffled<4, 12, 5, 13, 6, 14, 7, 15>(even, odd); }
 
 // Asks for `bytes` that come `ahead` bytes later than `at`; an address that is nobody's does no harm. The machine looks ahead by
 // itself, but within a page only, and in fewer arrays side by side than a merge reads.

@@ -11,5 +11,5 @@ target_link_libraries(diloco_torch PUBLIC diloco::learner diloco::merge diloco::
 if(DILOCO_USE_CUDA)
   target_sources(diloco_torch PRIVATE ops/register_cuda.cpp)
   set_source_files_properties(ops/register_cuda.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
-  target_link_libraries(diloco_torch PUBLIC diloco::cuda)
+  target_link_libraries(diloco_torch PUBLIC diloco::cuda ${CMAKE_DL_LIBS})
 endif()

@@ -20,12 +20,17 @@ using nlohmann::json;
 using Values = std::vector<const json*>;  // what the shards say about one thing
 using Rule = json (*)(const Values&);     // it is given at least one value
 
+// Under C++20, nlohmann-json 3.10 compares arrays wrongly.
+bool is_less(const json& a, const json& b) {
+  return a.is_array() && b.is_array() ? std::lexicographical_compare(a.begin(), a.end(), b.begin(), b.end(), is_less) : a < b;
+}
+
 json highest(const Values& values) {
-  return *std::ranges::max(values, [](const json* a, const json* b) { return *a < *b; });
+  return *std::ranges::max(values, [](const json* a, const json* b) { return is_less(*a, *b); });
 }
 
 json lowest(const Values& values) {
-  return *std::ranges::min(values, [](const json* a, const json* b) { return *a < *b; });
+  return *std::ranges::min(values, [](const json* a, const json* b) { return is_less(*a, *b); });
 }
 
 template <typename Number>
@@ -61,7 +66,7 @@ json choices(const Values& values) {
 json newest_versions(const Values& lists) {
   json newest = json::array();
   for (const json* list : lists) {
-    for (std::size_t p = 0; p < list->size(); ++p) newest[p] = std::max(newest[p], list->at(p));
+    for (std::size_t p = 0; p < list->size(); ++p) newest[p] = std::max(newest[p], list->at(p), is_less);
   }
   return newest;
 }

@@ -22,8 +22,8 @@ nlohmann::json learner_json(const LearnerRow& row, const RunState& run) {
           {"tokens_per_s", row.tokens_per_s},
           {"loss", or_null(row.loss)},
           {"loss_finite", std::isfinite(row.loss.value_or(0.0))},
-          {"in_rounds", row.state <= LearnerState::kStalled && row.step > 0 ? or_null(row.in_rounds) : nullptr},
-          {"link_use", measured ? or_null(std::min(1.0, row.link_s() / run.sync_interval_s())) : nullptr}};
+          {"in_rounds", row.state <= LearnerState::kStalled && row.step > 0 ? or_null(row.in_rounds) : nlohmann::json()},
+          {"link_use", measured ? or_null(std::min(1.0, row.link_s() / run.sync_interval_s())) : nlohmann::json()}};
 }
 
 LearnerState state_named(const std::string& name) {

@@ -123,7 +123,8 @@ def _to_checkpoint(kind: str, weights: Path, made: Path) -> None:
             rest = _hyperparameters(made / "model.ckpt")
             torch.save(rest | {"state_dict": load_file(weights)}, made / "model.ckpt")
         else:
-            with warnings.catch_warnings(action="ignore"):  # torch remarks that this is one process.
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # torch remarks that this is one process.
                 save(load_file(weights), checkpoint_id=made, no_dist=True)
     except (RuntimeError, CheckpointException) as error:  # That is how torch reports a full disk.
         raise ValueError(f"torch could not write the checkpoint ({str(error).strip().splitlines()[-1]})") from None

@@ -30,12 +30,13 @@ async def carry_out(cluster: ChaosCluster, script: list[Fault]) -> None:
     queues: dict[tuple[str, bool], list[Fault]] = {}
     for fault in script:
         queues.setdefault((fault.target, fault.kind in NETWORK_FAULTS), []).append(fault)
+    tasks = [asyncio.create_task(in_turn(queue)) for queue in queues.values()]
     try:
-        async with asyncio.TaskGroup() as group:
-            for queue in queues.values():
-                group.create_task(in_turn(queue))
-    except ExceptionGroup as failures:
-        raise failures.exceptions[0] from None
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @contextmanager

@@ -5,10 +5,11 @@ from __future__ import annotations
 import difflib
 import math
 import re
-import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import tomli
 
 from diloco._base.config import document
 from diloco._lab.simulate.parameters import value
@@ -104,8 +105,8 @@ def read(path: Path) -> dict[str, Any]:
     """Parses the TOML file, without checking its fields."""
     text = document(path, "config file")
     try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+        return tomli.loads(text)
+    except tomli.TOMLDecodeError as error:
         bare = re.search(r"^\s*(\w+)\s*=\s*(?!true|false|inf|nan)([A-Za-z]\w*)\s*(#.*)?$", text, re.MULTILINE)
         advice = f"; text needs quotes, as in {bare[1]} = '{bare[2]}'" if bare else ""
         raise ValueError(f"{path} is no TOML: {error}{advice}") from None

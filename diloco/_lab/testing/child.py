@@ -22,6 +22,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Protocol, TypeVar
 
+from diloco._base.old_python import add_note
+
 T = TypeVar("T")
 Event = dict[str, Any]
 DEADLINE_S = 90.0  # of a wait: far above what anything takes, because a loaded machine must not fail a test
@@ -316,7 +318,7 @@ class Process:
     ) -> None:
         self.close()
         if error is not None:
-            error.add_note(self.tail())
+            add_note(error, self.tail())
 
 
 def _stopped(pid: int) -> bool:

@@ -19,7 +19,9 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import IO, Self
+from typing import IO
+
+from typing_extensions import Self
 
 from diloco._lab.testing.child import DEADLINE_S, CommandPlace, Process, ProcessError, child_environment
 from diloco._lab.testing.hosts import Host

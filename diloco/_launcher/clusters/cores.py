@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import NamedTuple
 
 from diloco._base.errors import counted
+from diloco._base.light import light
 from diloco._launcher.options import MOST_MERGE_THREADS, LaunchOptions
 
 
@@ -19,10 +21,11 @@ class Cores(NamedTuple):
         return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(self.of_rank)}
 
 
-def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool) -> Cores:
+def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool, requested: int = 0) -> Cores:
     """Divides the cores. The shards get half of the cores if only they compute on the CPU, else a quarter, and all if
-    they are alone. Each rank keeps one core, or OMP_NUM_THREADS."""
-    cores, given = len(os.sched_getaffinity(0)), os.environ.get("OMP_NUM_THREADS", "")
+    they are alone. Each rank keeps one core, or OMP_NUM_THREADS. A pod sees its whole node, so it keeps to the
+    `requested` cores."""
+    cores, given = min(light.usable_cores(), requested or sys.maxsize), os.environ.get("OMP_NUM_THREADS", "")
     free = cores - ranks * (int(given) if given.isdecimal() else 1)
     shards = options.shards_of_host
     part = 1 if not ranks else 2 if ranks_have_gpus and not options.torch_device else 4

@@ -16,6 +16,7 @@ from typing import Any
 
 from diloco._base import config
 from diloco._base.display.command import CommandError
+from diloco._base.old_python import module_command
 from diloco._launcher.clusters import pods
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import (
@@ -104,7 +105,7 @@ def placement(options: LaunchOptions) -> Placement:
         secrets,
         hosts[0],
         [_FIRST_PORT + index for index in range(options.shards)],
-        cores=divide(options, ranks=0, ranks_have_gpus=False),
+        cores=divide(options, ranks=0, ranks_have_gpus=False, requested=pods.cores_of(options, "syncer")),
         in_pod=True,
         shard_hosts={index: ShardHost(host, None) for index, host in enumerate(hosts) if index and options.shard_nodes},
         allow_list=keys.mirrored(Path(os.environ["SYNCER_ALLOW_LIST"])) if options.listen else None,
@@ -224,7 +225,7 @@ def _of_joined_site(options: LaunchOptions, run: str, image: str) -> list[Manife
 def _launcher(
     options: LaunchOptions, run: str, image: str, name: str, secret: str, words: list[str], variables: dict[str, str]
 ) -> Manifest:
-    command = ["python", "-P", "-m", "diloco._launcher", "kubernetes", *words]
+    command = [*module_command("python"), "diloco._launcher", "kubernetes", *words]
     pod = pods.pod(options, name, image, command, variables | {"SYNCER_KEYS": str(SECRETS)})
     pods.mount_secret(pod, secret, options)
     _mount_run(pod, options, run)

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from diloco._base.display.command import CommandError
 from diloco._base.errors import counted
+from diloco._base.installed import torch_versions
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, Seat
 from diloco._launcher.options import EVERYWHERE, LaunchOptions, endpoints, is_loopback
@@ -15,7 +16,14 @@ from diloco._launcher.options import EVERYWHERE, LaunchOptions, endpoints, is_lo
 _MOST_RANKS = 1024
 
 
+def _take_over_rocms_variable() -> None:
+    """A torch for ROCm obeys CUDA_VISIBLE_DEVICES only if HIP_VISIBLE_DEVICES is not set."""
+    if "HIP_VISIBLE_DEVICES" in os.environ and torch_versions().get("hip"):
+        os.environ["CUDA_VISIBLE_DEVICES"] = os.environ.pop("HIP_VISIBLE_DEVICES")
+
+
 def visible_gpus() -> list[str]:
+    _take_over_rocms_variable()
     if (named := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
         return [] if named.strip() == "-1" else [gpu.strip() for gpu in named.split(",") if gpu.strip()]
     import torch
@@ -26,6 +34,7 @@ def visible_gpus() -> list[str]:
 def placement(options: LaunchOptions) -> Placement:
     if (ranks := options.learners * options.ranks) > _MOST_RANKS:
         raise CommandError(f"--learners and --ranks: expected at most {_MOST_RANKS:,} ranks on one host, got {ranks:,}")
+    _take_over_rocms_variable()
     shares, shard_gpus, unused = _divide_gpus(options)
     cores = divide(options, options.learners * options.ranks, any(shares))
     seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]

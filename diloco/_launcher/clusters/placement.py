@@ -9,7 +9,10 @@ from pathlib import Path
 
 from diloco._base.config import OWN_SETTINGS
 from diloco._base.launch import Launch
+from diloco._base.old_python import module_command
 from diloco._launcher.clusters.cores import Cores
+from diloco._launcher.clusters.pods import cores_of
+from diloco._launcher.core.process import IN_A_ROW
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.invitation import FIRST_SITE
 from diloco._launcher.sites.keys import LEARNER_FILES
@@ -87,7 +90,14 @@ def variables_of_learner(
 
 
 def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False, patient: bool = False) -> list[str]:
-    own = [f"--hang-s={options.hang_s}", f"--stop-s={options.stop_s}", *(["--in-pod"] if in_pod else [])]
+    own = [
+        f"--hang-s={options.hang_s}",
+        f"--stop-s={options.stop_s}",
+    ]
+    if in_pod:
+        own += ["--in-pod", f"--cores={cores_of(options, 'learner')}"]
+    if in_pod and options.max_restarts is None:  # Otherwise its Job counts the failures.
+        own.append(f"--restarts={IN_A_ROW}")
     if options.join:
         own += [f"--proxy={options.proxy}", f"--alone-s={options.alone_s if in_pod else 0}"]
     if patient:
@@ -96,4 +106,4 @@ def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False,
         own.append("--nodes")
     if options.trainer:
         own.append("--trainer")
-    return [python, "-P", "-m", "diloco._launcher.node.island", *own, str(options.ranks), *options.program]
+    return [*module_command(python), "diloco._launcher.node.island", *own, str(options.ranks), *options.program]

@@ -83,6 +83,11 @@ def requests_of(options: LaunchOptions) -> dict[str, str]:
     return dict(zip(_REQUESTS, usual, strict=True)) | given
 
 
+def cores_of(options: LaunchOptions, role: str) -> int:
+    """Returns the whole cores that a pod of this role requests, and at least one."""
+    return max(1, int(float(requests_of(options)[f"{role}_cpu"].replace("m", "e-3"))))
+
+
 def _gibibytes(least: int, more_bytes: float) -> str:
     return f"{least + math.ceil(more_bytes / 2**30)}Gi"
 

@@ -10,7 +10,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from diloco._base.display.command import CommandError
 from diloco._base.errors import coded, counted
+from diloco._base.old_python import module_command
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, Seat, ShardHost, dialled_as
 from diloco._launcher.node.nodes import variables_of_nodes
@@ -31,7 +31,7 @@ from diloco._launcher.state.going_back import wanted_snapshot
 _MEETING_PORTS = range(20000, 29000)  # below those that the kernel hands out
 _EARLY_SIGNAL_S = 60  # Slurm may send --signal this much earlier than it was asked to.
 _ANSWER_S = 300  # sbatch itself retries for two minutes.
-_NAMES_GPUS = re.compile(r"-G|--gpus|--gres|--tres-per-task")
+_NAMES_GPUS = re.compile(r"(^| )(-G|--gpus|--(gres|tres-per-task)[= ]\S*(gpu|mps|shard|none))")
 _NAMES_MEMORY = re.compile(r"--mem($|=|-per-)")
 _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
 
@@ -54,12 +54,7 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
         record_address(options.keys, options.listen)
     # The script's arguments may hold a token.
     script = (Path(options.out) if keeps_secrets(Path(options.out)) else secrets_of(options.keys)) / "job.sh"
-    if (
-        options.learners
-        and options.gpus is None
-        and not options.syncer_gpus
-        and not any(map(_NAMES_GPUS.match, sbatch))
-    ):
+    if options.learners and options.gpus is None and not options.syncer_gpus and not _names_gpus(sbatch):
         options = _with_gpus_if_offered(options, sbatch, script)
     write_private(script, job_script(options, sbatch))
     job = _ask("sbatch", "--parsable", *sbatch, str(script.absolute())).partition(";")[0]
@@ -76,6 +71,10 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
         )
         print(coded("short-job", text))
     return 0
+
+
+def _names_gpus(sbatch: list[str]) -> bool:
+    return bool(_NAMES_GPUS.search(" ".join(sbatch)))
 
 
 def _time_limit_s(job: str) -> float:
@@ -141,10 +140,10 @@ def job_script(options: LaunchOptions, sbatch: list[str]) -> str:
         wanted.append("--exclusive")
         if not any(map(_NAMES_MEMORY.match, sbatch)):
             wanted.append("--mem=0")  # all of it; even an exclusive job gets only the cluster's default
-    if options.gpus or options.syncer_gpus:
+    if (options.gpus or options.syncer_gpus) and not _names_gpus(sbatch):  # sbatch refuses two requests.
         of_learner = options.ranks if options.gpus is None else options.gpus
         wanted.append(f"--gpus-per-node={max(of_learner, options.syncer_gpus)}")
-    command = [sys.executable, "-P", "-m", "diloco._launcher", "slurm", options.as_json()]
+    command = [*module_command(), "diloco._launcher", "slurm", options.as_json()]
     lines = ["#!/bin/sh", *(f"#SBATCH {option}" for option in wanted)]
     return "\n".join([*lines, f"cd {shlex.quote(os.getcwd())} || exit 1", f"exec {shlex.join(command)}", ""])
 
@@ -157,6 +156,7 @@ def placement(options: LaunchOptions) -> Placement:
             f"expected {_nodes(options)} nodes for this run, got {len(nodes)}; drop --nodes from --sbatch"
         )
     here = os.environ["SLURMD_NODENAME"]
+    os.environ.pop("SLURM_GPUS", None)  # It is the whole job's --gpus, which each srun would demand for its own step.
     of_shards = [] if options.join else [here] * options.shards
     if options.listen:
         of_shards = _listening_nodes(options)

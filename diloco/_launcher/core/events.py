@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import enum
 import signal
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from diloco._base.old_python import StrEnum
 from diloco._C_light import Assignment, Order, ShardConfig, ShardLease, SiteMessage
 from diloco._launcher.core.view import Steps, View
 
 FETCH = "fetch"  # the process that downloads the model at a joined site
 
 
-class Outcome(enum.StrEnum):
+class Outcome(StrEnum):
     FINISHED = "finished"
     STOPPED = "stopped"  # it was drained
     FAILED = "failed"  # by an error of its own

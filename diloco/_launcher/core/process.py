@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import enum
-
 from diloco._base.display import units
 from diloco._base.errors import counted
+from diloco._base.old_python import StrEnum
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Kill, Say, Start, Terminate
 
@@ -15,7 +14,7 @@ HOPELESS_S = 6 * 3600.0  # After this long without any merge, errors no longer c
 _PAUSES_S = (0.5, 2.0, 8.0, 30.0, 60.0, 120.0, 300.0)
 
 
-class ProcessState(enum.StrEnum):
+class ProcessState(StrEnum):
     RUNNING = "running"
     RESTARTING = "restarting"
     DONE = "done"

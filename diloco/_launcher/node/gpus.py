@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 from diloco._base.errors import log_warning
 from diloco._base.launch import update_launch
+from diloco._base.old_python import code_command
 from diloco._launcher.clusters.local import visible_gpus
 
 # The GPUs are counted without a context, which also succeeds under a driver that is too old for this torch.
@@ -26,9 +26,7 @@ def claim_gpus() -> None:
 def _why_unusable() -> str:
     """Opens a context in another process, which takes its memory with it when it ends."""
     try:
-        done = subprocess.run(
-            [sys.executable, "-P", "-c", _OPEN_CONTEXT], capture_output=True, text=True, timeout=_LIMIT_S
-        )
+        done = subprocess.run(code_command(_OPEN_CONTEXT), capture_output=True, text=True, timeout=_LIMIT_S)
     except subprocess.TimeoutExpired:
         return f"the driver has not answered in {_LIMIT_S} s"
     errors = [line for line in done.stderr.splitlines() if "Error: " in line]

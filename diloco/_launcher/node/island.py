@@ -23,12 +23,14 @@ from pathlib import Path
 
 from diloco._base.errors import coded, log_warning
 from diloco._base.launch import this_launch, update_launch
+from diloco._base.light import light
+from diloco._base.old_python import module_command
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
 from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
-from diloco._launcher.core.process import HEALTHY_S
+from diloco._launcher.core.process import HEALTHY_S, IN_A_ROW
 from diloco._launcher.core.ranks import CUT_SHORT, HALTED, UNDELIVERED, RankTracker
 from diloco._launcher.core.view import View, site_of
 from diloco._launcher.node import nodes
@@ -121,8 +123,6 @@ def _wait_for_syncer(client: SyncerClient, by_service: bool) -> View | None:
 
 def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, pipe: str) -> int:
     """Returns 0, 1 if a rank has failed, or 128 plus the signal that has ended it."""
-    # On a cluster only the node knows its cores. torchrun would give each rank one thread.
-    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // ranks)))
     gc.disable()  # Searching torch's objects for garbage, now and at the exit, would delay every restart.
     from torch.distributed import run
     from torch.distributed.elastic.multiprocessing import api
@@ -164,13 +164,27 @@ def _status_of_pod(status: int, name: str, watchdog: Watchdog) -> int:
         return ALWAYS_AGAIN
     if status < 128 and view.has_trained(site_of(name)):
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(ALWAYS_AGAIN))
-        _say(f"the run has trained, so this pod is replaced in {HEALTHY_S:g} s")
+        _say(f"the run has trained, so this learner starts again in {HEALTHY_S:g} s")
         time.sleep(HEALTHY_S)
         return ALWAYS_AGAIN
     return status
 
 
+def _restart_in_pod(own: dict[str, str], variables: dict[str, str], has_trained: bool) -> None:
+    """Starts this program anew, because a Job waits twice as long for each further pod, however long the last has run.
+
+    It returns after several failures in a row. Their cause may be the node, which only a new pod can leave.
+    """
+    left = IN_A_ROW if has_trained else int(own["--restarts"])
+    if left:
+        _say("the learner starts again in this pod")
+        words = [f"{name}={value}" for name, value in (own | {"--restarts": str(left - 1)}).items()]
+        command = [*module_command(), "diloco._launcher.node.island", *words, *sys.argv[1 + len(own) :]]
+        os.execve(sys.executable, command, variables)
+
+
 def main() -> int:
+    variables = dict(os.environ)
     own = dict(word.partition("=")[::2] for word in takewhile(lambda word: word.startswith("--"), sys.argv[1:]))
     size, *program = sys.argv[1 + len(own) :]
     launch, in_pod = this_launch(), "--in-pod" in own
@@ -213,6 +227,9 @@ def main() -> int:
         grace_s = WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s)
         os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(grace_s)  # torchrun leaves it between SIGTERM and SIGKILL.
         update_launch(grace_s=grace_s, lockstep=view.lockstep, reports=listener.pipe)
+        # On a cluster only the node knows its cores. torchrun would give each rank one thread.
+        cores = min(light.usable_cores(), int(own.get("--cores", sys.maxsize)))
+        os.environ.setdefault("OMP_NUM_THREADS", str(max(1, cores // int(size))))
         os.environ.setdefault("PYTHONHASHSEED", "0")  # Scripts number their labels and words in the order of a set.
         watchdog = Watchdog(
             client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)
@@ -221,7 +238,9 @@ def main() -> int:
             claim_gpus()
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
-            program = ["-P", "-m", "diloco.integrations._unchanged", *program] if "--trainer" in own else program
+            program = (
+                [*module_command()[1:], "diloco.integrations._unchanged", *program] if "--trainer" in own else program
+            )
             saved = _run_directory().saved / (f"{name}.{hosts.rank}" if hosts.rank else name)
             with mirrored_in(saved, lost_files.set) if in_pod else nullcontext():
                 code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
@@ -237,10 +256,15 @@ def main() -> int:
             who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")
     report(ranks, outcome)
-    code = STATUS_OF.get(outcome, code)
+    code, is_evicted = STATUS_OF.get(outcome, code), code >= 128
     if outcome not in (Outcome.FAILED, Outcome.KILLED, Outcome.HUNG):
         return NEVER_AGAIN if lost_files.is_set() and code == 0 else code
-    return NEVER_AGAIN if ranks.finished else _status_of_pod(code, name, watchdog) if in_pod else code
+    if ranks.finished or not in_pod:
+        return NEVER_AGAIN if ranks.finished else code
+    code = _status_of_pod(code, name, watchdog)
+    if code == ALWAYS_AGAIN and "--restarts" in own and not (is_evicted or lost_files.is_set()):
+        _restart_in_pod(own, variables, watchdog.judge.trained_s >= HEALTHY_S)
+    return code
 
 
 if __name__ == "__main__":

@@ -24,7 +24,8 @@ def mirrored_in(store: Path, on_loss: Callable[[], None]) -> Iterator[None]:
     It calls `on_loss` if the last copy fails, and raises OSError if it cannot bring the files back.
     """
     here, ended = Path.cwd(), threading.Event()
-    of_image = _stamps(here)
+    present, kept = _stamps(here), _stamps(store)
+    of_image = {name: present[name] for name in present.keys() - kept.keys()}  # The script may have run in this pod.
 
     def mirror() -> None:
         saved = {name: stamp for name, stamp in _stamps(here).items() if of_image.get(name) != stamp}
@@ -48,7 +49,7 @@ def mirrored_in(store: Path, on_loss: Callable[[], None]) -> Iterator[None]:
         while not ended.wait(_EVERY_S):
             is_mirrored()
 
-    _copy([name for name, stamp in _stamps(store).items() if stamp > of_image.get(name, (0, 0))], store, here)
+    _copy([name for name, stamp in kept.items() if stamp > present.get(name, (0, 0))], store, here)
     (thread := threading.Thread(target=follow, name="diloco-files", daemon=True)).start()
     try:
         yield

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from diloco._base.light import light
+from diloco._base.old_python import module_command
 from diloco._launcher.node.tied import tied
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.rotation import older_part, rotate
@@ -105,4 +105,4 @@ class Child:
 
 def module_child(name: str, words: list[str], options: LaunchOptions) -> Child:
     """Returns a child that runs a module of diloco, so that no failure of that module reaches the run."""
-    return Child(name, [sys.executable, "-P", "-m", *words], os.environ, options.log(name))
+    return Child(name, [*module_command(), *words], os.environ, options.log(name))

@@ -19,6 +19,9 @@ def missing_kernels(options: LaunchOptions, placement: Placement) -> str:
     if light.CUDA_KERNELS or not (options.merge_device.startswith("cuda") or _trains_on_gpus(options, placement)):
         return ""
     cuda = torch_versions().get("cuda")
+    if torch_versions().get("hip"):
+        text = "Warning: diloco has no kernels for AMD's GPUs, so the CPU encodes the updates, and no GPU can merge."
+        return coded("no-cuda-kernels", text)
     if not cuda:
         remedy = f"install a torch for CUDA 13, and run `{_NVCC} && {_REBUILD}`"
     elif cuda.startswith("12."):  # its pip packages have no nvcc

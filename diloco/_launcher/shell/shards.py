@@ -6,7 +6,6 @@ import os
 import re
 import signal
 import socket
-import sys
 import time
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
@@ -15,6 +14,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import diloco
+from diloco._base.old_python import module_command
 from diloco._base.patience import Patience
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.events import Ending, Outcome, Role, ending_of
@@ -58,10 +58,10 @@ def syncer_command(
     """
     role = role or Role(parked=is_marked(options.state_folders[index]))
     device = BORROWED_DEVICE if role.gpu else "" if role.parked else options.torch_device
-    with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", device]
+    with_torch = [*module_command(), "diloco", "syncer", "--merge-device", device]
     command = with_torch if device else [str(SYNCER_PROGRAM)]
     if share := role.gpu:  # Beyond its share, torch raises an error, and the shard merges that round on the CPU.
-        limit = f"PYTORCH_CUDA_ALLOC_CONF=per_process_memory_fraction:{share.bytes / share.gpu.total:.6f}"
+        limit = f"SYNCER_GPU_SHARE={share.bytes / share.gpu.total:.6f}"
         command = ["env", f"CUDA_VISIBLE_DEVICES={share.gpu.uuid}", limit, *command]
     command += ["--merge-threads", str(placement.cores.of_shard)]
     command += ["--bind", f"{placement.bind}:{ports.syncer}", "--http", f"{options.http_host}:{ports.http}"]

@@ -38,7 +38,7 @@ class Invitation:
     def text(self) -> str:
         fields = {name: value for name, value in asdict(self).items() if value or name != "earlier"}
         body = json.dumps({"format": _FORMATS[bool(self.earlier)]} | fields).encode()
-        letters = base64.b32encode(body + zlib.crc32(body).to_bytes(4)).decode().rstrip("=")
+        letters = base64.b32encode(body + zlib.crc32(body).to_bytes(4, "big")).decode().rstrip("=")
         head = f"This invites the site {self.site} to the run at {self.address}, with `diloco launch --join FILE`."
         care = "Keep it private: it contains a secret key." if self.secret_key else "It needs the site's --key-file."
         return "\n".join([head, care, _BEGIN, *textwrap.wrap(letters, 64), _END, ""])
@@ -57,7 +57,7 @@ def read_invitation(file: Path) -> Invitation:
     letters = blocks.pop()
     try:
         raw = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
-        if zlib.crc32(raw[:-4]).to_bytes(4) != raw[-4:]:
+        if zlib.crc32(raw[:-4]).to_bytes(4, "big") != raw[-4:]:
             raise ValueError
         fields = dict(json.loads(raw[:-4]))
         if (found := fields.pop("format")) not in _FORMATS:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Generic, TypeAlias, TypeVar
 
 _T = TypeVar("_T")
 Position: TypeAlias = tuple[int, int]  # the epoch, and how many samples of the share the ranks have taken in it
 
 
-class Cut(NamedTuple, Generic[_T]):
+@dataclass(frozen=True)
+class Cut(Generic[_T]):
     samples: list[_T]  # of this rank
     after: Position
     taken: int  # in this epoch, also at its end

@@ -158,4 +158,4 @@ def _plain(value: Any) -> Any:
     for method in ("tolist", "tobytes", "__fspath__", "__getstate__"):  # arrays, images, paths and other objects
         if hasattr(value, method):
             return _plain(getattr(value, method)())
-    return None
+    return _plain(getattr(value, "__dict__", None) or None)  # In Python 3.10, not every object has __getstate__().

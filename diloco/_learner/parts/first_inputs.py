@@ -52,7 +52,7 @@ class FirstInputs:
         self.close()
         if len(set(steps)) < _STEPS:  # Inputs that repeat, such as positions, say nothing about the data.
             return 0
-        return int.from_bytes(hashlib.blake2b(b"".join(steps), digest_size=7).digest())
+        return int.from_bytes(hashlib.blake2b(b"".join(steps), digest_size=7).digest(), "big")
 
     def close(self) -> None:
         self.active = False

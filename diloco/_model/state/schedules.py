@@ -94,7 +94,8 @@ def _counters(shared: Mapping[str, Any]) -> dict[str, Any]:
 
 def step_together(counts: list[tuple[Any, int]]) -> None:
     """Makes so many steps of each scheduler."""
-    with warnings.catch_warnings(action="ignore"):  # about steps before the optimizer's first
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # about steps before the optimizer's first
         for step in range(max((count for _, count in counts), default=0)):
             for scheduler, count in counts:
                 if step < count:

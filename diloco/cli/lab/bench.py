@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import enum
 from typing import Annotated, Any
 
 import typer
 
 from diloco._base.display.command import CommandError, exits
 from diloco._base.display.units import size
+from diloco._base.old_python import StrEnum
 from diloco._lab.bench.rows import report, table
 from diloco._lab.testing import ProcessError
 from diloco._tools.report import check_outputs, command_line, cores, write_json
@@ -16,7 +16,7 @@ from diloco.cli.counts import CountsGroup
 from diloco.cli.options import JsonFile
 
 
-class Sharding(enum.StrEnum):
+class Sharding(StrEnum):
     DDP = "ddp"
     FSDP2 = "fsdp2"
 

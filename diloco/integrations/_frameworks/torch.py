@@ -4,7 +4,7 @@ from diloco.integrations._frameworks.library import Library
 
 TORCH = Library(
     "torch",
-    "2.11",
+    "2.9",
     "2.14.1",
     {
         "torch": "_foreach_copy_",

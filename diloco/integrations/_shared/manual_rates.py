@@ -18,8 +18,10 @@ def sets_rate(node: ast.AST) -> bool:
 
 def methods_that_set_rate(kind: type, counter: str) -> Iterator[str]:
     """Yields the names of the methods that read this attribute and set a rate."""
-    for name, method in inspect.getmembers_static(kind, inspect.isfunction):
+    for name in dir(kind):
         with suppress(AttributeError, OSError, SyntaxError):  # It has no source.
+            if not inspect.isfunction(method := inspect.getattr_static(kind, name)):
+                continue
             if {counter, "param_groups"} <= set(inspect.unwrap(method).__code__.co_names):
                 nodes = ast.walk(ast.parse(textwrap.dedent(inspect.getsource(method))))
                 if any(map(sets_rate, nodes)):

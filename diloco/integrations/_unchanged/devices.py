@@ -13,6 +13,7 @@ from diloco._base import own_gpus
 from diloco._base.around import around_all
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
+from diloco._base.old_python import add_note
 from diloco.integrations._unchanged.imports import after_import
 
 _OF_ONE_PROCESS = ("auto", "balanced", "balanced_low_0", "sequential", "cuda:0", 0, {"": 0}, {"": "cuda:0"})
@@ -33,9 +34,10 @@ def fit_devices() -> None:
 def explain_wrapper(error: Exception) -> None:
     """Adds the remedy to the error of a script that looks for its model's attributes on the DDP wrapper."""
     if isinstance(error, AttributeError) and isinstance(error.obj, DistributedDataParallel):
-        error.add_note(
+        add_note(
+            error,
             f"A learner with several ranks wraps its model. Read `model.module.{error.name}`, or launch with --ranks 1 "
-            "and as many --learners as there are GPUs"
+            "and as many --learners as there are GPUs",
         )
 
 

@@ -7,7 +7,6 @@ import json
 import os
 import re
 import signal
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from toys import QUICK, dead_address, small_model
 import diloco
 from diloco._base.display.units import duration, size
 from diloco._base.light import light
+from diloco._base.old_python import code_command
 from diloco.cli.status import fragment_row, headlines, render
 
 
@@ -210,12 +210,12 @@ def test_native_program_is_shipped() -> None:
     done = run_program(program, "--version", timeout_s=20)
     assert done.returncode == 0
     assert diloco.__version__ in done.stdout
-    script = [sys.executable, "-P", "-c", "import diloco_commands; diloco_commands.diloco_syncer()", "--version"]
+    script = [*code_command("import diloco_commands; diloco_commands.diloco_syncer()"), "--version"]
     assert output_of(*script, timeout_s=60) == done.stdout
     # The command neither needs nor loads torch.
     code = "import os, sys; os.execv = lambda *_: sys.exit('torch' in sys.modules); "
     code += "import diloco_commands; diloco_commands.diloco_syncer()"
-    assert run_program(sys.executable, "-P", "-c", code, timeout_s=60).returncode == 0
+    assert run_program(*code_command(code), cold=True, timeout_s=60).returncode == 0
 
 
 MINIMAL = Path(__file__).parents[3] / "examples" / "minimal.py"

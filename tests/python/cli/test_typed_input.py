@@ -4,6 +4,7 @@ import json
 import sys
 
 import pytest
+import tomli
 from launch import run_diloco, run_program
 from toys import QUICK, small_model
 
@@ -108,6 +109,44 @@ def test_text_without_quotes_is_told_to_have_them(tmp_path, line):
         ValueError, match=f"run.toml:2: {name} is text, and text needs quotes: write {name} = '{value}'"
     ):
         from_file(tmp_path, f"sync_every = 8\n{line}  # mine\n")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        r"""run_id = 'a\b # "c"'  # 'd'""",
+        r'''"run_id"="a\\b\"\u00e9\u20ac\U0001F600\u0041"''',
+        'run_id = """\na"b\\  \n\n   c"""""',
+        "\t'run_id'\t=\t'''a'b\\n''''",
+        "run_id = 1.5",
+        "sync_every = 0x1_f",
+        "sync_every = 0o17\nnum_fragments = 0b11\nmin_quorum = +2",
+    ],
+)
+def test_a_settings_file_means_what_toml_says(tmp_path, text):
+    wanted = {name: str(value) for name, value in tomli.loads(text).items()}
+    assert wanted and wanted.items() <= from_file(tmp_path, text).items()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(
+            "run_id = 'a",
+            "run_id = '''a'",
+            "run_id = 'a' b",
+            "run_id =",
+            "run_id",
+            "= 1",
+            "run_id.a = 1",
+            "run_id = {}",
+        ),
+        *(r'run_id = "\d"', r'run_id = "\ud800"', r'run_id = "\u12"', 'run_id = "\\'),
+    ],
+)
+def test_what_is_no_flat_toml_is_refused_with_its_line(tmp_path, line):
+    with pytest.raises(ValueError, match=r"run\.toml:3: expected `name = value`"):
+        from_file(tmp_path, f"sync_every = 8\n\n{line}")
 
 
 def test_other_mistakes_in_files_are_named(tmp_path):

@@ -12,6 +12,7 @@ import runpy
 import sys
 import threading
 import time
+import traceback
 from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
@@ -318,7 +319,7 @@ def test_a_learner_finds_the_scripts_files_and_replaces_only_what_the_script_wou
 
 def test_a_checkpoint_that_cannot_be_linked_is_refused(tmp_path, monkeypatch):
     (tmp_path / "tuned/checkpoint-20").mkdir(parents=True)
-    monkeypatch.setattr(os, "symlink", mock.Mock(side_effect=PermissionError))
+    monkeypatch.setattr(Path, "symlink_to", mock.Mock(side_effect=PermissionError))
     with pytest.raises(ValueError, match="symbolic links"):
         Outputs(tmp_path / "a", tmp_path / "copies").redirect(str(tmp_path / "tuned"))
 
@@ -373,7 +374,8 @@ def test_a_script_that_reads_its_model_through_ddp_gets_the_remedy():
     with pytest.raises(AttributeError) as raised:
         _ = wrapper.config
     explain_wrapper(raised.value)
-    assert all(word in raised.value.__notes__[0] for word in ("model.module.config", "--ranks 1"))
+    printed = "".join(traceback.format_exception_only(raised.value))
+    assert all(word in printed for word in ("model.module.config", "--ranks 1"))
 
 
 def test_the_common_seed_reaches_the_gpus(tmp_path):

@@ -179,7 +179,7 @@ BACKEND = """
 import os, sys
 def load():
     if "syncer" in sys.argv:
-        print("sees", os.environ["CUDA_VISIBLE_DEVICES"], os.environ["PYTORCH_CUDA_ALLOC_CONF"], flush=True)
+        print("sees", os.environ["CUDA_VISIBLE_DEVICES"], os.environ["SYNCER_GPU_SHARE"], flush=True)
         import mock_device
         mock_device.install()
 """
@@ -213,6 +213,6 @@ def test_a_launch_moves_its_merge_and_loses_nothing_if_the_gpu_does_not_work(dev
     words = ["launch", "--learners", 1, "--gpus", 0, "--max-restarts", 0, "--out", out, tmp_path / "train.py"]
     done = run_python("-c", HASTY_LAUNCHER.format(device=device), *words, env=variables, timeout_s=280)
     assert done.returncode == 0 and has_merged_all(out), done.stdout + done.stderr + logs(out)
-    assert "merges on GPU 0" in done.stdout and "sees GPU-aa11 per_process_memory_fraction:0.125" in logs(out)
+    assert "merges on GPU 0" in done.stdout and "sees GPU-aa11 0.125" in logs(out)
     assert ("[gpu-returned]" in done.stdout) == (device != "mock")
     assert ("on mock:0, and 0 fell back" in report_of(out)) == (device == "mock")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import signal
@@ -26,7 +27,7 @@ from diloco._launcher.clusters.placement import Placement, dialled_as
 from diloco._launcher.clusters.slurm import job_script
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import keys
-from diloco._launcher.state.endings import NEVER_AGAIN
+from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN
 from diloco._model.state.serialise import unpack
 
 RECOVERS = SUPPORT / "recovering_script.py"
@@ -249,12 +250,42 @@ def test_stop_completes_all_pods_and_a_later_error_does_not_count_against_a_job(
 
     script.write_text("raise OSError")
     syncer, learner = start("-syncer"), start("-learner-0")
-    learner.wait_line("so this pod is replaced in")
+    learner.wait_line("so this learner starts again in")
     learner.send_signal(signal.SIGTERM)
     ignored = {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [learner.wait()]}}
     assert ignored in manifests["Job", "-learner-0"]["spec"]["podFailurePolicy"]["rules"]
 
 
+@pytest.mark.netns
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_scripts")
+def test_a_script_that_fails_starts_again_in_its_pod_until_it_keeps_failing(host, process, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(_IMPATIENT)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    script, out = Path(shutil.copy(SCRIPT, tmp_path)), tmp_path / "volume"
+    manifests = write_manifests(tmp_path, "--learners", 1, "--preset", "auto", script, "a:9", tmp_path)
+    start = partial(start_pod, process, node_of(manifests, "127.0.0.1", host, tmp_path), tmp_path, manifests)
+    start("-syncer")
+    evicted = start("-learner-0")
+    training(out, "learner-0")
+    evicted.send_signal(signal.SIGTERM)
+    assert evicted.wait() == 143
+    learner = start("-learner-0")  # It knows from its start that the run has trained.
+    os.kill(training(out, "learner-0", life=2)["pid"], signal.SIGKILL)
+    second = training(out, "learner-0", life=3)
+    assert learner.running
+
+    script.write_text("raise OSError")
+    os.kill(second["pid"], signal.SIGKILL)
+    assert learner.wait(200) == ALWAYS_AGAIN
+    assert sum("starts again in this pod" in line for line in learner.stderr_lines) == 3
+
+
+_IMPATIENT = """
+import sys, time
+if "--in-pod" in sys.orig_argv:  # A pod pauses for a minute after an early failure.
+    time.sleep = lambda seconds, sleep=time.sleep: sleep(min(seconds, 0.5))
+"""
 _LOOP = """
 import accelerate, time, torch
 accelerator, net = accelerate.Accelerator(cpu=True), torch.nn.Linear(2, 2)

@@ -144,6 +144,14 @@ def test_the_next_pod_finds_what_a_script_has_saved_and_not_what_it_has_removed(
     assert not (tmp_path / "volume/out/checkpoint-1").exists()
 
 
+def test_a_restart_in_the_same_pod_keeps_what_the_script_has_saved(tmp_path):
+    write("train.py", "of the image")
+    for name in ("first.pt", "second.pt"):
+        with mirrored_in(tmp_path / ".volume", pytest.fail):
+            write(name, "weights")
+    assert files(tmp_path / ".volume") == {"first.pt": "weights", "second.pt": "weights"}
+
+
 def test_a_pod_that_cannot_keep_its_files_says_so(tmp_path, caplog):
     write(".volume", "no folder")
     with mirrored_in(tmp_path / ".volume/saved", partial((lost := []).append, True)):

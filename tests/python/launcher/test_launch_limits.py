@@ -103,7 +103,7 @@ def test_an_absurd_invitation_is_refused(damage, nobody, tmp_path):
     fields = {"format": 1, "site": "lyon", "address": f"{nobody},{nobody}"}
     fields |= {"syncer_key": "a", "public_key": "b", "secret_key": "c"}
     body = b"[" * 200000 + b"]" * 200000 if damage == "nested" else json.dumps(fields).encode()
-    letters = base64.b32encode(body + zlib.crc32(body).to_bytes(4)).decode().rstrip("=")
+    letters = base64.b32encode(body + zlib.crc32(body).to_bytes(4, "big")).decode().rstrip("=")
     (tmp_path / "file").write_text(f"-----BEGIN DILOCO INVITATION-----\n{letters}\n-----END DILOCO INVITATION-----\n")
     done = run_diloco("launch", "--join", "file", "-m", "train", cwd=tmp_path)
     assert done.returncode == 2 and done.stderr.startswith("diloco launch: --join"), done.stderr

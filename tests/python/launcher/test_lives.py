@@ -13,6 +13,7 @@ from simulated_run.faults import FAULTS, HOST_FAULTS
 from simulated_run.rules import BrokenRuleError
 from simulated_run.world import Event, Plan, World
 
+from diloco._base.old_python import add_note
 from diloco._C_light import LearnerState, Order
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import (
@@ -88,7 +89,7 @@ def live(lives, first_seed, only=""):
         except AssertionError as error:
             if only not in str(error):
                 return
-            error.add_note("\n".join(" ".join(map(str, line)) for line in world.story[:200]))
+            add_note(error, "\n".join(" ".join(map(str, line)) for line in world.story[:200]))
             raise
         happened.append(world.happened)
 
@@ -130,7 +131,7 @@ def test_the_rules_hold_in_random_lives_with_long_steps_and_writes(batch):
         try:
             world.live()
         except AssertionError as error:
-            error.add_note(f"{world.plan}\n{events}")
+            add_note(error, f"{world.plan}\n{events}")
             raise
 
 
@@ -193,7 +194,7 @@ def test_the_rules_hold_in_random_lives_with_hosts(batch):
         try:
             world.live()
         except AssertionError as error:
-            error.add_note(f"life_with_hosts({number}): {world.plan}\n{world.happened}")
+            add_note(error, f"life_with_hosts({number}): {world.plan}\n{world.happened}")
             raise
         assert world.happened or not (world.ledger.destroyed or said(world, "shard-taken-back"))
         fetched += any(isinstance(line[-1], FetchShard) for line in world.story)
@@ -212,7 +213,7 @@ def test_the_rules_hold_in_random_lives_with_faults_in_their_last_minute(batch):
         try:
             World(plan, events).live()
         except AssertionError as error:
-            error.add_note(f"{plan}\n{events}")
+            add_note(error, f"{plan}\n{events}")
             raise
 
 

@@ -160,7 +160,7 @@ def test_a_forked_child_is_told_that_it_cannot_read_pinned_anchors(job):
 
 @pytest.mark.parametrize(("cores", "ranks", "threads"), [(2, 8, 1), (96, 8, 6), (96, 1, 8)])
 def test_the_threads_of_the_host_follow_the_cores_of_the_rank(cores, ranks, threads, monkeypatch):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(cores))
+    monkeypatch.setattr("diloco._C_light.usable_cores", lambda: cores)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", str(ranks))
     assert device_defaults([torch.empty(8, device="meta")])["staging_threads"] == str(threads)
     assert device_defaults([torch.empty(8)]) == {}

@@ -8,6 +8,7 @@ import os
 import re
 import shlex
 import shutil
+import subprocess
 import sys
 import venv
 from pathlib import Path
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 import torch
 from launch import output_of, run_program
+from packaging.specifiers import SpecifierSet
 
 from diloco._base import config
 
@@ -85,7 +87,7 @@ def test_heavy_libraries_stay_out_of_headers_that_other_layers_see() -> None:
         if below <= seen:
             break
         seen |= below
-    heavy = re.compile(r"^(fmt|nlohmann|CLI|toml\+\+)/|^zmq")
+    heavy = re.compile(r"^(fmt|nlohmann|CLI)/|^zmq")
     assert "diloco/base/types.h" in seen
     assert not sorted(name for name in seen if heavy.match(name))
 
@@ -192,7 +194,45 @@ def test_build_without_torch_stops_with_one_sentence(tmp_path: Path) -> None:
     assert result.stdout == ""
     lines = result.stderr.splitlines()
     assert len(lines) == 1
-    assert "install torch 2.11 or newer" in lines[0] and "--no-build-isolation" in lines[0]
+    assert "has none: run `pip install 'torch>=2.9'`" in lines[0] and "--no-build-isolation" in lines[0]
+
+
+def metadata_with_torch(version: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    """Runs the first step of pip with a torch of that version, and with a CMake that accepts everything."""
+    (folder / "torch").mkdir()
+    (folder / "torch/__init__.py").touch()
+    (folder / "torch/version.py").write_text(f"__version__ = {version!r}")
+    (folder / "cmake.py").write_text(f"CMAKE_BIN_DIR = {str(folder)!r}")
+    (folder / "cmake").symlink_to(shutil.which("true") or "")
+    words = ["env", f"PYTHONPATH={folder}", sys.executable, "setup.py", "dist_info", "--output-dir", folder]
+    return run_program(*words, cwd=ROOT, timeout_s=60)
+
+
+def test_an_old_torch_is_refused_before_pip_fetches_another(tmp_path: Path) -> None:
+    done = metadata_with_torch("2.8.0+cu128", tmp_path)
+    assert done.returncode == 1 and "has 2.8.0+cu128: run `pip install 'torch>=2.9'`" in done.stderr
+
+
+@pytest.mark.parametrize("version", ["2.9.1+cu128", "2.11.0a0+a6c236b9fd.nv26.03"])
+def test_the_metadata_admit_only_the_minor_version_of_the_builds_torch(version: str, tmp_path: Path) -> None:
+    assert metadata_with_torch(version, tmp_path).returncode == 0
+    (wanted,) = re.findall(r"Requires-Dist: torch\b(\S+)", next(tmp_path.glob("*.dist-info/METADATA")).read_text())
+    admitted = SpecifierSet(wanted).filter(["2.8.0", version, "2.10.0", "2.12.0"], prereleases=True)
+    assert list(admitted) == [version]
+
+
+@pytest.mark.parametrize(("old", "said"), [(False, "found no C++ compiler"), (True, "/c++ is g++ 10.")])
+def test_a_missing_or_old_compiler_is_named_with_the_remedy(old: bool, said: str, tmp_path: Path) -> None:
+    command = [shutil.which("cmake"), "-S", ROOT, "-B", tmp_path / "build", "-DDILOCO_BUILD_PYTHON=OFF", "-GNinja"]
+    command += [f"-DCMAKE_MAKE_PROGRAM={shutil.which('ninja')}", "-DCMAKE_FIND_USE_CMAKE_SYSTEM_PATH=OFF"]
+    if old:
+        (tmp_path / "c++").write_text(f'#!/bin/sh\nPATH={os.environ["PATH"]} exec g++ -U__GNUC__ -D__GNUC__=10 "$@"\n')
+        (tmp_path / "c++").chmod(0o755)
+    done = run_program("env", "-i", f"PATH={tmp_path}", *command, timeout_s=60)
+    assert done.stderr.count("CMake Error") == 1 and "apt-get install g++\n" in done.stderr
+    assert said in " ".join(done.stderr.split())
+    again = run_program("env", "CXX=g++", *command[:-1], "-DCMAKE_FIND_USE_CMAKE_SYSTEM_PATH=ON", timeout_s=60)
+    assert again.returncode == 0, again.stderr
 
 
 @pytest.mark.skipif(shutil.which("nvcc", path="/usr/bin:/bin") is not None, reason="nvcc is where the compiler is")
@@ -314,6 +354,7 @@ def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: P
     assert done.returncode != 0 and done.stderr.count("CMake Error") == 1
     assert "not found: fmt, ZeroMQ." in " ".join(done.stderr.split())
     assert "apt-get install libfmt-dev libzmq3-dev\n" in done.stderr
+    assert "--enablerepo=crb fmt-devel zeromq-devel\n" in done.stderr
     assert "conda install -c conda-forge fmt zeromq\n" in done.stderr
 
 

@@ -47,7 +47,7 @@ def test_every_page_that_the_sources_name_exists() -> None:
 def test_the_install_steps_match_the_set_up() -> None:
     """They compile for minutes, so tools/check_wheel.sh runs the build, and here only the names are compared."""
     setup = (ROOT / "tools" / "setup.sh").read_text()
-    needed = {"g++", "cmake", "ninja-build", *re.findall(r"[\w-]+-dev\b", setup)} - {"libgtest-dev"}
+    needed = {"g++", *re.findall(r"[\w-]+-dev\b", setup)} - {"libgtest-dev"}
     for page in (TUTORIAL, INSTALL):
         (install,) = (block for block in blocks(page, "sh") if "apt-get" in block)
         assert needed <= set(install.split())

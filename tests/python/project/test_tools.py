@@ -243,6 +243,17 @@ def test_setup_without_root_prints_the_line_to_run_and_stops(tmp_path: Path) -> 
     assert done.stdout == ""  # nothing was begun
 
 
+@pytest.mark.parametrize(("folder", "remedy"), [("old", "`make setup PYTHON="), (".venv/bin", "`rm -r .venv && make")])
+def test_setup_refuses_an_old_python_first(folder: str, remedy: str, tmp_path: Path) -> None:
+    for one in ("tools", folder):
+        (tmp_path / one).mkdir(parents=True)
+    (tmp_path / "tools" / "setup.sh").write_text((ROOT / "tools" / "setup.sh").read_text())
+    (python := tmp_path / folder / "python").write_text('#!/bin/sh\n[ "$1" = --version ] && echo Python 3.9.2\n')
+    python.chmod(0o755)
+    done = run_program("bash", tmp_path / "tools" / "setup.sh", env=os.environ | {"PYTHON": str(python)}, timeout_s=60)
+    assert (done.returncode, done.stdout) == (1, "") and "is Python 3.9.2" in done.stderr and remedy in done.stderr
+
+
 def test_setup_is_quick_when_nothing_changed() -> None:
     for _ in range(2):  # the first only makes sure that nothing has changed
         said = output_of(ROOT / "tools" / "setup.sh", env=os.environ)

@@ -23,6 +23,7 @@ from torch import distributed, nn
 
 import diloco
 from diloco._base.launch import update_launch
+from diloco._base.light import light
 from diloco._learner.device_defaults import device_defaults
 from diloco._model.state.serialise import tensors_in
 
@@ -232,7 +233,7 @@ def moved(device, syncer, steps, kind, **options):
     if kind == "bare":
         diloco.Learner(model, syncer, learner_id="first").close()
     given = model.named_parameters() if kind == "bare" else model
-    os.sched_getaffinity = lambda pid: range(6)  # stands in for the cores of a GPU machine
+    light.usable_cores = lambda: 6  # stands in for the cores of a GPU machine
     os.environ["LOCAL_WORLD_SIZE"] = "1"
     learner = diloco.Learner(given, syncer, learner_id="a", split_replicas=kind == "split", **options)
     waits, first = Waits(learner, device), 11 if kind == "late" else 0

@@ -1,10 +1,11 @@
 """Which Python tests belong to the slow suite, as tests/suites.toml names them."""
 
 import re
-import tomllib
 from pathlib import Path
 
-SLOW: dict[str, list[str]] = tomllib.loads((Path(__file__).parents[2] / "suites.toml").read_text())["slow"]["python"]
+import tomli
+
+SLOW: dict[str, list[str]] = tomli.loads((Path(__file__).parents[2] / "suites.toml").read_text())["slow"]["python"]
 
 
 def selects(entry: str, test: str) -> bool:

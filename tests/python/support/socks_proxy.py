@@ -30,7 +30,7 @@ class Connection(socketserver.BaseRequestHandler):
             return
         assert self.read(3) == b"\5\1\0"
         host = socket.inet_ntoa(self.read(4)) if self.read(1) == b"\1" else self.read(self.read(1)[0]).decode()
-        port = int.from_bytes(self.read(2))
+        port = int.from_bytes(self.read(2), "big")
         with socket.socket() as far, suppress(OSError):
             reply = 2 if host not in sys.argv[2:] else 5 if far.connect_ex((sys.argv[2], port)) else 0
             self.request.sendall(bytes([5, reply, 0, 1]) + bytes(6))

@@ -130,7 +130,7 @@ def test_a_restart_from_each_snapshot_begins_with_its_bits_and_is_made_again(tap
         first = {event["fragment"]: event for event in again.events("init")}
         for fragment, version in enumerate(versions):
             for checksum in ("theta", "outer_state"):
-                assert first[fragment][checksum] == made[fragment, *version][checksum]
+                assert first[fragment][checksum] == made[(fragment, *version)][checksum]
         assert "made again, bit for bit" in again.replay()
 
 

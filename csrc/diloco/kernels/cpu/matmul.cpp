@@ -28,8 +28,8 @@ DILOCO_INLINE void fetch_to_second_cache(const float* line) { __builtin_prefetch
 
 DILOCO_INLINE void transpose_4x4(const float* in, std::size_t in_stride, float* out, std::size_t out_stride) {
   using Four = float __attribute__((vector_size(16)));
-  const auto low = [](Four x, Four y) { return __builtin_shufflevector(x, y, 0, 4, 1, 5); };
-  const auto high = [](Four x, Four y) { return __builtin_shufflevector(x, y, 2, 6, 3, 7); };
+  const auto low = [](Four x, Four y) { return shuffled<0, 4, 1, 5>(x, y); };
+  const auto high = [](Four x, Four y) { return shuffled<2, 6, 3, 7>(x, y); };
   const Four a = load<Four>(in), b = load<Four>(in + in_stride), c = load<Four>(in + 2 * in_stride), d = load<Four>(in + 3 * in_stride);
   store(low(low(a, c), low(b, d)), out);
   store(high(low(a, c), low(b, d)), out + out_stride);
@@ -140,8 +140,8 @@ DILOCO_INLINE void compute_tile(const TileJob& job) {
   }
 }
 
-DILOCO_CLONES void compute_6x16(const TileJob& job) { compute_tile<6, 16>(job); }
-DILOCO_CLONES void compute_8x48(const TileJob& job) { compute_tile<8, 48>(job); }
+DILOCO_FMA_CLONES void compute_6x16(const TileJob& job) { compute_tile<6, 16>(job); }
+DILOCO_FMA_CLONES void compute_8x48(const TileJob& job) { compute_tile<8, 48>(job); }
 
 struct Result {
   float* out;

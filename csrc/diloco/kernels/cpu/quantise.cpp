@@ -53,7 +53,7 @@ struct Int4 {  // two codes in a byte: element j low, j + 64 high
     // Every lane gets the word that holds its byte, and shifts its code to the top. That is cheaper than widening bytes.
     for (std::uint64_t j = 0; j < kBytes; j += kWidth) {
       const Words first = Words{} + load<std::uint32_t>(in + j), second = Words{} + load<std::uint32_t>(in + j + 4);
-      const Words high = __builtin_shufflevector(first, second, 0, 1, 2, 3, 12, 13, 14, 15) << Words{24, 16, 8, 0, 24, 16, 8, 0};
+      const Words high = shuffled<0, 1, 2, 3, 12, 13, 14, 15>(first, second) << Words{24, 16, 8, 0, 24, 16, 8, 0};
       store(__builtin_convertvector(reinterpret_cast<Magnitudes>(high << 4) >> 28, Floats) * scale, x + j);
       store(__builtin_convertvector(reinterpret_cast<Magnitudes>(high) >> 28, Floats) * scale, x + j + kBytes);
     }

@@ -6,6 +6,7 @@ import builtins
 import errno
 import glob
 import os
+import pathlib
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -23,7 +24,8 @@ from diloco.integrations._unchanged.loop.files import BYPASSED, Files, bypass
 from diloco.integrations._unchanged.loop.overlay import Overlay
 
 _Call = Callable[..., Any]
-_GLOBBER = getattr(glob, "_StringGlobber", None)  # In Python 3.13, Path.glob() uses the functions that it has bound.
+# This class has bound the functions that pathlib calls: all of them in Python 3.10, and those of Path.glob() in 3.13.
+_BINDER = getattr(pathlib, "_NormalAccessor", None) or getattr(glob, "_StringGlobber", None)
 _ALIASES = {"open": ("bltn_open", "_builtin_open")}  # in tarfile and in bz2
 _NATIVE = ("posix", "_io")  # The import system calls these modules.
 
@@ -80,9 +82,9 @@ class FileCalls:
                     if module.get(alias) is former:
                         module[alias] = hook
                         self._hooks.callback(module.__setitem__, alias, former)
-                if former is getattr(_GLOBBER, name, _Hook):
-                    setattr(_GLOBBER, name, staticmethod(hook))
-                    self._hooks.callback(setattr, _GLOBBER, name, staticmethod(former))
+                if former is getattr(_BINDER, name, _Hook):
+                    setattr(_BINDER, name, staticmethod(hook))
+                    self._hooks.callback(setattr, _BINDER, name, staticmethod(former))
 
     def _source(self, given: Any, *, follows: bool = True) -> Any:
         if self._files.is_plain:

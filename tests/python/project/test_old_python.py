@@ -1,0 +1,42 @@
+"""What stands in for the parts of Python 3.11 that 3.10 lacks. ruff and mypy check the rest of the code for 3.10."""
+
+import ast
+import sys
+from pathlib import Path
+
+import pytest
+from launch import output_of
+
+from diloco._base import old_python
+from diloco._C_light import Order
+from diloco._launcher.core.events import Outcome
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@pytest.mark.parametrize("version", [(3, 10), sys.version_info])
+def test_a_module_runs_without_the_working_directory_on_its_path(version, tmp_path, monkeypatch):
+    for name in ("runpy", "types", "shown"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit('of the working directory')")
+    (tmp_path / "installed").mkdir()
+    (tmp_path / "installed/shown.py").write_text("import sys; print(__name__, sys.argv[1:], '' in sys.path)")
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "version_info", version)
+        command = old_python.module_command()
+    said = output_of("env", f"PYTHONPATH={tmp_path}/installed", *command, "shown", "-m", "a b", cwd=tmp_path)
+    assert ("-P" in command) == (version >= (3, 11)) and said.strip() == "__main__ ['-m', 'a b'] False"
+
+
+def test_members_of_enumerations_are_their_text():
+    assert f"{Outcome.FAILED} {Outcome.FAILED!s} {Order.SET} {Order.SET!s}" == "failed failed set set"
+
+
+def test_all_python_files_have_the_grammar_of_3_10_and_none_of_the_later_names():
+    """mypy sees only the package, and not the words of a command."""
+    files = [file for folder in ("diloco", "tools", "tests", "examples") for file in (ROOT / folder).rglob("*.py")]
+    for file in set(files) - {Path(__file__), Path(old_python.__file__)}:
+        for node in ast.walk(ast.parse(file.read_text(), file, feature_version=(3, 10))):
+            assert not (isinstance(node, ast.alias) and node.name == "tomllib"), file
+            assert not (isinstance(node, ast.Attribute) and node.attr in ("add_note", "StrEnum")), file
+            if file.is_relative_to(ROOT / "diloco"):
+                assert not (isinstance(node, ast.Constant) and node.value == "-P"), file
