@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the wheel of `make wheel`, installs it with torch alone in an empty environment, and runs it outside the checkout.
+# Builds the wheel of `make wheel ARGS=--here`, installs it with torch alone in an empty environment, and runs it outside the checkout.
 # Then it installs the last commit there from a git URL, and runs that; ccache has the objects of the first build.
 # With --quick it runs only an example and the short demo from the wheel, and leaves out the second installation.
 # The wheel is left in wheelhouse/. Needs `make setup` to have run.
@@ -11,14 +11,13 @@ python=$root/.venv/bin/python
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-PYTHON=$python tools/build_wheel.sh
+PYTHON=$python tools/build_wheel.sh --here
 wheel=$(echo "$root"/wheelhouse/diloco-*.whl)
 
 torch=$($python -c 'import torch; print(torch.__version__)')
 "$(readlink -f "$python")" -m venv "$work/venv"
 clean=$work/venv/bin
-"$clean/python" -m pip install -qq --disable-pip-version-check --no-compile "torch==$torch" numpy rich typer matplotlib safetensors python-socks
-"$clean/python" -m pip install -qq --disable-pip-version-check --no-deps "$wheel"
+"$clean/python" -m pip install -qq --disable-pip-version-check --no-compile "torch==$torch" "$wheel"
 
 cd /
 # The programs may find neither the checkout nor anything of the system's beside the C and C++ run time.

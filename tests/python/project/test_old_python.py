@@ -1,6 +1,6 @@
 """What stands in for the parts of Python 3.11 that 3.10 lacks. ruff and mypy check the rest of the code for 3.10."""
 
-import ast
+import re
 import sys
 from pathlib import Path
 
@@ -31,12 +31,8 @@ def test_members_of_enumerations_are_their_text():
     assert f"{Outcome.FAILED} {Outcome.FAILED!s} {Order.SET} {Order.SET!s}" == "failed failed set set"
 
 
-def test_all_python_files_have_the_grammar_of_3_10_and_none_of_the_later_names():
-    """mypy sees only the package, and not the words of a command."""
-    files = [file for folder in ("diloco", "tools", "tests", "examples") for file in (ROOT / folder).rglob("*.py")]
-    for file in set(files) - {Path(__file__), Path(old_python.__file__)}:
-        for node in ast.walk(ast.parse(file.read_text(), file, feature_version=(3, 10))):
-            assert not (isinstance(node, ast.alias) and node.name == "tomllib"), file
-            assert not (isinstance(node, ast.Attribute) and node.attr in ("add_note", "StrEnum")), file
-            if file.is_relative_to(ROOT / "diloco"):
-                assert not (isinstance(node, ast.Constant) and node.value == "-P"), file
+def test_no_file_uses_what_came_with_3_11():
+    """ruff checks only the grammar, and mypy sees neither the tools and tests nor the words of a command."""
+    later = re.compile(r'import tomllib|\.add_note\(|\benum\.StrEnum|(executable|python"?), "-P"')
+    files = {file for folder in ("diloco", "tools", "tests", "examples") for file in (ROOT / folder).rglob("*.py")}
+    assert {file for file in files - {Path(__file__)} if later.search(file.read_text())} == {Path(old_python.__file__)}
