@@ -73,7 +73,7 @@ def checks(rehearse: bool, for_pytest: Sequence[str]) -> list[Part]:
     return [
         Part("Machine", [[PYTHON, "-m", "diloco", "--version"], [PYTHON, "-c", DESCRIBE]], 25),
         Part("A launch on all GPUs, with a kill and a stop", [[*pytest, *on_device, "-s", LAUNCH_TEST]], 170),
-        Part("Collective mode on NCCL", [[*pytest, "tests/gpu"]], 130),
+        Part("Collective mode on NCCL", [[*pytest, "tests/gpu/test_nccl.py"]], 130),
         Part("The kernels against eager torch", [[PYTHON, "benchmarks/python/gpu_kernels.py", *kernels]], 30),
         Part("The host's time for a learner", [[PYTHON, "benchmarks/python/device_cost.py", *cost]], 60),
         Part("Device tests", [[*pytest, *on_device, f"--ignore={LAUNCH_TEST}", "tests/python"]], 180),
