@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 tools/setup.sh system bubblewrap
 work=$PWD/build/old-system
 rm -rf "$work"
-tools/bare_root.sh make "$work" python=3.10 gxx=11 procps-ng \
+tools/bare_root.sh make "$work" python=3.10 gxx=11 procps-ng util-linux \
   cli11=2.3.1 fmt=8.1.1 libevent=2.1.12 nlohmann_json=3.10.5 xxhash=0.8.1 zeromq=4.3.4 zstd=1.5
 inside() { tools/bare_root.sh run "$work" "$@"; }
 pip() { "$work/env/bin/python" -m pip --disable-pip-version-check "$@"; }

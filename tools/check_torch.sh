@@ -9,6 +9,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
+source tools/same_cmake.sh
 version=${1:?expected a version of torch such as 2.14.1, or oldest, or newest}
 python_version=${PYTHON_VERSION:-}
 work=$root/build/torch-$version

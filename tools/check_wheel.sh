@@ -7,6 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 case "$*" in "" | --quick) ;; *) echo "expected --quick or no argument; got '$*'" >&2 && exit 2 ;; esac
 root=$PWD
+source tools/same_cmake.sh
 python=$root/.venv/bin/python
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
