@@ -15,10 +15,12 @@ case $action in
     "${create[@]}" -p "$folder/old" --no-deps libstdcxx-ng=7.5 libgcc-ng=7.5
     mkdir -p "$folder/system" "$folder/tmp"
     ln -sf bash "$folder/env/bin/sh"
+    # The tests end their processes by `setpriv --pdeathsig KILL --`, which conda-forge lacks. Here all end with the root.
+    printf '#!/bin/sh\nshift 3\nexec "$@"\n' | install /dev/stdin "$folder/env/bin/setpriv"
     cp -a "$sysroot"/lib64/*.so* "$folder"/old/lib/lib{stdc++,gcc_s}.so.* "$folder/system"
     ;;
   run)
-    exec bwrap --die-with-parent --unshare-net --unshare-uts --hostname localhost --proc /proc --dev /dev --ro-bind /sys /sys \
+    exec bwrap --die-with-parent --unshare-pid --unshare-net --unshare-uts --hostname localhost --proc /proc --dev /dev --ro-bind /sys /sys \
       --bind "$folder/tmp" /tmp --bind "$folder" "$folder" --chdir "$folder" --ro-bind "$folder/system" /lib64 \
       --symlink "$folder/env/bin" /bin --symlink "$folder/env/bin" /usr/bin \
       --ro-bind /etc/passwd /etc/passwd --ro-bind /etc/hosts /etc/hosts \

@@ -9,7 +9,7 @@ work=$PWD/build/bare-wheel
 rm -rf "$work"
 PYTHON=$python CONDA=${CONDA:-micromamba} tools/build_wheel.sh
 wheel=$(echo wheelhouse/diloco-*-manylinux_2_28_*.whl)
-tools/bare_root.sh make "$work" "python=$("$python" -c 'import sys; print(*sys.version_info[:2], sep=".")')" procps-ng util-linux
+tools/bare_root.sh make "$work" "python=$("$python" -c 'import sys; print(*sys.version_info[:2], sep=".")')" procps-ng
 inside() { tools/bare_root.sh run "$work" "$@"; }
 pip_install() { "$work/env/bin/python" -m pip install -qq --disable-pip-version-check --no-compile "$@"; }
 
@@ -34,6 +34,7 @@ mkdir "$work/clone"
 git ls-files tests/python docs examples pyproject.toml tests/suites.toml | xargs cp --parents -t "$work/clone"
 HF_HOME=$work/models HF_HUB_ETAG_TIMEOUT=60 "$python" -c 'import transformers as t
 [kind.from_pretrained("distilbert/distilgpt2") for kind in (t.AutoTokenizer, t.AutoModelForCausalLM)]'
-inside env -C clone HF_HOME="$work/models" HF_HUB_OFFLINE=1 python -m pytest -q tests/python/project/test_walkthroughs.py -k the_tutorial
+inside env -C clone PYTHONPATH="$work/clone" HF_HOME="$work/models" HF_HUB_OFFLINE=1 \
+  python -m pytest -q tests/python/project/test_walkthroughs.py -k the_tutorial
 echo "wheel: the tutorial runs with glibc 2.28 and without a compiler"
 rm -rf "$work"

@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 tools/setup.sh system bubblewrap
 work=$PWD/build/old-system
 rm -rf "$work"
-tools/bare_root.sh make "$work" python=3.10 gxx=11 procps-ng util-linux \
+tools/bare_root.sh make "$work" python=3.10 gxx=11 procps-ng \
   cli11=2.3.1 fmt=8.1.1 libevent=2.1.12 nlohmann_json=3.10.5 xxhash=0.8.1 zeromq=4.3.4 zstd=1.5
 inside() { tools/bare_root.sh run "$work" "$@"; }
 pip() { "$work/env/bin/python" -m pip --disable-pip-version-check "$@"; }
@@ -26,13 +26,13 @@ cp -a "$work"/env/lib/python3.10/site-packages/diloco "$work/clone"
 inside diloco --version
 inside diloco launch --learners 2 --ranks 2 --out run clone/examples/fsdp2_island.py --steps 20
 [ -s "$work/run/model.safetensors" ]
-inside env -C clone python -m pytest -q -n "$(nproc)" \
+inside env -C clone PYTHONPATH="$work/clone" python -m pytest -q -n "$(nproc)" \
   tests/python/integrations/test_unchanged_scripts.py::test_two_learners_leave_what_the_script_leaves_alone\[{trainer,lightning,accelerate}\]
 (
   cd "$work/clone"  # These tests call programs that the root lacks.
   selection=$(../env/bin/python tools/suites.py quick pytest test_examples_islands test_restarted_loops test_unchanged_parts)
   mapfile -t selection <<<"$selection"
-  ../env/bin/python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder "${selection[@]}"
+  PYTHONPATH=$PWD ../env/bin/python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder "${selection[@]}"
 )
 echo "old system: builds, launches and passes"
 rm -rf "$work"
