@@ -9,6 +9,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
+source tools/same_cmake.sh
 version=${1:?expected a version of torch such as 2.14.1, or oldest, or newest}
 python_version=${PYTHON_VERSION:-}
 work=$root/build/torch-$version
@@ -39,7 +40,7 @@ install() {
   rm -rf "$work"
   make_environment
   case $version in
-    oldest) pip_install "torch==$(grep -oP '"torch>=\K[0-9.]+' pyproject.toml)" ;;
+    oldest) pip_install "torch==$(grep -oP 'OLDEST_TORCH = "\K[0-9.]+' setup.py)" ;;
     newest) pip_install torch ;;
     *) pip_install "torch==$version" ;;
   esac

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import NamedTuple
 
 from diloco._base.errors import counted
+from diloco._base.light import light
 from diloco._launcher.options import MOST_MERGE_THREADS, LaunchOptions
 
 
@@ -32,8 +34,9 @@ def _left_by(ranks: int, cores: int) -> int:
     return cores - ranks * (int(given) if given.isdecimal() else 1)
 
 
-def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool) -> Cores:
-    cores = len(os.sched_getaffinity(0))
+def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool, requested: int = 0) -> Cores:
+    """A pod sees its whole node, so it keeps to the `requested` cores."""
+    cores = min(light.usable_cores(), requested or sys.maxsize)
     free, shards = _left_by(ranks, cores), options.shards_of_host
     of_shard = threads_of_shard(options, cores, ranks, ranks_have_gpus)
     warning = ""
