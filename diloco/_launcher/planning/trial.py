@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 
 from diloco._base import run_state
 from diloco._base.display.command import CommandError
+from diloco._base.old_python import module_command
 from diloco._launcher.clusters import local
 from diloco._launcher.clusters.placement import Placement, Seat
 from diloco._launcher.node.processes import descendants
@@ -51,13 +52,8 @@ def run_trial(options: LaunchOptions) -> Trial:
     """Raises CommandError with the script's last output if it fails. It leaves no file and no process."""
     with tempfile.TemporaryDirectory(prefix="diloco-trial-") as name, no_process_left():
         folder = Path(name).resolve()
-        wrapper = [
-            "-P",
-            "-m",
-            "diloco._launcher.planning.trial_rank",
-            str(folder),
-            str(scratch.mirror(Path.cwd(), folder)),
-        ]
+        mirror = scratch.mirror(Path.cwd(), folder)
+        wrapper = [*module_command()[1:], "diloco._launcher.planning.trial_rank", str(folder), str(mirror)]
         program = [*wrapper, *["--trainer"] * options.trainer, *options.program]
         options = replace(options, program=program, trainer=False, out=str(folder / "run"), shards=1, merge_device="")
         options.make_directory()
