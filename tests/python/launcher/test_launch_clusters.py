@@ -283,7 +283,7 @@ def test_a_script_that_fails_starts_again_in_its_pod_until_it_keeps_failing(host
 
 _IMPATIENT = """
 import sys, time
-if "--in-pod" in sys.orig_argv:  # A pod pauses for a minute after an early failure.
+if "--in-pod" in " ".join(sys.orig_argv):  # A pod pauses for a minute after an early failure.
     time.sleep = lambda seconds, sleep=time.sleep: sleep(min(seconds, 0.5))
 """
 _LOOP = """

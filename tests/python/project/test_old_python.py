@@ -33,6 +33,6 @@ def test_members_of_enumerations_are_their_text():
 
 def test_no_file_uses_what_came_with_3_11():
     """ruff checks only the grammar, and mypy sees neither the tools and tests nor the words of a command."""
-    later = re.compile(r'import tomllib|\.add_note\(|\benum\.StrEnum|(executable|python"?), "-P"')
+    later = re.compile(r'import tomllib|\.add_note\(|\benum\.StrEnum|"-P",\s*"-[mc]"')
     files = {file for folder in ("diloco", "tools", "tests", "examples") for file in (ROOT / folder).rglob("*.py")}
     assert {file for file in files - {Path(__file__)} if later.search(file.read_text())} == {Path(old_python.__file__)}
