@@ -23,7 +23,7 @@ namespace diloco::bindings {
 namespace {
 
 Bytes bytes_in(std::string_view data) { return std::as_bytes(std::span(data)); }
-py::bytes to_python(Bytes bytes) { return {reinterpret_cast<const char*>(bytes.data()), bytes.size()}; }
+py::bytes as_py_bytes(Bytes bytes) { return {reinterpret_cast<const char*>(bytes.data()), bytes.size()}; }
 
 py::tuple described_model(const Layout& layout, const Plan& plan) {
   py::list tensors, fragments;
@@ -64,7 +64,7 @@ py::tuple stored_fragment(const std::string& directory, FragmentId fragment) {
   const auto saved = fragment < state.run->fragments.size() ? state.run->fragments[fragment] : std::nullopt;
   if (!saved) throw StorageError("'" + directory + "' does not hold all fragments yet");
   const FragmentState& held = *saved->state;
-  return py::make_tuple(std::pair(held.version.epoch, held.version.n), to_python(held.theta->bytes()), state.damage);
+  return py::make_tuple(std::pair(held.version.epoch, held.version.n), as_py_bytes(held.theta->bytes()), state.damage);
 }
 
 // Returns the name of the manifest that counts, and the checksums of the files that it names.
@@ -90,7 +90,7 @@ py::tuple decode_run(std::string_view object, std::uint32_t shards) {
 
 py::bytes unpack_weights(std::string_view packed, std::size_t width, std::size_t count) {
   const BufferPtr plain = unpack_exponents(bytes_in(packed), width, count);
-  return plain ? to_python(plain->bytes()) : py::bytes();
+  return plain ? as_py_bytes(plain->bytes()) : py::bytes();
 }
 
 // `pieces_of` takes a shard and a name, and yields the object's size with each of its pieces.
@@ -134,7 +134,7 @@ py::object receive_reply(MonitorLine& line, double wait_s) {
   if (!reply) return py::none();
   const Header& header = reply->header;
   return py::make_tuple(ObjectOutcome{header.flags}, header.transfer, header.offset, header.total,
-                        std::pair(header.version.epoch, header.version.n), to_python(reply->payload));
+                        std::pair(header.version.epoch, header.version.n), as_py_bytes(reply->payload));
 }
 
 }  // namespace
