@@ -105,7 +105,7 @@ def doctor(
             max=65536,
             metavar="N",
             help="With a script, those of each site: by default 1, or under --trainer what suits the GPUs. "
-            "Otherwise those of the run, each at its own site.",
+            "Otherwise those of the run, each at its own site, and this machine is checked as their syncer.",
         ),
     ] = 0,
     setting: Annotated[
@@ -183,10 +183,13 @@ def doctor(
         layouts = description.layouts(count, link, first_site, site or [])
         if script:
             check_script(script, module=module)
-            if trainer:
-                named = [name for name in context.params if is_given(context, name)]
-                options = layout.laid_out(options, accelerate_config, named)[0]
-            answer = forecasts.for_script(forecasts.Question(options, layouts, hosted, steps))
+        if trainer:
+            named = [name for name in context.params if is_given(context, name)]
+            options = layout.laid_out(options, accelerate_config, named)[0]
+        question = forecasts.Question(options, layouts, hosted, steps)
+        is_the_syncer = any(is_given(context, name) for name in ("learners", "key_file", *_OF_A_SYNCER))
+        if script or (model and step_s and not is_the_syncer):
+            answer = forecasts.for_script(question) if script else forecasts.for_model(question, model, step_s)
             publish("\n".join(answer.lines()), {"forecast": answer.values()}, json_file, SCHEMA)
             return 0
         side = SyncerSide(settings=options.settings, config_file=options.config or "", model=model, learners=learners)
@@ -195,7 +198,7 @@ def doctor(
         side.merge_threads, side.merge_device = options.merge_threads, options.merge_device
         report = check_syncer(side)
         if report.specs and step_s:
-            forecasts.add_to(report, forecasts.Question(options, layouts, hosted, steps), step_s)
+            forecasts.add_to(report, question, step_s)
     publish("\n".join(report.lines()), report.values(), json_file, SCHEMA)
     return 0 if report.ready else 1
 

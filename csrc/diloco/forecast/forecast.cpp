@@ -77,7 +77,7 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
   std::size_t syncs_since_joins_ = 0;
   std::vector<Counts> at_syncs_;
   std::size_t unchanged_since_ = 0;  // an index of at_syncs_
-  std::optional<Counts> settled_;    // of the longest period that was skipped
+  std::optional<Counts> settled_;    // of the longest period that was skipped since a site last began
   Seconds skipped_s_ = 0.0, longest_skip_s_ = 0.0;
   double steps_to_simulate_;
   std::valarray<double> skipped_steps_;  // by site
@@ -128,6 +128,7 @@ void SimulatedRun::has_begun(LearnerNode& learner) {
   const std::size_t site = learner.site();
   if (first_step_s_[site] || is_ending_) return;
   first_step_s_[site] = agenda_.now() + skipped_s_;
+  longest_skip_s_ = 0.0;
   for (ShardNode& shard : shards_) {
     if (site == 0 || hosts_[shard.index()] != site) continue;
     ++moves_;

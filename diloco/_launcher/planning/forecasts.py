@@ -15,9 +15,12 @@ from diloco._launcher.planning.description import Described
 from diloco._launcher.planning.plans import Rental
 from diloco._launcher.planning.table import columns_of, text_of
 from diloco._launcher.planning.trial import run_trial
+from diloco._model.parameters import Spec
+from diloco._tools.doctor.model import load_specs
 from diloco._tools.doctor.report import Report, Wrong, report_interval
 from diloco._tools.doctor.samples import has_gpu_with_kernels
 from diloco._tools.forecast.workload import Workload
+from diloco._tools.report import cores
 
 
 @dataclass(frozen=True)
@@ -42,7 +45,8 @@ class Answer:
             f"The model has {work.parameters:,} trained parameters. The run has {work.steps:,} steps of "
             f"{duration(work.step_s)}, with {counted(work.learners, 'learner')} at each site."
         )
-        yield f"The first site has {_link(sites[0])}."
+        own = f"this machine's {counted(cores(), 'core')} (--first-site cores=N changes that)"
+        yield f"The first site has {_link(sites[0])}, and {counted(sites[0].cores, 'core') if sites[0].cores else own}."
         for site in dict.fromkeys(sites[1:]):
             who = "Each other site" if len(set(sites[1:])) == 1 else counted(sites[1:].count(site), "site")
             speed = "" if site.speed == 1 else f", {site.speed:g} times this machine's speed"
@@ -71,14 +75,25 @@ def for_script(question: Question) -> Answer:
     return Answer(question, work, notes, on_gpus=on_gpus, may_borrow=on_gpus and has_gpu_with_kernels())
 
 
-def add_to(report: Report, question: Question, step_s: float) -> None:
-    """Adds the forecast for the report's model, and the check `interval` for the most sites in it."""
+def for_model(question: Question, model: str, step_s: float) -> Answer:
+    try:
+        return _for_specs(question, load_specs(model), step_s)
+    except Wrong as wrong:
+        raise ValueError(str(wrong)) from None
+
+
+def _for_specs(question: Question, specs: list[Spec], step_s: float) -> Answer:
     notes = ["The learners are taken to have GPUs. The script's start, its own memory and its files are left out."]
     if not question.steps:
         notes.append("The length of the run is assumed. Give --steps for yours.")
+    work = measured.of_model(specs, question.options, step_s, question.steps)
+    return Answer(question, work, notes, on_gpus=True, may_borrow=False)
+
+
+def add_to(report: Report, question: Question, step_s: float) -> None:
+    """Adds the forecast for the report's model, and the check `interval` for the most sites in it."""
     try:
-        work = measured.of_model(report.specs, question.options, step_s, question.steps)
-        answer = Answer(question, work, notes, on_gpus=True, may_borrow=False)
+        answer = _for_specs(question, report.specs, step_s)
     except ValueError as error:
         return report.wrong("interval", Wrong(str(error)))
     report.forecast, report.forecast_lines = answer.values(), list(answer.lines())

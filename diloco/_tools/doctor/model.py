@@ -37,7 +37,7 @@ def load_specs(text: str) -> list[Spec]:
     module, colon, function = text.partition(":")
     if not colon or not module or not function or "/" in module:
         raise Wrong(f"--model: {_FORM}; got '{text}', which is neither and no file")
-    return _specs_of_module(_call(module, function, text), text)
+    return _specs_of_module(_call(module.removesuffix(".py"), function, text), text)
 
 
 def fingerprint(tensors: list[Spec]) -> str:

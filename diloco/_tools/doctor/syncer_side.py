@@ -84,7 +84,8 @@ class _Syncer:
             self.report.check("port", self.check_port)
         if self.report.check("settings", self.check_settings):
             self.report.check("descriptors", self.check_descriptors)
-            self.report.check("memory", self.check_memory)
+            if not self.asked.model or self.report.check("model", self.load_model):
+                self.report.check("memory", self.check_memory)
         now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         text = f"{now}; it is used in time stamps of logs only, never to tell who is alive"
         self.report.add("clock", "ok", text, time=time.time())
@@ -222,6 +223,9 @@ class _Syncer:
             limit=limit,
         )
 
+    def load_model(self) -> None:
+        self.report.specs = load_specs(self.asked.model)
+
     def check_memory(self) -> None:
         have = self.asked.memory()
         asked = int(self.settings["payload_memory_bytes"])
@@ -238,7 +242,7 @@ class _Syncer:
             return self.report.add(
                 "memory", "ok" if enough else "note", f"{text}. Give --model for what a run takes", **values
             )
-        specs = self.report.specs = load_specs(self.asked.model)
+        specs = self.report.specs
         learners = self.asked.learners or int(self.settings["min_quorum"])
         _, budget = _C.memory_budget(specs, self.settings, 0, learners)
         base = budget.weights + budget.merging + budget.retained

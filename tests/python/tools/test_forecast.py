@@ -72,6 +72,11 @@ def test_only_a_site_that_misses_the_first_steps_must_download_the_model():
     assert together < 30 and 0.7 * 2e9 < late * 100 * MBIT < 4e9
 
 
+def test_the_links_are_those_with_all_sites_although_the_first_trains_alone_for_longer():
+    found = predicted(4, FREE, late_s=60_000.0)
+    assert found.needs(1).up_bytes_per_s == pytest.approx(INT4_BYTES / 16 / 0.9, rel=0.05)
+
+
 def test_a_site_that_starts_in_the_skipped_part_of_a_run_trains_from_then_on():
     found = predicted(2, FREE, late_s=60_000.0)
     assert [site.steps for site in found.run.outcome.sites] == pytest.approx([80_000, 20_000], rel=0.01)
@@ -235,6 +240,18 @@ def test_doctor_counts_the_first_sites_link_for_a_model(tmp_path):
     alone, four = report["forecast"]["columns"]
     assert (alone["sites"], four["sites"], four["limit"]) == (1, 4, "the first site's link")
     assert check["bound"] == "link" and check["steps"] == four["steps_between_syncs"] > 30 and report["ready"]
+
+
+def test_a_model_that_is_too_large_for_this_machine_gets_its_forecast(tmp_path):
+    layers = "(torch.nn.Linear(2**15, 2**15, device='meta') for _ in range(32))"
+    (tmp_path / "large.py").write_text(f"import torch\ndef make(): return torch.nn.Sequential(*{layers})\n")
+    words = ["--step-s", 60, "--steps", 200, "--sites", 1, "--first-site", "cores=96,gpu"]
+    done = run_diloco("doctor", "--model", "large.py:make", *words, cwd=tmp_path)
+    assert done.returncode == 0 and "and 96 cores." in done.stdout and "TiB" in done.stdout, done.stderr
+    done = run_diloco("doctor", "--model", "large:absent", *words, cwd=tmp_path)
+    assert done.returncode == 2 and "has no attribute 'absent'" in done.stderr
+    done = run_diloco("doctor", "--model", "large:absent", "--bind", "127.0.0.1:0", cwd=tmp_path)
+    assert done.returncode == 1 and "not ready: model: " in done.stdout
 
 
 def test_a_link_is_given_in_bits():
