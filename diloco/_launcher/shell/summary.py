@@ -32,9 +32,9 @@ def ending(status: Status, end: Exit, *, was_stopped: bool) -> str:
     early = "A script has stopped the run early, at all sites." if status.get("stopped_early") else ""
     if end.failures:
         return f"The launch has failed. {early}".strip()
-    if early or end.is_over:
+    if early or (end.is_over and int(status.get("settings", {}).get("max_tokens", 0))):
         return early or "The budget is spent."
-    return "The launch was stopped." if was_stopped else "Training has finished."
+    return "The launch was stopped." if was_stopped and not end.is_over else "Training has finished."
 
 
 def of_first_site(

@@ -5,11 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from diloco._C_light import LearnerState
 from diloco._launcher.core.conclusion import Conclusion
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import Observation
+from diloco._launcher.core.events import Ending, Observation, Outcome
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.process import ProcessState
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 
 
@@ -50,3 +52,16 @@ def end_of_launch(
 )
 def test_an_ending_gives_its_status_and_codes(facts, status, codes, complete):
     assert end_of_launch(**facts) == (status, codes, complete)
+
+
+@pytest.mark.parametrize("has_finished", [True, False])
+def test_a_script_without_a_step_has_failed_unless_another_learner_has_finished_the_training(has_finished):
+    context = Context(LaunchOptions(["train.py"], "run", 1, 1, 1, None, None, 60), in_pod=False)
+    learners = Learners(context)
+    learners.start()
+    members = {"learner-0": LearnerState("own"), "oslo.learner-0": LearnerState("other", 400, delivered=has_finished)}
+    context.observe(Observation({"learner-0": Ending(Outcome.FINISHED)}, View(members)), 0.0)
+    learners.observe(trained=False)
+    site = SimpleNamespace(is_current=True, is_over=has_finished, merged=False, sites={})
+    end = Conclusion(context, learners, site, training_interrupted=False).exit("")
+    assert [failure.code for failure in end.failures] == ([] if has_finished else ["nothing-merged"])

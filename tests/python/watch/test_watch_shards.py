@@ -77,6 +77,8 @@ OF_A_LEARNER: dict[str, tuple[Any, Any, Any]] = {
     "clock": (110, 109, 110),
     "tokens": (800, 792, 800),
     "in_rounds": (0.2, 1.0, 0.2),
+    "upload_bytes_per_sync": (10.0, 30.0, 40.0),
+    "download_bytes_per_sync": (20.0, 5.0, 25.0),
     "upload_s_per_sync": (1.0, 3.0, 4.0),
     "download_s_per_sync": (2.0, 0.5, 2.5),
     "versions": ([[0, 0], [1, 7]], [[2, 3], [0, 0], [2, 1]], [[2, 3], [1, 7], [2, 1]]),
