@@ -1,5 +1,5 @@
 // A lossless packing of f32 or bf16 weights. Their highest byte has the sign and most of the exponent, and takes only a few values
-// within a tensor. So four bits do for it, which saves an eighth of f32 and a quarter of bf16. docs/reference/protocol.md has the bytes.
+// within a tensor. So four bits do for it, which saves an eighth of f32 and a quarter of bf16.
 #pragma once
 
 #include "diloco/base/types.h"

@@ -1,5 +1,5 @@
 // How long the recent contributions of each learner were, and whether a new one is out of proportion to them.
-// docs/reference/faults.md gives the rule.
+// docs/reference/faults.md describes its effects.
 #pragma once
 
 #include <cstdint>

@@ -1,7 +1,7 @@
 // The learner's own account, exact to the token and surviving SIGKILL: a memory-mapped file
 // <dir>/<learner_id>.<incarnation as 16 hex digits>.ledger. Training thread only.
 //
-// Format (little-endian), readable without this package (tools: diloco/audit.py, docs/reference/files.md):
+// Format (little-endian), readable without this package (tools: diloco/audit.py):
 //   0   8  magic "DLCOLED1"          8  8  incarnation         16  8  tokens x (updated in place)
 //   24  8  fragments P (0 unknown)   32  8  journal entries n   40  8  state: 0 running, 1 closed
 //   48  8  pid                       56  8  reserved            64 64  learner id, zero-padded

@@ -1,5 +1,5 @@
-// The fixed binary header in front of every message: 144 bytes, little-endian, 64-bit sizes. docs/reference/protocol.md has the
-// table. Decoding never trusts: every field is bounds-checked, nothing is allocated, nothing is cast in place
+// The fixed binary header in front of every message: 144 bytes, little-endian, 64-bit sizes.
+// Decoding never trusts: every field is bounds-checked, nothing is allocated, nothing is cast in place
 // (received frames are unaligned).
 #pragma once
 
@@ -93,7 +93,7 @@ struct Header {
   bool operator==(const Header&) const = default;
 };
 
-// Position of every field; the layout of docs/reference/protocol.md. Magic, protocol and type keep their places in every future
+// Position of every field. Magic, protocol and type keep their places in every future
 // version, and so do the size of the header and the bodies' being MessagePack maps of HELLO and REJECT: that is what
 // lets two versions tell each other apart. Bytes not listed are reserved and zero.
 namespace header_at {

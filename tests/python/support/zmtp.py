@@ -19,7 +19,7 @@ from diloco._lab.testing.tap import MESSAGES
 NAMES = {number: name for name, number in MESSAGES.items()}
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
 
-# csrc/diloco/wire/header.h, docs/reference/protocol.md: 144 bytes, little-endian.
+# csrc/diloco/wire/header.h: 144 bytes, little-endian.
 _HEADER = struct.Struct("<4sHBBQQQIIQQHHHBBIIQQQQQQQ8s")
 _FIELDS = (
     "magic", "protocol", "type", "flags", "session", "epoch", "incarnation", "fragment", "shard", "version_epoch",

@@ -1,5 +1,5 @@
-// The tokens of the steps that a run has seen, and whether a further count is believable beside them. docs/reference/faults.md gives the
-// rules. It is a value, and calls nothing in the core.
+// The tokens of the steps that a run has seen, and whether a further count is believable beside them. docs/reference/faults.md lists the
+// cases. It is a value, and calls nothing in the core.
 #pragma once
 
 #include <cstdint>
