@@ -12,6 +12,10 @@ _RUN_MODULE = "import runpy; runpy._run_module_as_main(sys.argv.pop(1))"
 class StrEnum(str, enum.Enum):
     __str__ = str.__str__
 
+    @staticmethod
+    def _generate_next_value_(name: str, start: int, count: int, last_values: list[str]) -> str:
+        return name.lower()
+
 
 def add_note(error: BaseException, note: str) -> None:
     """Adds a line to what Python prints about an error. Python 3.10 prints no notes, so there it joins the message."""

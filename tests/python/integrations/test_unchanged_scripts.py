@@ -450,6 +450,6 @@ def test_early_stopping_at_a_joined_site_ends_the_run(place, kind):
     said = first.end()
     assert held_out_loss(first.exported()) == held_out_loss(lyon.exported())
     opening = re.search(r'<section id="ending">(.*?)</section>', (first.out / "report.html").read_text(), re.S)[1]
-    assert re.search(r"stopped the run early.*took.*lyon \d+%.*Load the model with", opening, re.S)
+    assert re.search(r"stopped the run early.*lyon</td><td>\d+%.*took.*Load the model with", opening, re.S)
     if kind != "accelerate":
         assert re.search(r"The best model is in tuned/\S+, with e?val_loss", said)

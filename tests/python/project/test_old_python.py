@@ -8,6 +8,7 @@ import pytest
 from launch import output_of
 
 from diloco._base import old_python
+from diloco._base.rank_reports import Event, RankReport
 from diloco._C_light import Order
 from diloco._launcher.core.events import Outcome
 
@@ -29,6 +30,7 @@ def test_a_module_runs_without_the_working_directory_on_its_path(version, tmp_pa
 
 def test_members_of_enumerations_are_their_text():
     assert f"{Outcome.FAILED} {Outcome.FAILED!s} {Order.SET} {Order.SET!s}" == "failed failed set set"
+    assert RankReport.of_line(b"3 ended -9\n") == (Event.ENDED, 3, -9)  # Its value comes from enum.auto().
 
 
 def test_no_file_uses_what_came_with_3_11():
