@@ -39,8 +39,10 @@ def test_the_measured_link_is_the_link_there_is(run: Any, host: Any, link: Any, 
     assert 0.020 <= measured["round_trip_s"] < 0.5
     assert found(report, "connect").values["local_address"] == cable.address(there)
     assert found(report, "connect").values["interface"] == cable.device(there)
-    # No link carries a model with every nanosecond.
-    assert report.verdict.startswith("not ready: bandwidth: expected that a link needs")
+    # No link carries a model with every nanosecond, so the run would sync far less often.
+    interval = found(report, "interval")
+    assert report.ready and (interval.state, interval.values["bound"]) == ("note", "link")
+    assert interval.values["seconds"] > 0.020  # A sync takes at least a round trip.
     # A host without any way there.
     assert "no way leads there from this machine" in learner(nowhere, address).verdict
 
