@@ -90,10 +90,7 @@ def variables_of_learner(
 
 
 def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False, patient: bool = False) -> list[str]:
-    own = [
-        f"--hang-s={options.hang_s}",
-        f"--stop-s={options.stop_s}",
-    ]
+    own = [f"--hang-s={options.hang_s}", f"--stop-s={options.stop_s}"]
     if in_pod:
         own += ["--in-pod", f"--cores={cores_of(options, 'learner')}"]
     if in_pod and options.max_restarts is None:  # Otherwise its Job counts the failures.

@@ -64,7 +64,7 @@ class View(NamedTuple):
     interval_s: float = 0.0  # between two syncs, unless links or merges delay them
     size: int = 0  # of the weights, in bytes
     largest_fragment: int = 0  # in elements
-    isotropic: bool = False  # whether the merge is
+    isotropic: bool = False  # whether the merge is isotropic, and so would gain from a GPU
     outer_optimizer: str = "nesterov"
     paused: bool = False
     storing: bool = False

@@ -14,6 +14,7 @@ from diloco._base.errors import coded, without_api_advice
 from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core import events
+from diloco._launcher.core.accounts import Gain
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Action, Ending, Observation, Outcome, Say, Silence
 from diloco._launcher.core.machine import Machine
@@ -361,10 +362,10 @@ class _Shell:
             how_to_load = f"The run's own model has the last weights, which need not be the best.\n{how_to_load}"
         has_trained_all = end.is_over or end.complete or self._machine.learners.skipped
         was_stopped = bool(end.status or not has_trained_all)
-        lines = []
+        lines, gained = [], self._machine.accounts.gain()
         if self._first and (status["run_tokens"] or status["trained"]):
             saved = [results.saved_folders(options.directory), best]
-            lines += [*self._summary(end, [*saved, how_to_load], was_stopped=was_stopped), *saved]
+            lines += [*self._summary(end, gained, [*saved, how_to_load], was_stopped=was_stopped), *saved]
         if self._first and end.has_model and not end.status and (end.is_over or end.complete):
             room.drop_older_weights(options, self._view)
         lines.append(self._about_the_copy)
@@ -382,7 +383,7 @@ class _Shell:
             how_to_load=how_to_load,
             working_directory=self._working_directory,
             cut_short=end.lost_state,
-            gain=gain.record(gained) if (gained := self._machine.accounts.gain()) else None,
+            gain=gain.record(gained) if gained else None,
         )
         if end.complete:
             self._islands.forget()
@@ -394,7 +395,7 @@ class _Shell:
             raise CommandError("\n".join(map(self._text, end.failures)), end.status)
         return end.status
 
-    def _summary(self, end: events.Exit, models: list[str], *, was_stopped: bool) -> list[str]:
+    def _summary(self, end: events.Exit, gained: Gain | None, models: list[str], *, was_stopped: bool) -> list[str]:
         """Returns the summary for the terminal. The first site puts a longer one at the top of its report."""
         options, status, seconds = self._options, self._feed.status, time.monotonic() - self._began
         rows, title = (
@@ -407,7 +408,7 @@ class _Shell:
             found = summary.of_joined_site(options, status, rows, seconds, end)
         attention = [*found.attention, *self._notices.summary()]
         gains, picture, warned = [], "", self._machine.idle_sites.warned
-        if gained := self._machine.accounts.gain():
+        if gained:
             gains = [*gain.sentences(gained, unit_of(status), warned, in_lockstep=self._view.lockstep)]
             picture = gain.picture(gained, gains)
         lines = [f"{title} {found.work}".strip(), *gains, summary.last_metrics(status), *attention]
