@@ -146,6 +146,20 @@ def _pretrain(turns: _Turns = 3, quick: _Quick = False, json_file: JsonFile = No
     return _give(report("pretrain", rows, quick=quick, turns=turns), table(rows), json_file)
 
 
+@app.command("launch")
+@exits("bench launch", _FAILURES)
+def _launch(turns: _Turns = 3, quick: _Quick = False, json_file: JsonFile = None) -> int:
+    """Time the start, the steps, the stop and the export of a launch with the defaults, against the same script under
+    torchrun. It writes to the temporary directory. Exits with 1 if a goal is missed.
+    """
+    from diloco._lab.bench.launch import MEMORY_BYTES, QUICK_SIZES, SIZES, measure
+
+    turns = 1 if quick else turns
+    _check(json_file, MEMORY_BYTES // (4 if quick else 1))
+    rows = list(measure(QUICK_SIZES if quick else SIZES, turns, _say))
+    return _give(report("launch", rows, quick=quick, turns=turns), table(rows), json_file)
+
+
 @app.command("all")
 @exits("bench all", _FAILURES)
 def _all(
