@@ -31,16 +31,22 @@ def mirror(folder: Path, scratch: Path) -> Path:
         with suppress(OSError):
             for entry in os.scandir(real):
                 place = root / Path(entry).relative_to("/")
-                is_inside = real.is_relative_to(folder) and entry.is_dir(follow_symlinks=False)
                 if Path(entry) == scratch or place.exists():
                     continue
-                if is_inside and not entry.name.startswith(".") and links + len(os.listdir(entry)) < _MOST_LINKS:
+                if real.is_relative_to(folder) and _is_worth_entering(entry, _MOST_LINKS - links):
                     place.mkdir()
                     pending.append(Path(entry))
                 else:
                     place.symlink_to(entry)
                 links += 1
     return own
+
+
+def _is_worth_entering(entry: os.DirEntry[str], links_left: int) -> bool:
+    """Whether it is a visible folder whose entries can all get links. Anything else is linked as a whole."""
+    with suppress(OSError):
+        return entry.is_dir(follow_symlinks=False) and entry.name[0] != "." and len(os.listdir(entry)) < links_left
+    return False
 
 
 def writable_places(scratch: Path) -> list[Path]:

@@ -109,3 +109,25 @@ def test_an_unchanged_trainer_gives_its_steps_and_keeps_its_output_folder(tmp_pa
     before = contents(tmp_path / "out")
     assert forecast_of(doctor(tmp_path, script, "--trainer"))["steps"] == 3 * 40_000 // 8
     assert contents(tmp_path / "out") == before and sorted(os.listdir(tmp_path)) == ["out", "train.py"]
+
+
+def test_an_unreadable_folder_hides_none_of_the_files_beside_it(tmp_path, monkeypatch):
+    """Permissions would not stop the root user, so the listings fail by themselves."""
+
+    def refusing(listing):
+        def listed(folder):
+            if Path(folder).name.startswith("locked"):
+                raise PermissionError(folder)
+            return listing(folder)
+
+        return listed
+
+    work, names = tmp_path / "work", ["data/train.txt", "locked-1/known.txt", "locked-2/known.txt", "train.py"]
+    for name in names:
+        (work / name).parent.mkdir(parents=True, exist_ok=True)
+        (work / name).write_text(name)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", refusing(os.listdir))
+        patch.setattr(os, "scandir", refusing(os.scandir))
+        mirror = scratch.mirror(work, tmp_path / "scratch")
+    assert [(mirror / name).read_text() for name in names] == names and not (mirror / "data").is_symlink()
