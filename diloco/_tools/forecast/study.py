@@ -50,20 +50,23 @@ def speed_ups(learners: float, link_steps: float, steps: float) -> tuple[float, 
 
     It spans the study's scripts without the best and the worst, and ends at `learners`. A link counts by its share of
     a learner's steps, so a longer run suffers less. The lower end gives no credit for more steps than the study's
-    longest runs have.
+    longest runs have. The study has no links for its short scripts, so the worse of them get the panel's worse links.
     """
     alike = SHORT if steps < _SHORT_STEPS else PANEL
-    free = [_between(LEARNERS, (1.0, *one.by_learners), learners) for one in alike.values()]
+    gains = [_between(LEARNERS, (1.0, *one.by_learners), learners) - 1 for one in alike.values()]
 
-    def ranked(own_steps: float) -> list[float]:
-        found = []
-        for on_free, script in zip(free, PANEL.values(), strict=False):
-            longer = own_steps / (script.steps / 8)
-            on_link = _between((*LINKS, _HOPELESS), (*script.by_link, 1.0), link_steps / longer)
-            found.append(min(learners, 1 + (on_free - 1) * (on_link - 1) / (script.by_link[0] - 1)))
-        return sorted(found)
+    def ranked(own_steps: float, rank: int) -> float:
+        kept = [_kept_on_link(one, link_steps * (one.steps / 8) / own_steps) for one in PANEL.values()]
+        if alike is SHORT:
+            return min(learners, 1 + sorted(gains)[rank] * sorted(kept)[rank])
+        return min(learners, 1 + sorted(gain * share for gain, share in zip(gains, kept, strict=True))[rank])
 
-    return ranked(min(steps / learners, _LONGEST_STEPS))[1], ranked(steps / learners)[-2]
+    return ranked(min(steps / learners, _LONGEST_STEPS), 1), ranked(steps / learners, -2)
+
+
+def _kept_on_link(script: Script, link_steps: float) -> float:
+    """Returns the share of its gain on free links that the script keeps on such a link."""
+    return (_between((*LINKS, _HOPELESS), (*script.by_link, 1.0), link_steps) - 1) / (script.by_link[0] - 1)
 
 
 def _between(places: Sequence[float], values: Sequence[float], place: float) -> float:

@@ -166,6 +166,15 @@ def test_the_estimate_falls_with_the_link_rises_with_the_length_and_stays_below_
     assert by_link[-1] == (1, 1) and study.speed_ups(8, 160, 10**6)[0] == by_length[-1][0]
 
 
+def test_the_estimate_for_a_short_script_spans_the_links_of_the_panel_in_any_order(monkeypatch):
+    """Eight learners make ten steps each, so a link of 4 steps is like one of 64 for the longest scripts."""
+    found = study.speed_ups(8, 4, 80)
+    assert found == pytest.approx((1 + (5.0 - 1) * (3.7 - 1) / (6.4 - 1), 1 + (7.3 - 1) * (5.9 - 1) / (7.1 - 1)))
+    assert study.speed_ups(8, 0, 80) == pytest.approx((5.0, 7.3))
+    monkeypatch.setattr(study, "SHORT", dict(reversed(study.SHORT.items())))
+    assert study.speed_ups(8, 4, 80) == found
+
+
 # ---- a run that is under way ----
 
 
