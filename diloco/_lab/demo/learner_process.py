@@ -49,7 +49,6 @@ def train(folder: DemoFolder, name: str, seed: int, steps_alone: int = 0) -> Non
     part, data_seed = data_stream(seed, learner, restarts)
     batches = data.batches(data.load_part(part, len(SLOWDOWN)), data_seed, BATCH, CONTEXT)
     model = ByteModel(seed)
-    torch.optim.AdamW(model.parameters())  # Only then does AdamW.step run hooks, which scale the inner step.
     inner = TimedAdamW(model.parameters(), lr=LEARNING_RATE)
     opt: Any = inner
     while restarts and not folder.may_return.exists():

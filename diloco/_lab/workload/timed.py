@@ -14,6 +14,10 @@ class TimedAdamW(torch.optim.AdamW):
 
     seconds = 0.0
 
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        torch.optim.AdamW([torch.zeros(0)])  # AdamW.step runs hooks only once the process has made a plain AdamW.
+        super().__init__(*arguments, **options)
+
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         start = time.perf_counter()
         result = super().step(closure)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from launch import run_python
 
 import diloco
 from diloco._lab.demo import checks, experiment, paired
@@ -45,3 +46,17 @@ def test_faults_of_a_real_run_fail_their_checks(tmp_path: Path, monkeypatch: pyt
     failed = [check for check in checks.run_checks(record) if not check.ok]
     assert [check.name for check in failed] == ["matches_data_parallel", "better_than_alone", "ledger_exact"], failed
     assert record.rounds and record.losses.end == pytest.approx(record.losses.start, rel=0.05)
+
+
+HOOKS_OF_A_STEP = """
+import torch
+from diloco._lab.workload.timed import TimedAdamW
+optimizer = TimedAdamW(torch.nn.Linear(2, 2).parameters())
+optimizer.register_step_pre_hook(lambda *_: print("hook"))
+optimizer.step()
+"""
+
+
+def test_a_timed_step_runs_its_hooks_once_in_a_process_without_other_optimizers() -> None:
+    """The inner step is scaled by a hook."""
+    assert run_python("-c", HOOKS_OF_A_STEP, cold=True).stdout.split() == ["hook"]
