@@ -6,8 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from diloco._base import config
 from diloco._base.errors import name_list
+from diloco._base.launch import this_launch
 from diloco._loop.handle import LearnerHandle
 
 _MARK = ".diloco-learner-"
@@ -19,7 +19,7 @@ def claim_folder(learner: LearnerHandle, folder: str, argument: str | None) -> s
     If another learner saves into a folder that the framework has chosen, this one gets a folder inside it. One that the
     script has named by an `argument` raises ValueError, because the script and its user look for the checkpoints there.
     """
-    own = config.variable("DILOCO_LEARNER_DIR")
+    own = this_launch().learner_dir
     if "://" in folder or (own and Path(folder).resolve().is_relative_to(Path(own).resolve())):
         return folder
     if not (others := learner.ranks.of_leader(lambda: _other_users(Path(folder), learner.learner_id))):

@@ -9,7 +9,7 @@ from typing import Any
 from torchtitan.tools import filesystem
 from torchtitan.trainer import Trainer
 
-from diloco._base.config import variable
+from diloco._base.launch import this_launch
 
 
 def refuse_unsupported(config: Any) -> None:
@@ -32,7 +32,7 @@ def use_own_folders(config: Any) -> None:
 
     The learner's directory replaces the default folder, and a folder that the user chose gets one per learner.
     """
-    name, own = variable("DILOCO_LEARNER_ID"), variable("DILOCO_LEARNER_DIR")
+    name, own = this_launch().learner_id, this_launch().learner_dir
     if not name:
         raise ValueError(
             "expected DILOCO_LEARNER_ID, which keeps the learners' checkpoints apart; set it, or use diloco launch"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from diloco._base import config
 from diloco._base.around import around_all
+from diloco._base.launch import this_launch
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import leads_site
 from diloco.integrations._frameworks import transformers as framework
@@ -89,7 +89,7 @@ class HuggingFaceHooks:
 def _refuse_common_server(args: Any) -> None:
     """Refuses a vLLM server for several learners, each of which would load its policy into it."""
     has_server = getattr(args, "use_vllm", False) and getattr(args, "vllm_mode", "") == "server"
-    if has_server and not config.variable("DILOCO_SHARE").endswith("/1"):
+    if has_server and this_launch().learners > 1:
         raise ValueError(
             "expected a vLLM server for each learner, and those of this site would overwrite each other's policy in "
             "one. Set vllm_mode to colocate, or launch with --learners 1 and give each site its own server"

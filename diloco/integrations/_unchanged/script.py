@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from diloco._base.around import around_all, undo_with
 from diloco._base.config import variable
 from diloco._base.errors import THREE_LINES, log_warning, refused
+from diloco._base.launch import this_launch
 from diloco._loop.handle import Ranks
 from diloco._loop.peers import leads_site, mark_finished, mark_unfinished, site_directory
 from diloco._loop.seeds import seed_like_the_others, seeds_of_process
@@ -63,7 +64,7 @@ class UnchangedScript:
 
     def __init__(self, *, is_first: bool) -> None:
         self.is_first = is_first
-        self.folder = Path(variable("DILOCO_LEARNER_DIR")).resolve()
+        self.folder = Path(this_launch().learner_dir).resolve()
         self.has_trained = self._has_joined = self._has_warned = self.is_over = self._is_saving = False
         self.destination: Callable[[Any], Any] | None = None
         self.before_later_training: Callable[[], None] = lambda: None
@@ -109,7 +110,7 @@ class UnchangedScript:
         self.until_next_training.close()
         if self._is_leader and not self._trains_alone:
             text = "only the script's first training belongs to the run. The later ones run in %s alone"
-            log_warning("trains-alone", text, variable("DILOCO_LEARNER_ID"))
+            log_warning("trains-alone", text, this_launch().learner_id)
         self._trains_alone = True
 
     def note_best(self, checkpoint: str, metric: str, value: float, *, greater_is_better: bool) -> None:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from diloco._base.around import around_all
-from diloco._base.config import variable
 from diloco._base.errors import logger
 from diloco._base.launch import this_launch
 
@@ -19,10 +18,11 @@ def group_wandb_runs() -> None:
 
     Only a run with several sites has an id, and there the directories and addresses differ.
     """
-    learner, folder = variable("DILOCO_LEARNER_ID"), this_launch().run_dir or "run"
-    launch = f"{Path(folder).name}-{zlib.crc32(os.fsencode(folder + variable('DILOCO_SYNCER'))):08x}"
-    os.environ.setdefault("WANDB_RUN_GROUP", variable("DILOCO_RUN_ID", launch))
-    os.environ.setdefault("WANDB_NAME", learner)
+    launch = this_launch()
+    folder = launch.run_dir or "run"
+    of_site = f"{Path(folder).name}-{zlib.crc32(os.fsencode(folder + launch.syncer)):08x}"
+    os.environ.setdefault("WANDB_RUN_GROUP", launch.run_id or of_site)
+    os.environ.setdefault("WANDB_NAME", launch.learner_id)
     for name in {"WANDB_NAME", "WANDB_RUN_ID"} & os.environ.keys():
         os.environ[name] = _with_learner(os.environ[name])
 
@@ -38,7 +38,7 @@ def keep_apart(args: Any, *, pushes: bool) -> None:
 
 
 def _with_learner(name: str) -> str:
-    learner = variable("DILOCO_LEARNER_ID")
+    learner = this_launch().learner_id
     return name if name.endswith(learner) else f"{name}-{learner}"
 
 
@@ -51,6 +51,6 @@ def skip_pushes(kind: Any) -> None:
 
 
 def _skip(push: Callable[..., Any], owner: Any, /, *_: Any, **__: Any) -> None:
-    logger.info("[%s] leaves the push to the first learner of the run", variable("DILOCO_LEARNER_ID"))
+    logger.info("[%s] leaves the push to the first learner of the run", this_launch().learner_id)
     if hasattr(owner, "save_model"):  # a Trainer saves before it pushes
         owner.save_model(_internal_call=True)

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from diloco._base import launch
-
 ROOT = Path(__file__).resolve().parents[3]
 FILES = {
     ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
@@ -120,8 +118,8 @@ def test_the_integrations_import_nothing_below_the_loop():
     assert integrations and not [(a, b) for a in integrations for b in imports(a) if within(b, below)]
 
 
-def test_every_variable_that_a_module_reads_is_one_that_can_be_set():
+def test_learners_read_their_launch_only_through_its_description():
     """What a launcher tells its learners belongs in _base/launch.py, and not in a variable of its own."""
-    read = r"""(?:variable\(|environ\[|environ\.get\()["']((?:DILOCO|LEARNER)_\w+)"""
+    read = r'(?:variable\(|environ\[|environ\.get\()"((?:DILOCO|LEARNER)_\w+)'
     named = {name for file in FILES.values() for name in re.findall(read, file.read_text())}
-    assert named and named <= {*launch.VARIABLES, "LEARNER_NODES"}
+    assert named == {"LEARNER_NODES"}  # Only node/nodes.py reads it, before a learner starts.
