@@ -86,7 +86,6 @@ def test_status_without_a_terminal_is_plain(running: diloco.Syncer, tmp_path: Pa
     assert done.returncode == 0, done.stderr
     assert "\x1b" not in done.stdout
     assert f"syncer {running.endpoint}: decoupled, quorum 1" in done.stdout
-    # Stalled: alive, but without a step for some seconds, which starting a program takes on a busy machine.
     assert re.search(r"learner=learner-a state=training step=1 ", done.stdout)
     assert "tokens: 5 trained; " in done.stdout
     status = json.loads(file.read_text())

@@ -208,8 +208,8 @@ def test_a_site_leases_its_data_and_continues_it(
     before, after = Model(), Model()
     with alone(sync_every=3) as first, alone(sync_every=3) as second:
         train(before, first.endpoint, 3, share=diloco.data.share())
-        at, steps, resume = (second, 12, 3) if checkpoint else (first, 12, 0)
-        train(after, at.endpoint, steps, ROWS, resume, share=diloco.data.share())
+        at, resume = (second, 3) if checkpoint else (first, 0)
+        train(after, at.endpoint, 12, ROWS, resume, share=diloco.data.share())
     seen = before.seen + after.seen
     assert len(seen) == 12 * BATCH and len(set(seen[:SAMPLES])) == SAMPLES
 

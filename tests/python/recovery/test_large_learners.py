@@ -120,8 +120,8 @@ def test_a_rounded_sample_opens_and_the_state_at_the_end_is_exact(syncer, traine
     assert_equal(third.moments(), second.moments())
 
 
-@pytest.mark.parametrize("lockstep", ["1", ""])
+@pytest.mark.parametrize("lockstep", [True, False])
 def test_a_silent_syncer_does_not_change_whether_copies_are_exact(nobody, monkeypatch, lockstep):
-    describe_launch(monkeypatch, lockstep=bool(lockstep))
+    describe_launch(monkeypatch, lockstep=lockstep)
     with diloco.Learner(torch.nn.Linear(2, 2), nobody, join_timeout_s=0) as learner:
         assert runtime_of(learner).replica.state.economises == (not lockstep)
