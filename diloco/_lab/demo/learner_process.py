@@ -78,9 +78,7 @@ def train(folder: DemoFolder, name: str, seed: int, steps_alone: int = 0) -> Non
         step, tokens = step + 1, tokens + inputs.numel()
         now = time.perf_counter()
         busy = now - start
-        progress.write(
-            "step", step=step, tokens=tokens, loss=loss.item(), busy_s=busy, inside_s=inside, gap_s=now - ended
-        )
+        progress.write("step", step=step, tokens=tokens, busy_s=busy, inside_s=inside, gap_s=now - ended)
         if not steps_alone:
             opt.report_loss(loss)
         if SLOWDOWN[learner] > 1:

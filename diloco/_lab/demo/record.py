@@ -29,7 +29,6 @@ class Step:
     t: float
     step: int
     tokens: int
-    loss: float
     busy_s: float
     inside_s: float
     gap_s: float
@@ -54,7 +53,6 @@ class RoundMember:
     learner: str
     incarnation: str
     tokens: int
-    weight: float
 
 
 @dataclass(frozen=True)
@@ -62,11 +60,8 @@ class Round:
     """One merge, from the event log."""
 
     t: float
-    number: int
     fragment: int
-    version: tuple[int, int]
     members: tuple[RoundMember, ...]
-    wait_s: float
 
 
 @dataclass(frozen=True)

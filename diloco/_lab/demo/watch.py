@@ -36,9 +36,7 @@ class Watcher:
             self.record.processes.append(ProcessRecord(learner, line["pid"], t, SLOWDOWN[learner]))
         process = self.record.processes_of(learner)[-1]
         if kind == "step":
-            process.steps.append(
-                Step(t, line["step"], line["tokens"], line["loss"], line["busy_s"], line["inside_s"], line["gap_s"])
-            )
+            process.steps.append(Step(t, line["step"], line["tokens"], line["busy_s"], line["inside_s"], line["gap_s"]))
         elif kind == "joined":
             process.joined_s = t
         elif kind == "closed":
@@ -53,12 +51,5 @@ class Watcher:
                 if process.learner == event["learner"] and process.pid == event["pid"]:
                     process.incarnation = event["incarnation"]
         elif kind == "merge":
-            self.record.rounds.append(round_of(event, t))
-
-
-def round_of(event: dict[str, Any], t: float) -> Round:
-    members = tuple(
-        RoundMember(m["learner"], m["incarnation"], m["to"] - m["from"], m["weight"]) for m in event["members"]
-    )
-    version = (event["version"][0], event["version"][1])
-    return Round(t, event["round"], event["fragment"], version, members, event["wait_s"])
+            members = (RoundMember(m["learner"], m["incarnation"], m["to"] - m["from"]) for m in event["members"])
+            self.record.rounds.append(Round(t, event["fragment"], tuple(members)))

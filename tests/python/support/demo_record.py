@@ -21,7 +21,7 @@ KILLED_S, BACK_S = 20.0, 32.0
 
 def steps_of(start: float, end: float, period: float) -> list[Step]:
     count = int((end - start) / period)
-    return [Step(start + i * period, i, i * TOKENS, 3.0 - 0.01 * i, 1.0, 0.0001, period) for i in range(1, count + 1)]
+    return [Step(start + i * period, i, i * TOKENS, 1.0, 0.0001, period) for i in range(1, count + 1)]
 
 
 def process(learner: str, number: int, start: float, end: float, slowdown: float) -> ProcessRecord:
@@ -41,11 +41,9 @@ def rounds_of(processes: list[ProcessRecord]) -> list[Round]:
     rounds = []
     for i in range(2, 61):
         members = tuple(
-            RoundMember(one.learner, one.incarnation, 100, 0.25)
-            for one in processes
-            if one.steps[0].t < i <= one.steps[-1].t
+            RoundMember(one.learner, one.incarnation, 100) for one in processes if one.steps[0].t < i <= one.steps[-1].t
         )
-        rounds.append(Round(float(i), i, i % FRAGMENTS, (1, i // FRAGMENTS), members, 0.01))
+        rounds.append(Round(float(i), i % FRAGMENTS, members))
     return rounds
 
 

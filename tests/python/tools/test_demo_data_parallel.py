@@ -26,7 +26,7 @@ def baseline(tmp_path: Path) -> Iterator[DataParallelConfig]:
     """What a run of two learners, one of them restarted, tells its baseline."""
     record, threads = DemoRecord(seed=7, steps=3), torch.get_num_threads()
     for name, times in PROCESSES:
-        record.processes.append(ProcessRecord(name, 0, 0.0, 1.0, steps=[Step(t, 0, 0, 0, 0, 0, 0) for t in times]))
+        record.processes.append(ProcessRecord(name, 0, 0.0, 1.0, steps=[Step(t, 0, 0, 0, 0, 0) for t in times]))
     yield data_parallel_config(DemoFolder(tmp_path), record)
     torch.set_num_threads(threads)
 

@@ -44,7 +44,7 @@ def watched(tmp_path: Path) -> tuple[Watcher, ProcessRecord]:
 def test_progress_becomes_steps(tmp_path: Path) -> None:
     watcher, process = watched(tmp_path)
     at = watcher.origin
-    step = {"event": "step", "loss": 3.0, "busy_s": 0.1, "inside_s": 0.001, "gap_s": 0.1}
+    step = {"event": "step", "busy_s": 0.1, "inside_s": 0.001, "gap_s": 0.1}
     append(
         tmp_path / "learner-0.progress",
         {"event": "joined", "t": at + 1},
@@ -86,4 +86,4 @@ def test_events_become_rounds_on_the_runs_clock(tmp_path: Path) -> None:
     assert process.incarnation == "0f"
     (merged,) = watcher.record.rounds
     assert merged.t == pytest.approx(5.0, abs=0.01)
-    assert (merged.version, merged.members[0].tokens, merged.wait_s) == ((1, 1), 30, 0.25)
+    assert (merged.fragment, merged.members[0].tokens) == (2, 30)
