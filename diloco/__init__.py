@@ -13,10 +13,11 @@ from diloco._base.light import __version__
 from diloco.ctl import ctl
 from diloco.status import status
 
-# Most verbs of the command need no torch, which takes seconds to import. While `python -m diloco` imports this package,
-# sys.argv[0] is "-m" and stands in the place of the module's name.
+# The command and the launcher's programs begin without torch, which takes seconds to import. While this package is
+# imported for one of them, sys.argv[0] is the option that stands in the place of the module's name.
+_PROGRAMS = ("diloco", "diloco._launcher", "diloco._launcher.node.island", "diloco._launcher.state.fetch")
 _IN_THE_COMMAND = "diloco_commands" in sys.modules or (
-    sys.argv[:1] == ["-m"] and sys.orig_argv[-len(sys.argv) :][:1] in (["diloco"], ["-mdiloco"])
+    sys.argv[:1] in (["-m"], ["-c"]) and sys.orig_argv[-len(sys.argv) :][0].removeprefix("-m") in _PROGRAMS
 )
 
 if TYPE_CHECKING or not _IN_THE_COMMAND:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import socket
+from contextlib import suppress
 from dataclasses import replace
 
 from diloco._base.display.command import CommandError
@@ -14,6 +16,7 @@ from diloco._launcher.clusters.placement import Placement, Seat
 from diloco._launcher.options import EVERYWHERE, LaunchOptions, endpoints, is_loopback
 
 _MOST_RANKS = 1024
+_NVML = "libnvidia-ml.so.1"
 
 
 def _take_over_rocms_variable() -> None:
@@ -26,9 +29,21 @@ def visible_gpus() -> list[str]:
     _take_over_rocms_variable()
     if (named := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
         return [] if named.strip() == "-1" else [gpu.strip() for gpu in named.split(",") if gpu.strip()]
+    return [str(index) for index in range(_count_gpus())]
+
+
+def _count_gpus() -> int:
+    """Asks NVIDIA's library as torch would, because importing torch would delay the launch by seconds."""
+    versions, count = torch_versions(), ctypes.c_uint()
+    if not (versions.get("cuda") or versions.get("hip")):
+        return 0
+    with suppress(OSError):
+        nvml = ctypes.CDLL(_NVML)
+        if versions.get("cuda") and not (nvml.nvmlInit() or nvml.nvmlDeviceGetCount_v2(ctypes.byref(count))):
+            return count.value
     import torch
 
-    return [str(index) for index in range(torch.cuda.device_count())]
+    return torch.cuda.device_count()
 
 
 def placement(options: LaunchOptions) -> Placement:

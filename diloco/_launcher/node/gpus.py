@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Callable
 
 from diloco._base.errors import log_warning
+from diloco._base.interruptible import result_of, started
 from diloco._base.launch import update_launch
 from diloco._base.old_python import code_command
 from diloco._launcher.clusters.local import visible_gpus
@@ -14,11 +16,13 @@ _OPEN_CONTEXT = "import torch; torch.ones(1, device='cuda').item()"
 _LIMIT_S = 120
 
 
-def claim_gpus() -> None:
+def claim_gpus(meanwhile: Callable[[], None]) -> None:
     """Tells the ranks which GPUs are theirs, and warns if torch cannot compute on the first of them."""
     gpus = ",".join(visible_gpus())
     update_launch(gpus=gpus)
-    if gpus and (why := _why_unusable()):
+    trial = started(lambda: _why_unusable() if gpus else "")
+    meanwhile()
+    if why := result_of(trial):
         text = "torch cannot use the GPUs of this learner (%s), so its script fails or trains on the CPU: %s"
         log_warning("gpus-unused", text, gpus, why)
 

@@ -7,6 +7,7 @@ is the last thing in the log, and a report tells how the learner has ended.
 from __future__ import annotations
 
 import gc
+import importlib
 import logging
 import mmap
 import os
@@ -24,6 +25,7 @@ from pathlib import Path
 from diloco._base.errors import coded, log_warning
 from diloco._base.launch import this_launch, update_launch
 from diloco._base.light import light
+from diloco._base.log_lines import print_lines
 from diloco._base.old_python import module_command
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
@@ -121,9 +123,15 @@ def _wait_for_syncer(client: SyncerClient, by_service: bool) -> View | None:
     return None
 
 
+def _import_torchrun() -> None:
+    gc.disable()  # Searching torch's objects for garbage, now and at the exit, would delay every restart.
+    importlib.import_module("torch.distributed.run")
+    gc.freeze()
+    gc.enable()
+
+
 def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, pipe: str) -> int:
     """Returns 0, 1 if a rank has failed, or 128 plus the signal that has ended it."""
-    gc.disable()  # Searching torch's objects for garbage, now and at the exit, would delay every restart.
     from torch.distributed import run
     from torch.distributed.elastic.multiprocessing import api
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
@@ -135,8 +143,6 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
         raise api.SignalException("the learner is being stopped", signal.Signals(signum))
 
     api._terminate_process_handler = stop_once
-    gc.freeze()
-    gc.enable()
     python, *arguments = tied([sys.executable, "-u", *program], signal.SIGKILL, pipe)
     for name in [name for name in logging.root.manager.loggerDict if name.startswith("torch")]:
         logging.getLogger(name).disabled = True
@@ -185,6 +191,8 @@ def _restart_in_pod(own: dict[str, str], variables: dict[str, str], has_trained:
 
 def main() -> int:
     variables = dict(os.environ)
+    print_lines(logging.WARNING)  # in the form that the launcher passes on
+    claim_gpus(meanwhile=_import_torchrun)
     own = dict(word.partition("=")[::2] for word in takewhile(lambda word: word.startswith("--"), sys.argv[1:]))
     size, *program = sys.argv[1 + len(own) :]
     launch, in_pod = this_launch(), "--in-pod" in own
@@ -235,7 +243,6 @@ def main() -> int:
             client, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0, partial(reports.touch, hosts.rank)
         )
         with closing(listener), no_process_left(), closing(watchdog):
-            claim_gpus()
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
             program = (

@@ -2,13 +2,17 @@
 
 import os
 import re
+import subprocess
+import sys
 
 import pytest
 import torch
 from described import describe_launch
-from launch import run_diloco
+from launch import run_diloco, run_program
 
 from diloco._base import own_gpus
+from diloco._base.old_python import module_command
+from diloco._launcher.clusters import local
 from diloco._launcher.node import gpus
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -67,9 +71,43 @@ def test_a_gpu_that_was_opened_before_the_import_is_named(given, monkeypatch, ca
 def test_a_launch_opens_a_context_first(given, monkeypatch, caplog, trial, fails):
     given("", "2,3")
     monkeypatch.setattr(gpus, "_OPEN_CONTEXT", trial)
-    gpus.claim_gpus()
+    gpus.claim_gpus(meanwhile=lambda: None)
     assert own_gpus.of_learner() == ["2", "3"]
     assert ("driver 535 [gpus-unused]" in caplog.text) == fails == bool(caplog.text)
+
+
+NVML = """
+int nvmlInit(void) { return STATUS; }
+int nvmlDeviceGetCount_v2(unsigned* count) { *count = 3; return 0; }
+"""
+
+
+@pytest.mark.parametrize(
+    ("build", "status", "count"), [("cuda", 0, 3), ("cuda", 9, 5), ("cuda", None, 5), ("hip", 0, 5), ("cpu", 0, 0)]
+)
+def test_gpus_are_counted_by_nvidias_library_and_only_without_it_by_torch(tmp_path, monkeypatch, build, status, count):
+    if status is not None:
+        command = ["gcc", "-shared", "-fPIC", f"-DSTATUS={status}", "-xc", "-", "-o", tmp_path / "nvml.so"]
+        subprocess.run(command, input=NVML, text=True, check=True)
+    monkeypatch.delenv(VISIBLE, raising=False)
+    monkeypatch.setattr(local, "_NVML", str(tmp_path / "nvml.so"))
+    monkeypatch.setattr(local, "torch_versions", lambda: {build: "1"})
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 5)
+    assert local.visible_gpus() == [str(index) for index in range(count)]
+
+
+@pytest.mark.parametrize("python", [None, "python3"])
+def test_of_a_launch_only_torchrun_and_the_script_import_torch(tmp_path, python):
+    """With another Python's name, the command has the form that pods and Python 3.10 use."""
+    (tmp_path / "train.py").write_text(SCRIPT)
+    start = [sys.executable, *(module_command(python) if python else module_command())[1:]]
+    options = {"cwd": tmp_path, "cold": True, "env": {"PYTHONPROFILEIMPORTTIME": "1"}}
+    launcher = run_program(*start, "diloco", "launch", "--learners=1", "--out=run", "train.py", **options)
+    assert launcher.returncode == 0 and "diloco._launcher.shell.run" in launcher.stderr, launcher.stdout
+    assert not re.search(r"\| +torch$", launcher.stderr, re.MULTILINE)
+    # The script alone imports the library's training, and with it the handlers that suit a rank.
+    log = (tmp_path / "run/logs/learner-0.log").read_text()
+    assert len(re.findall(r"\| +diloco._launched$", log, re.MULTILINE)) == 1
 
 
 SCRIPT = """
