@@ -1,6 +1,7 @@
 #include "bind_objects.h"
 
 #include <pybind11/native_enum.h>
+#include <pybind11/numpy.h>
 #include <pybind11/stl.h>
 #include <pybind11/stl/filesystem.h>
 
@@ -64,7 +65,9 @@ py::tuple stored_fragment(const std::string& directory, FragmentId fragment) {
   const auto saved = fragment < state.run->fragments.size() ? state.run->fragments[fragment] : std::nullopt;
   if (!saved) throw StorageError("'" + directory + "' does not hold all fragments yet");
   const FragmentState& held = *saved->state;
-  return py::make_tuple(std::pair(held.version.epoch, held.version.n), as_py_bytes(held.theta->bytes()), state.damage);
+  const py::capsule owner(new BufferPtr(held.theta), [](void* kept) { delete static_cast<BufferPtr*>(kept); });
+  const py::array_t<float> theta(static_cast<py::ssize_t>(held.theta->size() / sizeof(float)), held.theta->f32(), owner);
+  return py::make_tuple(std::pair(held.version.epoch, held.version.n), theta, state.damage);
 }
 
 // Returns the name of the manifest that counts, and the checksums of the files that it names.

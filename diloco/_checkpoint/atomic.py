@@ -9,10 +9,12 @@ import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 Chunks = Iterable[bytes | memoryview]
 # How mounted buckets refuse to rename a folder. Cloud Storage FUSE says EMFILE for one with too many files.
 _NO_RENAME = (errno.ENOTSUP, errno.ENOSYS, errno.EXDEV, errno.EPERM, errno.EMFILE)
+_WORTH_A_WRITE_BYTES = 1 << 20
 _COMPLETING = ("manifest", "snapshot.json", "syncer.public")  # A folder counts as whole once it has such a file.
 
 
@@ -81,12 +83,19 @@ def sync(target: Path) -> None:
         os.close(descriptor)
 
 
+def write_behind(file: BinaryIO, data: bytes | memoryview) -> None:
+    """Writes, and lets the disk begin at once. Linux would otherwise leave it idle until the file is synced."""
+    start = file.tell()
+    if (size := file.write(data)) >= _WORTH_A_WRITE_BYTES:
+        os.posix_fadvise(file.fileno(), start, size, os.POSIX_FADV_DONTNEED)
+
+
 def write_hashed(draft: Path, chunks: Chunks) -> str:
     """Writes the chunks, and returns their SHA-256."""
     digest = hashlib.sha256()
     with draft.open("wb") as file:
         for chunk in chunks:
-            file.write(chunk)
+            write_behind(file, chunk)
             digest.update(chunk)
     return digest.hexdigest()
 

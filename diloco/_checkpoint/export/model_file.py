@@ -45,7 +45,7 @@ class ExportedTensor(NamedTuple):
             return travelled
         from diloco._checkpoint.export import numbers
 
-        return numbers.to_file(travelled, self.number_dtype, buffer=self.buffer)
+        return bytes(numbers.to_file(travelled, self.number_dtype, buffer=self.buffer))
 
     def from_file(self, stored: bytes) -> bytes:
         if self.plain:

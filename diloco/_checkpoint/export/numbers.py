@@ -12,15 +12,15 @@ from diloco._base.light import light
 _INFINITY = np.float32(light.BUFFER_INFINITY)
 
 
-def to_file(travelled: bytes, dtype: str, *, buffer: bool) -> bytes:
+def to_file(travelled: bytes | memoryview, dtype: str, *, buffer: bool) -> memoryview:
     values = np.frombuffer(travelled, np.float32)
     with np.errstate(all="ignore"):
         if buffer:
             values = np.where(np.abs(values) == _INFINITY, values * np.float32(np.inf), values)
         if dtype != "bfloat16":
-            return values.astype(dtype).tobytes()
+            return values.astype(dtype, copy=False).view(np.uint8).data
         bits = values.view(np.uint32)
-        return ((bits + 0x7FFF + (bits >> 16 & 1)) >> 16).astype(np.uint16).tobytes()
+        return ((bits + 0x7FFF + (bits >> 16 & 1)) >> 16).astype(np.uint16).view(np.uint8).data
 
 
 def from_file(stored: bytes, dtype: str, *, buffer: bool) -> bytes:

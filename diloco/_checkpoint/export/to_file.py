@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._checkpoint.atomic import replacing, sync
+from diloco._checkpoint.atomic import replacing, sync, write_behind
 from diloco._checkpoint.export.constants import apply_constants
 from diloco._checkpoint.export.extra_files import constants_of
 from diloco._checkpoint.export.model_file import ModelFile
@@ -17,10 +17,10 @@ class Draft(NamedTuple):
     model: ModelFile
     file: Path
 
-    def write(self, name: str, start: int, data: bytes) -> None:
+    def write(self, name: str, start: int, data: bytes | memoryview) -> None:
         write_at(self.file, self.model.starts[name] + start, data)
 
-    def write_f32(self, name: str, start: int, data: bytes) -> None:
+    def write_f32(self, name: str, start: int, data: bytes | memoryview) -> None:
         """Rounds and writes values. Both the bytes and their place are those of the unrounded tensor."""
         from diloco._checkpoint.export import numbers
 
@@ -43,8 +43,8 @@ def drafted(model: ModelFile, file: Path, extra_files: Path | None) -> Iterator[
             apply_constants(draft, model, constants_of(extra_files))
 
 
-def write_at(file: Path, start: int, data: bytes) -> None:
+def write_at(file: Path, start: int, data: bytes | memoryview) -> None:
     """Writes into a file. It shares no descriptor, because a shard's thread may outlive a failed download."""
     with file.open("r+b") as out:
         out.seek(start)
-        out.write(data)
+        write_behind(out, data)

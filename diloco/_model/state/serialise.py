@@ -97,11 +97,9 @@ def stream(tree: Any) -> tuple[int, Iterator[bytes | memoryview]]:
 
     def pieces() -> Iterator[bytes | memoryview]:
         yield head
-        for name, place in places.items():
-            tensor, dtype, _ = entries[name]
-            if room := bytearray(place.stop - place.start):
-                as_tensor(room, dtype).view(tensor.shape).copy_(tensor.detach())
-                yield memoryview(room)
+        for tensor, dtype, _ in map(entries.__getitem__, places):
+            dense = tensor.detach().to("cpu", dtype).contiguous()
+            yield dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy().data
 
     return len(head) + max(place.stop for place in places.values()), pieces()
 

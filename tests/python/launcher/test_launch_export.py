@@ -14,6 +14,7 @@ from launched import until
 from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
+import diloco
 from diloco._checkpoint.export import folder
 from diloco._checkpoint.export.folder import fill
 from diloco._checkpoint.export.from_state import StoredWeights
@@ -121,3 +122,13 @@ def test_an_export_reads_the_old_weights_once_shows_that_and_keeps_changed_ones(
     assert export_from(run) == 0 and len(reads) == len(lines) == 1
     weights.write_text("mine")
     assert export_from(run) == 2 and weights.read_text() == "mine"
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
+def test_a_tensor_of_several_pieces_is_exported_whole(tmp_path, dtype):
+    tensors = {"wide": torch.randn(1201, 1000), "empty": torch.zeros(0, 3), "last": torch.randn(7)}
+    tensors = {name: one.to(dtype).requires_grad_() for name, one in tensors.items()}
+    with diloco.Syncer(state_dir=str(tmp_path / "state"), num_fragments=2) as syncer:
+        diloco.Learner(tensors, syncer.endpoint).close()
+    StoredWeights(tmp_path / "state").export(tmp_path / "model.safetensors", tmp_path)
+    torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), tensors, rtol=0, atol=0)

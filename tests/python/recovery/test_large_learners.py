@@ -1,7 +1,6 @@
 """The copies of a large launched learner: what is rounded, what stays exact, and what is never copied."""
 
 import shutil
-import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -48,14 +47,18 @@ def test_a_consumed_tensor_gives_back_its_own_pages_and_no_others():
 
 
 def test_a_stream_is_stored_without_a_whole_copy_and_a_broken_one_leaves_nothing(tmp_path):
-    tree = [torch.ones(3).bool(), torch.empty(0), torch.tensor(2.0), *(torch.randn(500, 100).T for _ in range(40))]
+    tree = [torch.ones(3).bool(), torch.empty(0), torch.tensor(2.0), torch.ones(1, 5)[:, 0]]
+    tree += [torch.randn(500, 100).T, torch.randn(600, 1000).bfloat16()]
     writer, (size, pieces) = Writer(store := Store(tmp_path), "a", "one"), stream(tree)
-    tracemalloc.start()
-    try:
-        writer.commit(1, {"all": pieces}, {})
-        assert tracemalloc.get_traced_memory()[1] < size / 4
-    finally:
-        tracemalloc.stop()
+
+    def changing():
+        """Each tensor is read only when its turn has come, so the file has what it was changed to until then."""
+        for piece in pieces:
+            yield piece
+            if len(piece) == tree[-2].nbytes:
+                tree[-1].add_(1)
+
+    writer.commit(1, {"all": changing()}, {})
     with pytest.raises(ZeroDivisionError):
         writer.commit(2, {"all": (bytes(1 // n) for n in (1, 0))}, {})
     (file,) = tmp_path.glob("*/*.safetensors*")
