@@ -53,7 +53,7 @@ def profile(run: Callable[[], float], seconds: float) -> list[float]:
     return [each_ms, *(each_ms * counts[group] / max(1, len(samples)) for group in GROUPS)]
 
 
-def rows(seconds: float, title: str, native: _C_lab.WireRuns | _C_lab.BenchWorkloads, *names: str) -> None:
+def rows(seconds: float, title: str, native: _C_lab.BenchWorkloads, *names: str) -> None:
     for name in names:
         native.run(name)
     for name in names:
@@ -72,11 +72,6 @@ def main() -> None:
     if not shutil.which("perf"):
         sys.exit("perf is not installed; on Debian: apt-get install linux-perf")
     print(f"| run | all | {' | '.join(GROUPS)} |\n{'|---' * (len(GROUPS) + 2)}|")
-    (wire := _C_lab.WireRuns()).add_transport(4 * million << 20)
-    rows(seconds, f"{4 * million} MiB", wire, "raw tcp", "transport")
-    (wire := _C_lab.WireRuns()).add_exchange(million << 20, 2, False, 2)
-    rows(seconds, f"2 x {4 * million} MiB, f32", wire, "star", "exchange")
-    del wire
     for dtype in ("f32", "bf16"):
         (work := _C_lab.BenchWorkloads(2)).add_merge(million * 1_000_000, 1_000_000, 8, dtype == "bf16")
         rows(seconds, f"8 x {million} M, {dtype}", work, "mean", "rda from memory")

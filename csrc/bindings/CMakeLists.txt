@@ -10,7 +10,7 @@ list(REMOVE_ITEM library_layers forecast sim lab bench)
 diloco_link_first(_C ${library_layers} doctor)
 
 # The laboratory. It leaves out the layer `torch`, whose operators can be registered only once.
-Python3_add_library(_C_lab MODULE WITH_SOABI lab.cpp bind_cluster.cpp bind_simulate.cpp bind_lab.cpp bind_bench.cpp bind_wire.cpp
+Python3_add_library(_C_lab MODULE WITH_SOABI lab.cpp bind_cluster.cpp bind_simulate.cpp bind_lab.cpp bind_bench.cpp
   bind_leases.cpp learner_stats.cpp named_weights.cpp)
 diloco_link_first(_C_lab ${DILOCO_TORCH_FREE_LAYERS})
 

@@ -16,6 +16,7 @@ class BenchWorkloads : public Workloads {
   void add_merge(std::uint64_t elements, std::uint64_t tensor, unsigned members, bool bf16) {
     add(bench::merge_workloads({elements, tensor, members, bf16}, parallel()));
   }
+  void add_curve(std::uint64_t bytes, const std::vector<unsigned>& lanes) { add(bench::curve_workloads(bytes, lanes)); }
   void add_staging(std::uint64_t elements, std::uint64_t tensor) {
     add(bench::staging_workloads(elements, tensor, parallel()));
   }
@@ -36,6 +37,7 @@ void bind_bench(py::module_& m) {
       .def(py::init<unsigned>(), py::arg("threads"))
       .def("add_memory", &BenchWorkloads::add_memory, py::arg("megabytes"), GilFree())
       .def("add_merge", &BenchWorkloads::add_merge, py::arg("elements"), py::arg("tensor"), py::arg("members"), py::arg("bf16"), GilFree())
+      .def("add_curve", &BenchWorkloads::add_curve, py::arg("bytes"), py::arg("lanes"), GilFree())
       .def("add_staging", &BenchWorkloads::add_staging, py::arg("elements"), py::arg("tensor"), GilFree());
 }
 

@@ -62,7 +62,6 @@ void bind_cluster(py::module_& m);
 void bind_simulate(py::module_& m);
 void bind_lab(py::module_& m);
 void bind_bench(py::module_& m);
-void bind_wire(py::module_& m);
 void bind_replay(py::module_& m);
 
 // Throws what a handler of a pending signal raises, such as KeyboardInterrupt.

@@ -10,5 +10,4 @@ PYBIND11_MODULE(_C_lab, m) {
   bind_simulate(m);
   bind_lab(m);
   bind_bench(m);
-  bind_wire(m);
 }

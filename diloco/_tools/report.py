@@ -8,7 +8,6 @@ import os
 import platform
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -114,14 +113,19 @@ def total_memory() -> int:
 
 
 def machine() -> dict[str, Any]:
-    cpu = platform.processor() or platform.machine()
-    with suppress(OSError):
-        for line in Path("/proc/cpuinfo").read_text().splitlines():
-            if line.startswith("model name"):
-                cpu = line.split(":", 1)[1].strip()
-                break
     system = f"{platform.system()} {platform.release()}"
-    return {"cpu": cpu, "cores": cores(), "memory_bytes": total_memory(), "os": system}
+    return {"cpu": _cpu(), "cores": cores(), "memory_bytes": total_memory(), "os": system}
+
+
+def _cpu() -> str:
+    """Names the CPU with its family and its widest vectors, since a virtual machine often hides the model's name."""
+    lines = (line.partition(":") for line in Path("/proc/cpuinfo").read_text().splitlines())
+    facts = {key.strip(): value.strip() for key, _, value in lines}
+    if "cpu family" not in facts:
+        return platform.machine()
+    flags = facts["flags"].split()
+    vectors = "AVX-512" if "avx512f" in flags else "AVX2" if "avx2" in flags else "no AVX2"
+    return f"{facts['model name']} (family {facts['cpu family']}, {vectors})"
 
 
 def software() -> dict[str, str]:

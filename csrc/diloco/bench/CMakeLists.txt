@@ -1,8 +1,8 @@
 # The two workloads that `diloco doctor` times belong to the library. All others belong to the laboratory.
 diloco_layer(doctor SOURCES sync.cpp codec.cpp DEPENDS base kernels fragment codec merge)
 
-diloco_layer(bench SOURCES memory.cpp merge.cpp staging.cpp raw_tcp.cpp transport.cpp curve.cpp exchange.cpp
-  DEPENDS base kernels fragment codec merge core transport syncer learner LIBS fmt::fmt diloco::zmq Threads::Threads)
+diloco_layer(bench SOURCES memory.cpp merge.cpp staging.cpp curve.cpp
+  DEPENDS base kernels fragment codec merge core transport learner LIBS fmt::fmt diloco::zmq Threads::Threads)
 # As kernels/ are built: a yardstick must not be slower for want of a flag.
 set_source_files_properties(memory.cpp PROPERTIES COMPILE_OPTIONS "-O3;-ffp-contract=off")
 

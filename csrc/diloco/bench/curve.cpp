@@ -6,15 +6,15 @@
 #include <string>
 #include <vector>
 
-#include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
-#include "diloco/bench/raw_tcp.h"
 #include "diloco/bench/side_by_side.h"
-#include "diloco/bench/wire.h"
+#include "diloco/bench/workload.h"
 #include "diloco/transport/keys.h"
 
 namespace diloco::bench {
 namespace {
+
+constexpr std::size_t kPiece = 1 << 20;  // bytes of one message
 
 void check(bool ok, const char* what) {
   if (!ok) throw TransportError(std::string("libzmq over loopback: ") + what + ": " + zmq_strerror(zmq_errno()));
@@ -57,8 +57,7 @@ class Lanes {
   Lanes(const Lanes&) = delete;
   Lanes& operator=(const Lanes&) = delete;
 
-  Seconds run() {
-    const TimePoint start = monotonic_now();
+  void run() {
     const auto count = static_cast<unsigned>(lines_.size());
     side_by_side(2 * count, [&](unsigned i) {
       const unsigned line = i / 2;
@@ -66,7 +65,6 @@ class Lanes {
       if (i % 2 == 0) receive(lines_[line], share);
       else send(lines_[line], share);
     });
-    return monotonic_now() - start;
   }
 
  private:
@@ -111,13 +109,13 @@ class Lanes {
 
 }  // namespace
 
-std::vector<Run> curve_runs(std::uint64_t bytes, const std::vector<unsigned>& lanes) {
+std::vector<Workload> curve_workloads(std::uint64_t bytes, const std::vector<unsigned>& lanes) {
   if (zmq_has("curve") == 0) return {};
   const auto run = [bytes](std::string name, unsigned count, bool encrypted) {
     const auto made = std::make_shared<Lanes>(bytes, count, encrypted);
-    return Run{std::move(name), [made] { return made->run(); }};
+    return Workload{std::move(name), bytes, [made] { made->run(); }};
   };
-  std::vector<Run> runs = {run("plain", 1, false)};
+  std::vector<Workload> runs = {run("plain", 1, false)};
   for (const unsigned count : lanes) runs.push_back(run("curve " + std::to_string(count), count, true));
   return runs;
 }

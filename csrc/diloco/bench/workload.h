@@ -42,4 +42,8 @@ std::vector<Workload> merge_workloads(const MergeShape& shape, const Parallel& p
 // memory an element.
 std::vector<Workload> staging_workloads(std::uint64_t elements, std::uint64_t tensor, const Parallel& parallel);
 
+// libzmq alone over loopback, in messages of 1 MiB: "plain", and encrypted as "curve 1" ... with so many connections at a time;
+// none if libzmq has no CURVE. Throws TransportError.
+std::vector<Workload> curve_workloads(std::uint64_t bytes, const std::vector<unsigned>& lanes);
+
 }  // namespace diloco::bench

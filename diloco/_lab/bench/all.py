@@ -27,9 +27,14 @@ class Part:
 PARTS = (
     Part("memory", (), (5, 8)),
     Part(
+        "launch",
+        tuple(f"launch_{row}_{size}" for size in ("small", "large") for row in ("start", "step", "stop", "export")),
+        (70, 270),
+    ),
+    Part(
         "pretrain",
         (
-            *("pretrain_merge_torch", "pretrain_merge_rate", "pretrain_merge_threads"),
+            *(f"pretrain_merge_{row}{size}" for size in ("", "_small") for row in ("torch", "rate", "threads")),
             *("pretrain_sync_steps", "pretrain_sync_cost"),
         ),
         (40, 150),
@@ -37,9 +42,7 @@ PARTS = (
     Part(
         "merge",
         (
-            "merge_mean_f32",
             "merge_rda_torch_1m_f32",
-            "merge_mean_bf16",
             "merge_rda_bf16",
             "merge_rda_arrived_bf16",
             "merge_rda_torch_1m_bf16",
@@ -48,21 +51,12 @@ PARTS = (
         ),
         (20, 45),
     ),
-    Part(
-        "codec",
-        (
-            "codec_int8_feedback",
-            "codec_int4_feedback",
-            *(f"codec_{codec}_link" for codec in ("bf16", "int8", "int4", "packed")),
-            "codec_packed_extra",
-        ),
-        (8, 25),
-    ),
-    Part("transport", ("transport_loopback", "transport_curve"), (8, 20)),
+    Part("codec", ("codec_int4_feedback", "codec_int4_link", "codec_packed_link", "codec_packed_extra"), (6, 12)),
+    Part("transport", ("transport_curve",), (5, 10)),
     Part(
         "exchange",
-        ("exchange_f32_raw", "exchange_f32_gloo", "exchange_bf16_gloo", "exchange_int4_cores", "exchange_int4_thread"),
-        (15, 35),
+        tuple(f"exchange_int4_{row}{size}" for size in ("", "_small") for row in ("cores", "thread")),
+        (12, 25),
     ),
     Part(
         "overhead",

@@ -1,83 +1,109 @@
-"""`diloco bench exchange`: from the delta that is ready to the new weights, beside raw TCP that moves as many bytes,
-and beside an all-reduce."""
+"""`diloco bench exchange`: what one shard can carry of the exchange of a launch, which is int4 with keys.
+
+The learners share the machine with it, so the rates follow from its threads' CPU time. The merge is the mean, since
+`diloco bench pretrain` measures the isotropic merge.
+"""
 
 from __future__ import annotations
 
-import os
+import socket
+import statistics
+import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
-from functools import partial
-from typing import Any
+from contextlib import ExitStack
 
 import torch
-from torch import distributed
-from torch._C._distributed_c10d import HashStore
 
-from diloco._lab.bench import shard_rate
-from diloco._lab.bench.rows import Row, time_row
-from diloco._lab.bench.timing import in_turn
-from diloco._lab.native import _C_lab
-from diloco._tools.report import cores
+import diloco
+from diloco._lab.bench.fleet_cell import thread_seconds
+from diloco._lab.bench.rows import Row
+from diloco._lab.bench.timing import ratios, spread
+from diloco._lab.testing import Keys, SyncerProcess
 
-LEARNERS = 2
-MEMORY_COPIES = shard_rate.LEARNERS * 4 + 10  # of the fragment
-_TIMEOUT = timedelta(seconds=60)
-_INTERFACE = "GLOO_SOCKET_IFNAME"
-
-
-def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]:
-    """Measures the exchange of fragments of this size in f32. `say` hears what is being measured."""
-    elements = mebibytes << 18
-    all_reduce = AllReduce(elements, LEARNERS)
-    rows: list[Row] = []
-    for dtype in ("f32", "bf16"):
-        say(f"exchange of {mebibytes} MiB of weights between {LEARNERS} learners, {dtype} on the wire")
-        native = _C_lab.WireRuns()
-        native.add_exchange(elements, LEARNERS, dtype == "bf16", cores())
-        runs = {name: partial(native.run, name) for name in native.names()}
-        seconds = in_turn({**runs, "gloo": all_reduce.run}, turns)
-        text = f"exchange, {LEARNERS} learners, {dtype} on the wire"
-        ours, goal = seconds["exchange"], 1.6 if dtype == "f32" else 1.0
-        if dtype == "f32":
-            rows.append(time_row("exchange_f32_raw", text, ours, seconds["star"], "raw TCP, the same bytes", "<=", 1.2))
-        rows.append(time_row(f"exchange_{dtype}_gloo", text, ours, seconds["gloo"], "Gloo all-reduce, f32", "<=", goal))
-        del native, runs  # its threads
-    say(f"one shard with {shard_rate.LEARNERS} learners, int4 with keys")
-    return [*rows, *shard_rate.measure(elements, turns)]
+LEARNERS, CORES, GBIT_PER_S = 8, 5, 4.4  # of a shard that syncs 8 B parameters with eight learners once a minute
+MEMORY_COPIES = LEARNERS * 4 + 10  # of the fragment
+_SMALL = 16  # The small fragment has this share of the elements.
+_BITS = 4.125  # of an element in int4
+_TENSORS = 16
+_MERGE_THREAD = "diloco-worker"  # There are as many of these as cores.
 
 
-class AllReduce:
-    """Times Gloo's sum of `ranks` tensors of so many f32 elements. Raises RuntimeError if Gloo fails.
-
-    Every rank is a thread of this process, as every end of the measured exchange is.
-    """
-
-    def __init__(self, elements: int, ranks: int) -> None:
-        store = HashStore()
-        self._tensors = [torch.zeros(elements) for _ in range(ranks)]
-        self._groups: list[Any] = [None] * ranks
-
-        def connect(rank: int) -> None:
-            self._groups[rank] = distributed.ProcessGroupGloo(store, rank, ranks, _TIMEOUT)
-
-        before = os.environ.get(_INTERFACE)
-        os.environ[_INTERFACE] = "lo"
-        try:
-            _side_by_side(ranks, connect)
-        finally:
-            if before is None:
-                del os.environ[_INTERFACE]
-            else:
-                os.environ[_INTERFACE] = before
-
-    def run(self) -> float:
-        start = time.perf_counter()
-        _side_by_side(len(self._groups), lambda rank: self._groups[rank].allreduce([self._tensors[rank]]).wait())
-        return time.perf_counter() - start
+def measure(elements: int, turns: int, say: Callable[[str], None]) -> Iterator[Row]:
+    for suffix, count in (("", elements), ("_small", elements // _SMALL)):
+        say(f"one shard with {LEARNERS} learners and a fragment of {count / 1e6:.3g} M elements")
+        yield from _rows(count, turns, suffix)
 
 
-def _side_by_side(count: int, body: Callable[[int], object]) -> None:
-    with ThreadPoolExecutor(count) as threads:
-        list(threads.map(body, range(count)))
+def _rows(elements: int, turns: int, suffix: str) -> Iterator[Row]:
+    size = round(LEARNERS * elements * _BITS / 8)
+    rounds = [(threads, _raw_tcp_seconds(size)) for threads in _rounds(elements, turns + 1)][1:]
+    in_all = [sum(threads.values()) for threads, _ in rounds]
+    busiest = [max(one for name, one in threads.items() if _MERGE_THREAD not in name) for threads, _ in rounds]
+    _, over_raw, _ = ratios(in_all, [raw for _, raw in rounds])
+    for name, limit, seconds, remark in (
+        ("cores", f"{CORES} cores", [one / CORES for one in in_all], f" (CPU time over raw TCP's: {over_raw:.1f})"),
+        ("thread", "its busiest thread", busiest, ""),
+    ):
+        rates = [8e-9 * size / one for one in seconds]
+        text, beside = (
+            f"a shard's rate each way, int4 with keys, fragments of {elements / 1e6:.3g} M, by {limit}",
+            f"8 B, 8 learners and a sync a minute{remark}",
+        )
+        ratio = spread([rate / GBIT_PER_S for rate in rates])
+        rate = statistics.median(rates)
+        yield Row.beside(f"exchange_int4_{name}{suffix}", text, rate, "Gb/s", GBIT_PER_S, beside, ratio, ">=", 1.0)
+
+
+def _rounds(elements: int, count: int) -> Iterator[dict[str, float]]:
+    """Yields the CPU time of the syncer's threads for each round."""
+    names, noise = (
+        [f"learner-{number}" for number in range(LEARNERS)],
+        1e-3 * torch.randn(16, elements // _TENSORS // 16),
+    )
+    models = [{f"w{i}": torch.zeros_like(noise, requires_grad=True) for i in range(_TENSORS)} for _ in names]
+    with ExitStack() as stack:
+        keys = Keys(stack.enter_context(tempfile.TemporaryDirectory(prefix="diloco-bench-")), *names)
+        threads = stack.enter_context(ThreadPoolExecutor(LEARNERS))
+        syncer = SyncerProcess(
+            keys=keys,
+            preset="auto",
+            merge="mean",
+            mode="lockstep",
+            min_quorum=LEARNERS,
+            num_fragments=1,
+            sync_every=1,
+            overlap_steps=0,
+        )
+        stack.enter_context(syncer)
+        learners = []
+        for name, model in zip(names, models, strict=True):
+            own, of_syncer = keys.files(name).values()
+            learner = diloco.Learner(model, syncer.endpoint, learner_id=name, key_file=own, syncer_key_file=of_syncer)
+            stack.callback(learner.close)
+            learners.append(learner)
+        for _ in range(count):
+            for tensor in (tensor for model in models for tensor in model.values()):
+                tensor.detach().add_(noise)
+            before = thread_seconds(syncer.pid)
+            list(threads.map(diloco.Learner.step, learners))
+            yield {name: seconds - before.get(name, 0.0) for name, seconds in thread_seconds(syncer.pid).items()}
+
+
+def _raw_tcp_seconds(size: int) -> float:
+    """Returns the CPU time of a thread that receives so many bytes and sends them back."""
+    buffer = bytearray(b"1") * size
+    with (
+        ThreadPoolExecutor(1) as peer,
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as far,
+        server.accept()[0] as near,
+    ):
+        peer.submit(far.sendall, buffer)
+        returned = peer.submit(far.recv_into, buffer, size, socket.MSG_WAITALL)
+        began = time.thread_time()
+        near.recv_into(buffer, size, socket.MSG_WAITALL)
+        near.sendall(buffer)
+        returned.result()
+        return time.thread_time() - began

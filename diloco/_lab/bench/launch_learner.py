@@ -1,4 +1,4 @@
-"""The script of `diloco bench launch`, which runs as a file: launch_learner.py {launched,alone} WIDTH LAYERS WORDS STEP_S
+"""The script of `diloco bench launch`: python launch_learner.py {launched,alone} WIDTH LAYERS WORDS STEP_S
 
 It has the matrices of a GPT, and sleeps for the rest of each step, as a host waits for its GPU. After each step it
 appends a line to steps.jsonl. Alone it never imports diloco, and saves a checkpoint once the file `stop` exists.

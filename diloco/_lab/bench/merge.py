@@ -1,4 +1,4 @@
-"""`diloco bench merge`: the syncer's arithmetic beside what memory gives and beside the same merge in eager torch."""
+"""`diloco bench merge`: the radial-directional average beside what memory gives, and beside eager torch."""
 
 from __future__ import annotations
 
@@ -107,12 +107,9 @@ def _rows(elements: int, megabytes: int, turns: int, threads: int, shape: MergeC
     native.add_memory(megabytes)
     native.add_merge(elements, shape.tensor, MEMBERS, shape.bf16)
     in_torch = TorchMerge(elements, shape)
-    runs = {name: partial(native.run, name) for name in ("read", "triad", "mean", "rda", "rda from memory")}
+    runs = {name: partial(native.run, name) for name in ("triad", "mean", "rda", "rda from memory")}
     seconds = in_turn({**runs, "torch": in_torch.run}, turns)
     moved = {name: (native.bytes()[name], seconds[name]) for name in runs}
-    if shape.size == "1m":
-        text = f"mean + Nesterov, {shape.text}"
-        yield speed_row(f"merge_mean_{shape.dtype}", text, moved["mean"], moved["read"], "read", 0.95)
     if shape.size == "1m" and shape.bf16:
         text = f"RDA + Nesterov from memory, {shape.text}"
         yield speed_row("merge_rda_bf16", text, moved["rda from memory"], moved["triad"], "triad", 1.0)

@@ -23,7 +23,7 @@ from diloco._lab.native import _C_lab
 from diloco._lab.testing import LearnerProcess, ProcessError, SyncerProcess
 from diloco._lab.testing.child import Event
 
-FRAGMENTS = SYNC_EVERY = 24  # a fragment is due at every step
+FRAGMENTS = SYNC_EVERY = 16  # as the preset has them, so that a fragment is due at every step
 STAYS, VICTIM = "stays", "victim"
 ANSWER_S = 120.0
 ELEMENTS, TENSOR = 16_000_000, 1_000_000  # of the fragment that is staged beside the triad
@@ -60,7 +60,7 @@ def measure(options: OverheadOptions, say: Callable[[str], None]) -> list[Row]:
     """Measures all rows, and tells `say` which. Raises ProcessError if a process ends or is silent."""
     say("staging of a fragment beside the triad")
     rows = list(_staging_rows(options))
-    with SyncerProcess(num_fragments=FRAGMENTS, sync_every=SYNC_EVERY) as syncer:
+    with SyncerProcess(preset="auto", num_fragments=FRAGMENTS, sync_every=SYNC_EVERY) as syncer:
         rows += _run_rows(options, syncer, say)
     say("the same steps under the launcher")
     return [*rows, _launched_row(options)]
@@ -68,7 +68,7 @@ def measure(options: OverheadOptions, say: Callable[[str], None]) -> list[Row]:
 
 def _launched_row(options: OverheadOptions) -> Row:
     steps = (1 + options.cycles) * SYNC_EVERY
-    settings = "--preset=none", f"--setting=num_fragments={FRAGMENTS}", f"--setting=sync_every={SYNC_EVERY}"
+    settings = f"--setting=num_fragments={FRAGMENTS}", f"--setting=sync_every={SYNC_EVERY}"
     script = "-m", "diloco._lab.bench.overhead_launched", steps, "pairs.json"
     words = "launch", "--gpus=0", "--learners=1", "--out=run", *settings, *script
     with tempfile.TemporaryDirectory(prefix="diloco-bench-") as folder:

@@ -21,6 +21,7 @@ from diloco._model.native import _C
 Shapes = list[tuple[int, int]]
 GPT2_LAYER: Shapes = [(768, 2304), (768, 768), (768, 3072), (3072, 768)]
 LLAMA_LAYER: Shapes = [(2048, 2048), (512, 2048), (512, 2048), (2048, 2048), (8192, 2048), (8192, 2048), (2048, 8192)]
+_SMALL_LAYER: Shapes = [(rows // 3, columns // 3) for rows, columns in GPT2_LAYER]
 MEMORY_BYTES = 6 * 10**9
 MEMBERS = 2
 _GPT2_LAYERS, _GPT2_VOCABULARY = 12, 50257
@@ -77,7 +78,7 @@ def _product_seconds(count: int, repeats: int) -> float:
     return (time.thread_time() - began) * count / (repeats * 2 * _SQUARE**3)
 
 
-def merge_rows(model: str, shapes: Shapes, turns: int) -> Iterator[Row]:
+def merge_rows(model: str, shapes: Shapes, turns: int, suffix: str = "") -> Iterator[Row]:
     count = operations(shapes)
     product = partial(_product_seconds, count, 1 + count // (8 * _SQUARE**3))
     ours_by = {"two": _our_merge(shapes, 2), "one": _our_merge(shapes, 1)}
@@ -88,7 +89,8 @@ def merge_rows(model: str, shapes: Shapes, turns: int) -> Iterator[Row]:
         ("rate", "one", "product", "one thread", "its operations in torch's matrix product", 0.9),
         ("threads", "two", "one", "two threads", "one thread", 1.8),
     ):
-        yield time_row(f"pretrain_merge_{name}", f"{text}, {threads}", took[ours], took[theirs], beside, ">=", goal)
+        name = f"pretrain_merge_{name}{suffix}"
+        yield time_row(name, f"{text}, {threads}", took[ours], took[theirs], beside, ">=", goal)
 
 
 @torch.no_grad()
@@ -133,7 +135,7 @@ def measure(quick: bool, turns: int, say: Callable[[str], None]) -> list[Row]:
     torch.set_num_threads(1)
     try:
         say(f"the merge of {MEMBERS} contributions to a layer of {model}")
-        rows = list(merge_rows(model, layer, turns))
+        rows = [*merge_rows(model, layer, turns), *merge_rows("width 256", _SMALL_LAYER, 10 * turns, "_small")]
         say("whole syncs of GPT-2")
         return [*rows, *sync_rows((_GPT2_VOCABULARY, 768), _GPT2_LAYERS * GPT2_LAYER, 0.5, 2 if quick else 5)]
     finally:

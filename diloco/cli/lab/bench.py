@@ -102,8 +102,8 @@ def _merge(
     quick: _Quick = False,
     json_file: JsonFile = None,
 ) -> int:
-    """Time the merge and outer step of one fragment from 8 learners, against memory bandwidth and eager torch. Only the
-    bytes that must move are counted. Exits with 1 if a goal is missed.
+    """Time the radial-directional average and outer step of one fragment from 8 learners, against memory bandwidth and
+    eager torch. Exits with 1 if a goal is missed.
     """
     from diloco._lab.bench.merge import MEMORY_PER_ELEMENT, measure
 
@@ -169,8 +169,8 @@ def _all(
     ] = None,
     json_file: JsonFile = None,
 ) -> int:
-    """Run every benchmark except `islands`, in under 12 minutes, or under 5 with --quick. Exits with 1 if a goal is
-    missed, and with 2 if a row is missing.
+    """Run every benchmark except `islands` and `footprint`, in about 14 minutes, or 5 with --quick. Exits with 1 if a
+    goal is missed, and with 2 if a row is missing.
     """
     from diloco._lab.bench.all import PARTS, measure
 
@@ -196,8 +196,8 @@ def _codec(
     quick: _Quick = False,
     json_file: JsonFile = None,
 ) -> int:
-    """Time each codec on one thread, against memory bandwidth and against the time that it saves at 1 Gbit/s. Exits
-    with 1 if a goal is missed.
+    """Time the preset's codec on one thread, against memory bandwidth and against the time that it saves at 1 Gbit/s.
+    Exits with 1 if a goal is missed.
     """
     from diloco._lab.bench.codec import MEMORY_PER_ELEMENT, measure
 
@@ -215,14 +215,12 @@ def _codec(
 def _transport(
     mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: JsonFile = None
 ) -> int:
-    """Time one fragment's transfer over loopback against raw TCP, and measure the cost of encryption. Exits with 1 if a
-    goal is missed.
-    """
+    """Measure what encryption costs one fragment's transfer over loopback. Exits with 1 if the goal is missed."""
     from diloco._lab.bench.transport import MEMORY_COPIES, measure
 
     turns = min(turns, 5) if quick else turns
     _check(json_file, MEMORY_COPIES * (mebibytes << 20))
-    rows = measure(mebibytes, turns, _say)
+    rows = [measure(mebibytes << 20, turns)]
     found = report("transport", rows, mebibytes=mebibytes, turns=turns)
     return _give(found, table(rows), json_file)
 
@@ -230,14 +228,14 @@ def _transport(
 @app.command("exchange")
 @exits("bench exchange", _FAILURES)
 def _exchange(mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: JsonFile = None) -> int:
-    """Time a round from two learners' pseudo-gradients to their new weights, against raw TCP and Gloo's all-reduce.
-    Exits with 1 if a goal is missed.
+    """Measure the rate at which one shard serves 8 learners with keys, for a large and a small fragment. Exits with 1
+    if a goal is missed.
     """
     from diloco._lab.bench.exchange import MEMORY_COPIES, measure
 
     turns = min(turns, 5) if quick else turns
     _check(json_file, MEMORY_COPIES * (mebibytes << 20))
-    rows = measure(mebibytes, turns, _say)
+    rows = list(measure(mebibytes << 18, turns, _say))
     found = report("exchange", rows, mebibytes=mebibytes, turns=turns)
     return _give(found, table(rows), json_file)
 

@@ -63,5 +63,5 @@ def test_the_profile_finds_the_functions_of_the_merge(tmp_path: Path) -> None:
     printed = output("cpu_profile.py", "--million", 1, "--seconds", 0.2)
     head, _, *lines = ([cell.strip() for cell in line.split("|")[1:-1]] for line in printed.splitlines())
     rows = [dict(zip(head, line, strict=True)) for line in lines]
-    assert len(rows) == 9 and all(float(row["all"]) > 0 for row in rows), printed
+    assert len(rows) == 5 and all(float(row["all"]) > 0 for row in rows), printed
     assert any(row["merge step"] for row in rows), printed

@@ -1,9 +1,10 @@
-"""`diloco bench memory`, `merge`, `codec` and `overhead`: the rows they promise, arguments that cannot work. Never how
-fast anything is."""
+"""`diloco bench memory`, `merge`, `codec`, `overhead` and `launch`: their rows, and arguments that cannot work. Never
+how fast anything is."""
 
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from launch import forks
 from typer.testing import CliRunner
 
 from diloco._lab.bench import all as everything
-from diloco._lab.bench import overhead, picture
+from diloco._lab.bench import launch, overhead, picture
 from diloco._lab.bench.overhead_learner import COPY_EVERY
 from diloco._lab.bench.rows import Row, table
 from diloco._lab.bench.timing import in_turn, ratios
@@ -22,9 +23,7 @@ from diloco._tools.doctor import machine
 from diloco.cli import app
 
 ROWS = [
-    "merge_mean_f32",
     "merge_rda_torch_1m_f32",
-    "merge_mean_bf16",
     "merge_rda_bf16",
     "merge_rda_arrived_bf16",
     "merge_rda_torch_1m_bf16",
@@ -54,8 +53,8 @@ def test_every_row_of_merge_is_there_with_its_goal(tmp_path: Path) -> None:
     assert status == (0 if all(row["reached"] for row in report["results"]) else 1)
     assert screen.count("goal") == 1
     assert screen.count(">=") + screen.count("<=") == len(ROWS)
-    means = [(row["yardstick_text"], row["goal"]) for row in report["results"] if "merge_mean" in row["name"]]
-    assert means == [("read", 0.95)] * 2
+    assert [row["goal"] for row in report["results"]] == [2.0, 1.0, 1.5, 4.0, 10.0, 20.0]
+    assert re.search(r"^machine: (aarch64|.+ \(family \d+, (AVX-512|AVX2|no AVX2)\)), ", screen, re.MULTILINE)
 
 
 def test_memory_gives_read_copy_and_triad_by_threads() -> None:
@@ -74,15 +73,12 @@ def test_every_row_of_codec_is_there_with_its_goal(tmp_path: Path) -> None:
     file = tmp_path / "codec.json"
     status, _ = run("codec", "--elements", "0.05", "--megabytes", "1", "--turns", "1", "--json", str(file))
     report: dict[str, Any] = json.loads(file.read_text())
-    links = [f"codec_{codec}_link" for codec in ("bf16", "int8", "int4")]
-    goals = dict.fromkeys(["codec_int8_feedback", "codec_int4_feedback"], 0.4) | dict.fromkeys(links, 1.0)
-    goals |= {"codec_packed_link": 0.1, "codec_packed_extra": 0.1}
+    goals = {"codec_int4_feedback": 0.4, "codec_int4_link": 1.0, "codec_packed_link": 0.1, "codec_packed_extra": 0.1}
     assert [(row["name"], row["goal"]) for row in report["results"]] == list(goals.items())
     assert all(row.keys() >= KEYS for row in report["results"])
     assert all(row["value"] > 0 and row["ratio"] > 0 for row in report["results"][:-1])  # The last is a difference.
     saved_ms = {row["name"]: row["yardstick"] for row in report["results"]}
-    assert saved_ms["codec_bf16_link"] == pytest.approx(50_000 * 2 / 125e6 * 1e3)
-    assert saved_ms["codec_int8_link"] == pytest.approx((50_000 * 4 - 391 * 130) / 125e6 * 1e3)
+    assert saved_ms["codec_int4_link"] == pytest.approx((50_000 * 4 - 391 * 66) / 125e6 * 1e3)
     assert saved_ms["codec_packed_extra"] == pytest.approx(50_000 * 2 / 1e9 * 1e3, rel=0.1)
     assert status == (0 if all(row["reached"] for row in report["results"]) else 1)
 
@@ -126,6 +122,14 @@ def test_every_row_of_overhead_is_there_with_its_goal(tmp_path: Path, monkeypatc
     assert status == (0 if all(row["reached"] for row in report["results"]) else 1)
 
 
+@pytest.mark.timeout(300)
+def test_every_row_of_launch_is_there_with_its_goal() -> None:
+    rows = list(launch.measure({"small": launch.Size(16, 1, 64, 0.01, 20)}, 1, print))
+    promised = next(part.rows for part in everything.PARTS if part.verb == "launch")
+    assert [(row.name, row.goal) for row in rows] == list(zip(promised, (1.25, 0.25, 2.0, 0.5), strict=False))
+    assert all(row.value > 0 and row.ratio == pytest.approx(row.value / row.yardstick) for row in rows)
+
+
 def test_a_learner_that_fails_ends_the_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
     failing = "raise SystemExit('no model here')"
     monkeypatch.setattr(overhead, "_start", lambda syncer, name, seed: LearnerProcess(code=failing, name=name))
@@ -134,7 +138,7 @@ def test_a_learner_that_fails_ends_the_benchmark(monkeypatch: pytest.MonkeyPatch
     assert "no model here" in screen
 
 
-@pytest.mark.parametrize("command", ["memory", "merge", "codec", "overhead"])
+@pytest.mark.parametrize("command", ["memory", "merge", "codec", "overhead", "launch"])
 def test_too_little_memory_says_how_much_it_takes(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "memory", lambda: machine.Memory(1 << 20, "the machine"))
     status, screen = run(command)
@@ -144,7 +148,7 @@ def test_too_little_memory_says_how_much_it_takes(command: str, monkeypatch: pyt
 
 
 def test_a_file_that_cannot_be_written_is_refused_before_the_run(tmp_path: Path) -> None:
-    for command in ("memory", "merge", "codec", "overhead", "islands"):
+    for command in ("memory", "merge", "codec", "overhead", "islands", "launch"):
         status, screen = run(command, "--json", str(tmp_path / "no" / "folder.json"))
         assert status == 2
         assert "cannot be written" in screen

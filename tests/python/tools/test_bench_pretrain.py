@@ -7,7 +7,8 @@ from diloco._model.native import _C
 
 def test_every_promised_row_is_measured():
     layer = [(32, 96), (96, 32)]
-    rows = [*pretrain.merge_rows("a toy", layer, 1), *pretrain.sync_rows((64, 32), 8 * layer, 0.01, 1)]
+    rows = [row for suffix in ("", "_small") for row in pretrain.merge_rows("a toy", layer, 1, suffix)]
+    rows += pretrain.sync_rows((64, 32), 8 * layer, 0.01, 1)
     assert tuple(row.name for row in rows) == next(part.rows for part in PARTS if part.verb == "pretrain")
     assert all(row.yardstick > 0 for row in rows)
 

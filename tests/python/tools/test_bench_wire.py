@@ -15,14 +15,8 @@ from diloco._tools.doctor import machine
 from diloco.cli import app
 
 ROWS = {
-    "transport": [("transport_loopback", ">=", 0.95), ("transport_curve", ">=", 0.35)],
-    "exchange": [
-        ("exchange_f32_raw", "<=", 1.2),
-        ("exchange_f32_gloo", "<=", 1.6),
-        ("exchange_bf16_gloo", "<=", 1.0),
-        ("exchange_int4_cores", ">=", 1.0),
-        ("exchange_int4_thread", ">=", 1.0),
-    ],
+    "transport": [("transport_curve", ">=", 0.35)],
+    "exchange": [(f"exchange_int4_{row}{size}", ">=", 1.0) for size in ("", "_small") for row in ("cores", "thread")],
 }
 
 
