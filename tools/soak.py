@@ -1,10 +1,11 @@
 """`make soak`: the gates that CI leaves out, the tests at their larger size, and 200 kills, within 150 minutes.
 
-    tools/soak.py [gates] [cpp] [python] [donor] [chaos]
+    tools/soak.py [python] [slow] [gates] [cpp] [donor] [chaos]
 
-Without a name, it runs all parts. The report goes to build/soak/<date>-<commit>.md, outside version control. The part
-chaos leaves chaos.txt, .json and .png beside it, which are a source of docs/results/speed.md. The exit status is 0
-only if each part ran something and nothing failed. What takes hours is in benchmarks/studies.py.
+Without a name, it runs all parts. With `gates`, the untimed gates begin at once, beside the parts before it. The report
+goes to build/soak/<date>-<commit>.md, outside version control. The part chaos leaves chaos.txt, .json and .png beside
+it, which are a source of docs/results/speed.md. The exit status is 0 only if each part ran something and nothing
+failed. What takes hours is in benchmarks/studies.py.
 """
 
 import argparse
@@ -13,14 +14,18 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import xml.etree.ElementTree as ET
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -115,17 +120,61 @@ def run(*words: str, file: Path | None = None, more: tuple[str | Path, ...] = ()
     return status, row, json.loads(file.read_text()) if file and file.exists() else {}
 
 
-def gates(folder: Path) -> Part:
-    """The slow gates of tests/suites.toml. As in CI, a test that lacks root or a program fails and is not skipped."""
+def run_gates(name: str, start: Callable[..., int]) -> Part:
+    """Runs a list of tests/suites.toml. As in CI, a test that lacks root or a program fails and is not skipped."""
     # A gate that calls make must not inherit the ARGS of `make soak`.
     env = ["env", "-u", "MAKEFLAGS", "-u", "ARGS", "CI=true", "MPLBACKEND=Agg"]
     rows, worst = [], 0
-    for command in tomli.loads((ROOT / "tests" / "suites.toml").read_text())["slow"]["gates"]:
+    for command in tomli.loads((ROOT / "tests" / "suites.toml").read_text())["slow"][name]:
         began = time.monotonic()
-        status = call(*env, *shlex.split(command), soak=False)
+        status = start(*env, *shlex.split(command))
         rows.append(Row(command, time.monotonic() - began, f"exit status {status}" if status else "passed"))
         worst = worst or status
-    return Part("gates", rows, worst)
+    return Part(name, rows, worst)
+
+
+class UntimedGates:
+    """Runs the gates that depend on no clock, in the CPU time that other parts leave while they wait."""
+
+    # Linux shares time between sessions first, so they need a session of their own with the lowest priority.
+    _IDLE = ("chrt", "--idle", "0", "sh", "-c", 'echo 19 2>/dev/null >/proc/self/autogroup; exec "$@"', "idle")
+
+    def __init__(self, log: Path) -> None:
+        log.parent.mkdir(parents=True, exist_ok=True)
+        self._log, self._lock, self._is_closed = log.open("w"), threading.Lock(), False
+        self._process: subprocess.Popen[bytes] | None = None
+        self._part = ThreadPoolExecutor(1).submit(run_gates, "untimed", self._call)
+
+    def result(self, folder: Path) -> Part:
+        print(f"soak: waiting for the untimed gates, whose output is in {self._log.name}", flush=True)
+        return self._part.result()
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            if self._process and self._process.poll() is None:
+                os.killpg(self._process.pid, signal.SIGTERM)
+        self._part.exception()
+        self._log.close()
+
+    def _call(self, *command: str) -> int:
+        with self._lock:
+            if self._is_closed:
+                return 1
+            self._process = subprocess.Popen(
+                [*self._IDLE, *command], cwd=ROOT, stdout=self._log, stderr=self._log, start_new_session=True
+            )
+        return self._process.wait()
+
+
+def slow(folder: Path) -> Part:
+    """The tests that CI has no time for."""
+    return run_gates("suite", partial(call, soak=False))
+
+
+def gates(folder: Path) -> Part:
+    """The gates that have time limits, and so run alone. Some use what the untimed ones have built."""
+    return run_gates("gates", partial(call, soak=False))
 
 
 def cpp(folder: Path, selection: str = f"-{RANDOM_SCENARIOS}") -> Part:
@@ -186,7 +235,7 @@ def nan_for_null(values: dict[str, object]) -> dict[str, object]:
 
 
 # docs/dev/testing.md has the minutes of each part. Keep their sum within 150.
-PARTS: dict[str, Callable[..., Part]] = {"gates": gates, "cpp": cpp, "python": python, "donor": donor, "chaos": chaos}
+PARTS: dict[str, Callable[..., Part]] = {part.__name__: part for part in (python, slow, gates, cpp, donor, chaos)}
 
 
 def commit() -> str:
@@ -254,7 +303,13 @@ def main(argv: list[str]) -> int:
     parser.add_argument("part", nargs="*", help=f"{', '.join(PARTS)}; default: all")
     parser.add_argument("--files", nargs="+", default=[], metavar="FILE", help="of tests/python; default: all")
     given = parser.parse_args(argv)
-    return run_parts("soak", PARTS, given.part, {"python": given.files})
+    names = given.part or list(PARTS)
+    if "gates" not in names or set(names) - set(PARTS):
+        return run_parts("soak", PARTS, names, {"python": given.files})
+    with closing(UntimedGates(REPORTS / "untimed.log")) as untimed:
+        names.insert(names.index("gates"), "untimed")
+        known = {name: (PARTS | {"untimed": untimed.result})[name] for name in names}
+        return run_parts("soak", known, given.part and names, {"python": given.files})
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from launch import output_of, run_program
+from launched import until
 from slow import selects
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -142,6 +143,37 @@ def test_the_soak_runs_every_slow_gate_without_its_own_arguments_and_reports_a_f
     (tmp_path / "Makefile").write_text('check:\n\ttest "$(ARGS)$(CI)" = true\n')
     part = soak.PARTS["gates"](tmp_path)
     assert not part.ok and [row.outcome for row in part.rows] == ["exit status 1", "passed"]
+
+
+def soak_with_gates(tmp_path, monkeypatch, **lists):
+    soak = load("soak")
+    monkeypatch.setattr(soak, "ROOT", tmp_path)
+    monkeypatch.setattr(soak, "REPORTS", tmp_path / "soak")
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/suites.toml").write_text("".join(f"slow.{name} = {one}\n" for name, one in lists.items()))
+    return soak
+
+
+@pytest.mark.parametrize("last", ["true", "false"])
+def test_the_untimed_gates_run_beside_the_tests_and_end_before_the_others(last, tmp_path, monkeypatch):
+    untimed = ['sh -c "chrt -p $$; until test -e tested; do sleep 0.05; done"', "touch built", last]
+    soak = soak_with_gates(tmp_path, monkeypatch, suite=["touch tested"], untimed=untimed, gates=["test -e built"])
+    assert soak.main(["slow", "gates"]) == (last == "false")
+    (report,) = (tmp_path / "soak").glob("*.md")
+    assert report.read_text().count("| passed |") == 4 + (last == "true")
+    assert "SCHED_IDLE" in (tmp_path / "soak/untimed.log").read_text()
+
+
+def test_an_interrupted_soak_ends_its_untimed_gates(tmp_path, monkeypatch):
+    def interrupted(folder):
+        until(lambda: (tmp_path / "began").exists())
+        raise KeyboardInterrupt
+
+    soak = soak_with_gates(tmp_path, monkeypatch, untimed=['sh -c "touch began; sleep 600"', "touch built"])
+    monkeypatch.setitem(soak.PARTS, "slow", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        soak.main(["slow", "gates"])
+    assert not (tmp_path / "built").exists()
 
 
 def test_totals_fail_without_a_report(tmp_path: Path) -> None:
