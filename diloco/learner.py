@@ -331,7 +331,7 @@ class Learner:
         """Leaves the run. A second call does nothing.
 
         Args:
-            flush_s: The time limit. The default is 5 s. With `finish` it waits until 600 s pass without progress.
+            flush_s: The time limit. The default is 5 s, or with `finish` 600 s without progress.
             finish: Sends the steps that no round has requested yet, and waits until they are merged. The model, its
                 master weights and `anchor_state_dict()` then hold the global weights, which at the end of the budget
                 are the same on all learners. If the merge does not come back, a warning gives the reason, and the model

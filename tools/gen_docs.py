@@ -24,7 +24,9 @@ from diloco._model.native import _C
 from diloco._model.parameters import Spec
 from diloco._tools.forecast.prediction import Prediction
 from diloco._tools.forecast.workload import MergeCost, Site, Workload
-from diloco.cli import app
+from diloco.cli import app, lab
+from diloco.cli.doctor import PANELS as DOCTOR_PANELS
+from diloco.cli.launch import PANELS as LAUNCH_PANELS
 
 ROOT = Path(__file__).resolve().parent.parent
 MARK = "<!-- Written by tools/gen_docs.py. Change its source, not this page. -->"
@@ -32,43 +34,60 @@ CODES_MARK = "<!-- tools/gen_docs.py writes the rest of this page from csrc/dilo
 HEADING_OF_SETTINGS = "Settings of the run"
 
 SETTINGS_INTRO = """\
-Settings belong to the syncer, which sends them to every learner. A learner that is given a different value is refused.
-The exceptions are `staging_bytes`, `staging_threads` and `device_buffer_bytes`, which each learner sets for itself.
-`diloco launch` passes these three to the learners of its own site. A site that joins takes them from its environment.
+A run needs no settings, because the preset `auto` [chooses them](../design/rule.md). Settings belong to the syncer,
+which sends them to every learner, and refuses a learner that is given a different value. Only `staging_bytes`,
+`staging_threads` and `device_buffer_bytes` are each learner's own. A joined site takes those from its environment.
 
 | Source | Form |
 |---|---|
-| Command line | `diloco-syncer --sync-every 24`, or `diloco launch --setting sync_every=24` |
+| Command line | `diloco launch --setting sync_every=24`, or `diloco-syncer --sync-every 24` |
 | Python | `diloco.Syncer(sync_every=24)` |
 | Environment | `DILOCO_SYNC_EVERY=24` |
 | File | `sync_every = 24` in the TOML file of `--config`, without sections |
 
-An argument overrides the environment, which overrides the file. An unknown name or `DILOCO_*` variable is an error.
-`diloco ctl set` can change the settings marked *live* during a run. [Rounds](rounds.md) explains
-how the settings work together.
+An argument overrides the environment, which overrides the file. An empty variable counts as unset. An unknown name or
+`DILOCO_*` variable is an error, and so is a value out of range, for which the message gives the range. Numbers may be
+written as `1e3`, and sizes as `8MB` or `8MiB`. `diloco ctl set` can change the settings marked *live* during a run.
+"""
 
-Whole numbers may be written as `1000`, `1_000` or `1e3`. Sizes may also end in `kB`, `MB`, `GB` or `TB`, which count in
-thousands, or in `KiB`, `MiB`, `GiB` or `TiB`. `Mb` and `32.000` are ambiguous and refused. Choices ignore
-letter case. In the file, text needs quotes, as in `preset = "finetune"`.
-An empty variable counts as unset. [Files have limits](files.md#limits-on-input).
+# These settings get a table of their own.
+OF_EXPERIMENTS = """\
+mode offsets trigger step_counts fragmenter max_inflight grace grace_gamma grace_s grace_cap_s weights
+staleness_discount max_staleness anchor outer_optimizer outer_beta2 outer_epsilon outer_delay outer_delay_c adopt
+blend_alpha wire_rounding error_feedback
 """
 
 PRESETS_INTRO = """\
 ## Presets
 
 A preset supplies the values in its column for every setting that you do not set yourself, and an empty cell means
-the value of `none`. A new run has `auto`, [for fine-tuning and from scratch](../guides/training.md#the-preset), and a
-stored run keeps its own preset. `finetune` is a plain average, and the others reproduce papers.
+the value of `none`. [The guide](../guides/training.md#the-preset) compares `auto` with `finetune`, and the others
+reproduce papers.
 """
 
 CLI_INTRO = """\
-The package installs two commands: `diloco`, and the native `diloco-syncer`.
-[Timeouts and exit codes](timeouts.md#exit-codes) lists their exit statuses.
+The package installs `diloco`, and the native `diloco-syncer`, which is the same as `diloco syncer`. Each command shows
+its options with `--help`, and [Exit codes](timeouts.md#exit-codes) lists the statuses. Several commands have these
+options:
+"""
+SHARED_OPTIONS = ("json_file", "key_file", "syncer_key_file", "timeout_s")  # `diloco status` has them all.
+OF_DOCTOR = """\
+[The forecast](forecast.md#describing-sites) explains `--link`, `--sites`, `--site`, `--first-site` and `--hosted`.
+These options describe the run as they do for `diloco launch`: {}.
+"""
+LABORATORY_INTRO = """\
+## The laboratory
+
+These commands measure and test diloco itself, and [repeat the papers' experiments](../results/lab.md).
+
+| Command | What it does |
+|---|---|
 """
 
 CLUSTER_INTRO = """\
 `diloco simulate run --config FILE.toml` reads this description of a cluster.
-[Size a run](../guides/sizing.md#simulate-a-cluster) shows how to use it.
+[Size a run](../guides/sizing.md#simulate-a-cluster) shows how to use it. A value out of range is refused, and the
+message gives the range.
 
 ```toml
 [fleet]
@@ -89,14 +108,18 @@ code in the attribute `code`, and so does the `ConnectionError` of `diloco.statu
 """
 
 CODE_KINDS = {
-    "quality": ("The model's quality", "These may concern the model. `diloco launch` repeats them at its end."),
-    "other": ("Speed, connections and files", "`diloco launch` shows these warnings when they occur."),
+    "quality": ("The model's quality", "These may concern the model, so `diloco launch` repeats them at its end."),
+    "other": (
+        "Speed, connections and files",
+        "The message says what has happened. `csrc/diloco/base/codes.cpp` defines each code.",
+    ),
     "routine": ("Routine under a launcher", "`diloco launch` causes these, or reports them in its own words."),
 }
 
 PYTHON_INTRO = """\
-This page has the signature, the summary and the arguments of each public name. In Python, `help()` shows the types and
-the full text. [Train in a loop of your own](../guides/training.md) introduces the main calls.
+This page has the signature of each public name, and says what it and its arguments are. In Python, `help()` shows the
+types and the full text. Wherever `syncer`, `masters`, `local_buffers` or `**options` is not explained, it is that of
+[`Learner`](#dilocolearner). [Train in a loop of your own](../guides/training.md) introduces the main calls.
 """
 
 PYTHON_API = {
@@ -121,6 +144,18 @@ PYTHON_API = {
     "Simulation": ["sim.VirtualCluster", "sim.LearnerSpec"],
 }
 UNLISTED_METHODS = re.compile(r"_.*|on_.*|moved|state_before_last_batch")  # Only frameworks call these.
+# What stands in place of the arguments of these names, because another page or entry explains those.
+ARGUMENTS_ELSEWHERE = {
+    "diloco.Syncer": "The arguments are the options of [`diloco syncer`](cli.md#diloco-syncer), and any setting.",
+    "diloco.integrations.lightning.DiLoCoCallback": (
+        "`tokens` returns the number of tokens in a batch, and is `count_tokens` by default. The other arguments are "
+        "those of [the Trainer's `join()`](#dilocointegrationstransformersjoin)."
+    ),
+}
+# The methods of these classes are only named. They serve a loader, a checkpoint or the laboratory.
+METHODS_BY_NAME = ("diloco.ProgressLR", "diloco.data.ByFile", "diloco.sim.VirtualCluster")
+# The wrapper's methods that the Learner's entry explains.
+AS_IN_LEARNER = ("report_loss", "report", "progress", "finished", "recover", "global_weights", "stats", "close")
 Definition = ast.ClassDef | ast.FunctionDef
 
 
@@ -128,61 +163,80 @@ def code(text: str) -> str:
     return f"`{text.replace('|', chr(92) + '|')}`"
 
 
-def allowed(info: light.SettingInfo) -> str:
-    if info.choices:
-        return ", ".join(code(choice) for choice in info.choices)
-    words = [word for word in (info.type if info.type == "text" else "", info.range) if word]
-    return " ".join(words) + (f" ({info.unit})" if info.unit else "")
+def listed(words: list[str], conjunction: str = "and") -> str:
+    return f"{', '.join(words[:-1])} {conjunction} {words[-1]}" if words[1:] else words[0]
 
 
-def settings_page() -> str:
-    lines = [
-        MARK,
-        "",
-        "# Settings",
-        "",
-        SETTINGS_INTRO,
-        "| Setting | Default | Allowed | Meaning |",
-        "|---|---|---|---|",
-    ]
+def settings_table(infos: list[light.SettingInfo]) -> list[str]:
     (of_default,) = (
         dict(one.values) | {"preset": one.name} for one in light.presets() if one.name == light.DEFAULT_PRESET
     )
-    for info in light.settings_table():
+    lines = ["| Setting | Default | Meaning |", "|---|---|---|"]
+    for info in infos:
         value = of_default.get(info.name, info.default_value)
-        default = code(value) if value else "none"
         name = f"`{info.name}`" + (" (live)" if info.live else "")
-        lines.append(f"| {name} | {default} | {allowed(info)} | {info.help.replace('|', chr(92) + '|')} |")
+        meaning = prose(info.help.replace("docs/reference/settings.md", "[see below](#presets)")).replace("|", "\\|")
+        unnamed = [one for one in info.choices if not re.search(rf"\b{one}[: ]", info.help) and one != value]
+        if unnamed and "true" not in info.choices and info.name != "preset":
+            meaning += f" It may be {listed([code(one) for one in info.choices], 'or')}."
+        lines.append(f"| {name} | {code(value) if value else 'none'} | {meaning} |")
+    return lines
+
+
+def settings_page() -> str:
+    rare = OF_EXPERIMENTS.split()
+    by_name = {info.name: info for info in light.settings_table()}
+    lines = [MARK, "", "# Settings", "", SETTINGS_INTRO]
+    lines += settings_table([info for name, info in by_name.items() if name not in rare])
+    lines += [
+        "",
+        "## Settings for experiments",
+        "",
+        "These choose [other algorithms](rounds.md) than the default one.",
+        "",
+    ]
+    lines += settings_table([by_name[name] for name in rare])
     return "\n".join([*lines, *presets_section()]) + "\n"
 
 
 def presets_section() -> list[str]:
     presets = light.presets()
     columns = {preset.name: dict(preset.values) for preset in presets}
-    named = {name for values in columns.values() for name in values}
-    columns["none"] = {info.name: info.default_value for info in light.settings_table() if info.name in named}
-    lines = ["", PRESETS_INTRO, "| Setting | " + " | ".join(f"`{name}`" for name in columns) + " |"]
-    lines.append("|---" * (len(columns) + 1) + "|")
+    lines = ["", PRESETS_INTRO, "| Setting | " + " | ".join(f"`{name}`" for name in [*columns, "none"]) + " |"]
+    lines.append("|---" * (len(columns) + 2) + "|")
     for info in light.settings_table():
-        cells = [code(values[info.name]) if info.name in values else "" for values in columns.values()]
+        given = (values.get(info.name, info.default_value) for values in columns.values())
+        cells = ["" if value == info.default_value else code(value) for value in given]
         if any(cells):
-            lines.append(f"| `{info.name}` | " + " | ".join(cells) + " |")
-    lines += ["", "The values have these sources:", ""]
-    lines += [f"* `{preset.name}`, {preset.source}. {preset.reason}" for preset in presets]
-    return lines
+            lines.append(f"| `{info.name}` | " + " | ".join([*cells, code(info.default_value)]) + " |")
+    papers = [preset for preset in presets if preset.source != "ours"]
+    return [*lines, "", *(f"* `{preset.name}` follows {preset.source}. {preset.reason}" for preset in papers)]
 
 
-def verb_rows(command: Any) -> list[str]:
-    """One table row per option of a verb."""
-    rows = ["| Option | Default | Meaning |", "|---|---|---|"]
-    for parameter in command.params:
+def option_rows(parameters: list[Any]) -> list[str]:
+    rows = ["| Option | Meaning |", "|---|---|"]
+    for parameter in parameters:
         flag = bool(getattr(parameter, "is_flag", False))
-        argument = parameter.param_type_name == "argument"
-        value = parameter.metavar or parameter.name.upper()
-        name = value if argument else parameter.opts[0] + ("" if flag else f" {value}")
-        default = "off" if flag else "none" if parameter.default in (None, "") else code(str(parameter.default))
-        rows.append(f"| {code(name)} | {default} | {parameter.help} |")
+        value = parameter.metavar or ("S" if parameter.name.endswith("_s") else parameter.name.upper())
+        option = ", ".join(parameter.opts) + ("" if flag else f" {value}")
+        name = value if parameter.param_type_name == "argument" else option
+        default = f" The default is {code(str(parameter.default).removesuffix('.0'))}." if parameter.default else ""
+        rows.append(f"| {code(name)} | {parameter.help}{default} |")
     return rows
+
+
+def own_options(name: str, command: Any, shared: list[Any]) -> list[str]:
+    """The options of a command that the page has not explained elsewhere, in the order of its help."""
+    found = [one for one in command.params if one.help not in {option.help for option in shared}]
+    panels = {"launch": LAUNCH_PANELS, "doctor": DOCTOR_PANELS}.get(name, {})
+    order = [option for options in panels.values() for option in options]
+    found.sort(key=lambda one: order.index(one.name) if one.name in order else -1)
+    if name != "doctor":
+        return option_rows(found)
+    of_launch = {*panels["The script, as for diloco launch"], "shards"} - {"learners"}
+    elsewhere = {*of_launch, *panels["The sites"], "script", "arguments"}
+    text = OF_DOCTOR.format(listed([code(one.opts[0]) for one in found if one.name in of_launch]))
+    return [text, *option_rows([one for one in found if one.name not in elsewhere])]
 
 
 def program_help(command: list[str]) -> str:
@@ -194,7 +248,7 @@ def program_help(command: list[str]) -> str:
 
 
 def fenced(text: str) -> list[str]:
-    return ["```", *(line.rstrip() for line in text.strip().splitlines()), "```"]
+    return ["```", *(line.rstrip() for line in text.strip("\n").splitlines()), "```"]
 
 
 def verbs(group: Any) -> Iterator[tuple[str, Any]]:
@@ -208,27 +262,43 @@ def verbs(group: Any) -> Iterator[tuple[str, Any]]:
 
 
 def cli_page() -> str:
-    lines = [MARK, "", "# Command line", "", CLI_INTRO]
-    for name, command in verbs(typer.main.get_command(app)):
-        lines += [f"## diloco {name}", "", command.help, ""]
+    commands = dict(verbs(typer.main.get_command(app)))
+    shared = [one for one in commands["status"].params if one.name in SHARED_OPTIONS]
+    of_laboratory = dict(verbs(typer.main.get_group(lab.app)))
+    of_product = {name: command for name, command in commands.items() if name not in of_laboratory}
+    lines = [MARK, "", "# Command line", "", CLI_INTRO, "| Option | Meaning | Commands |", "|---|---|---|"]
+    for option, row in zip(shared, option_rows(shared)[2:], strict=True):
+        users = (name for name, command in of_product.items() if option.help in {one.help for one in command.params})
+        lines.append(f"{row} {', '.join(map(code, users))} |")
+    lines.append("")
+    for name in of_product:
+        lines += [f"## diloco {name}", ""]
         if name == "syncer":
             own, _, _ = program_help([sys.executable, "-m", "diloco", "syncer"]).partition(HEADING_OF_SETTINGS)
-            lines += ["This is the same program as `diloco-syncer`.", "", *fenced(own), ""]
-            lines += ["Every [setting](settings.md) is an option too."]
+            options = re.sub(r"(?m)^ *-h,--help.*\n| \[default none\]", "", own.partition("Options:\n")[2])
+            lines += [
+                "Run a syncer until SIGTERM. Every [setting](settings.md) is an option too.",
+                "",
+                *fenced(options),
+            ]
         elif name == "audit":
             lines += fenced(program_help([sys.executable, str(ROOT / "diloco" / "audit.py")]))
         else:
-            lines += verb_rows(command)
+            lines += [commands[name].help.partition("\n\nExample:")[0], "", *own_options(name, commands[name], shared)]
         lines.append("")
-    return "\n".join(lines)
+    rows = (
+        f"| `diloco {name}` | {sentences(commands[name].help)[0]} |\n" for name in commands if name in of_laboratory
+    )
+    return "\n".join([*lines, LABORATORY_INTRO + "".join(rows)])
 
 
 def fields_table() -> str:
-    lines = ["| Section | Name | Default | Allowed | Meaning |", "|---|---|---|---|---|"]
+    lines = ["| Section | Name | Default | Meaning |", "|---|---|---|---|"]
     for section, fields in FIELDS.items():
         for name, field in fields.items():
             default = "must be given" if field.default is None else f"{field.default}" + (f" {field.unit}".rstrip())
-            lines.append(f"| `[{section}]` | `{name}` | {default} | {field.range()} | {field.help} |")
+            choices = f": {listed(list(field.choices), 'or')}" if field.choices else ""
+            lines.append(f"| `[{section}]` | `{name}` | {default} | {field.help}{choices} |")
     return "\n".join(lines)
 
 
@@ -241,9 +311,15 @@ def troubleshooting_page() -> str:
     written = (ROOT / "docs/reference/troubleshooting.md").read_text().partition(CODES_MARK)[0]
     lines = [written.rstrip(), "", CODES_MARK, "", "## Codes", "", CODES_INTRO]
     for kind, (heading, intro) in CODE_KINDS.items():
-        codes = [info for info in light.codes_table() if info.kind == kind]
-        rows = sorted(f"| `{info.name}` | {info.meaning} | {info.remedy} |" for info in codes)
-        lines += [f"### {heading}", "", intro, "", "| Code | Meaning | What to do |", "|---|---|---|", *rows, ""]
+        codes = sorted((info for info in light.codes_table() if info.kind == kind), key=lambda info: info.name)
+        if kind == "quality":  # The reader must judge these, perhaps long after the message.
+            rows = ["| Code | Meaning | What to do |", "|---|---|---|"]
+            rows += [f"| `{info.name}` | {info.meaning} | {info.remedy} |" for info in codes]
+        else:
+            rows = ["| Code | What to do |", "|---|---|"]
+            for remedy in dict.fromkeys(info.remedy for info in codes):
+                rows.append(f"| {', '.join(code(info.name) for info in codes if info.remedy == remedy)} | {remedy} |")
+        lines += [f"### {heading}", "", intro, "", *rows, ""]
     return "\n".join(lines)
 
 
@@ -300,15 +376,40 @@ def prose(text: str) -> str:
     return re.sub(r"\bdocs/(\w+/([\w-]+\.md))", r"[\2](../\1)", " ".join(text.split()))
 
 
+def sentences(text: str) -> list[str]:
+    return re.split(r"(?<=\.) (?=[A-Z`])", prose(text))
+
+
 def summary(node: Definition) -> str:
     return prose((ast.get_docstring(node) or "").partition("\n\n")[0])
 
 
 def arguments_of(node: Definition) -> list[str]:
-    """A list item for each argument or attribute that the docstring describes."""
+    """A list item for each argument or attribute, with its first sentence and the one that gives its default."""
     sections = re.findall(r"(?m)^(?:Args|Keyword Args|Attributes):\n((?:    .*\n?)+)", ast.get_docstring(node) or "")
-    entries = (entry.partition(":") for section in sections for entry in re.split(r"(?m)^    (?=\S)", section)[1:])
-    return [f"- `{name}`: {prose(text)}" for name, _, text in entries]
+    items = []
+    for entry in (entry for section in sections for entry in re.split(r"(?m)^    (?=\S)", section)[1:]):
+        name, _, text = entry.partition(":")
+        first, *rest = sentences(text)
+        if not re.search(r"(?i)as for `(Learner|steps\(\))`\.|^The keyword arguments of `Learner`\.", first):
+            items.append(" ".join([f"- `{name}`:", first, *(one for one in rest if re.match("(The|By) default", one))]))
+    return items
+
+
+def members_of(name: str, methods: list[ast.FunctionDef]) -> list[str]:
+    """The blocks about a class's methods and properties."""
+    calls = {one.name: f"`{one.name}{parameters(one)}`" for one in methods}
+    if name in METHODS_BY_NAME:
+        return [f"It has {listed(list(calls.values()))}."]
+    forwarded = AS_IN_LEARNER if name == "diloco.DiLoCoOptimizer" else ()
+    lines: list[str] = []
+    for method in (one for one in methods if one.name not in forwarded):
+        lines.append(f"- **{calls[method.name]}**: {summary(method)}")
+        lines += [f"    {line}" for line in arguments_of(method) if f"    {line}" not in lines]
+    rest = (
+        f"{listed([calls[one] for one in forwarded])} work as [the learner's](#dilocolearner) do." if forwarded else ""
+    )
+    return ["It has these methods and properties:", "\n".join(lines), rest]
 
 
 def entry(name: str) -> list[str]:
@@ -318,15 +419,11 @@ def entry(name: str) -> list[str]:
         f"### {name}",
         "```python\n" + "\n    ".join(call) + "\n```",
         summary(node),
-        "\n".join(arguments_of(node)),
+        ARGUMENTS_ELSEWHERE.get(name) or "\n".join(arguments_of(node)),
     ]
-    members = []
-    for method in methods_of(module, node):
-        if ast.get_docstring(method) and not UNLISTED_METHODS.fullmatch(method.name):
-            members.append(f"- **`{method.name}{parameters(method)}`**: {summary(method)}")
-            members += [f"    {line}" for line in arguments_of(method)]
-    if members:
-        blocks += ["It has these methods and properties:", "\n".join(members)]
+    methods = [one for one in methods_of(module, node) if ast.get_docstring(one)]
+    if methods := [one for one in methods if not UNLISTED_METHODS.fullmatch(one.name)]:
+        blocks += members_of(name, methods)
     return [block for block in blocks if block]
 
 

@@ -131,7 +131,7 @@ def launch(
             min=0,
             metavar="N",
             help="How often each learner and each shard is restarted in all. By default a run that has trained "
-            "keeps trying, with pauses of up to five minutes, and a new run gives up after 3 restarts in a row.",
+            "keeps trying, and a new run gives up after 3 restarts in a row.",
         ),
     ] = None,
     stop_s: Annotated[
@@ -149,8 +149,7 @@ def launch(
         bool,
         typer.Option(
             "--trainer",
-            help="Train with an unchanged script that uses Hugging Face's Trainer, Lightning or accelerate. Without "
-            "--max-tokens, its epochs or steps are those of the whole run. Without --ranks, it uses all GPUs.",
+            help="Train with an unchanged script that uses Hugging Face's Trainer, Lightning or accelerate.",
         ),
     ] = False,
     slurm: Annotated[
@@ -168,10 +167,7 @@ def launch(
     ] = None,
     claim: Annotated[
         str | None,
-        typer.Option(
-            metavar="NAME",
-            help="With --kubernetes: your ReadWriteMany volume claim. All pods mount the run's directory from it.",
-        ),
+        typer.Option(metavar="NAME", help="With --kubernetes: your ReadWriteMany volume claim, which all pods mount."),
     ] = None,
     snapshot_every_s: Annotated[
         float,
@@ -190,8 +186,7 @@ def launch(
         str | None,
         typer.Option(
             metavar="SNAPSHOT",
-            help="Go back to this directory, or to the run's snapshot of this name, even an abandoned one. Later "
-            "state moves to OUT/abandoned-N. Repeating the command continues the run.",
+            help="Go back to this directory, or to the run's snapshot of this name, even an abandoned one.",
         ),
     ] = None,
     hang_s: Annotated[
@@ -238,17 +233,12 @@ def launch(
         typer.Option(
             metavar="HOST:PORT",
             help="Let the sites of `diloco invite` join, which dial this address. Shard N uses PORT + N, unless you "
-            "list an address for each. Port 0 chooses a free port once. With --slurm, HOST is a node, which the job "
-            "asks for. With --kubernetes, it must lead to the run's load balancer. With --join, this site offers to "
-            "host shards, on the ports from PORT upwards.",
+            "list an address for each. Port 0 chooses a free port once. With --join, this site offers to host shards.",
         ),
     ] = None,
     join: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE.invite",
-            help="Add these learners to another site's run. It waits 60 s, or --stop-s, for the syncer to answer.",
-        ),
+        typer.Option(metavar="FILE.invite", help="Add these learners to another site's run."),
     ] = None,
     key_file: Annotated[
         Path | None, typer.Option(metavar="FILE.secret", help="With --join: the site's own key, if it supplied one.")
@@ -257,9 +247,8 @@ def launch(
         str | None,
         typer.Option(
             metavar="URL",
-            help="With --join: http://HOST:PORT, or socks5://HOST:PORT as for `ssh -D`. Without a scheme, it is "
-            "socks5. With USER@ before the host, the password is taken from DILOCO_PROXY_PASSWORD. All nodes must "
-            "reach it.",
+            help="With --join: http://HOST:PORT, or socks5://HOST:PORT, which is the default scheme. With USER@ before "
+            "the host, the password is taken from DILOCO_PROXY_PASSWORD.",
         ),
     ] = None,
     alone_s: Annotated[
@@ -269,8 +258,8 @@ def launch(
         bool,
         typer.Option(
             "--take-over",
-            help="With --listen: make the joined site in --out the first one, with its copy of the weights and the "
-            "run's settings. It is refused while the old syncer answers. Repeating the command continues the run.",
+            help="With --listen: make the joined site in --out the first one. It is refused while the old syncer "
+            "answers.",
         ),
     ] = False,
     keep_momentum: Annotated[
@@ -291,11 +280,7 @@ def launch(
     ] = None,
     key_dir: Annotated[
         Path | None,
-        typer.Option(
-            metavar="DIRECTORY",
-            help="Keep the secret keys in a folder there. By default they are in --out, or in "
-            "~/.local/state/diloco/keys if --out cannot keep a file private.",
-        ),
+        typer.Option(metavar="DIRECTORY", help="Keep the secret keys in a folder there, and not in --out."),
     ] = None,
     secret: Annotated[
         list[str] | None,

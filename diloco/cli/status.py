@@ -18,16 +18,14 @@ from diloco._base.display.terminal import LiteralConsole
 from diloco._base.errors import counted
 from diloco._base.shard_status import written_off
 from diloco._tools.report import check_outputs, write_json
-from diloco.cli.options import AnswerTimeout, KeyFile, Run, SyncerKeyFile
+from diloco.cli.options import AnswerTimeout, JsonFile, KeyFile, Run, SyncerKeyFile
 from diloco.cli.target import find
 
 
 @exits("status", {ValueError: 2, ConnectionError: 1})
 def show_status(
     syncer: Run = "127.0.0.1:29400",
-    json_file: Annotated[
-        str | None, typer.Option("--json", metavar="FILE", help="Also write the whole status as JSON; - for stdout.")
-    ] = None,
+    json_file: JsonFile = None,
     timeout_s: AnswerTimeout = 5.0,
     key_file: KeyFile = None,
     syncer_key_file: SyncerKeyFile = None,
@@ -35,7 +33,7 @@ def show_status(
         bool, typer.Option("--watch", help="Show progress, loss, a timeline and what limits the run, until Ctrl-C.")
     ] = False,
 ) -> int:
-    """Print how a running syncer is: learners, fragments, rounds and what they wait for, ledger, memory."""
+    """Show the learners of a run, and what its rounds wait for."""
     if watch and json_file is not None:
         raise typer.BadParameter("--json writes one status, and --watch shows many; leave out one of them")
     check_outputs(json_file)

@@ -72,8 +72,8 @@ def join(
     Args:
         trainer: The Trainer.
         syncer: The syncer's address, as for `Learner`.
-        share: By default the samples are leased from the run. `(index, count)` takes a fixed share instead. False
-            states that each learner has data of its own. The steps, epochs and schedule are then this learner's alone.
+        share: `(index, count)` for a fixed share, or False if each learner has data of its own. By default the samples
+            are leased from the run. With False, the steps, epochs and schedule are this learner's alone.
         schedule: A function that creates a scheduler from the wrapper, such as `diloco.ProgressLR`. That scheduler
             replaces the Trainer's.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.

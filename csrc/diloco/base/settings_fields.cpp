@@ -127,21 +127,17 @@ std::vector<Field> make_fields() {
   constexpr double kMiB = 1 << 20;
   std::vector<Field> all = {
       choice("preset", &S::preset, kPresets,
-             "Supplies the settings that you do not set, and a stored run keeps its own. finetune is a plain average, none leaves every "
-             "setting at its plain value, and the others reproduce papers. docs/reference/settings.md has the table."),
+             "Supplies the settings that you do not set (docs/reference/settings.md). A stored run keeps its preset, and with it fit, "
+             "trust_radius, scale_inner and iso_floor, unless you set them."),
       choice("fit", &S::fit, kSwitch,
              "With preset = auto, the syncer adapts sync_every, both codecs, outer_lr, outer_momentum and iso_gain to the learners and "
-             "their links, unless you set them. It needs mode = decoupled and grace = auto. A stored run keeps its value. See also "
-             "scale_inner and trust_radius.")
+             "their links, unless you set them. It needs mode = decoupled and grace = auto.")
           .needs_syncer("the syncer measures the run"),
       number("trust_radius", &S::trust_radius, "", between(0, 1e3),
-             "With fit, the syncer raises the inner learning rate while that rate times the matrices' width stays below this value. The "
-             "inner and the outer step together may reach four times this value. With 0, neither is lengthened. "
-             "A stored run keeps its value unless you set another.")
+             "With fit, the bound on the scaled inner and outer steps (docs/design/rule.md). With 0, neither is lengthened.")
           .needs_syncer("the syncer measures the run"),
       choice("scale_inner", &S::scale_inner, kSwitch,
-             "With fit, the syncer adapts the inner optimizer's learning rate, momentum and beta2 to the number of learners. The script "
-             "keeps seeing its own values. A stored run keeps this setting unless you set another.")
+             "With fit, the syncer adapts the inner optimizer's learning rate, momentum and beta2 to the number of learners.")
           .needs_syncer("the syncer measures the run"),
       number("sync_every", &S::sync_every, "steps", at_least(1), "Inner steps between two syncs of one fragment (H)."),
       number("num_fragments", &S::num_fragments, "", between(1, 65536),
@@ -166,19 +162,15 @@ std::vector<Field> make_fields() {
              "balanced: fragments of equal size, for which large tensors are split into row ranges. layer: neighbouring layers "
              "together. strided: layers dealt out in turn (Streaming DiLoCo). tensor: tensors dealt out in turn."),
       number("max_inflight", &S::max_inflight, "rounds", at_least(0),
-             "Maximum number of open rounds in decoupled mode. 0 derives it from the measured round time. Lockstep opens all due rounds.")
+             "Maximum number of open rounds in decoupled mode. 0 derives it from the measured round time.")
           .needs_syncer(kEverybody),
-      number("max_tokens", &S::max_tokens, "tokens", at_least(0),
-             "The token budget of the run, summed over all learners. optimizer.progress and optimizer.finished follow it, and "
-             "at its end all learners get the same final model. 0: no budget.")
+      number("max_tokens", &S::max_tokens, "tokens", at_least(0), "The token budget of the run, summed over all learners. 0: no budget.")
           .needs_syncer("every rank makes the same number of steps"),
-      number("min_quorum", &S::min_quorum, "learners", at_least(1),
-             "Contributions needed before a round may be merged (K). With fewer learners the syncer waits and logs a warning.")
+      number("min_quorum", &S::min_quorum, "learners", at_least(1), "Contributions needed before a round may be merged (K).")
           .live().needs_syncer(kEverybody),
       choice("grace", &S::grace, kGraces,
-             "How long a round waits for the other learners once it has its quorum. auto: while their uploads make progress; "
-             "rounds also open only as fast as the links carry them, and an incomplete round takes a shorter step. adaptive: as "
-             "long as the overlap leaves slack (equation 3 of the paper). fixed: grace_s. none: not at all.")
+             "How long a round waits for the other learners once it has its quorum. auto: while their uploads make progress. adaptive: "
+             "as long as the overlap leaves slack. fixed: grace_s. none: not at all.")
           .live().needs_syncer(kEverybody),
       number("grace_gamma", &S::grace_gamma, "", {.low = 0, .high = 1, .low_open = true, .high_open = true},
              "Share of the measured slack that the adaptive grace window uses. With grace = auto, a round waits at least that long.")
@@ -199,8 +191,7 @@ std::vector<Field> make_fields() {
              "versions of every fragment in memory.")
           .needs_syncer(kUpToDate),
       choice("anchor", &S::anchor, kAnchors,
-             "The reference of the pseudo-gradient. learner: the version that the learner last adopted. syncer: the newest version, as in "
-             "Decoupled DiLoCo. They agree for a learner that is up to date.")
+             "The reference of the pseudo-gradient. learner: the version that the learner last adopted. syncer: the newest version.")
           .needs_syncer(kUpToDate),
       choice("merge", &S::merge, kMerges,
              "How matrices are merged. rda: directions and norms are averaged separately. mean: weighted mean. iso: the singular "
@@ -209,17 +200,14 @@ std::vector<Field> make_fields() {
            "Other rules for some tensors: REGEX=mean, REGEX=rda or REGEX=iso (ECMAScript), separated by semicolons. The first rule that "
            "matches anywhere in the name applies, also to 1-D tensors. The rule of preset = auto comes after yours."),
       number("iso_gain", &S::iso_gain, "", {.low = 0, .high = 1e3, .low_open = true},
-             "Factor on the result of the isotropic merge, which is shorter than the mean. Tensors with that merge have the outer "
-             "learning rate outer_lr * iso_gain. With iso_floor, the embeddings and heads of a vocabulary have 1.5 times that."),
+             "Factor on the result of the isotropic merge, which is shorter than the mean."),
       number("iso_floor", &S::iso_floor, "", {.low = 0, .high = 1e3},
-             "The least factor that the isotropic merge, with its gain, may give the largest directions of an update. With 0, "
-             "preset = auto averages all embeddings and heads. Under that preset a stored run keeps its value unless you set another."),
+             "The least factor that the isotropic merge, with its gain, may give the largest directions of an update."),
       choice("outer_optimizer", &S::outer_optimizer, kOuters, "The optimizer that the syncer applies to the merged pseudo-gradient."),
       number("outer_lr", &S::outer_lr, "", {.low = 0, .high = 1e3, .low_open = true}, "Learning rate of the outer optimizer.")
           .live(),
       number("outer_momentum", &S::outer_momentum, "", {.low = 0, .high = 1, .high_open = true},
-             "Momentum of nesterov and delayed_nesterov, which need one (0.9 in the DiLoCo papers); beta1 of adam; sgd has "
-             "none."),
+             "Momentum of nesterov and delayed_nesterov, which need one, and beta1 of adam."),
       number("outer_beta2", &S::outer_beta2, "", {.low = 0, .high = 1, .low_open = true, .high_open = true},
              "Beta2 of the outer adam (DiLoCo tried 0.95 and 0.999)."),
       number("outer_epsilon", &S::outer_epsilon, "", {.low = 0, .high = 1e3, .low_open = true},
@@ -237,31 +225,25 @@ std::vector<Field> make_fields() {
              "Unmerged updates older than this are dropped. 0 means 4 * sync_every, without a limit for a learner that has missed fewer "
              "than 4 rounds.")
           .needs_syncer(kUpToDate),
-      choice("wire_dtype", &S::wire_dtype, kUplink,
-             "Codec of the pseudo-gradients; 1-D tensors always use f32. int8 and int4 quantise with one scale per 128 elements. With "
-             "adopt = rebase the error stays with the learner; otherwise see error_feedback."),
+      choice("wire_dtype", &S::wire_dtype, kUplink, "Codec of the pseudo-gradients (docs/design/compression.md)."),
       choice("wire_rounding", &S::wire_rounding, kRoundings,
              "Rounding for wire_dtype = bf16. stochastic is unbiased, and gives the same bits for the same contribution."),
       choice("error_feedback", &S::error_feedback, kSwitch,
-             "With adopt = overwrite or blend, adds the encoding error of a merged contribution to the next one, which wire_bits below 3 "
-             "need. It costs 4 bytes per parameter, and as much for every staged copy."),
+             "With adopt = overwrite or blend, adds the encoding error of a merged contribution to the next one, which wire_bits below "
+             "3 need."),
       choice("downlink_dtype", &S::downlink_dtype, kDownlink,
-             "Codec of the new weights. param uses bf16 for bf16 parameters and f32 for all others. With int8 or int4, up-to-date learners "
-             "get a delta with error feedback, and others get whole weights, in f32 or over a slow link in 16 bits. That costs the "
-             "syncer 4 bytes per parameter."),
-      number("wire_bits", &S::wire_bits, "bits", between(1, 4),
-             "With wire_dtype = int4, about how many bits a value takes. Below 4, values are rounded more coarsely and entropy-coded.")
+             "Codec of the new weights. param uses bf16 for bf16 parameters and f32 for all others. With int8 or int4, up-to-date "
+             "learners get a delta."),
+      number("wire_bits", &S::wire_bits, "bits", between(1, 4), "With wire_dtype = int4, about how many bits a value takes.")
           .needs_syncer(kNoWire),
       number("downlink_bits", &S::downlink_bits, "bits", between(1, 4), "The same for downlink_dtype = int4.").needs_syncer(kNoWire),
       number("chunk_bytes", &S::chunk_bytes, "bytes", between(64, 64 * kMiB), "Size of the pieces fragments are sent in.")
           .needs_syncer(kNoWire),
-      number("credit_window_bytes", &S::credit_window_bytes, "bytes", at_least(64),
-             "Bytes that may be in flight on one lane. All lanes together should cover bandwidth times round "
-             "trip.")
+      number("credit_window_bytes", &S::credit_window_bytes, "bytes", at_least(64), "Bytes that may be in flight on one lane.")
           .needs_syncer(kNoWire),
       number("lanes", &S::lanes, "", between(1, 16),
-             "Connections of a learner over which the chunks of a transfer are spread. More than 1 helps on long, fast and lossy links. In "
-             "an island, every shard of the model has this many.")
+             "Connections over which a learner, or each shard of an island, spreads a transfer. More than 1 helps on long, fast and "
+             "lossy links.")
           .needs_syncer(kNoWire),
       number("payload_memory_bytes", &S::payload_memory_bytes, "bytes", at_least(0),
              "Syncer: bound on the contributions held in memory. 0: half of the machine's memory, or of a lower cgroup limit.")
@@ -270,39 +252,36 @@ std::vector<Field> make_fields() {
              "Limit on the syncer's total bulk traffic, in each direction. 0: no limit.")
           .live().needs_syncer(kNoWire),
       number("max_full_transfers", &S::max_full_transfers, "learners", at_least(1),
-             "Number of joining learners that may download the whole model at once. The others keep training while they wait.")
+             "Number of joining learners that may download the whole model at once.")
           .live().needs_syncer(kNoWire),
       number("staging_bytes", &S::staging_bytes, "bytes", at_least(0),
              "Limit on a learner's staged copies. 0: as much as the schedule needs.")
           .needs_syncer(kNoWire),
       number("device_buffer_bytes", &S::device_buffer_bytes, "bytes", at_least(kMiB),
-             "Learner on a GPU: the device memory, and the pinned host memory, through which fragments pass. Training waits only if "
-             "the fragments of one step need more, at 4 bytes a parameter. If it is not set, a learner with a syncer takes 0.6 bytes "
-             "for each parameter of its rank where that is more."),
+             "Size of a GPU learner's ring buffers. The fragments of one step should fit, at 4 bytes a parameter. If it is not set, a "
+             "learner with a syncer takes 0.6 bytes for each parameter of its rank where that is more."),
       number("staging_threads", &S::staging_threads, "threads", between(1, 256),
              "Learner: threads that copy and adopt at a step boundary, the training thread among them. If it is not set, a GPU learner "
              "with a syncer takes half of its rank's cores, and at most 8."),
       choice("durability", &S::durability, kDurabilities,
-             "With --state-dir. async: versions are stored in the background, and a restarted syncer recovers newer ones from the "
-             "learners. merge: a version is stored before any learner has it, and rounds wait for the disk."),
+             "async: versions are stored in the background. merge: a version is stored before any learner has it, and rounds wait for "
+             "the disk."),
       number("keep_versions", &S::keep_versions, "versions", between(1, 1000),
-             "With --state-dir: versions kept of each fragment. An older one is used if the newest is damaged."),
+             "Stored versions of each fragment. An older one is used if the newest is damaged."),
       number("max_learners", &S::max_learners, "learners", between(1, 65536), "More learners are refused. An island counts as one.")
           .needs_syncer(kEverybody),
       number("max_bad_payloads", &S::max_bad_payloads, "", at_least(1),
              "Number of invalid contributions (NaN, infinity, too large) after which a learner is ejected."),
       number("max_norm_ratio", &S::max_norm_ratio, "", at_least(0),
-             "A contribution is refused if its norm is more than this times the median norm of the last ones merged into its "
-             "fragment. Outsized values in buffers are refused too. 0: any finite value will do.")
+             "A contribution is refused if its norm is more than this times the usual one (docs/reference/faults.md). 0: any finite "
+             "value will do.")
           .live().needs_syncer(kEverybody),
       choice("outliers", &S::outliers, kOutliers,
-             "What happens to a contribution whose norm is several times that of the other learners'. warn: it is merged. "
-             "refuse: it is left out, and its learner is put back on the global weights. A learner whose loss stays several times that "
-             "of most others is then ejected. Either way, a warning names the learner.")
+             "Whether a contribution whose norm is several times the others' is refused, and a learner whose loss stays several times "
+             "theirs is ejected. Either way, a warning names the learner.")
           .live().needs_syncer(kEverybody),
       number("max_tokens_per_step", &S::max_tokens_per_step, "tokens", at_least(1),
-             "A step with more tokens is refused, since tokens spend the budget and set the learner's weight in a merge. With the "
-             "default, steps are also compared with those of the run so far. Any other value replaces that comparison.")
+             "A step with more tokens is refused. With the default, steps are also compared with those of the run so far.")
           .live().needs_syncer(kEverybody),
       number("readmit_after_s", &S::readmit_after_s, "s", at_least(0),
              "How long an ejected learner's id is refused. 0: it may rejoin as soon as it is restarted.")
