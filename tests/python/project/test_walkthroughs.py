@@ -174,13 +174,15 @@ def test_a_run_goes_back_to_a_snapshot_with_a_lower_rate(home):
 
 def test_a_finished_run_trains_a_further_stage(home):
     with Walk(GUIDES / "stages.md", home, "Train a further stage") as walk:
-        for beginning in ("diloco launch", "diloco export", "diloco launch"):
-            said = walk.run(walk.take(beginning))
+        walk.run(walk.take("diloco launch"))
+        first = Path("run1/model/model.safetensors").read_bytes()
+        said = walk.run(walk.take("diloco launch"))
     assert "[script-changed]" in said
     joins = {join["incarnation"] for join in events(home / "run1", "join")}
     assert 115 * 64 <= sum(merged_to(home / "run1", one).get(0, 0) for one in joins) <= 140 * 64  # 120 steps in all
-    assert_trained("stage1")
-    assert Path("stage1/model.safetensors").read_bytes() != Path("run1/model/model.safetensors").read_bytes()
+    assert_trained("run1/earlier-1")
+    assert Path("run1/earlier-1/model.safetensors").read_bytes() == first
+    assert Path("run1/model/model.safetensors").read_bytes() != first
 
 
 @pytest.mark.netns
