@@ -55,7 +55,7 @@ Reassembly::Outcome BulkLink::chunk(const Header& header, Bytes payload) {
 }
 
 std::optional<BulkLink::Credit> BulkLink::credit(bool version_ended) {
-  const auto granted = version_ended ? std::optional(downlink_credit_.grant_now()) : downlink_credit_.announce();
+  const auto granted = version_ended ? std::optional(downlink_credit_.grant_now()) : downlink_credit_.announce(downlink_.chunk_bytes());
   return granted ? std::optional(Credit{*granted, downlink_credit_.received()}) : std::nullopt;
 }
 

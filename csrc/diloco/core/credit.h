@@ -44,10 +44,12 @@ class ReceiverCredit {
   void set_window(std::uint64_t window) { window_ = window; }
   void receive(std::uint64_t bytes) { received_ += bytes; }
   // The new total to announce, when a quarter of a window has been consumed since the last announcement, also of what was
-  // granted under a larger window: the sender may go by the smaller one. And when the window has grown.
-  std::optional<std::uint64_t> announce() {
+  // granted under a larger window: the sender may go by the smaller one. And when the window has grown, or
+  // the sender has no room for another chunk, since both would then wait for each other.
+  std::optional<std::uint64_t> announce(std::uint64_t chunk_bytes) {
     const std::uint64_t quarter = (window_ + 3) / 4;
-    if (received_ < announced_ + quarter && received_ + window_ < granted_ + quarter) return std::nullopt;
+    const bool has_room = received_ + chunk_bytes <= std::min(granted_, announced_ + window_);
+    if (has_room && received_ < announced_ + quarter && received_ + window_ < granted_ + quarter) return std::nullopt;
     return grant_now();
   }
   // The current total, for a message that carries credit anyway.

@@ -33,6 +33,7 @@ class Reassembly {
 
   // Forgets everything. With several lanes, or if it is packed, every chunk but a transfer's last has `chunk_bytes`; else any size.
   void reset(std::uint32_t lanes = 1, std::uint64_t chunk_bytes = 0);
+  std::uint64_t chunk_bytes() const { return chunk_bytes_; }
 
   // This BEGIN is the same transfer's as one that came on another lane: for follow(), not for begin().
   bool begun(const Header& header) const { return open_.contains(header.transfer); }

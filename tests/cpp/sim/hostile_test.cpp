@@ -89,7 +89,26 @@ TEST(Credit, ReceiverTellsByWhatItReadNotByWhatItGranted) {
     ASSERT_TRUE(sender.allows(10)) << i;
     sender.spend(10);
     receiver.receive(10);
-    if (const auto total = receiver.announce()) sender.grant(*total, receiver.received());
+    if (const auto total = receiver.announce(10)) sender.grant(*total, receiver.received());
+  }
+}
+
+// A packed chunk can be far smaller than the room that the sender needs for the next one.
+TEST(Credit, ASenderAlwaysGetsRoomForItsNextChunk) {
+  constexpr std::uint64_t kChunk = 64;
+  for (std::uint64_t window = kChunk; window <= 2 * kChunk; ++window) {
+    for (std::uint64_t packed = 1; packed <= kChunk; ++packed) {
+      SenderCredit sender;
+      ReceiverCredit receiver;
+      sender.reset(packed % 2 == 0 ? window : 1000, window);
+      receiver.reset(window, packed % 2 == 0 ? window : 1000);
+      for (int i = 0; i < 100; ++i) {
+        ASSERT_TRUE(sender.allows(kChunk)) << "window " << window << ", chunks of " << packed;
+        sender.spend(packed);
+        receiver.receive(packed);
+        if (const auto total = receiver.announce(kChunk)) sender.grant(*total, receiver.received());
+      }
+    }
   }
 }
 

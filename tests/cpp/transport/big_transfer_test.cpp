@@ -48,7 +48,7 @@ struct BigEnd {
       outcome = in.chunk(frame.header, frame.payload);
     }
     ASSERT_EQ(outcome.error, "");
-    if (const auto total = credit.announce()) {
+    if (const auto total = credit.announce(kChunk)) {
       OutFrame grant = transport_test::frame(MessageType::kCredit);
       grant.header.offset = *total;
       say(std::move(grant));

@@ -156,11 +156,8 @@ void Uploads::on_screen_done(const ScreenDone& done) {
 
 void Uploads::grant(Session& session, BulkLane& lane) {
   if (!context().up_cap().open(now())) return;
-  // Credit is normally renewed at half the window. If that is less than a chunk, sender and receiver would wait for each other.
-  ReceiverCredit& credit = lane.uplink_credit;
-  const bool is_out_of_credit = credit.left() < settings().chunk_bytes;
   const bool first = &lane == &session.lanes.front();
-  if (const auto total = is_out_of_credit ? credit.grant_now() : credit.announce()) {
+  if (const auto total = lane.uplink_credit.announce(settings().chunk_bytes)) {
     send(first ? session.control : lane.first(), MessageType::kCredit, &session, {}, 0, *total);
   }
 }
