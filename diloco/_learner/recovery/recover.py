@@ -192,7 +192,8 @@ def _warning(state: State, plan: RestorePlan, donated: Donated, fresh_step: int)
     return (
         f"no donor ({donated.trouble}): the optimizer state of {len(state.parameters) - donated.parameters} of "
         f"{len(state.parameters)} parameters starts fresh"
-        + (f" at step {fresh_step}" if fresh_step else ", as does a schedule that counts steps")
+        + (f" at step {fresh_step}" if fresh_step else "")
+        + ("" if fresh_step or state.donors_will_step else ", as does a schedule that counts steps")
         + ("" if launched() else ". If this run has a snapshot, pass it as snapshot=")
     )
 
