@@ -1,6 +1,8 @@
-"""Rewrites the benchmark tables of docs/results/speed.md from the report of `diloco bench all --json FILE`.
+"""Rewrites the benchmark tables of docs/results/speed.md from reports of `diloco bench all --json FILE`.
 
-python -m benchmarks.results FILE
+python -m benchmarks.results FILE [FILE ...]
+
+Each report gets a column, which is headed by its CPU. The fleet's table is that of the first.
 """
 
 from __future__ import annotations
@@ -13,19 +15,27 @@ from typing import Any
 from benchmarks.pages import SPEED_PAGE, Table, filled
 
 
-def benchmarks(report: dict[str, Any]) -> Table:
+def _cpu(report: dict[str, Any]) -> str:
+    return f"{report['machine']['cpu']}, {report['machine']['cores']} cores"
+
+
+def _amount(value: float) -> str:
+    return f"{float(f'{value:.3g}'):,g}"
+
+
+def _cell(row: dict[str, Any]) -> str:
+    ratio = f"{row['ratio']:.2f} ({row['ratio_least']:.2f} to {row['ratio_largest']:.2f})"
+    values = f"{_amount(row['value'])} against {_amount(row['yardstick'])} {row['unit']}"
+    return f"{ratio}{'' if row['reached'] else ', **missed**'}: {values}"
+
+
+def benchmarks(reports: list[dict[str, Any]]) -> Table:
     rows = [
-        [
-            f"`{row['name']}`",
-            row["text"],
-            f"{row['value']:,.4g} {row['unit']}",
-            f"{row['yardstick_text']}: {row['yardstick']:,.4g} {row['unit']}",
-            f"{row['ratio']:.2f} ({row['ratio_least']:.2f} to {row['ratio_largest']:.2f})",
-            f"{row['op']} {row['goal']:g}" + ("" if row["reached"] else ", **missed**"),
-        ]
-        for row in report["results"]
+        [f"`{row['name']}`", row["text"], row["yardstick_text"], f"{row['op']} {row['goal']:g}"]
+        + [_cell(one) for one in (row, *others)]
+        for row, *others in zip(*(report["results"] for report in reports), strict=True)
     ]
-    return [["Row", "What", "Measured", "Baseline", "Ratio", "Goal"], *rows]
+    return [["Row", "What", "Baseline", "Goal", *(f"Ratio on {_cpu(report)}" for report in reports)], *rows]
 
 
 def fleet(report: dict[str, Any]) -> Table:
@@ -43,16 +53,18 @@ def fleet(report: dict[str, Any]) -> Table:
         for cell in report["parts"]["fleet"]["cells"]
         if "rounds_per_s" in cell
     ]
-    heading = ["Learners", "Parameters", "Rounds a second", "CPU time of a round", "By the model", "Peak memory"]
-    return [[*heading, "p99 of an answer", "Least share merged"], *rows]
+    heading = ["Learners", "Parameters", "Rounds a second", f"CPU time of a round on {_cpu(report)}", "By the model"]
+    return [[*heading, "Peak memory", "p99 of an answer", "Least share merged"], *rows]
 
 
-def main(file: str) -> None:
-    report = json.loads(Path(file).read_text())
-    if report["problems"]:
-        sys.exit(f"Expected a complete report, and {file} has problems: {'; '.join(report['problems'])}")
-    SPEED_PAGE.write_text(filled(SPEED_PAGE.read_text(), {"benchmarks": benchmarks(report), "fleet": fleet(report)}))
+def main(*files: str) -> None:
+    reports = [json.loads(Path(file).read_text()) for file in files]
+    for file, report in zip(files, reports, strict=True):
+        if report["problems"]:
+            sys.exit(f"Expected a complete report, and {file} has problems: {'; '.join(report['problems'])}")
+    tables = {"benchmarks": benchmarks(reports), "fleet": fleet(reports[0])}
+    SPEED_PAGE.write_text(filled(SPEED_PAGE.read_text(), tables))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1], *sys.argv[2:])

@@ -21,14 +21,19 @@ def written(folder, monkeypatch, problems):
     page.write_text(results.SPEED_PAGE.read_text())
     monkeypatch.setattr(results, "SPEED_PAGE", page)
     cells = [CELL, {"learners": 2, "left_out": "It does not fit."}]
-    file.write_text(json.dumps({"problems": problems, "results": [ROW], "parts": {"fleet": {"cells": cells}}}))
-    results.main(str(file))
+    report = {"problems": problems, "results": [ROW], "parts": {"fleet": {"cells": cells}}}
+    file.write_text(json.dumps(report | {"machine": {"cpu": "A", "cores": 2}}))
+    faster = report | {"machine": {"cpu": "B", "cores": 8}, "results": [ROW | {"value": 12345.0, "reached": True}]}
+    (other := folder / "other.json").write_text(json.dumps(faster))
+    results.main(str(file), str(other))
     return page.read_text()
 
 
 def test_the_rows_of_the_report_replace_those_of_the_page(tmp_path, monkeypatch):
     page = written(tmp_path, monkeypatch, [])
-    assert "--- |\n| `copy` | A copy | 2 GB/s | read: 4 GB/s | 0.50 (0.40 to 0.60) | >= 0.8, **missed** |\n\n" in page
+    assert "| Goal | Ratio on A, 2 cores | Ratio on B, 8 cores |" in page and "a round on A, 2 cores |" in page
+    cells = "0.50 (0.40 to 0.60), **missed**: 2 against 4 GB/s | 0.50 (0.40 to 0.60): 12,300 against 4 GB/s"
+    assert f"--- |\n| `copy` | A copy | read | >= 0.8 | {cells} |\n\n" in page
     assert "--- |\n| 8 | 2 M | 1.00 | 20.0 ms | 10.0 ms | 30 MB | 400 ms | 90 % |\n\n" in page
 
 
