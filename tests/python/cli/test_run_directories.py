@@ -56,8 +56,8 @@ def test_two_sites_are_operated_by_their_directories_and_audited_after_going_bac
     run, here = tmp_path / "run", tmp_path / "here"
 
     def launch(*words: object):
-        script = SUPPORT / "recovering_script.py"
-        return program("launch", "--learners", 1, *words, script, module="diloco", cwd=tmp_path)
+        script = SUPPORT / "recovering_script.py", "1/2" if "--join" in words else "0/2"
+        return program("launch", "--learners", 1, *words, *script, module="diloco", cwd=tmp_path)
 
     def stop(launcher) -> None:
         launcher.send_signal(signal.SIGINT)

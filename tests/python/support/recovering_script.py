@@ -1,7 +1,7 @@
 """A script for `diloco launch` that calls recover(). Each rank notes in `seen/` what it has at its start and its end.
 
 A step of one rank is one sample and one token. Arguments: `fsdp` shards the model, `sgd` changes the optimizer, `slow`
-lowers the learning rate, and `plain` leaves recover() out.
+lowers the learning rate, `plain` leaves recover() out, and a share such as `1/2` keeps the data of two sites apart.
 """
 
 import os
@@ -26,7 +26,8 @@ if os.environ["WORLD_SIZE"] != "1":
 kind = torch.optim.SGD if "sgd" in sys.argv else torch.optim.AdamW
 optimizer = diloco.DiLoCoOptimizer(kind(model.parameters(), lr=0.001 if "slow" in sys.argv else 0.01), model)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9999)
-fixed = tuple(map(int, os.environ.get("DILOCO_SHARE", "0/1").split("/")))  # At a site, share() would lease.
+named = next((word for word in sys.argv[1:] if "/" in word), os.environ.get("DILOCO_SHARE", "0/1"))
+fixed = tuple(map(int, named.split("/")))  # At a site, share() would lease.
 own, counted = (diloco.data.ShareLoader(range(10**5), fixed, shuffle=False) for _ in range(2))
 step = 0 if "plain" in sys.argv else optimizer.recover(shared={"scheduler": scheduler}, own={"data": own}).step
 counted.resume(optimizer)

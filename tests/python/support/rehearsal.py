@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from itertools import product
 from pathlib import Path
 from random import Random
 
@@ -19,6 +20,7 @@ from sites_rules import Evidence
 from sites_world import BrokenOff, Site, World
 
 from diloco import audit
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._lab.testing import Process, connect
 
 LINK_MBIT, DISK_BYTES_PER_S = 1000, 250e6
@@ -88,8 +90,9 @@ def evaluation(stage: Stage, _: Random) -> None:
 
 
 def snapshot(stage: Stage, _: Random) -> None:
-    """Takes the one that the launcher takes every hour."""
-    stage.command(stage.first, "snapshot", "--learners=learner-*", stage.first.out / "snapshot")
+    """Takes the one that the launcher takes every hour, which has the moments for the learner that is killed next."""
+    folder = RunDirectory(stage.first.out).next_snapshot(tokens=0)
+    stage.command(stage.first, "snapshot", "--learners=learner-*", folder)
 
 
 def kill(stage: Stage, dice: Random) -> None:
@@ -138,10 +141,17 @@ EVENTS: dict[Callable[[Stage, Random], None], set[str]] = {
 
 
 def bad_starts(seen: Evidence) -> Iterator[str]:
-    """Every process begins with all of the run's weights, and all but the first two with optimizer state."""
-    for number, note in enumerate(note for note in seen.notes if note["event"] == "trains"):
-        if note["foreign"] or note["dtype"] != "torch.bfloat16" or (number >= 2 and not note["adam_steps"]):
+    """Every process begins with all of the run's weights, and all but the first of each rank with optimizer state.
+
+    A site that joins has no state on its disk, and takes no moments across its slow link.
+    """
+    may_be_fresh = set(product(("learner-0", "lyon.learner-0"), (0, 1)))
+    for note in (note for note in seen.notes if note["event"] == "trains"):
+        rank, is_fresh = (note["learner"], note["rank"]), not note["adam_steps"]
+        if note["foreign"] or note["dtype"] != "torch.bfloat16" or (is_fresh and rank not in may_be_fresh):
             yield f"a process began with {note}"
+        if is_fresh:
+            may_be_fresh.discard(rank)
 
 
 def dropped_work(seen: Evidence) -> Iterator[str]:
