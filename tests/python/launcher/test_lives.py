@@ -539,7 +539,7 @@ def test_a_stored_life_shows_a_mistake_in_the_machine(mistake, monkeypatch):
         live_stored(*life)
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)  # The rarest takes minutes of CPU time, and the other tests share the cores.
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_random_lives_find_a_mistake_in_the_machine(mistake, monkeypatch):
     method, rule, *_ = MISTAKES[mistake]
