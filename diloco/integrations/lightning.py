@@ -93,6 +93,7 @@ class DiLoCoCallback(Callback):
         self._share, self._schedule, self._finish_s = checked(share), schedule, checked_limit(finish_s)
         self._optimizer: DiLoCoOptimizer | None = None
         self._plan: FitPlan | None = None  # unless the script has divided its data itself
+        self._hooked: Trainer | None = None
         self._logged = 0
         self._averages: Averages | None = None  # until they have begun
         self._loaded: dict[str, Any] = {}  # what a checkpoint has for a wrapper that is made after it was loaded
@@ -186,8 +187,10 @@ class DiLoCoCallback(Callback):
         for saver in savers:
             argument = None if saver in self._unnamed_savers else "ModelCheckpoint's dirpath"
             saver.dirpath = claim_folder(LearnerHandle(self.optimizer), saver.dirpath, argument)
-        around(trainer.fit_loop.epoch_loop.val_loop, "run", partial(self._validate, pl_module))
-        around(trainer, "save_checkpoint", partial(self._save, pl_module))
+        if trainer is not self._hooked:  # The hooks stay for its next fit().
+            self._hooked = trainer
+            around(trainer.fit_loop.epoch_loop.val_loop, "run", partial(self._validate, trainer))
+            around(trainer, "save_checkpoint", partial(self._save, trainer))
         if self._plan:
             self._plan.begin(partial(self._finish, trainer, pl_module))
 
@@ -220,9 +223,9 @@ class DiLoCoCallback(Callback):
 
     # ---- checkpoints ----
 
-    def _save(self, module: LightningModule, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+    def _save(self, trainer: Trainer, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         """Saves the global weights, and stores which checkpoint is the best before Lightning deletes the former."""
-        with on_global_weights(self.optimizer, module):
+        with on_global_weights(self.optimizer, trainer.lightning_module):
             save(*arguments, **options)
         LearnerHandle(self.optimizer).save_framework_states()
 
@@ -272,8 +275,8 @@ class DiLoCoCallback(Callback):
     def _tokens_of(self, batch: Any) -> int:
         return self._plan.tokens_of(batch) if self._plan else (self._tokens or count_tokens)(batch)
 
-    def _validate(self, module: LightningModule, validate: Callable[[], Any]) -> Any:
-        with on_global_weights(self.optimizer, module):
+    def _validate(self, trainer: Trainer, validate: Callable[[], Any]) -> Any:
+        with on_global_weights(self.optimizer, trainer.lightning_module):
             results = validate()
         for metrics in results:
             for name, value in metrics.items():

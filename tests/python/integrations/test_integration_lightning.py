@@ -193,6 +193,23 @@ def test_a_trainer_goes_on_with_more_epochs() -> None:
     assert (len(module.losses), trainer.current_epoch) == (250, 2)
 
 
+def test_a_second_fit_reports_each_validation_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Validated(Module):
+        def validation_step(self, batch: Any, _: int) -> None:
+            self.log("epochs", float(self.current_epoch))
+
+    reported: list[tuple[str, float]] = []
+    monkeypatch.setattr(diloco.DiLoCoOptimizer, "report", lambda _, *metric: reported.append(metric))
+    module, loader = Validated(), DataLoader(data(1, 5 * BATCH), batch_size=BATCH)
+    with alone(sync_every=5) as syncer:
+        quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "accelerator": "cpu"}
+        trainer = Trainer(callbacks=[DiLoCoCallback(syncer.endpoint, share=False)], **quiet)
+        for epochs in 1, 2:
+            trainer.fit_loop.max_epochs = epochs
+            trainer.fit(module, loader, loader)
+    assert reported == [("epochs", 0.0), ("epochs", 1.0)]
+
+
 def test_an_exception_ends_in_a_goodbye(syncer: Callable[..., Any]) -> None:
     s = syncer()
     callback = DiLoCoCallback(s.endpoint)
