@@ -143,6 +143,10 @@ std::optional<Rows> Fragment::rows_of(std::uint32_t tensor) const {
   return found == rows.end() ? std::nullopt : std::optional(found->second);
 }
 
+bool Plan::is_large(FragmentId p) const {
+  return 2 * fragments[p].numel >= std::ranges::max_element(fragments, {}, &Fragment::numel)->numel;
+}
+
 bool Plan::has_rows() const {
   return std::any_of(fragments.begin(), fragments.end(), [](const Fragment& fragment) { return !fragment.rows.empty(); });
 }

@@ -32,6 +32,8 @@ struct Plan {
   // Fragments that share sync_every steps (fragment/schedule.h). What is added later follows the schedule of the others.
   std::uint32_t cycle() const { return began_with > 0 ? began_with : size(); }
   bool has_rows() const;  // some tensor is split
+  // Only equal updates of such a fragment show equal data. The few 16-bit weights of a norm often move alike on any data.
+  bool is_large(FragmentId p) const;
   bool operator==(const Plan&) const = default;
 };
 

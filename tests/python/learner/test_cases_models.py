@@ -361,6 +361,17 @@ def test_equal_norms_are_not_equal_contributions(capfd):
     assert SAME not in capfd.readouterr().err
 
 
+def test_equal_updates_of_a_small_fragment_are_not_the_same_data(capfd):
+    """The few 16-bit weights of a norm often move alike on different data."""
+    models = [nn.Linear(64, 4), nn.Linear(64, 4)]
+    with diloco.Syncer(**LOCKSTEP | {"num_fragments": 2}, shutdown_s=0.5) as syncer:
+        models[1].load_state_dict(models[0].state_dict())
+        train_together(syncer.endpoint, models, 8, lambda m, step: m(torch.full((64,), float(step))).sum())
+        assert sorted(one["numel"] for one in syncer.status()["fragments"]) == [4, 256]
+        assert syncer.status()["rounds_merged"] > 1
+    assert SAME not in capfd.readouterr().err
+
+
 def test_shards_by_the_helper_are_not_the_same_data(capfd: pytest.CaptureFixture[str]) -> None:
     """The cure: one seed in the configuration of all, and shard_seed() makes it each learner's own; dropout too."""
     dropout = nn.Dropout(0.5)

@@ -336,6 +336,7 @@ void Merging::count_members(const Round& round) {
 }
 
 void Merging::warn_of_same_data(const Round& round) {
+  if (!fragments_.plan().is_large(round.fragment)) return;
   for (std::size_t i = 1; i < round.members.size() && !same_data_warned_; ++i) {
     double norm = 0.0;
     for (const double value : round.members[i].norms) norm += value;

@@ -186,7 +186,7 @@ class HostNumbers final : public CollectiveNumbers {
       if (!screened.finite) merged->refused.push_back(rank);
       const double weight = screened.finite ? work.weight : 0.0;
       const bool moved = std::any_of(screened.norms.begin(), screened.norms.end(), [](double norm) { return norm > 0.0; });
-      if (moved && rank > 0 && screened.norms == job.members.back().norms) merged->twin = rank;
+      if (moved && rank > 0 && screened.norms == job.members.back().norms && plan_.plan.is_large(p)) merged->twin = rank;
       job.members.push_back({"rank " + std::to_string(rank), row, weight, std::move(screened.norms), nullptr});
     }
     return job;
