@@ -94,10 +94,11 @@ class _Shell:
         self._kept_texts: dict[Say, str] = {}  # failure messages with the log that they quote, from before a restart
         self._client: SyncerClient | None = None
         self._hosted: HostShell | None = None  # at a joined site
-        self._first: Status = {}  # the status with which the launch began
+        self._first: Status = {}  # the first status since the launch began
         self._feed, self._view = StatusFeed(), View()
         self._first_tokens = 0
-        self._trains = self._has_checked_room = False
+        self._trains: bool | None = None  # until the launch has begun
+        self._has_checked_room = False
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
         self._earlier_model, self._how_to_load = _identity(options.model), ""
         self._tasks, self._models = Tasks(), EarlierModels(options, display.say)
@@ -175,9 +176,9 @@ class _Shell:
         processes = [(child.starts, child.returncode) for child in self._children.values()]
         is_final = view.final or (phase is not Phase.TRAINING and not self._options.join)
         own_news = phase, processes, is_final and (view.tokens, view.versions)  # The summary needs the last counts.
-        silence = self._feed.follow(client, view, own_news, is_shown=phase is Phase.TRAINING and self._display.is_due)
-        if silence and phase is Phase.STARTING:  # The summary compares the last status with the first.
-            return silence
+        self._feed.follow(client, view, own_news, is_shown=phase is Phase.TRAINING and self._display.is_due)
+        if self._trains is not None:
+            self._first = self._first or self._feed.status
         self._view = view
         return view
 
@@ -366,7 +367,7 @@ class _Shell:
         if self._first and (status["run_tokens"] or status["trained"]):
             saved = [results.saved_folders(options.directory), best]
             lines += [*self._summary(end, gained, [*saved, how_to_load], was_stopped=was_stopped), *saved]
-        if self._first and end.has_model and not end.status and (end.is_over or end.complete):
+        if end.has_model and not end.status and (end.is_over or end.complete):
             room.drop_older_weights(options, self._view)
         lines.append(self._about_the_copy)
         if without := [site for site, has_it in end.sites.items() if not has_it]:

@@ -23,16 +23,14 @@ class StatusFeed:
         self._troubles: object = None
         self._changed_at = self._read_at = 0.0
 
-    def follow(self, client: SyncerClient, view: View, own_news: object, *, is_shown: bool) -> Silence | None:
-        """Reads the status if that is due, and returns why it has failed."""
+    def follow(self, client: SyncerClient, view: View, own_news: object, *, is_shown: bool) -> None:
+        """Reads the status if that is due."""
         news, now = (own_news, view.news), time.monotonic()
         troubles = {name for name, one in view.members.items() if one.stalled}, bool(view.waiting)
         if (news, troubles) != (self._news, self._troubles):
             self._troubles, self._changed_at = troubles, now
         pause_s = min(_REDRAW_S if is_shown else math.inf, _SHARE_OF_QUIET * (now - self._changed_at))
         if news == self._news and now < self._read_at + max(pause_s, client.poller.status_pause_s):
-            return None
-        if isinstance(status := client.status(of_all=news != self._news), Silence):
-            return status
-        self.status, self._news, self._read_at = status, news, now
-        return None
+            return
+        if not isinstance(status := client.status(of_all=news != self._news), Silence):
+            self.status, self._news, self._read_at = status, news, now
