@@ -152,11 +152,10 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
                                         std::map<std::string, std::string> settings, double give_up_after_s,
                                         std::uint64_t staging_bytes, std::uint32_t staging_threads,
                                         std::uint64_t device_buffer_bytes, bool device_kernels, std::string ledger_dir, double linger_s,
-                                        const PyKeys& keys, const PyIsland* island, FixedTensors fixed, std::string timeline,
+                                        const PyKeys& keys, const PyIsland* island, FixedTensors fixed,
                                         bool launched, bool has_optimizer, std::vector<Digest> kept) {
   LearnerOptions options;
   options.kept = std::move(kept);
-  options.timeline = std::move(timeline);
   if (has_optimizer) options.source = launched ? Source::kLaunchedOptimizer : Source::kOptimizer;
   else options.source = launched ? Source::kLaunchedBare : Source::kBare;
   options.fixed = std::move(fixed);
@@ -300,8 +299,7 @@ void bind_learner(py::module_& m) {
       .def(py::init(&make_learner), py::arg("parameters"), py::arg("syncer"), py::arg("learner_id"), py::arg("run_id"),
            py::arg("settings"), py::arg("give_up_after_s"), py::arg("staging_bytes"), py::arg("staging_threads"),
            py::arg("device_buffer_bytes"), py::arg("device_kernels"), py::arg("ledger_dir"), py::arg("linger_s"),
-           py::arg("keys"), py::arg("island"), py::arg("fixed"), py::arg("timeline"), py::arg("launched"), py::arg("has_optimizer"),
-           py::arg("kept"))
+           py::arg("keys"), py::arg("island"), py::arg("fixed"), py::arg("launched"), py::arg("has_optimizer"), py::arg("kept"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("report_optimizer",

@@ -53,7 +53,7 @@ class Closing:
             flush_s, finish = self._leave_within_s, True
         with exit.closing(), ExitStack() as afterwards:  # It runs in reverse order.
             if not self._session.closed:
-                if self._session.syncer and "[refused-loss]" in self._session.native.refusal():
+                if self._session.syncer and self._session.native.refusal()[0] == "refused-loss":
                     report(Event.REFUSED)
                 report(Event.CLOSES, self._session)
                 afterwards.callback(report, Event.CLOSED, self._session)
@@ -79,8 +79,8 @@ class Closing:
             report(Event.FINISHED, session)
         self.close(flush_s, finish)
         # A wrong count may end the script's loop before a step can raise.
-        if freely and finish and session.syncer and "[refused-tokens]" in (refusal := session.native.refusal()):
-            raise with_code("refused-tokens", ValueError(refusal))
+        if freely and finish and session.syncer and (refusal := session.native.refusal())[0] == "refused-tokens":
+            raise with_code("refused-tokens", ValueError(refusal[1]))
 
     def budget_is_spent(self) -> bool:
         """Returns whether the budget is spent. What a script does once it knows that is no hang."""

@@ -36,7 +36,7 @@ class Connector:
         from_environment = texts.pop("run_id", "")
         named = None if options.run_id is None else text("run_id", options.run_id)
         self._run_id = config.argument(named, "run_id", from_environment)
-        self._timeline, self._launched = launch.run_id if launch.site else "", launch.is_launched
+        self._launched = launch.is_launched
         self.ring = RingOptions(texts, options.device_kernels)
         self.syncer = address("syncer", config.argument(options.syncer, "syncer", config.DEFAULT_SYNCER))
         unnamed = options.learner_id is None and not launch.learner_id
@@ -96,7 +96,6 @@ class Connector:
             keys=self.keys,
             island=island.native if island else None,
             fixed=fixed,
-            timeline=self._timeline,
             launched=self._launched,
             has_optimizer=self._has_optimizer,
             kept=list(kept),

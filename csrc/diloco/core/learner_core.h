@@ -234,7 +234,6 @@ struct LearnerCoreOptions {
   bool prepares = false;             // its copies are late, and it wants a PrepareAdoption first
   Digest own_weights = 0;            // as in HELLO
   Source source = Source::kBare;     // likewise
-  std::string timeline;              // likewise
   std::vector<Digest> kept;          // by fragment, of the images that its first anchors are; empty if they are its own
   bool gives_state = false;          // the shell answers ObjectAsked
   std::optional<IslandOptions> island;

@@ -33,7 +33,7 @@ void LearnerNode::start(std::uint32_t shards) {
   options.prepares = setup_.reacts_late;
   options.own_weights = 1;  // A launch gives all learners the same first weights.
   options.source = Source::kLaunchedOptimizer;
-  options.timeline = kTimeline;
+  options.run_id = kTimeline;
   options.random = std::mt19937_64(index_);
   options.read_anchor = [](FragmentId, std::uint64_t, std::span<std::byte> out) { std::ranges::fill(out, std::byte{}); };
   core_.emplace(std::move(options));

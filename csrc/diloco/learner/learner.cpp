@@ -72,7 +72,6 @@ LearnerCoreOptions Learner::Impl::core_options() {
   LearnerCoreOptions result;
   result.learner_id = id;
   result.run_id = options.run_id;
-  result.timeline = options.timeline;
   result.source = options.source;
   result.host = host;
   result.software = std::string("diloco ") + kVersion;
@@ -163,8 +162,9 @@ void Learner::Impl::route(Progress& action) {
 
 void Learner::Impl::route(Rejected& action) {
   refused = true;
-  failure = coded(refusal_code(action.reject.code), fmt::format("the syncer at {} refused learner '{}' ({}): {}", options.syncer, id,
-                                                                action.reject.code, action.reject.text));
+  const auto& [code, text] = action.reject;
+  refused_as = refusal_code(code);
+  failure = coded(refused_as, fmt::format("the syncer at {} refused learner '{}' ({}): {}", options.syncer, id, code, text));
 }
 
 void Learner::Impl::route(GaveUp& action) {
@@ -366,10 +366,10 @@ std::uint64_t Learner::anchor_changes() const {
   return impl_->options.island ? impl_->adopted_count : impl_->core->stats().adoptions;
 }
 
-std::string Learner::refusal() const {
+std::pair<std::string, std::string> Learner::refusal() const {
   impl_->check_process("refusal()");
   const std::lock_guard lock(impl_->mutex);
-  return impl_->refused ? impl_->failure : "";
+  return {impl_->refused_as, impl_->refused ? impl_->failure : ""};
 }
 
 std::optional<Welcome> Learner::welcome() const {

@@ -11,6 +11,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "diloco/core/learner_core.h"
@@ -40,7 +41,6 @@ struct LearnerOptions {
   std::string syncer;                // "host:port", or that of every shard in order, separated by commas
   std::string learner_id;            // "" = random, with a notice
   std::string run_id;
-  std::string timeline;              // as in HELLO
   std::vector<Digest> kept;          // as in LearnerCoreOptions; write_anchor() must bring those weights before join()
   Source source = Source::kBare;     // likewise
   KeyFiles keys;                     // none: the connection is neither encrypted nor authenticated
@@ -162,8 +162,8 @@ class Learner {
   std::vector<std::uint32_t> beyond_run() const;
   // It grows when the anchors change, and is the same on all ranks of an island. Any thread.
   std::uint64_t anchor_changes() const;
-  // Why the syncer has sent this learner away, or "". Any thread.
-  std::string refusal() const;
+  // The code and the message with which the syncer has sent this learner away. Both are empty if it has not. Any thread.
+  std::pair<std::string, std::string> refusal() const;
   // The last one. There is none before the first, or on a rank behind a leader. Any thread.
   std::optional<Welcome> welcome() const;
   std::string describe() const;  // one paragraph: memory budget, plan, settings

@@ -262,7 +262,6 @@ constexpr auto kHelloFields = [](auto& io, auto& m) {
   io.field_if(m.own_weights != 0, "own_weights", m.own_weights);
   io.field_if(m.gives_state, "gives_state", m.gives_state);
   io.field_if(m.source != Source::kBare, "source", m.source, enum_form(Source::kLaunchedOptimizer));
-  io.field_if(!m.timeline.empty(), "timeline", m.timeline, text_form(kMaxShort));
   io.field_if(!m.contributors.empty(), "contributors", m.contributors);
   io.field_if(m.largest_step != 0, "largest_step", m.largest_step, uint_form(m.tokens));
   io.field_if(!m.rule_state.empty(), "rule_state", m.rule_state, text_form(kMaxRuleStateBytes, true));

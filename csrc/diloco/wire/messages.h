@@ -64,9 +64,8 @@ struct Hello {
   std::uint32_t shards = 1;                      // addresses in the learner's list; not on the wire if 1
   bool gives_state = false;                      // may be sent DONOR_REQUEST; not on the wire if false
   Digest own_weights = 0;                        // of the weights that this process started with; not on the wire if 0
-  // These five are on the wire only where they differ from their defaults.
+  // These four are on the wire only where they differ from their defaults.
   Source source = Source::kBare;
-  std::string timeline;                          // of a run with sites, when this process started
   std::vector<Incarnation> contributors;         // whose work is in the versions of `adopted`
   std::uint64_t largest_step = 0;                // the most tokens of one step so far
   std::string rule_state;                        // the last one in a heartbeat of this shard, of any of its lives

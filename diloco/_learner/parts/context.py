@@ -72,7 +72,7 @@ class LearnerContext:
             island.split.outlive_group(session.native, island.talk)
         # The other ranks of an island hear of a refusal only in a step.
         is_stepper = island is None and session.progress.crossed.thread == threading.get_ident()
-        if is_stepper and self._may_rejoin() and f"[{_LACKS_BUFFERS}]" in session.native.refusal():
+        if is_stepper and self._may_rejoin() and session.native.refusal()[0] == _LACKS_BUFFERS:
             within_s /= 2
             self.join(min(within_s, PAUSE_S / 2))
         return session.native.finish(within_s, while_waiting, stays)

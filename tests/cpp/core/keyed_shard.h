@@ -45,7 +45,7 @@ struct KeyedShard {
   Hello hello_of(const std::string& id) const {
     Hello hello;
     hello.learner_id = id;
-    hello.timeline = timeline;
+    hello.run_id = timeline;
     hello.layout.tensors = {{"w", {4}, Dtype::kF32, {}}};
     return hello;
   }

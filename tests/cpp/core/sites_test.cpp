@@ -93,18 +93,15 @@ TEST(Sites, ASiteCannotTakeTheIdOfAnOperatorsOrder) {
   EXPECT_TRUE(shard.order(Order::kPause, "same"));
 }
 
-TEST(Sites, ALearnerNamesTheTimelineInItsOwnFieldOrAsItsRunId) {
-  const auto answer = [](const std::string& timeline, const std::string& run_id) {
+TEST(Sites, ALearnerNamesTheTimelineAsItsRunId) {
+  const auto answer = [](const std::string& run_id) {
     KeyedShard shard("second", {{"run_id", "run"}});
     Hello hello = shard.hello_of("b.0");
-    hello.timeline = timeline;
     hello.run_id = run_id;
     return shard.join({"b.*"}, 1, hello);
   };
-  EXPECT_EQ(answer("second", "run"), "");
-  EXPECT_EQ(answer("", "second"), "");
-  EXPECT_EQ(answer("", "run"), kOtherTimeline);
-  EXPECT_EQ(answer("first", "second"), kOtherTimeline);
+  EXPECT_EQ(answer("second"), "");
+  for (const char* other : {"", "run", "first"}) EXPECT_EQ(answer(other), kOtherTimeline) << other;
 }
 
 TEST(Sites, TheStatusTellsWhenEachKeyLastAsked) {

@@ -51,7 +51,7 @@ TEST(WireRefusal, EveryMissingKeyIsNamed) {
       const std::string name = kind.name + "." + key;
       if (name == "HELLO.grown_from" || name == "WELCOME.grown_from" || name == "HELLO.codecs") continue;
       if (name == "HELLO.gives_state" || name == "HELLO.digests" || name == "BEGIN.digest" || name == "STATE_REPLY.details") continue;
-      if (name == "HELLO.source" || name == "HELLO.timeline" || name == "HELLO.contributors" || name == "HELLO.largest_step") continue;
+      if (name == "HELLO.source" || name == "HELLO.contributors" || name == "HELLO.largest_step") continue;
       if (name == "HELLO.ranks" || name == "PULL.step" || name == "PULL.base" || name == "BEGIN.step" || key == "script") continue;
       if (key == "coarseness" || name == "HEARTBEAT.orthogonal" || name == "HEARTBEAT.stride" || name == "HEARTBEAT.batches") continue;
       if (key == "inner_scale" || key == "rule_state" || key == "scalable" || key == "rate_scale" || key == "stopped_early") continue;

@@ -107,7 +107,6 @@ inline Hello any_hello(Random& random) {
   m.downlink_credit = any_uint(random);
   m.gives_state = below(random, 2) == 1;
   m.source = static_cast<Source>(m.pid % 4);
-  m.timeline = m.run_id;
   m.rule_state = m.host;
   m.contributors = m.merged_to;
   m.largest_step = m.tokens / 2;

@@ -58,7 +58,7 @@ def test_it_joins_with_the_work_that_it_has_done_alone(late, meets_it_in):
         if meets_it_in == "step":
             until(lambda: learner.step(7).adopted)
         if meets_it_in == "close":
-            until(diloco.learner.runtime_of(learner).session.native.refusal)
+            until(lambda: diloco.learner.runtime_of(learner).session.native.refusal()[0] == "refused-buffers")
         learner.close(finish=True)
         steps = learner.stats()["total_steps"]
     assert steps > 3 if meets_it_in == "step" else steps == 3

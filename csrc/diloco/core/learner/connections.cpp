@@ -268,7 +268,6 @@ void Connections::say_hello(ShardLink& link) {
   hello.own_weights = options().own_weights;
   hello.gives_state = options().gives_state;
   hello.source = options().source;
-  hello.timeline = options().timeline;
   hello.largest_step = counters().largest_step;
   hello.rule_state = link.rule_state;
   if (island()) {

@@ -10,14 +10,14 @@
 
 namespace diloco::syncer_core {
 
-// A timeline belongs to one run, so it may stand in place of the run_id.
+// A timeline belongs to one run, so a learner names it as its run_id.
 bool Sites::keeps_out(PeerId peer, const Hello& hello) const {
-  const std::string &timeline = options().timeline, &named = hello.timeline.empty() ? hello.run_id : hello.timeline;
-  if (!timeline.empty() && named != timeline) {
+  const std::string& timeline = options().timeline;
+  if (!timeline.empty() && hello.run_id != timeline) {
     const std::string text = fmt::format(
         "learner '{}' is kept out, since it may hold weights that the run has abandoned: expected the timeline '{}', got '{}'. Its "
         "launcher restarts it, and one that you start by hand needs DILOCO_RUN_ID={}",
-        hello.learner_id, timeline, named, timeline);
+        hello.learner_id, timeline, hello.run_id, timeline);
     turn_away(peer, kOtherTimeline, text);
     log(LogLevel::kWarning, "other-timeline", text);
     return true;
