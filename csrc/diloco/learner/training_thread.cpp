@@ -229,9 +229,8 @@ void Learner::Impl::deliver_logs() {
 bool Learner::Impl::finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
   {
     const std::lock_guard lock(mutex);
-    // Without a step it has nothing to deliver, but it may wait for the final weights.
-    const bool spent = options.island ? island_progress.reached(island_budget) : core->progress().reached(settings().max_tokens);
-    const bool late = stays && spent && trains == std::thread::id();
+    // Without a step it has nothing to deliver, but it waits for the final weights, and the run learns that it will not return.
+    const bool late = stays && trains == std::thread::id();
     if (closed || refused || gave_up || (trains != std::this_thread::get_id() && !late)) return false;  // another may be in a step
   }
   if (options.island) {

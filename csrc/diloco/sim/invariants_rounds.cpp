@@ -316,7 +316,7 @@ void ShardInvariants::Impl::check_close(FragmentId p, const nlohmann::json& line
 std::size_t ShardInvariants::Impl::asked(FragmentId p) const {
   std::size_t count = 0;
   for (const auto& [id, session] : sessions) {
-    count += session.waited_for[p] && (settings.mode == Mode::kLockstep || !stalled(session));
+    count += session.waited_for[p] && (settings.mode == Mode::kLockstep || session.finished || !stalled(session));
   }
   return count;
 }

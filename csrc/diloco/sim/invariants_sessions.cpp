@@ -287,7 +287,9 @@ void ShardInvariants::Impl::on_image(SessionBooks& books, const OutFrame& frame)
   const FragmentBooks& of = fragments[p];
   // On arrival each is answered alone. A version without bytes names what the learner holds, so that a change can follow.
   const bool late = (on_arrival() || frame.header.total == 0) && of.images.contains(frame.header.version);
-  if (frame.header.version != of.newest && frame.header.version != of.newest_before && !late) {
+  const Version next{frame.header.version.epoch, frame.header.version.n + 1};
+  const bool precedes_last_delta = books.finished && (next == of.newest || next == of.newest_before);
+  if (frame.header.version != of.newest && frame.header.version != of.newest_before && !late && !precedes_last_delta) {
     fail("newest_image", fmt::format("{} is sent fragment {} version {}; the newest is {}", books.life->id, p,
                                      to_string(frame.header.version), to_string(of.newest)));
   }

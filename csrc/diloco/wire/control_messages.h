@@ -232,7 +232,7 @@ struct ShardState {
   std::uint64_t weight_bytes = 0, rounds_merged = 0;
   std::uint64_t largest_fragment = 0;  // It counts elements.
   bool rounds_open = false;
-  bool in_flight = false;    // Delivered work waits for its merge.
+  bool in_flight = false;    // Delivered work waits for its merge, or a learner that has finished is still delivering.
   Seconds merge_s = 0.0;     // It is for one sync.
   Seconds interval_s = 0.0;  // The steps between two syncs take this long, unless links or merges delay those.
   std::string waiting;       // It tells a person why nothing is merged.

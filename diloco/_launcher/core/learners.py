@@ -221,8 +221,8 @@ class Learners:
             process.state = (
                 ProcessState.STOPPED if context.stopping and outcome is Outcome.STOPPED else ProcessState.DONE
             )
-            came_late = any(one.delivered and one.step for one in context.view.members.values())
-            self.nothing_to_do |= bool((trained or came_late) and self.member(name) and not process.progress)
+            may_skip = trained or (finished and context.view.has_model)
+            self.nothing_to_do |= bool(may_skip and self.member(name) and not process.progress)
             if context.full_answer and not (self.member(name) or process.progress or context.stopping):
                 advice = "It needs a diloco.DiLoCoOptimizer, or a launch with --trainer."
                 context.do(Say(f"Warning: the script of {name} has ended without joining. {advice}", "never-joined"))

@@ -299,6 +299,19 @@ TEST(Stay, LearnersThatMakeNoStepsAreNotWaitedFor) {
   expect_sound(cluster);
 }
 
+TEST(Stay, ALearnerWithoutAStepFinishesButIsNoPartOfTheLastQuorum) {
+  Cluster cluster(with_settings({1.0, 1000.0}, {{"min_quorum", "2"}}));
+  cluster.run_until(20.5);
+  finish_learner(cluster, 1, kStayS, true);
+  cluster.run_until(21.5);
+  EXPECT_EQ(cluster.learner(1)->stats().state, "closed");
+  EXPECT_EQ(cluster.steps(1), 0U);
+  finish_learner(cluster, 0, kStayS, true);
+  cluster.run_until(25.0);
+  EXPECT_TRUE(said(cluster, "fewer than min_quorum = 2"));
+  EXPECT_TRUE(cluster.merges().empty());
+}
+
 TEST(Stay, ItIsToldAtOnceWhyItsWorkWillNotBeMerged) {
   Cluster alone(with_settings({1.0}, {{"min_quorum", "2"}}));
   alone.run_until(20.5);

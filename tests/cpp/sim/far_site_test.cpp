@@ -195,8 +195,63 @@ ClusterOptions starting_later(double steps, std::size_t near_learners) {
   options.learners[0].awaits_weights = true;
   options.learners[0].start_s = 0.5 * steps;
   options.hooks.change_shard = [](std::uint32_t, SyncerCoreOptions& shard) { shard.timeline = "a"; };
-  options.hooks.change_learner = [](std::size_t, LearnerCoreOptions& learner) { learner.timeline = "a"; };
+  options.hooks.change_learner = [](std::size_t, LearnerCoreOptions& learner) { learner.run_id = "a"; };
   return options;
+}
+
+// A sync takes far longer than the time after which a learner without steps counts as stalled.
+ClusterOptions with_long_syncs() {
+  ClusterOptions options = starting_later(2.0, 1);
+  for (int i = 16; i < 64; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {1024, 8}, Dtype::kF32, {}});
+  Link link = options.link_of(options.learners[0]);
+  link.up_bytes_per_s = link.down_bytes_per_s /= 2.0;
+  options.learners[0].link = link;
+  return options;
+}
+
+void expect_end_within_one_sync(TimePoint end, bool has_budget, bool stays) {
+  SCOPED_TRACE(::testing::Message() << "at " << end << " s, budget " << has_budget << ", stays " << stays);
+  ClusterOptions options = with_long_syncs();
+  if (has_budget) options.settings.max_tokens = static_cast<std::uint64_t>(2 * 100 * (end - 3.0) / 0.5);
+  Cluster cluster(options);
+  cluster.run_until(end);
+  const std::size_t merges = cluster.merges().size(), fragments = cluster.learner(0)->stats().versions.size();
+  const Seconds sync_s = cluster.merges().back().at - cluster.merges().at(merges - fragments - 1).at;
+  EXPECT_GT(sync_s, 20.0);
+  for (std::size_t i = 0; i < 2; ++i) finish_learner(cluster, i, 600.0, stays);
+  cluster.run_until(end + 4 * sync_s);
+  expect_sound(cluster);
+  EXPECT_LE(cluster.merges().size() - merges, fragments);
+  EXPECT_NEAR((cluster.merges().back().at - end) / sync_s, 1.0, 0.25);
+  EXPECT_EQ(status(cluster)["downlink"]["images"], 0);
+  EXPECT_EQ(status(cluster)["ended"] == true, has_budget);
+  for (std::size_t i = 0; i < 2; ++i) {
+    EXPECT_EQ(cluster.learner(i)->stats().state, "closed") << i;
+    EXPECT_EQ(cluster.merged_fraction(options.learners[i].id), 1.0) << i;
+  }
+}
+
+TEST(FarSite, AnEndOrAStopTakesOneRoundOfEachFragmentAndNoWholeDownload) {
+  expect_end_within_one_sync(90.1, false, true);
+  expect_end_within_one_sync(97.3, true, true);
+  expect_end_within_one_sync(104.2, false, false);
+}
+
+// The near learner evaluates before it finishes, so its work is merged while the far one still downloads the deltas with its own.
+TEST(FarSite, ALearnerThatHasFinishedGetsTwoDeltasInPlaceOfTheWholeFragment) {
+  ClusterOptions options = with_long_syncs();
+  options.learners[1].pauses = {{90.0, 1000.0}};
+  Cluster cluster(options);
+  cluster.run_until(93.0);
+  finish_learner(cluster, 0, 600.0, true);
+  cluster.run_until(135.0);
+  const std::size_t merges = cluster.merges().size();
+  finish_learner(cluster, 1, 600.0, true);
+  cluster.run_until(400.0);
+  expect_sound(cluster);
+  EXPECT_GE(cluster.merges().size() - merges, 4U);
+  EXPECT_TRUE(learner_anchors(cluster, 0) == cluster.global_parameters());
+  EXPECT_EQ(status(cluster)["downlink"]["images"], 0);
 }
 
 TEST(FarSite, ASiteThatStartsWithTheRunDownloadsNothing) {

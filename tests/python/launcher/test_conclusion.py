@@ -54,14 +54,15 @@ def test_an_ending_gives_its_status_and_codes(facts, status, codes, complete):
     assert end_of_launch(**facts) == (status, codes, complete)
 
 
-@pytest.mark.parametrize("has_finished", [True, False])
-def test_a_script_without_a_step_has_failed_unless_another_learner_has_finished_the_training(has_finished):
+@pytest.mark.parametrize(("has_finished", "outer_steps"), [(True, 9), (False, 9), (True, 0)])
+def test_a_script_without_a_step_has_failed_unless_it_has_finished_in_a_trained_run(has_finished, outer_steps):
     context = Context(LaunchOptions(["train.py"], "run", 1, 1, 1, None, None, 60), in_pod=False)
     learners = Learners(context)
     learners.start()
-    members = {"learner-0": LearnerState("own"), "oslo.learner-0": LearnerState("other", 400, delivered=has_finished)}
-    context.observe(Observation({"learner-0": Ending(Outcome.FINISHED)}, View(members)), 0.0)
+    view = View({"learner-0": LearnerState("own")}, versions={0: (1, outer_steps)})
+    seen = Observation({"learner-0": Ending(Outcome.FINISHED)}, view, finished=["learner-0"] * has_finished)
+    context.observe(seen, 0.0)
     learners.observe(trained=False)
     site = SimpleNamespace(is_current=True, is_over=has_finished, merged=False, sites={})
     end = Conclusion(context, learners, site, training_interrupted=False).exit("")
-    assert [failure.code for failure in end.failures] == ([] if has_finished else ["nothing-merged"])
+    assert [failure.code for failure in end.failures] == ([] if has_finished and outer_steps else ["nothing-merged"])

@@ -91,13 +91,13 @@ void Finishing::answer_stays() {
     const Account& account = *session.account;
     bool held = false;
     rounds_.for_each_held([&](const Contribution& one) { held = held || one.incarnation == account.incarnation; });
+    if ((held && (scheduled || lockstep_goes_on())) || (!scheduled && !round_weights())) continue;
     // While others train there is always a newer version, so the one with its own work will do.
     bool back = true;
     for (FragmentId p = 0; p < session.fragments() && back; ++p) {
       if (fragments_[p].state) back = session.adopted[p] >= (scheduled ? account.merged_in[p] : fragments_[p].state->version);
     }
-    if (!back || (held && (scheduled || lockstep_goes_on()))) continue;
-    if (!scheduled && !round_weights()) continue;
+    if (!back) continue;
     session.finish.stay_.reset();
     send(session.control, MessageType::kFinishAck, &session, held && !budget_.ended() ? why_unmerged() : std::string(), 0,
          session.pace.steps())
@@ -171,11 +171,13 @@ bool Finishing::last_rounds_are_due() const {
   return std::ranges::none_of(sessions_.live(), [&](const Session& session) { return unfinished(session) && session.pace.steps() > 0; });
 }
 
-// A learner that has finished and whose work is all merged has done its part of the quorum. After the budget nobody else will come.
+// A learner that has trained and finished, and whose work is all merged, has done its part of the quorum. After the budget nobody else
+// will come.
 std::size_t Finishing::last_quorum(FragmentId p) const {
   const auto done = static_cast<std::size_t>(std::ranges::count_if(ledger_.accounts(), [&](const auto& entry) {
     const Account& account = entry.second;
-    return account.finished && !account.mailbox[p] && account.merged_to[p] >= account.tokens && !ledger_.is_superseded(entry.first);
+    const bool is_merged = account.tokens > 0 && !account.mailbox[p] && account.merged_to[p] >= account.tokens;
+    return account.finished && is_merged && !ledger_.is_superseded(entry.first);
   }));
   return budget_.spent() || done >= fragments_.quorum_of(p) ? 1 : fragments_.quorum_of(p) - done;
 }
@@ -217,14 +219,13 @@ void Finishing::open_last_round(FragmentId p) {
 
 // Something is being delivered or merged, and will end without another step of any learner.
 bool Finishing::work_is_moving() const {
-  const auto delivers = [](const Session& session) { return session.finish.announced() && !session.finish.acknowledged(); };
   const auto goes_on = [this](const auto& entry) {
     const Round& round = entry.second;
     if (round.phase != RoundPhase::kCollecting) return true;
     const RoundView view = rounds_.view_of(round);
     return (settings().mode == Mode::kDecoupled || budget_.run_is_ending()) && view.complete > 0 && view.waited_for > 0;
   };
-  return !rounds_.jobs().empty() || fragments_.without_weights() > 0 || std::ranges::any_of(sessions_.live(), delivers) ||
+  return !rounds_.jobs().empty() || fragments_.without_weights() > 0 || sessions_.somebody_delivers() ||
          std::ranges::any_of(rounds_.all(), goes_on);
 }
 

@@ -171,7 +171,8 @@ rule::RunFacts Fitter::measure_run(Clock clock) {
                         .orthogonal = account.orthogonal,
                         .stride = account.stride,
                         .peak_stride = account.peak_stride});
-    if (session.pace.steps() == 0 || !pacer_.sets_pace(session)) continue;
+    // No later round makes up for a coarse last delta, so the links of learners that have finished do not count.
+    if (!sessions_.makes_steps(session) || !pacer_.sets_pace(session)) continue;
     LinkCost cost = pacer_.expected_cost(session);
     if (session.link.cost().down == 0.0) cost.down = cost.up;  // It is the best guess.
     run.up_steps = std::max(run.up_steps, in_steps(model.up_s(cost)));

@@ -186,7 +186,7 @@ void Pacer::follow_uploads(Round& round) {
   TimePoint until = now();
   for (const SessionId id : round.waiting) {
     const Session* found = sessions_.find_live(id);
-    if (!found || sessions_.stalled(*found)) continue;
+    if (!found || sessions_.unresponsive(*found)) continue;
     const Session& session = *found;
     if (!keeps_up(session)) continue;
     until = std::max(until, round.window_end);
@@ -244,7 +244,7 @@ Traffic Pacer::traffic_of(FragmentId p, kernels::Coarseness up, kernels::Coarsen
 }
 
 bool Pacer::trains(const Session& session) const {
-  if (session.control == 0 || !session.whole || session.pace.steps() == 0 || sessions_.stalled(session)) return false;
+  if (session.control == 0 || !session.whole || session.pace.steps() == 0 || sessions_.unresponsive(session)) return false;
   return !session.link.joining() && !lacks_weights(session);
 }
 

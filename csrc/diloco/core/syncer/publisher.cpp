@@ -84,7 +84,9 @@ void Publisher::prune_retained(FragmentId p) {
 
 void Publisher::queue_image(Session& session, FragmentId p) {
   if (!session.has(p) || session.adopted[p] >= fragments_[p].state->version) return;
-  const bool gives_way = session.has_unbegun(p);
+  // A learner that has finished needs only the last few versions, and two deltas are far smaller than the whole fragment.
+  const auto& change = fragments_[p].change;
+  const bool gives_way = session.has_unbegun(p) && !(session.finish.announced() && change && change->previous == session.publisher.sent(p));
   const bool on_its_way = session.publisher.sent(p) > session.adopted[p] && !gives_way;
   if (!on_its_way && !waits_its_turn(session, p)) return enqueue(session, p);
   session.publisher.held_back_.insert(p);

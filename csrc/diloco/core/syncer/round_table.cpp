@@ -79,7 +79,7 @@ RoundView RoundTable::view_of(const Round& round) const {
     view.fresh += held && (settings().mode == Mode::kLockstep || held->arrived > round.opened);
   }
   for (const Session& session : sessions_.live()) {
-    if (round.waiting.contains(session.id) && (lockstep || !sessions_.stalled(session))) ++view.waited_for;
+    if (round.waiting.contains(session.id) && (lockstep || !sessions_.unresponsive(session))) ++view.waited_for;
     if (!lockstep || session.finish.acknowledged()) continue;
     // A learner that has not reached the clock yet is waited for too.
     const bool there = round.pulled.contains(session.account->learner) || session.account->mailbox[round.fragment];

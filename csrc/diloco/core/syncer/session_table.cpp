@@ -38,12 +38,19 @@ std::size_t SessionTable::live_count() const {
 
 bool SessionTable::stalled(const Session& session) const { return now() >= session.pace.stalls_at(); }
 
+bool SessionTable::unresponsive(const Session& session) const { return stalled(session) && !session.finish.announced(); }
+
 bool SessionTable::makes_steps(const Session& session) const {
   return session.control != 0 && !session.finish.announced() && session.pace.steps() > 0 && !stalled(session);
 }
 
 bool SessionTable::somebody_stays() const {
   return std::ranges::any_of(sessions_, [](const auto& entry) { return entry.second.control != 0 && entry.second.finish.stay(); });
+}
+
+bool SessionTable::somebody_delivers() const {
+  return std::ranges::any_of(sessions_ | std::views::values,
+                             [](const Session& one) { return one.control != 0 && one.finish.announced() && !one.finish.acknowledged(); });
 }
 
 // Of what was added: learners that have it and make steps are a quorum.

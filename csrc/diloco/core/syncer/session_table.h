@@ -33,8 +33,10 @@ class SessionTable : InContext {
   Session& after(SessionId id);
   std::size_t live_count() const;
   bool stalled(const Session& session) const;
+  bool unresponsive(const Session& session) const;  // It is stalled, and not because it has finished.
   bool makes_steps(const Session& session) const;
   bool somebody_stays() const;
+  bool somebody_delivers() const;
   bool enough_have(FragmentId p) const;
   std::optional<Clock> clock_now() const;
   Seconds xi_step() const;

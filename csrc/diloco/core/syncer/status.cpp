@@ -124,7 +124,7 @@ control::ShardState Status::state(bool in_detail) const {
   }
   out.rounds_merged = merging_.merged();
   out.rounds_open = rounds_.size() > 0;
-  out.in_flight = tokens_in_flight() > 0;
+  out.in_flight = tokens_in_flight() > 0 || sessions_.somebody_delivers();
   out.merge_s = rate_.expected_merge_s_per_sync();
   out.interval_s = fitter_.sync_every() * sessions_.xi_step();
   out.waiting = waiting_text();
