@@ -56,7 +56,7 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
   void start_sites();
   void move(ShardNode& shard, std::size_t site);
   bool is_changing() const;
-  bool has_ended() const;
+  bool has_ended();
   Counts count();
   void skip(const Counts& period);
   void bring_shards_back();
@@ -75,6 +75,7 @@ class SimulatedRun : LearnerNode::Peers, ShardNode::Peers {
   bool is_ending_ = false;
   bool has_fetched_whole_ = false;  // whether a learner has missed a delta, and caught up in this sync
   std::size_t syncs_since_joins_ = 0;
+  std::ptrdiff_t left_early_ = 0;  // learners that have left while others trained
   std::vector<Counts> at_syncs_;
   std::size_t unchanged_since_ = 0;  // an index of at_syncs_
   std::optional<Counts> settled_;    // of the longest period that was skipped since a site last began
@@ -211,10 +212,17 @@ void SimulatedRun::skip(const Counts& period) {
   start_sites();
 }
 
-// The first site saves the model when all learners have left with the final weights. Only a budget ends one that is still joining.
-bool SimulatedRun::has_ended() const {
-  const auto is_awaited = [this](const LearnerNode& one) { return model_.has_budget() ? one.steps() > 0 : one.has_started(); };
-  return is_ending_ && std::ranges::all_of(learners_, [&](const LearnerNode& one) { return one.has_left() || !is_awaited(one); });
+// The first site saves the model as soon as the weights are final. They are once nobody trains and a learner leaves with them. Hosted
+// shards come back only when all learners have left, and then only a budget ends one that is still joining.
+bool SimulatedRun::has_ended() {
+  if (!is_ending_) return false;
+  if (std::ranges::any_of(shards_, [](const ShardNode& shard) { return shard.site() != 0; })) {
+    const auto is_awaited = [this](const LearnerNode& one) { return model_.has_budget() ? one.steps() > 0 : one.has_started(); };
+    return std::ranges::all_of(learners_, [&](const LearnerNode& one) { return one.has_left() || !is_awaited(one); });
+  }
+  const auto left = std::ranges::count_if(learners_, [](const LearnerNode& one) { return one.steps() > 0 && one.has_left(); });
+  if (std::ranges::any_of(learners_, [](const LearnerNode& one) { return one.steps() > 0 && !one.is_finishing(); })) left_early_ = left;
+  return left > left_early_;
 }
 
 RunOutcome SimulatedRun::to_its_end() {

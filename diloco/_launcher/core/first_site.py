@@ -211,12 +211,25 @@ class FirstSite:
                     "too-few-learners", f"{name} has no restart left; {remain}, and min_quorum is {quorum}", name
                 )
                 context.stop("too few learners are left")
-        if learners.training or self._others_train():
+        if learners.training:
+            return True
+        if self._others_train():
+            self._write_model_during_downloads()
             return True
         if context.view.paused:
             context.do(Say("Warning: merging is paused, so the model lacks the work since the pause.", "work-dropped"))
         self._shards.reset_failures()
         return False
+
+    def _write_model_during_downloads(self) -> None:
+        """Writes the model without waiting until other sites have it. It is written again if one of them trains on."""
+        context, view = self._context, self._context.full_answer
+        if not (view and view.only_downloads) or context.stopping or self._placer.has_assignments:
+            return
+        is_over = context.spent or (self._learners.finished and not view.ends_by_budget)
+        if is_over and not (view.storing or lacking(self._shards.stored, self._shards.newest)) and self._write_model():
+            text = "Saving the model, which has all work so far. The run stays open for the learners that download it."
+            context.say_once("downloads", text)
 
     def _others_train(self) -> bool:
         """Returns whether to wait for learners that this launcher has not started: those of other sites, and pods."""

@@ -82,7 +82,7 @@ class Machine:
         self.phase = self._next_phase(insists=len(seen.signals) > self._used_signals or site.gives_up)
         # The model's folder is written while other sites still fetch, because a job's time limit may cut that wait
         # short. It is not written while a script runs, which might save under the same name.
-        if self.phase is Phase.SERVING and not (context.options.join or self.learners.running):
+        if self.phase in (Phase.TRAINING, Phase.SERVING) and not (context.options.join or self.learners.running):
             self._folder.update()
 
     def _next_phase(self, insists: bool) -> Phase:

@@ -58,7 +58,7 @@ class View(NamedTuple):
     trained: frozenset[str] = frozenset()  # the learners that have made a step in any launch
     totals: Mapping[str, LearnerTotals] = {}
     rounds_merged: int = 0
-    in_flight: bool = False  # whether delivered work waits for its merge
+    in_flight: bool = False  # whether delivered work waits for its merge, or is still arriving
     rounds_open: bool = False
     merge_s: float = 0.0  # for one sync, at the slowest shard
     interval_s: float = 0.0  # between two syncs, unless links or merges delay them
@@ -97,6 +97,12 @@ class View(NamedTuple):
     @property
     def connected(self) -> list[str]:
         return [name for name, member in self.members.items() if member.connected]
+
+    @property
+    def only_downloads(self) -> bool:
+        """Whether all work is in the weights, and the connected learners are only waiting to get those."""
+        have_work = (one.step and not one.delivered for one in self.members.values() if one.connected)
+        return bool(self.connected) and self.has_weights and self.has_model and not (self.in_flight or any(have_work))
 
     @property
     def link_s(self) -> float:

@@ -85,7 +85,8 @@ class LaunchedSyncer:
             with suppress(OSError):
                 sites = invited_sites((self._placement.allow_list or self._options.keys / "allowed").parent)
                 self._invited = [site for site in sites if site != self._options.site]  # a pod has only the list
-        if phase is not Phase.TRAINING or seen.ended or shards_move:
+        only_downloads = isinstance(seen.answer, View) and seen.answer.only_downloads
+        if phase is not Phase.TRAINING or seen.ended or shards_move or only_downloads:
             with suppress(OSError, ValueError):
                 seen = seen._replace(stored=stored_weights(self._options)[1])
         if self._awaits_weights and isinstance(seen.answer, View) and seen.answer.has_weights:

@@ -196,6 +196,40 @@ def test_an_invitation_to_another_run_is_refused_and_a_late_site_gets_the_model(
     assert_one_model(tmp_path / "run", tmp_path / "here")
 
 
+WAITS_FOR_A_FILE = """
+import os, pathlib, time, torch, diloco
+
+site = "there" if os.environ["DILOCO_LEARNER_ID"].startswith("lyon") else "here"
+model = torch.nn.Linear(8, 8)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model)
+pathlib.Path(f"joined-{site}").touch()
+while not os.path.exists({"here": "joined-there", "there": "run/model.safetensors"}[site]):
+    time.sleep(0.05)
+for _ in optimizer.steps(20):
+    model(torch.randn(8)).sum().backward()
+    optimizer.step()
+"""
+
+
+def test_a_site_without_a_step_delays_neither_the_model_nor_the_end(program, tmp_path: Path) -> None:
+    """Its script stands for a long download, and goes on only when the first site has written the model."""
+
+    def launch(*words: object) -> Process:
+        return program("launch", "--learners", 1, "--stop-s", 600, *words, "train.py", module="diloco", cwd=tmp_path)
+
+    (tmp_path / "train.py").write_text(WAITS_FOR_A_FILE)
+    first = launch("--listen", "127.0.0.1:0", "--out", "run")
+    says(first, "lets another site join")
+    succeeds("invite", "run", "lyon", cwd=tmp_path)
+    late = launch("--join", "lyon.invite", "--out", "there")
+    until((tmp_path / "run/model.safetensors").exists, first.tail)
+    written = (tmp_path / "run/model.safetensors").stat().st_mtime_ns
+    assert (late.wait(100), first.wait(100)) == (0, 0), late.tail() + first.tail()
+    assert (tmp_path / "run/model.safetensors").stat().st_mtime_ns == written
+    assert {one["learner"] for e in events(tmp_path / "run", "merge") for one in e["members"]} == {"learner-0"}
+    assert_one_model(tmp_path / "run", tmp_path / "there")
+
+
 @pytest.mark.netns
 def test_slurm_gives_a_learner_two_nodes_and_each_shard_one(host, process, program, cleanup, tmp_path_factory) -> None:
     home = tmp_path_factory.mktemp("slurm")

@@ -83,11 +83,17 @@ def test_a_site_that_starts_in_the_skipped_part_of_a_run_trains_from_then_on():
     assert found.time_s == pytest.approx(80_000, rel=0.01)
 
 
-def test_only_a_budget_ends_a_run_whose_sites_still_wait_for_the_model():
-    planned = replace(BILLION, steps=300)
-    with_budget = replace(planned, settings={"max_tokens": "300"})
-    waits, ends = (predicted(2, 20 * MBIT, work, late_s=60.0).time_s for work in (planned, with_budget))
-    assert ends < 320 and waits > 600
+@pytest.mark.parametrize("settings", [{}, {"max_tokens": "300"}])
+def test_the_model_is_saved_while_other_sites_still_wait_for_it(settings):
+    found = predicted(2, 20 * MBIT, replace(BILLION, steps=300, settings=settings), late_s=60.0)
+    assert found.time_s < 320 and found.run.outcome.sites[1].first_step_s is None
+
+
+@pytest.mark.parametrize(("count", "mbit", "own_steps"), [(2, 20, 270), (4, 100, 160), (4, 4, 4000), (8, 20, 9000)])
+def test_the_model_is_saved_about_one_sync_after_the_last_step(count, mbit, own_steps):
+    found = predicted(count, mbit * MBIT, replace(BILLION, steps=count * own_steps))
+    sync_s = (count - 1) * INT4_BYTES * 1.5 / 4 / (0.9 * mbit * MBIT)
+    assert 0.8 < (found.time_s - own_steps) / sync_s < 1.25
 
 
 def test_a_slower_site_makes_fewer_of_the_steps():
@@ -141,6 +147,12 @@ def test_the_forecast_of_a_recorded_launch_stays_within_its_bounds(name):
     """The workload is the one that the doctor measured then, and the simulation is today's."""
     recorded = json.loads(real_launches.RECORD.read_text())[name]
     assert not real_launches.misses(real_launches.forecast_again(name, recorded["workload"]), recorded["real"])
+
+
+def test_the_forecast_for_sites_that_wait_for_the_model_misses_only_the_interval():
+    name = "sites that wait for the model"
+    recorded = json.loads(real_launches.RECORD.read_text())[name]
+    assert real_launches.misses(real_launches.forecast_again(name, recorded["workload"]), recorded["real"]) == ["steps"]
 
 
 # ---- the speed-up at equal loss ----
