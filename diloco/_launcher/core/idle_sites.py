@@ -12,6 +12,7 @@ from diloco._launcher.core.view import View, site_of
 
 LEAST_WINDOW_S = 60.0
 _SYNCS = 4  # in a window, so that work which is still under way at its end counts for little
+_RESTART_S = 900.0  # A single start of a large model may take most of that.
 _PAYS_FROM = 0.25  # of a site's time
 
 LOSSES = {
@@ -73,7 +74,10 @@ class IdleSites:
             elif context.now - since >= max(LEAST_WINDOW_S, _SYNCS * self._interval_s):
                 time = TimeUse.of([now.since(before[name]) for name, now in accounts.items()])
                 may_pay = time.shares["merged"] < _PAYS_FROM <= time.shares["merged"] + time.shares["dropped"]
-                if not (may_pay and context.now - since < _SYNCS * _delivery_s(view, accounts)):
+                least_s = _SYNCS * _delivery_s(view, accounts) if may_pay else 0.0
+                if time.shares["merged"] < _PAYS_FROM and time.largest_loss == "starting":
+                    least_s = max(least_s, _RESTART_S)
+                if context.now - since >= least_s:
                     self._judge(site, time)
                     self._windows[site] = context.now, accounts
 

@@ -76,6 +76,12 @@ class Run:
         return list(gain.sentences(self.accounts.gain(), "tokens", self.idle.warned, in_lockstep=False))
 
 
+def test_one_slow_restart_is_no_idle_site_and_endless_ones_are():
+    run = Run().spend(70, first="trains", lyon="trains").spend(600, first="trains", lyon="starts")
+    assert not run.spend(400, first="trains", lyon="trains").said
+    assert run.spend(1000, first="trains", lyon="starts").codes == ["site-idle"] and "starting" in run.said[0].text
+
+
 def test_every_second_of_a_site_has_one_use():
     run = Run().spend(5, first="starts").spend(5, first="trains", lyon="starts")
     for seconds, what in [(7, "downloads"), (30, "trains"), (11, "evaluates"), (13, "is refused"), (3, "hangs")]:
