@@ -75,7 +75,8 @@ class IdleSites:
                 time = TimeUse.of([now.since(before[name]) for name, now in accounts.items()])
                 may_pay = time.shares["merged"] < _PAYS_FROM <= time.shares["merged"] + time.shares["dropped"]
                 least_s = _SYNCS * _delivery_s(view, accounts) if may_pay else 0.0
-                if time.shares["merged"] < _PAYS_FROM and time.largest_loss == "starting":
+                starts = time.largest_loss == "starting" or not set(accounts) <= set(view.connected)
+                if starts and time.shares["merged"] < _PAYS_FROM:
                     least_s = max(least_s, _RESTART_S)
                 if context.now - since >= least_s:
                     self._judge(site, time)
