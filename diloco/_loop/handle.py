@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
@@ -110,6 +111,11 @@ class LearnerHandle:
     def donate(self) -> bool:
         """Answers a request for optimizer state while training pauses. Returns False if it has none to answer."""
         return self._runtime.donate_between_steps()
+
+    def keep_final_buffers(self) -> Callable[[], None]:
+        """Returns a function that undoes what later forward passes do to the buffers, if the learner has closed."""
+        buffers = self._runtime.replica.buffers
+        return partial(buffers.put, buffers.copies()) if self.closed else lambda: None
 
     # ---- recovery and checkpoints ----
 

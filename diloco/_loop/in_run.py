@@ -57,6 +57,7 @@ class LoopInRun(Loop):
         self._own = self._tokens = 0  # the passes of this process, and the tokens that no step has taken
         self._stepped = 0, 0  # the learner's steps, and `_own` after the last of them
         self._is_in_pass = self._has_paused = False
+        self._restore_buffers: Callable[[], None] = lambda: None  # Only the last pass has something to undo.
         self._calls: dict[LoopSchedule, int] = {}  # of each, until the last step
         self._unstepped: set[LoopSchedule] = set()  # These have missed one of the optimizer's steps.
 
@@ -94,8 +95,7 @@ class LoopInRun(Loop):
             if plan.is_done:
                 self._end()
                 if number == count - 1 and not plan.early_stop.is_due:
-                    self._begin_idle_pass()
-                    yield next(plain)
+                    yield from self._idle_pass(next(plain))
 
         def numbers() -> Iterator[int]:
             nonlocal number
@@ -183,8 +183,7 @@ class LoopInRun(Loop):
         yield from self._real_passes(tokens_of, lambda: False)
         self._end()
         if not self._plan.early_stop.is_due:
-            self._begin_idle_pass()
-            yield None if self._counts_passes else self._plan.any_batch()
+            yield from self._idle_pass(None if self._counts_passes else self._plan.any_batch())
 
     def _real_passes(self, tokens_of: Callable[[Any], int], is_over: Callable[[], bool]) -> Iterator[Any]:
         plan = self._plan
@@ -237,9 +236,14 @@ class LoopInRun(Loop):
         for schedule in self._schedules:
             schedule.follow(self._own, self._next)
 
-    def _begin_idle_pass(self) -> None:
+    def _idle_pass(self, batch: Any) -> Iterator[Any]:
         self._begin_pass(int(self._last))
-        self._is_in_pass = True
+        self._is_in_pass, self._restore_buffers = True, self._learner.keep_final_buffers()
+        try:
+            yield batch
+        finally:
+            self._restore_buffers()
+            self._restore_buffers = lambda: None
 
     # ---- pauses and the end ----
 
@@ -249,6 +253,7 @@ class LoopInRun(Loop):
     @contextmanager
     def _for_a_pause(self) -> Iterator[None]:
         before, self._has_paused = [one.last_epoch for one in self._by_metric], True
+        self._restore_buffers()
         with on_global_weights(self._optimizer, self._model):
             yield
         if before != [one.last_epoch for one in self._by_metric] and not self._learner.closed:

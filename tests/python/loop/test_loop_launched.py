@@ -170,6 +170,29 @@ fact(ended=True)
 
 
 @warm
+@pytest.mark.parametrize(
+    "loop", ["for _ in optimizer.steps(60):", "for _ in optimizer.epochs(3, loader):\n  for _ in loader:"]
+)
+def test_the_last_pass_leaves_the_buffers_of_the_final_model(site, loop):
+    run = site(f"""
+loader = DataLoader(table(320, 0), 16)
+model = torch.nn.Sequential(model, torch.nn.BatchNorm1d(len(model(loader.dataset[0][0]))))
+optimizer = wrapped()
+{loop}
+    train()
+    for _ in optimizer.pause(1000):
+        torch.save(model.state_dict(), "paused.pt")
+    backward()
+torch.save(model.state_dict(), "final.pt")
+""").launch("--learners 2", MEET=2, PACE=0.01)
+    run.end()
+    exported = load_file(run.out / "model.safetensors")
+    assert exported["1.num_batches_tracked"] > 0
+    for name in ("paused.pt", "final.pt"):
+        torch.testing.assert_close(dict(torch.load(run.folder / name)), exported, rtol=0, atol=0)
+
+
+@warm
 def test_a_break_out_of_both_loops_ends_the_run_with_the_final_weights(site):
     run = site("""
 optimizer = wrapped()

@@ -160,6 +160,7 @@ class LoopDriver:
         self.is_in_epoch, self._has_cut_epoch, self._updates = True, False, 0
         mark = None if self._is_idle else SyncMark(self._learner)
         count = 0  # of this epoch's batches
+        restore_buffers = self._learner.keep_final_buffers()
         loader.begin()
         loader.remainder = -1  # No batch is padded, so gather_for_metrics() has nothing to drop.
         for batch in [plan.any_batch()] if self._is_idle else plan.endless():
@@ -178,6 +179,7 @@ class LoopDriver:
                 raise
             if self._is_idle:
                 self._model.zero_grad()
+                restore_buffers()
             elif is_last and self._accelerator.sync_gradients:  # A short step counts as a whole one.
                 self._own += -self._own % plan.accumulated
             self._follow()
