@@ -50,7 +50,8 @@ class Answer:
         for site in dict.fromkeys(sites[1:]):
             who = "Each other site" if len(set(sites[1:])) == 1 else counted(sites[1:].count(site), "site")
             speed = "" if site.speed == 1 else f", {site.speed:g} times this machine's speed"
-            yield f"{who}: {_link(site)}{speed}, {site.rtt_ms:g} ms away, and launched {duration(site.late_s)} later."
+            late = f"launched {duration(site.late_s)} later (--site late_s=S changes that)"
+            yield f"{who}: {_link(site)}{speed}, {site.rtt_ms:g} ms away, and {late}."
         yield from ["", text_of(self.columns), *self._notes]
 
     def values(self) -> dict[str, Any]:
