@@ -12,7 +12,7 @@ pip() { "$work/env/bin/python" -m pip --disable-pip-version-check "$@"; }
 install() {
   tools/setup.sh system bubblewrap
   rm -rf "$work"
-  tools/bare_root.sh make "$work" python=3.10 gxx=11 procps-ng \
+  tools/bare_root.sh make "$work" python=3.10 gxx=11 binutils procps-ng \
     cli11=2.3.1 fmt=8.1.1 libevent=2.1.12 nlohmann_json=3.10.5 xxhash=0.8.1 zeromq=4.3.4 zstd=1.5
   git clone -q . "$work/clone"
   pip install -qq --no-compile "torch==$(grep -oP 'OLDEST_TORCH = "\K[0-9.]+' setup.py)" -r tests/oldest.txt \
