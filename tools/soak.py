@@ -234,7 +234,7 @@ def nan_for_null(values: dict[str, object]) -> dict[str, object]:
     return {key: float("nan") if value is None else value for key, value in values.items()}
 
 
-# docs/dev/testing.md has the minutes of each part. Keep their sum within 150.
+# The report has the minutes of each part. Keep their sum within 150.
 PARTS: dict[str, Callable[..., Part]] = {part.__name__: part for part in (python, slow, gates, cpp, donor, chaos)}
 
 

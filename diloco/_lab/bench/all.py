@@ -29,7 +29,7 @@ PARTS = (
     Part(
         "launch",
         tuple(f"launch_{row}_{size}" for size in ("small", "large") for row in ("start", "step", "stop", "export")),
-        (70, 270),
+        (70, 300),
     ),
     Part(
         "pretrain",
