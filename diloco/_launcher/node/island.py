@@ -22,6 +22,7 @@ from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
 
+from diloco._base.around import around_all
 from diloco._base.errors import coded, log_warning
 from diloco._base.launch import this_launch, update_launch
 from diloco._base.light import light
@@ -136,10 +137,14 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
     from torch.distributed.elastic.multiprocessing import api
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
+    grace_s = this_launch().grace_s
+
     def stop_once(signum: int, frame: object) -> None:
         """Raises only at the first signal. Linux may signal a launcher's death once for each of its threads. At the
         third signal torchrun would no longer wait for the ranks, which are saving their state."""
         signal.signal(signum, lambda *_: None)
+        # The torchrun of torch 2.9 has no option for the time between SIGTERM and SIGKILL.
+        around_all(api.PContext, "close", lambda close, ranks, death_sig=None, *_: close(ranks, death_sig, grace_s))
         raise api.SignalException("the learner is being stopped", signal.Signals(signum))
 
     api._terminate_process_handler = stop_once
@@ -233,7 +238,6 @@ def main() -> int:
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", 0)) for one in ("hang", "stop", "alone"))
         grace_s = WHILE_PROGRESSING_S if "--patient" in own else grace.of_ranks(stop_s)
-        os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(grace_s)  # torchrun leaves it between SIGTERM and SIGKILL.
         update_launch(grace_s=grace_s, lockstep=view.lockstep, reports=listener.pipe)
         # On a cluster only the node knows its cores. torchrun would give each rank one thread.
         cores = min(light.usable_cores(), int(own.get("--cores", sys.maxsize)))

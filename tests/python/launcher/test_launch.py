@@ -201,10 +201,10 @@ def test_a_launch_outwaits_the_ranks_of_a_killed_one_for_as_long_as_they_may_tak
 
 TELLS_ITS_LIMITS = """
 import signal, diloco
-from torch.distributed.launcher import LaunchConfig
+from diloco._base.launch import this_launch
 
 leave = signal.getsignal(signal.SIGTERM)
-print("limits:", LaunchConfig(1, 1, 1).shutdown_timeout, leave._meet_s, leave._flush_s)
+print("limits:", this_launch().grace_s, leave._meet_s, leave._flush_s)
 """
 
 

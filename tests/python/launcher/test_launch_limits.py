@@ -8,7 +8,7 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
-from launch import run_diloco
+from launch import run_diloco, run_python
 
 from diloco._C_light import LearnerState, Order, ShardPlacement
 from diloco._launcher.clusters import local
@@ -135,3 +135,21 @@ def test_the_status_is_read_after_news_and_otherwise_only_to_show_it(monkeypatch
         clock.now = turn / 4
         feed.follow(client, View(rounds_merged=turn // 4, paused=turn > 480), None, is_shown=is_shown)
     assert sum(60 <= at < 120 for at in read_at) == in_second_minute and read_at[-3:] == [120.25, 120.5, 120.75]
+
+
+STOPS_A_STUBBORN_RANK = """
+import sys
+from diloco._base.launch import update_launch
+from diloco._launcher.node import island, nodes
+from torch.distributed.elastic.multiprocessing.api import SubprocessContext
+
+close = SubprocessContext._close
+SubprocessContext._close = lambda ranks, death_sig, timeout: (print("waits", timeout), close(ranks, death_sig, 0))
+update_launch(grace_s=240)
+rank = "import os, time; os.kill(os.getppid(), 15); time.sleep(100)"
+print("status", island._torchrun(1, ["-c", rank], sys.argv[1], nodes.Nodes([], 0, 0), ""))
+"""
+
+
+def test_torchrun_leaves_a_signalled_rank_the_launchs_time_and_not_its_own(tmp_path):
+    assert run_python("-c", STOPS_A_STUBBORN_RANK, tmp_path, cold=True).stdout == "waits 240\nstatus 143\n"
