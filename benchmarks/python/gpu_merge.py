@@ -14,6 +14,7 @@ import statistics
 import torch
 
 from diloco import _C
+from diloco._base.light import light
 
 
 def llama_shapes(shrink: int) -> dict[str, list[int]]:
@@ -33,7 +34,7 @@ def main() -> None:
     parser.add_argument("--shrink", type=int, default=1, help="divides the sides of all matrices")
     options = parser.parse_args()
     specs = [(name, shape, "bfloat16", []) for name, shape in llama_shapes(options.shrink).items()]
-    settings = _C.complete_settings({})
+    settings = light.complete_settings({})
     for device, repeats in ((options.device, 3), ("", 1)):
         work = _C.Workloads(options.threads)
         work.add_sync(specs, settings, options.members, device)

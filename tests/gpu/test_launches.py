@@ -26,9 +26,8 @@ TOKENS = 200 * 8 * 64
 # This launcher takes every merge for a slow one.
 HASTY_LAUNCHER = """
 from diloco._launcher.core import merge_gpus
-from diloco._launcher.shell import run
 from diloco.cli import main
-merge_gpus.SLOW_FOR_S, run.wanted_bytes = 0.0, lambda status: 2**30
+merge_gpus.SLOW_FOR_S, merge_gpus.wanted_bytes = 0.0, lambda view: 2**30
 main()
 """
 

@@ -37,7 +37,14 @@ needs_kernels = pytest.mark.skipif(MAY_SKIP and not KERNELS, reason="this build 
 RUNS: dict[str, dict[str, Any]] = {
     "diloco": {"preset": "diloco", "sync_every": 5},
     "streaming": {"preset": "streaming", "sync_every": 6, "num_fragments": 2, "overlap_steps": 2},
-    "rda": {"mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1, "wire_dtype": "f32"},
+    "rda": {
+        "preset": "none",
+        "mode": "lockstep",
+        "sync_every": 4,
+        "num_fragments": 2,
+        "overlap_steps": 1,
+        "wire_dtype": "f32",
+    },
 }
 
 

@@ -34,7 +34,8 @@ def weights_after(merge_device: str | None, **settings: Any) -> dict[str, torch.
 
 @pytest.mark.parametrize("wire_dtype", ["f32", "bf16", "int8"])
 def test_a_device_merges_to_the_same_weights(device: str, wire_dtype: str) -> None:
-    ours, theirs = (weights_after(where, wire_dtype=wire_dtype) for where in (device, None))
+    """The preset is left out, because a GPU's isotropic merge is another approximation than the CPU's."""
+    ours, theirs = (weights_after(where, preset="none", wire_dtype=wire_dtype) for where in (device, None))
     assert ours and ours.keys() == theirs.keys()
     for name, value in ours.items():
         assert torch.equal(value, theirs[name]), name
@@ -76,7 +77,8 @@ def merged(codec, **more):
 
 with profile(record_shapes=True, experimental_config=_ExperimentalConfig(profile_all_threads=True)) as seen:
     found = merged("f32")
-assert {e.input_dtypes[0] for e in seen.events() if e.name in ("aten::bmm", "aten::baddbmm")} == {"c10::Half"}
+products = (one for one in seen.profiler.kineto_results.events() if one.name() in ("aten::bmm", "aten::baddbmm"))
+assert {one.dtypes()[0] for one in products} == {"c10::Half"}
 assert (found - found.diag().diag()).norm() < 0.02 * found.norm()
 assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35
 assert 3 * found[0, 0] < 1 and 1.45 < 3 * merged("f32", iso_floor=1.5)[0, 0] < 1.8
