@@ -137,8 +137,8 @@ def test_virtual_cluster_links_the_production_classes() -> None:
 def test_only_the_laboratorys_extension_contains_the_simulators(pattern: str) -> None:
     listing = output_of("nm", "-C", str(next((ROOT / "diloco").glob(pattern))))
     assert "diloco::SyncerCore::" in listing
-    found = set(re.findall(r"diloco::(sim|lab|bench::transport_runs)\b", listing))
-    assert found == ({"sim", "lab", "bench::transport_runs"} if "lab" in pattern else set())
+    found = set(re.findall(r"diloco::(sim|lab|bench::curve_workloads)\b", listing))
+    assert found == ({"sim", "lab", "bench::curve_workloads"} if "lab" in pattern else set())
 
 
 def test_native_program_needs_no_python_and_no_torch() -> None:
