@@ -121,9 +121,11 @@ class _Training:
         while not is_done:
             time.sleep(POLL_S)
             code, is_done = self._launch.poll(), done()
-            self._watcher.poll()
+            gone = [one for one in record.processes if not Path(f"/proc/{one.pid}").exists()]
+            self._watcher.poll()  # It reads which of them have closed in order.
             for name in record.learners():
-                if len(record.processes_of(name)) > 1 + (name == VICTIM and record.kill is not None):
+                has_died = any(one.learner == name and one.ended_s is None for one in gone)
+                if has_died or len(record.processes_of(name)) > 1 + (name == VICTIM and record.kill is not None):
                     lines = (self._folder.run / "logs" / f"{name}.log").read_text(errors="replace").splitlines()
                     raise ProcessError("\n".join([f"{name} has failed, and its log ends with:", *lines[-40:]]))
             if code is not None and not is_done:
