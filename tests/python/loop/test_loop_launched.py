@@ -40,6 +40,16 @@ def site(program, tmp_path):
     return lambda source: Site(program, tmp_path / "site", START + source)
 
 
+def with_step_of_schedule(own):
+    """Yields one learner's facts, each with the step that its scheduler should have reached.
+
+    The last number is kept for the pass after the end, so the run's last batch may repeat the number before it. Its
+    rate is still that of the next step. A new learner's first two steps show how often its script steps the scheduler.
+    """
+    for before, one in pairwise(own[1:]):
+        yield one, one["step"] + ((one["pid"], one["step"]) == (before["pid"], before["step"]))
+
+
 @warm
 def test_a_scheduler_and_a_kept_average_continue_after_a_stop(site):
     run = site("""
@@ -66,8 +76,8 @@ fact(ended=optimizer.position)
         own = [one for one in steps if one["who"] == who and one["step"] < 298]
         assert len({one["pid"] for one in own}) == 2 and own[-1]["averaged"] >= len(own) - 3
         assert len(due := [one["step"] // 50 for one in own if one["due"]]) == len(set(due)) >= 5
-        for one in own[2:]:  # A new learner's first steps show how often its script steps the scheduler.
-            assert one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["step"] / 300)))
+        for one, step in with_step_of_schedule(own):
+            assert one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * step / 300))), one
 
 
 @warm
@@ -193,6 +203,25 @@ torch.save(model.state_dict(), "final.pt")
 
 
 @warm
+def test_the_last_pass_leaves_the_buffers_of_a_sharded_model_in_bfloat16(site):
+    run = site("""
+from torch.distributed.fsdp import fully_shard
+torch.distributed.init_process_group("gloo")
+model = fully_shard(torch.nn.Sequential(model, torch.nn.BatchNorm1d(4)).bfloat16())
+optimizer = wrapped()
+for _ in optimizer.steps(30):
+    train((torch.randn(16, 16).bfloat16(), torch.randint(4, (16,)), None))
+torch.save(dict(model.named_buffers()), f"final-{os.environ['RANK']}.pt")
+""").launch("--learners 1 --ranks 2", PACE=0.01)
+    run.end()
+    exported = load_file(run.out / "model.safetensors")
+    assert exported["1.num_batches_tracked"] > 0
+    for rank in range(2):
+        buffers = torch.load(run.folder / f"final-{rank}.pt")
+        torch.testing.assert_close(buffers, {name: exported[name].to(one.dtype) for name, one in buffers.items()})
+
+
+@warm
 def test_a_break_out_of_both_loops_ends_the_run_with_the_final_weights(site):
     run = site("""
 optimizer = wrapped()
@@ -265,14 +294,15 @@ torch.save(model.state_dict(), "missing/final.pt")
 
 @warm
 @pytest.mark.parametrize(
-    "parallel",
+    ("parallel", "learners"),
     [
-        "model = torch.nn.parallel.DistributedDataParallel(model)",
-        "from torch.distributed.fsdp import fully_shard; fully_shard(model)",
+        ("model = torch.nn.parallel.DistributedDataParallel(model)", 2),
+        ("from torch.distributed.fsdp import fully_shard; fully_shard(model)", 2),
+        ("model = torch.nn.parallel.DistributedDataParallel(model)", 1),  # Its last batch always repeats a number.
     ],
-    ids=["ddp", "fsdp2"],
+    ids=["ddp", "fsdp2", "lone"],
 )
-def test_islands_with_several_optimizers_train_every_sample_once(site, parallel):
+def test_islands_with_several_optimizers_train_every_sample_once(site, parallel, learners):
     run = site(f"""
 torch.distributed.init_process_group("gloo")
 {parallel}
@@ -289,13 +319,13 @@ for step, batch in optimizer.batches(loader, epochs=1):
         scheduler.step()
     for _ in optimizer.pause(every=50):
         fact(paused=step, loss=table_loss(model))
-""").launch("--learners 2 --ranks 2", MEET=2, PACE=0.03)
+""").launch(f"--learners {learners} --ranks 2", MEET=learners, PACE=0.03)
     run.end()
     steps, paused = [one for one in run.facts("step") if one["step"] < 99], run.facts("paused")
     assert sorted(sample for one in steps for sample in one["samples"]) == list(range(1600))
-    assert all(
-        one["rates"] == pytest.approx([rate * (1 - one["step"] / 100) for rate in (2e-3, 1e-2)]) for one in steps[20:]
-    )
+    for who in {one["who"] for one in steps}:
+        for one, step in with_step_of_schedule([one for one in steps if one["who"] == who]):
+            assert one["rates"] == pytest.approx([rate * (1 - step / 100) for rate in (2e-3, 1e-2)]), one
     assert Counter(one["who"] for one in paused) == {"learner-0 0": 3, "learner-0 1": 3}
     (model := common.classifier()).load_state_dict(load_file(run.out / "model.safetensors"))
     assert (
