@@ -14,6 +14,7 @@ import pytest
 import torch
 from launch import SUPPORT, run_diloco, run_program
 from launched import logs, until
+from safetensors.torch import load_file
 from transformers import LlamaForCausalLM, TrainingArguments
 from unchanged.counting_task import EPOCHS, SAMPLES, held_out_loss, make_model
 
@@ -243,6 +244,34 @@ def test_a_loop_may_accumulate_by_hand(warm_starts, tmp_path):
     (tmp_path / "loop.py").write_text(BY_HAND)
     done = run_diloco("launch", "--trainer", "--learners", 1, "loop.py", cwd=tmp_path, timeout_s=300)
     assert done.returncode == 0 and "takes 8 samples" in done.stdout, done.stdout + done.stderr
+
+
+WITH_BUFFERS = """
+import time, torch, accelerate
+accelerator = accelerate.Accelerator(cpu=True)
+model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+loader = torch.utils.data.DataLoader(torch.randn(160, 2), 4)
+model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), loader)
+for epoch in range(4):
+    for batch in loader:
+        accelerator.backward(model(batch).square().mean())
+        time.sleep(0.05)
+        optimizer.step(), optimizer.zero_grad()
+        if epoch == 3:
+            break
+torch.save(model.state_dict(), "final.pt")
+"""
+
+
+def test_epochs_after_the_end_leave_the_buffers_of_the_final_model(warm_starts, tmp_path):
+    """The budget ends in the first epoch. Two more make their pass to its end, and the last leaves it by `break`."""
+    (tmp_path / "loop.py").write_text(WITH_BUFFERS)
+    words = ["--trainer", "--learners=1", "--max-tokens=100", "--out=run", "loop.py"]
+    done = run_diloco("launch", *words, cwd=tmp_path, timeout_s=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+    exported = load_file(tmp_path / "run/model.safetensors")
+    assert exported["1.num_batches_tracked"] > 0
+    torch.testing.assert_close(dict(torch.load(tmp_path / "final.pt")), exported, rtol=0, atol=0)
 
 
 def test_shards_damp_the_overshoot_of_fsdp2_islands(place):

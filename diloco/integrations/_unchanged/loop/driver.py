@@ -177,9 +177,10 @@ class LoopDriver:
                 if self._extent.may_stop_in_epoch:  # It may now load its best weights.
                     self._leave_weights_to_script(shows_local=True)
                 raise
+            finally:
+                restore_buffers()
             if self._is_idle:
                 self._model.zero_grad()
-                restore_buffers()
             elif is_last and self._accelerator.sync_gradients:  # A short step counts as a whole one.
                 self._own += -self._own % plan.accumulated
             self._follow()
