@@ -92,9 +92,7 @@ class State:
     step_offset: int | None = None  # the script's step minus the steps that the run counts for this learner's id
     resumed_at: int = 0  # the step of a framework's checkpoint that the optimizer has loaded
     loaded_at: int = 0  # the step of the `state_dict()` that the script has loaded
-    donors_will_step: bool = (
-        False  # whether it is certain that no other learner waits for this one before its first step
-    )
+    donors_will_step: bool = False  # It is certain that no other learner waits for this one before its first step.
     economises: bool = False  # on the copies that it makes while it trains
     given: dict[str, Any] = field(default_factory=dict)  # schedule() as the script made it, unless it loaded another
 

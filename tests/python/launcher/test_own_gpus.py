@@ -9,6 +9,7 @@ import pytest
 import torch
 from described import describe_launch
 from launch import run_diloco, run_program
+from launched import until
 
 from diloco._base import own_gpus
 from diloco._base.old_python import module_command
@@ -74,6 +75,20 @@ def test_a_launch_opens_a_context_first(given, monkeypatch, caplog, trial, fails
     gpus.claim_gpus(meanwhile=lambda: None)
     assert own_gpus.of_learner() == ["2", "3"]
     assert ("driver 535 [gpus-unused]" in caplog.text) == fails == bool(caplog.text)
+
+
+def test_the_trial_runs_while_the_launch_does_other_work(given, monkeypatch, caplog, tmp_path):
+    def meanwhile():
+        until(began.exists)
+        done.touch()
+
+    given("", "0")
+    began, done = tmp_path / "began", tmp_path / "done"
+    trial = f"import os, time\nopen('{began}', 'w')\nwhile not os.path.exists('{done}'): time.sleep(0.01)"
+    monkeypatch.setattr(gpus, "_OPEN_CONTEXT", trial)
+    monkeypatch.setattr(gpus, "_LIMIT_S", 30)
+    gpus.claim_gpus(meanwhile)
+    assert not caplog.text
 
 
 NVML = """

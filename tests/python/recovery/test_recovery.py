@@ -19,6 +19,7 @@ from diloco._checkpoint.client import Client
 from diloco._lab.testing import Keys
 from diloco._learner.recovery import donor as serving
 from diloco._learner.recovery import from_donor
+from diloco._loop.handle import LearnerHandle
 
 
 @pytest.fixture
@@ -162,7 +163,15 @@ def test_fresh_moments_are_the_last_resort_and_said_aloud(live, donor, trainer, 
     a.opt.close()
     assert b.recover() == ("fresh", 0, ())
     assert "(no other learner is training): the optimizer state of 4 of 4 parameters starts fresh" in caplog.text
+    assert "as does a schedule that counts steps" in caplog.text
     b.train_until_merged()
+    b.opt.close()
+    caplog.clear()
+    c = trainer(live, "c", OPTIMIZERS["sgd"])
+    LearnerHandle(c.opt).follow_run()  # The run's progress then moves the schedule.
+    assert c.recover().source == "fresh"
+    c.step()  # The warning waits for it, since such a learner may have nothing left to do.
+    assert "starts fresh" in caplog.text and "schedule" not in caplog.text
 
 
 def test_nothing_is_taken_from_a_donor_with_other_groups_or_schedulers(live, donor, trainer, caplog):
