@@ -145,7 +145,7 @@ class UntimedGates:
         self._process: subprocess.Popen[bytes] | None = None
         self._part = ThreadPoolExecutor(1).submit(run_gates, "untimed", self._call)
 
-    def result(self, folder: Path) -> Part:
+    def result(self) -> Part:
         print(f"soak: waiting for the untimed gates, whose output is in {self._log.name}", flush=True)
         return self._part.result()
 
@@ -172,9 +172,10 @@ def slow(folder: Path) -> Part:
     return run_gates("suite", partial(call, soak=False))
 
 
-def gates(folder: Path) -> Part:
-    """The gates that have time limits, and so run alone. Some use what the untimed ones have built."""
-    return run_gates("gates", partial(call, soak=False))
+def gates(folder: Path, untimed: UntimedGates) -> Part:
+    """Runs the gates that have time limits alone, after the untimed ones. Some use what those have built."""
+    first, second = untimed.result(), run_gates("gates", partial(call, soak=False))
+    return Part("gates", first.rows + second.rows, first.status or second.status)
 
 
 def cpp(folder: Path, selection: str = f"-{RANDOM_SCENARIOS}") -> Part:
@@ -303,13 +304,11 @@ def main(argv: list[str]) -> int:
     parser.add_argument("part", nargs="*", help=f"{', '.join(PARTS)}; default: all")
     parser.add_argument("--files", nargs="+", default=[], metavar="FILE", help="of tests/python; default: all")
     given = parser.parse_args(argv)
-    names = given.part or list(PARTS)
-    if "gates" not in names or set(names) - set(PARTS):
-        return run_parts("soak", PARTS, names, {"python": given.files})
+    only = {"python": given.files}
+    if "gates" not in (given.part or PARTS):
+        return run_parts("soak", PARTS, given.part, only)
     with closing(UntimedGates(REPORTS / "untimed.log")) as untimed:
-        names.insert(names.index("gates"), "untimed")
-        known = {name: (PARTS | {"untimed": untimed.result})[name] for name in names}
-        return run_parts("soak", known, given.part and names, {"python": given.files})
+        return run_parts("soak", PARTS | {"gates": partial(gates, untimed=untimed)}, given.part, only)
 
 
 if __name__ == "__main__":

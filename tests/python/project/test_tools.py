@@ -139,9 +139,9 @@ def test_the_soak_runs_every_slow_gate_without_its_own_arguments_and_reports_a_f
     monkeypatch.setenv("MAKEFLAGS", " -- ARGS=gates")
     monkeypatch.setenv("ARGS", "gates")
     (tmp_path / "tests").mkdir()
-    (tmp_path / "tests/suites.toml").write_text('slow.gates = ["false", "make check"]')
+    (tmp_path / "tests/suites.toml").write_text('slow.suite = ["false", "make check"]')
     (tmp_path / "Makefile").write_text('check:\n\ttest "$(ARGS)$(CI)" = true\n')
-    part = soak.PARTS["gates"](tmp_path)
+    part = soak.slow(tmp_path)
     assert not part.ok and [row.outcome for row in part.rows] == ["exit status 1", "passed"]
 
 
