@@ -34,8 +34,8 @@ using ValuesOf = std::function<std::span<const float>(const TensorSpec&)>;
 // Fills an empty directory. The outer optimizer starts afresh, and its state takes no room. Throws StorageError.
 void store_copy(const std::string& directory, const InheritedRun& run, const ValuesOf& values_of);
 
-// Stores the weights of a copy as those of a shard whose host is lost. The outer optimizer starts afresh, and the counts of tokens are
-// those that shard 0 has stored in the same directory. Throws StorageError.
+// Stores the weights of a copy as those of a shard whose host is lost. The outer optimizer starts afresh, and the counts of tokens and
+// the write-offs are those that shard 0 has stored in the same directory. Throws StorageError.
 void store_lost_shard(const std::string& directory, Shard shard, const std::string& copy);
 
 // The fewest settings with which a syncer has `all` of these values, and whose preset chooses those that are `fitted` and no others.

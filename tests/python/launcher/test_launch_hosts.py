@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
+import time
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
@@ -323,6 +325,35 @@ def test_a_host_that_fails_at_the_end_does_not_cost_the_model(sites, cleanup, tm
     torch.testing.assert_close(model, last, rtol=0, atol=0.02)
     assert not (sites.marks() or (sites.out / "state/last-copy").exists())
     sites.audited()
+
+
+def test_a_shard_from_the_sites_copy_counts_the_work_since_it_left(syncer, tmp_path):
+    def train(steps):
+        for _ in range(steps):
+            weights["a"].data += 0.01
+            weights["b"].data += 0.01
+            learner.step(tokens=10)
+            time.sleep(0.005)
+
+    state, settings = tmp_path / "state", {"num_fragments": 2, "sync_every": 4, "durability": "merge"}
+    shards = [syncer(options=["--state-dir", str(state), f"--shard={at}/2"], **settings) for at in range(2)]
+    addresses, folder = ",".join(one.endpoint for one in shards), state / "shard-1-of-2"
+    weights = {name: torch.zeros(8, 8, requires_grad=True) for name in "ab"}
+    with diloco.Learner(weights, addresses) as learner:
+        until(lambda: train(1) or learner.stats()["adoptions"] > 8)
+        shards[1].pause()
+        shutil.copytree(folder, tmp_path / "before it left")
+        shards[1].resume()
+        train(40)
+        trained = learner.stats()["tokens"]
+        learner.close(finish=True)
+    diloco.snapshot(addresses, tmp_path / "copy")
+    for shard in shards:  # A running shard 0 has stored its records only with its last version.
+        shard.kill()
+    shutil.rmtree(folder), (tmp_path / "before it left").rename(folder)
+    light.store_lost_shard(str(state), 1, 2, str(tmp_path / "copy"))
+    with diloco.Syncer(shard="1/2", state_dir=state, **settings) as restored:
+        assert restored.status()["run_tokens"] == trained
 
 
 def test_a_shard_that_cannot_store_its_last_weights_leaves_them_in_a_spare_folder(syncer, learner, tmp_path):
