@@ -123,11 +123,9 @@ class _Training:
             code, is_done = self._launch.poll(), done()
             gone = [one for one in record.processes if not Path(f"/proc/{one.pid}").exists()]
             self._watcher.poll()  # It reads which of them have closed in order.
-            for name in record.learners():
-                has_died = any(one.learner == name and one.ended_s is None for one in gone)
-                if has_died or len(record.processes_of(name)) > 1 + (name == VICTIM and record.kill is not None):
-                    lines = (self._folder.run / "logs" / f"{name}.log").read_text(errors="replace").splitlines()
-                    raise ProcessError("\n".join([f"{name} has failed, and its log ends with:", *lines[-40:]]))
+            if name := next((one.learner for one in gone if one.ended_s is None), None):
+                lines = (self._folder.run / "logs" / f"{name}.log").read_text(errors="replace").splitlines()
+                raise ProcessError("\n".join([f"{name} has failed, and its log ends with:", *lines[-40:]]))
             if code is not None and not is_done:
                 raise ProcessError(f"diloco launch has ended with {code}")
             if recent := record.steps_of(REFERENCE)[-PACE_STEPS:]:
