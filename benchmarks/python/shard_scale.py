@@ -46,8 +46,7 @@ def learners(
         fleet.tell("start")
         yield time.monotonic() - began
         fleet.close_stdin()
-        if fleet.wait(PATIENCE_S) != 0:
-            raise RuntimeError(fleet.tail())
+        fleet.wait_success(PATIENCE_S)
 
 
 def addresses(shards: Sequence[SyncerProcess]) -> str:

@@ -51,8 +51,7 @@ def two_sites(task: str, steps: int, seed: int, *, loses_the_first: bool) -> flo
             shutil.rmtree(home / "paris", ignore_errors=True)
             lyon.wait_line("The syncer does not answer", stream="stdout")
             lyon = launch("lyon", 2, "--take-over", *LISTEN)
-        if lyon.wait(PATIENCE_S):
-            raise RuntimeError(lyon.tail())
+        lyon.wait_success(PATIENCE_S)
         load_model(model := workload.model(seed), home / "lyon/model.safetensors")
         return workload.held_out_loss(model)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from way import Options, Way, row, succeed
+from way import PATIENCE_S, Options, Way, row
 
 from diloco._lab.bench.rows import Row
 from diloco._lab.testing import Host, Process
@@ -47,9 +47,9 @@ def _launch(options: Options, *, usual: bool) -> Launched:
         first = launch(way.near, *run, *snapshots)
         while first.running and not (way.folder / "near/address").exists():
             time.sleep(0.2)
-        succeed(way.python(way.near, "-m", "diloco", "invite", "near", "far"))
-        succeed(launch(way.far, "--join", "far.invite"))
-        succeed(first)
+        way.python(way.near, "-m", "diloco", "invite", "near", "far").wait_success(PATIENCE_S)
+        launch(way.far, "--join", "far.invite").wait_success(PATIENCE_S)
+        first.wait_success(PATIENCE_S)
         near, far = (int((way.folder / f"{name}.steps").read_text()) for name in ("near", "far"))
         written = [(way.folder / name / "model.safetensors").stat().st_mtime for name in ("near", "far")]
         return Launched(far, near - far, way.far_bytes("tx"), written[1] - written[0])

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from way import PATIENCE_S, Options, Way, row, succeed
+from way import PATIENCE_S, Options, Way, row
 
 import diloco
 from diloco._lab.bench.rows import Row
@@ -71,7 +71,7 @@ class Run:
             time.sleep(0.01)
         seconds = time.monotonic() - began
         for command in commands:
-            succeed(command)
+            command.wait_success(PATIENCE_S)
         return Exported(seconds, peak)
 
     def restart(self) -> float:
@@ -142,11 +142,8 @@ def _costs(options: Options) -> dict[tuple[str, str, str], float]:
         run = Run(way, way.near, stored=True)
         whole = run.export()
         run.pause()
-        succeed(
-            way.python(
-                way.near, "-m", "diloco", "export", run.syncer.endpoint, "held", env=run.keys.environment("near")
-            )
-        )
+        keys = run.keys.environment("near")
+        way.python(way.near, "-m", "diloco", "export", run.syncer.endpoint, "held", env=keys).wait_success(PATIENCE_S)
         reused, peak = run.export("--reuse", "held"), run.syncer.memory_bytes("VmHWM")
         began = time.monotonic()
         run.restart()

@@ -105,8 +105,3 @@ def _enlarge_send_buffer(writer: socket.socket) -> None:
     )
     if 2 * most > grown:
         writer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, most)
-
-
-def succeed(process: Process) -> None:
-    if process.wait(PATIENCE_S) != 0:
-        raise RuntimeError(process.tail())

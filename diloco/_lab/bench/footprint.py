@@ -11,7 +11,7 @@ from pathlib import Path
 
 from diloco._base.footprint import LEARNER_MEMORY, SNAPSHOTS_BYTES, Footprint, snapshots_that_fit
 from diloco._lab.bench.rows import Row
-from diloco._lab.testing import LearnerProcess, ProcessError
+from diloco._lab.testing import LearnerProcess, ProcessError, wait_until
 
 MEMORY_PER_PARAMETER = 90
 _PATIENCE_S = 1800.0
@@ -41,7 +41,7 @@ def measure(millions: int, say: Callable[[str], None]) -> list[Row]:
         share = _busy_share(_keeper_of(run.launchers[0].pid), millions * 10**6)
         (folder / "end").touch()
         for launcher in run.launchers:
-            _await_success(launcher)
+            launcher.wait_success(_PATIENCE_S)
         return list(_rows(folder, millions * 10**6, share))
 
 
@@ -57,15 +57,10 @@ class _Run:
         self.launchers.append(self._start("launch", "--gpus=0", "--learners=1", f"--out={site}", *options, *script))
 
     def command(self, *words: str) -> None:
-        _await_success(self._start(*words))
+        self._start(*words).wait_success(_PATIENCE_S)
 
     def wait_for(self, pattern: str) -> None:
-        deadline = time.monotonic() + _PATIENCE_S
-        while not any(self._folder.glob(pattern)):
-            for launcher in self.launchers:
-                if not launcher.running or time.monotonic() > deadline:
-                    raise ProcessError(f"the run has not written {pattern}\n{launcher.tail()}")
-            time.sleep(0.2)
+        wait_until(lambda: any(self._folder.glob(pattern)), pattern, self.launchers, _PATIENCE_S)
 
     def close(self) -> None:
         self._started.close()
@@ -73,11 +68,6 @@ class _Run:
     def _start(self, *words: object) -> LearnerProcess:
         process = LearnerProcess(*words, module="diloco", name=f"diloco {words[0]}", cwd=self._folder)
         return self._started.enter_context(closing(process))
-
-
-def _await_success(process: LearnerProcess) -> None:
-    if process.wait(_PATIENCE_S):
-        raise ProcessError(f"{process.name} has failed\n{process.tail()}")
 
 
 def _keeper_of(launcher: int) -> Path:

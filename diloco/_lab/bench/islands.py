@@ -105,8 +105,7 @@ class RankProcesses:
 
     def join(self) -> None:
         for process, _ in self._ranks:
-            if process.wait(ANSWER_S) != 0:
-                raise _ended(process)
+            process.wait_success(ANSWER_S)
 
     def kill(self) -> None:
         for process, pipe in self._ranks:

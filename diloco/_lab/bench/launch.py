@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diloco._lab.bench.rows import Row, time_row
-from diloco._lab.testing import LearnerProcess, ProcessError
+from diloco._lab.testing import LearnerProcess, wait_until
 
 MEMORY_BYTES = 8 * 10**9
 _SCRIPT = Path(__file__).with_name("launch_learner.py")
-_PATIENCE_S, _LOOK_S = 600.0, 0.05
+_PATIENCE_S = 600.0
 _SYNC_STEPS = 16  # the preset's interval, which it has reached before the steps that are timed
 _CONVERT = """import os, torch, safetensors.torch
 safetensors.torch.save_file(torch.load("checkpoint.pt", mmap=True)["model"], "export.safetensors")
@@ -90,18 +90,13 @@ def _alone(folder: Path, size: Size) -> Seconds:
 
 def _steps(folder: Path, count: int, process: LearnerProcess) -> list[dict[str, float]]:
     """Waits until the script has made so many steps, and returns their lines."""
-    deadline, file = time.monotonic() + _PATIENCE_S, folder / "steps.jsonl"
-    file.touch()
-    while len(lines := file.read_text().split("\n")) <= count:
-        if not process.running or time.monotonic() > deadline:
-            raise ProcessError(f"{process.name} has not made {count} steps\n{process.tail()}")
-        time.sleep(_LOOK_S)
-    return [json.loads(line) for line in lines[:count]]
+    (file := folder / "steps.jsonl").touch()
+    wait_until(lambda: file.read_text().count("\n") >= count, f"{count} steps", [process], _PATIENCE_S)
+    return [json.loads(line) for line in file.read_text().split("\n")[:count]]
 
 
 def _seconds_of(start: Callable[[], LearnerProcess]) -> float:
     began = time.monotonic()
     with closing(start()) as process:
-        if process.wait(_PATIENCE_S):
-            raise ProcessError(f"{process.name} has failed\n{process.tail()}")
+        process.wait_success(_PATIENCE_S)
         return time.monotonic() - began

@@ -20,7 +20,7 @@ from typing import Any
 from diloco._lab.bench.rows import Row, speed_row, time_row
 from diloco._lab.bench.timing import in_turn, ratios, spread
 from diloco._lab.native import _C_lab
-from diloco._lab.testing import LearnerProcess, ProcessError, SyncerProcess
+from diloco._lab.testing import LearnerProcess, SyncerProcess
 from diloco._lab.testing.child import Event
 
 FRAGMENTS = SYNC_EVERY = 16  # as the preset has them, so that a fragment is due at every step
@@ -73,8 +73,7 @@ def _launched_row(options: OverheadOptions) -> Row:
     words = "launch", "--gpus=0", "--learners=1", "--out=run", *settings, *script
     with tempfile.TemporaryDirectory(prefix="diloco-bench-") as folder:
         with closing(LearnerProcess(*words, module="diloco", name="diloco launch", cwd=folder)) as launcher:
-            if launcher.wait((2 + options.cycles) * ANSWER_S):
-                raise ProcessError(f"the launch has failed\n{launcher.tail()}")
+            launcher.wait_success((2 + options.cycles) * ANSWER_S)
         pairs = json.loads(Path(folder, "pairs.json").read_text())
     cycles = [pairs[at : at + SYNC_EVERY] for at in range(SYNC_EVERY, steps, SYNC_EVERY)]
     return _share_row("overhead_share_launched", "blocked at each step under the launcher", cycles)

@@ -1,6 +1,6 @@
 """The test kit: real processes, hosts as network namespaces, and links with faults."""
 
-from diloco._lab.testing.child import Process, ProcessError, child_environment, describe_exit
+from diloco._lab.testing.child import Process, ProcessError, child_environment, describe_exit, wait_until
 from diloco._lab.testing.fork_server import ForkServer
 from diloco._lab.testing.hosts import Host, HostError, missing
 from diloco._lab.testing.keys import Keys
@@ -27,4 +27,5 @@ __all__ = [
     "describe_exit",
     "missing",
     "syncer_program",
+    "wait_until",
 ]

@@ -270,6 +270,11 @@ class Process:
             thread.join(5.0)
         return code
 
+    def wait_success(self, timeout_s: float = DEADLINE_S) -> None:
+        """Waits for its end, and raises ProcessError unless the exit status is 0."""
+        if self.wait(timeout_s):
+            raise ProcessError(f"{self.name} has failed\n{self.tail()}")
+
     def send_signal(self, number: int) -> None:
         self._popen.send_signal(number)
 
@@ -319,6 +324,15 @@ class Process:
         self.close()
         if error is not None:
             add_note(error, self.tail())
+
+
+def wait_until(is_met: Callable[[], bool], what: str, processes: Sequence[Process], timeout_s: float) -> None:
+    """Waits for `what` the processes are to bring about. Raises ProcessError if one of them ends before that."""
+    deadline = time.monotonic() + timeout_s
+    while not is_met():
+        if time.monotonic() > deadline or not all(process.running for process in processes):
+            raise ProcessError("\n".join([f"waited in vain for {what}", *map(Process.tail, processes)]))
+        time.sleep(0.05)
 
 
 def _stopped(pid: int) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from diloco._lab.testing.child import DEADLINE_S, CommandPlace, Event, Forks, Process, ProcessError, describe_exit
+from diloco._lab.testing.child import DEADLINE_S, CommandPlace, Event, Forks, Process, ProcessError
 from diloco._lab.testing.keys import Keys
 
 _PACKAGE_ROOT = Path(__file__).resolve().parents[3]
@@ -183,7 +183,5 @@ class TinyLearner(LearnerProcess):
         """Lets it end at its next step boundary; its closing report."""
         self.close_stdin()
         report = self.wait_for("done", timeout_s=timeout_s)
-        code = self.wait(timeout_s)
-        if code != 0:
-            raise ProcessError(f"{self.name} {describe_exit(code)} after its report\n{self.tail()}")
+        self.wait_success(timeout_s)
         return report
