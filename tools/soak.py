@@ -312,4 +312,5 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The untimed gates must end with this process.
     sys.exit(main(sys.argv[1:]))
