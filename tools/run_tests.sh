@@ -22,7 +22,7 @@ CTEST_PARALLEL_LEVEL=$((2 * $(nproc))) tools/ctest.sh "$build" --output-junit "$
 cpp=$?
 # Each worker takes a file at a time, the slowest first. There are two for each core, since many tests wait for
 # timeouts. A test whose threads hang outlives its own limit: then pytest prints the stack of each and ends.
-if [ "$suite" = all ]; then limit_s=6400; else limit_s=3200; fi
+case $suite in all | slow) limit_s=6400 ;; *) limit_s=3200 ;; esac
 timeout --signal=ABRT --kill-after=30 $limit_s $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
   --junitxml "$build/pytest.xml" "${for_pytest[@]}" "$@"
 py=$?
