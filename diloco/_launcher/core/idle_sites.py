@@ -46,6 +46,15 @@ def _delivery_s(view: View, learners: Iterable[str]) -> float:
     return max(view.merge_s, view.link_s, *(view.members[name].upload_s for name in learners))
 
 
+def _between(before: Account, now: Account) -> Account:
+    """Counts trained tokens at the earlier pace at most, or a few larger batches under way would outweigh the rest."""
+    part = now.since(before)
+    if not (before.training and before.trained_tokens):
+        return part
+    at_earlier_pace = part.training * before.trained_tokens / before.training
+    return part._replace(trained_tokens=min(part.trained_tokens, at_earlier_pace))
+
+
 class IdleSites:
     """Judges each site by windows of a few syncs. The first site judges all sites, and a joined one only itself.
 
@@ -72,7 +81,7 @@ class IdleSites:
             if before.keys() != accounts.keys():
                 self._windows[site] = context.now, accounts
             elif context.now - since >= max(LEAST_WINDOW_S, _SYNCS * self._interval_s):
-                time = TimeUse.of([now.since(before[name]) for name, now in accounts.items()])
+                time = TimeUse.of([_between(before[name], now) for name, now in accounts.items()])
                 may_pay = time.shares["merged"] < _PAYS_FROM <= time.shares["merged"] + time.shares["dropped"]
                 least_s = _SYNCS * _delivery_s(view, accounts) if may_pay else 0.0
                 starts = time.largest_loss == "starting" or not set(accounts) <= set(view.connected)

@@ -31,6 +31,7 @@ class Run:
         self.accounts = Accounts(self.context)
         self.idle = IdleSites(self.context, self.accounts)
         self.members, self.totals, self.facts, self.said, self.now = {}, {}, {"interval_s": 10}, [], 0
+        self.batch = 100
 
     def spend(self, seconds, **doing):
         """Takes what each site does. The others have no launcher."""
@@ -52,7 +53,7 @@ class Run:
         if what == "starts":
             self.members[name] = LearnerState(str(self.now))
             return
-        steps, kept = int(what in ("trains", "is refused", "uploads", "is cut off")), int(what != "is refused")
+        steps, kept = int(what in ("trains", "sends", "is refused", "uploads", "is cut off")), int(what != "is refused")
         self.members[name] = one._replace(
             connected=what != "is cut off",
             step=one.step + steps,
@@ -63,10 +64,8 @@ class Run:
             evaluating_s=one.evaluating_s + (what == "evaluates"),
         )
         _, tokens, counted, _, merged = self.totals.get(name, LearnerTotals())
-        counted += 100 * steps * kept
-        self.totals[name] = LearnerTotals(
-            name, tokens + 100 * steps, counted, 0, counted if what == "trains" else merged
-        )
+        tokens, counted = tokens + self.batch * steps, counted + self.batch * steps * kept
+        self.totals[name] = LearnerTotals(name, tokens, counted, 0, counted if what == "trains" else merged)
 
     @property
     def codes(self):
@@ -79,6 +78,15 @@ class Run:
 def test_one_slow_restart_does_not_make_a_site_idle():
     run = Run().spend(70, first="trains", lyon="trains").spend(600, first="trains", lyon="starts")
     assert not run.spend(400, first="trains", lyon="trains").said
+
+
+def test_larger_batches_that_are_under_way_do_not_make_a_site_idle():
+    run = Run().spend(119, first="trains", lyon="trains")
+    run.batch *= 1000
+    for _ in range(12):  # Each sync is merged at its end.
+        run.spend(9, first="trains", lyon="sends").spend(1, first="trains", lyon="trains")
+    assert not run.said
+    assert run.spend(120, first="trains", lyon="is refused").codes == ["site-idle"]
 
 
 def test_every_second_of_a_site_has_one_use():
