@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -10,7 +9,7 @@ from typing import NamedTuple
 from way import PATIENCE_S, Options, Way, row
 
 from diloco._lab.bench.rows import Row
-from diloco._lab.testing import Host, Process
+from diloco._lab.testing import Host, Process, wait_until
 
 STEPS, SNAPSHOT_EVERY_STEPS = 400, 100  # The first is the budget of both sites together.
 BYTES_PER_STEP = 4.25 / 8 / 16  # for each parameter: int4 with its scales and framing, every 16 steps
@@ -45,8 +44,7 @@ def _launch(options: Options, *, usual: bool) -> Launched:
         snapshots = ("--snapshot-every-s", SNAPSHOT_EVERY_STEPS * options.step_s) if usual else ()
         run = "--listen", f"{way.address}:29400", "--preset", "auto", "--max-tokens", STEPS
         first = launch(way.near, *run, *snapshots)
-        while first.running and not (way.folder / "near/address").exists():
-            time.sleep(0.2)
+        wait_until((way.folder / "near/address").exists, "the syncer's address", [first], PATIENCE_S)
         way.python(way.near, "-m", "diloco", "invite", "near", "far").wait_success(PATIENCE_S)
         launch(way.far, "--join", "far.invite").wait_success(PATIENCE_S)
         first.wait_success(PATIENCE_S)

@@ -32,19 +32,13 @@ void drop_retired(const TrainedTable& trained, std::vector<Begin>& begins) {
   for (Begin& begin : begins) std::erase_if(begin.merged, [&](const auto& row) { return !trained.contains(row.first); });
 }
 
-// The first shard hears late how far the others have merged each incarnation (WriteOffs::store_in). Their fragments say it exactly.
-std::string with_merges_of(const std::vector<Begin>& begins, const std::string& records) {
-  if (records.empty()) return records;
-  auto all = nlohmann::json::parse(records);
-  if (!all.contains("incarnations")) return records;
-  for (auto& row : all.at("incarnations")) {
-    const auto merged_to = [incarnation = row.at(0).get<Incarnation>()](const Begin& begin) -> std::uint64_t {
-      const auto found = std::ranges::find(begin.merged, incarnation, &MergedTable::value_type::first);
-      return found == begin.merged.end() ? 0 : found->second;
-    };
-    row.at(4) = merged_to(*std::ranges::min_element(begins, {}, merged_to));
-  }
-  return all.dump();
+// Returns how far all fragments have merged the incarnation.
+std::uint64_t merged_in_all(const std::vector<Begin>& begins, Incarnation incarnation) {
+  const auto merged_to = [incarnation](const Begin& begin) -> std::uint64_t {
+    const auto found = std::ranges::find(begin.merged, incarnation, &MergedTable::value_type::first);
+    return found == begin.merged.end() ? 0 : found->second;
+  };
+  return merged_to(*std::ranges::min_element(begins, {}, merged_to));
 }
 
 }  // namespace
@@ -75,7 +69,7 @@ void collect_weights(std::uint32_t shards, const ReadObject& read, const std::st
   StateDirectory directory(folder, settings, disk);
   const auto records = read(0, "data");
   const std::string text(reinterpret_cast<const char*>(records->data()), records->size());
-  directory.set_data(shards > 1 ? with_merges_of(begins, text) : text);
+  directory.set_data(shards > 1 ? with_merges_elsewhere(text, [&](Incarnation one) { return merged_in_all(begins, one); }) : text);
   for (FragmentId p = 0; p < run.plan.size(); ++p) {
     const std::uint32_t shard = run.plan.fragments[p].shard;
     const Begin& begin = begins[p];

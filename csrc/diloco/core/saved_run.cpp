@@ -1,12 +1,21 @@
 #include "diloco/core/saved_run.h"
 
 #include <algorithm>
+#include <nlohmann/json.hpp>
 
 namespace diloco {
 
 std::shared_ptr<const FragmentState> in_epoch(FragmentState state, std::uint64_t epoch) {
   state.version.epoch = epoch;
   return std::make_shared<FragmentState>(std::move(state));
+}
+
+std::string with_merges_elsewhere(const std::string& records, const std::function<std::uint64_t(Incarnation)>& merged_to) {
+  if (records.empty()) return records;
+  auto all = nlohmann::json::parse(records);
+  if (!all.contains("incarnations")) return records;
+  for (auto& row : all.at("incarnations")) row[4] = merged_to(row.at(0).get<Incarnation>());
+  return all.dump();
 }
 
 std::vector<std::vector<float>> weights_by_tensor(const Layout& layout, const Plan& plan,

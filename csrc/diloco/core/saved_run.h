@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <map>
 #include <optional>
@@ -79,6 +80,10 @@ struct SavedRun {
 
 // The same weights under the name that they have in another epoch.
 std::shared_ptr<const FragmentState> in_epoch(FragmentState state, std::uint64_t epoch);
+
+// A shard hears late how far the other shards have merged each incarnation. Returns its records (WriteOffs::store_in) with `merged_to`
+// in place of what it had heard.
+std::string with_merges_elsewhere(const std::string& records, const std::function<std::uint64_t(Incarnation)>& merged_to);
 
 // A dense f32 copy of the weights, by tensor of the layout; empty unless every fragment has a state.
 std::vector<std::vector<float>> weights_by_tensor(const Layout& layout, const Plan& plan,

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <memory>
-#include <nlohmann/json.hpp>
 #include <utility>
 
 #include "diloco/base/errors.h"
@@ -28,17 +27,6 @@ std::shared_ptr<const FragmentState> kept_fragment(const RunModel& model, Fragme
     next = std::ranges::copy(values_of(spec).subspan(first_element(spec, rows), numel_of(spec, rows)), next).out;
   }
   return weights;
-}
-
-// Returns these records (WriteOffs::store_in) without how far the other shards had merged, which lags behind a learner's last copy.
-std::string without_other_shards(const std::string& records) {
-  constexpr std::size_t kElsewhereTo = 4;
-  auto all = nlohmann::json::parse(records, nullptr, false);
-  if (!all.contains("incarnations")) return records;
-  for (auto& row : all["incarnations"]) {
-    if (row.size() > kElsewhereTo) row[kElsewhereTo] = syncer_core::TokenFates::kAll;
-  }
-  return all.dump();
 }
 
 }  // namespace
@@ -88,7 +76,8 @@ void store_lost_shard(const std::string& directory, Shard shard, const std::stri
 
   Disk disk;
   StateDirectory state(shard_folder(directory, shard), settings, disk);
-  state.set_data(without_other_shards(first->manifest.data));  // Its own are from before it left, and would write off all later work.
+  // The shard's own records are from before it left, and would write off all later work. The copy has what was merged elsewhere.
+  state.set_data(with_merges_elsewhere(first->manifest.data, [](Incarnation) { return syncer_core::TokenFates::kAll; }));
   for (FragmentId p = 0; p < model->plan.size(); ++p) {
     if (model->plan.fragments[p].shard != shard.index) continue;
     const auto kept = read_state(copy, [p](const RunModel&, FragmentId one) { return one == p; });
