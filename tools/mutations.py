@@ -304,7 +304,7 @@ MUTATIONS = [
         "job.outer.momentum = static_cast<float>(outer.momentum);",
         "",
         ("fit",),
-        seed=125,  # It has nine learners.
+        seed=173,  # A round has one member, whose update the default momentum would lengthen 2.5 times.
     ),
     Mutation(
         "the outer step forgets that the inner one is scaled",
