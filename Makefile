@@ -12,7 +12,7 @@ help:
 	@echo "make docs        build the manual in build/site/"
 	@echo "make wheel       leave a wheel in wheelhouse/ for machines without a compiler"
 	@echo "make test-gpu    check a machine with GPUs in ten minutes after the build; reports to build/gpu/report.md"
-	@echo "make soak        run what CI leaves out and the long tests, within 150 minutes; reports to build/soak/"
+	@echo "make soak        run what CI leaves out and the long tests, which takes hours; reports to build/soak/"
 	@echo "make studies     run the measurements and random searches that take hours; reports to build/studies/"
 	@echo "make race        as root, race DDP and torchft on slow links; updates docs/results/speed.md"
 	@echo "make soak-peers  the same as make race"

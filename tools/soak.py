@@ -1,4 +1,4 @@
-"""`make soak`: the gates that CI leaves out, the tests at their larger size, and 200 kills, within 150 minutes.
+"""`make soak`: the gates that CI leaves out, the tests at their larger size, and 200 kills.
 
     tools/soak.py [python] [slow] [gates] [cpp] [donor] [chaos]
 
@@ -235,7 +235,7 @@ def nan_for_null(values: dict[str, object]) -> dict[str, object]:
     return {key: float("nan") if value is None else value for key, value in values.items()}
 
 
-# The report has the minutes of each part. Keep their sum within 150.
+# The report has the minutes of each part. The goal for their sum is 150.
 PARTS: dict[str, Callable[..., Part]] = {part.__name__: part for part in (python, slow, gates, cpp, donor, chaos)}
 
 
