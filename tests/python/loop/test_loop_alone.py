@@ -4,7 +4,6 @@ import pytest
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
-from tqdm import tqdm
 
 import diloco
 from diloco._loop.alone import has_left_by_break
@@ -48,9 +47,16 @@ def test_a_break_in_a_pause_ends_the_loop_after_its_pass(optimizer):
     assert step == 20
 
 
-@pytest.mark.parametrize(
-    "around", [iter, enumerate, lambda one: tqdm(one, disable=False)], ids=["plain", "enumerate", "tqdm"]
-)
+class ProgressBar:
+    def __init__(self, iterable):
+        self.iterable = iterable
+
+    def __iter__(self):
+        for one in self.iterable:  # noqa: UP028 It does not close what it wraps, and neither does tqdm.
+            yield one
+
+
+@pytest.mark.parametrize("around", [iter, enumerate, ProgressBar])
 @pytest.mark.parametrize(
     ("leave", "by_break"), [("break", True), ("return", True), ("1 / 0", False), ("raise SystemExit", False)]
 )
