@@ -91,9 +91,18 @@ def test_released_runs_of_an_unchanged_loop_and_a_lightning_script_get_more_epoc
 @pytest.mark.timeout(400)
 @pytest.mark.netns
 @pytest.mark.usefixtures("warm_starts")
-def test_a_stopped_run_of_the_last_release_continues_and_the_loop_of_its_guide_works(host):
+def test_a_stopped_run_of_the_lower_layer_continues_and_the_loop_of_its_guide_works(host):
     """It opens two shards with the state of the rule. The commands dial the stored ports, so they get a host."""
     done = run_python(RELEASED / "guide.py", "read", RELEASED / "480c00fa", place=host("here"), timeout_s=350)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.netns
+@pytest.mark.usefixtures("warm_starts")
+def test_a_stopped_run_of_the_three_lines_continues_and_its_script_trains_alone(host):
+    """It opens a loop's position and its kept objects. The commands dial the stored ports, so they get a host."""
+    done = run_python(RELEASED / "three_lines.py", "read", RELEASED / "787ba360", place=host("here"), timeout_s=350)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
