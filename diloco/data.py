@@ -25,6 +25,8 @@ from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.indexed import IndexedLease, IndexedShare
 from diloco._learner.data.leased_files import LeasedFiles
 from diloco._learner.data.leased_sequence import LeasedSequence
+from diloco._learner.data.ordered import OrderedSteps
+from diloco._learner.data.origin import STEP_NUMBERS
 from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.sites import SiteCount, SiteShare, fixed_or_leased
 from diloco._learner.data.source import Data, Kind, Source, Tokens
@@ -202,7 +204,8 @@ class ShareLoader(Loader):
     def _attach(self, session: Session, tokens: Tokens, kept: Mapping[str, Any]) -> int:
         self._source.attach(session, self._cutter(), tokens, kept)
         each = self.dataset.samples_per_position if isinstance(self.dataset, SampledBatches) else 1
-        session.described.setdefault("batch", f"{self._cutter().step * each:,} samples")
+        if self._source.described["samples"] != STEP_NUMBERS:
+            session.described.setdefault("batch", f"{self._cutter().step * each:,} samples")
         if (samples := self._source.samples_read(self._cutter())) and not self.leases:
             logger.info("[%s] continues its share of the data after %d samples", session.learner_id, samples)
         return samples
@@ -242,6 +245,14 @@ def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: 
 
 def _session_of(learner: Wrapper | Learner) -> Session:
     return runtime_of(learner if isinstance(learner, Learner) else learner.learner).session
+
+
+def in_order(loader: ShareLoader) -> OrderedSteps | None:
+    """For loops: lets a leased map-style dataset end, and returns its source. Call it before the loader is used."""
+    if isinstance(source := loader._source, IndexedLease):
+        loader._source = ordered = OrderedSteps(source._data)
+        return ordered
+    return None
 
 
 def expect_read_ahead(loader: ShareLoader) -> None:

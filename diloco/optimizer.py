@@ -25,6 +25,7 @@ from diloco._learner.runtime import Runtime
 from diloco._loop.alone import Loop
 from diloco._loop.calls import LoopCalls
 from diloco._loop.in_run import LoopInRun
+from diloco._loop.kept import Kept
 from diloco._model.claimed import refuse_claimed
 from diloco._model.combined_optimizer import Several, clear_gradients, inner_optimizers
 from diloco._model.dtensor import local
@@ -40,6 +41,7 @@ from diloco._model.optim.inner_checkpoint import in_our_order, load_keeping_prec
 from diloco._model.optim.inner_state import InnerReset, is_initialising_call
 from diloco._model.optim.scaler import caller, refuse_second_division
 from diloco._model.parameters import Named, added, named_tensors, of_optimizer, repeatable
+from diloco._model.state.schedules import has_stepped, plain
 from diloco._model.state.state import Recovery, Stateful
 from diloco._model.values.masters import Masters, paired
 from diloco.learner import Learner, StepResult, disconnected_stats, runtime_of
@@ -165,8 +167,16 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         if any(self._runtime.session.ranks.gather(sample() != before)):
             self.zero_grad()
 
-    def _make_loop(self, keep: dict[str, Stateful], options: dict[str, Any], variables: list[object]) -> Loop:
-        if self._learner is None and (self._to_join is None or not launched() or _has_looped):
+    def _divides_loop(self) -> bool:
+        return self._learner is not None or (self._to_join is not None and launched() and not _has_looped)
+
+    def _has_resumed(self) -> bool:
+        steps = (plain(state.get("step", 0)) for state in self._inner.state.values() if isinstance(state, dict))
+        has_many = any(isinstance(step, int | float) and step > _MOST_BYPASSED for step in steps)
+        return has_many or (self._has_loaded and has_stepped(self._inner))
+
+    def _make_loop(self, keep: Kept, options: dict[str, Any], variables: list[object]) -> Loop:
+        if not self._divides_loop():
             if self._to_join and launched():
                 text = "only the script's first loop belongs to the run. The later ones train in this learner alone"
                 log_warning("trains-alone", text)
@@ -193,6 +203,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         self._stepping = False
         self._stepped_directly = 0  # the steps of an inner optimizer that have bypassed this wrapper
         self._bypassed_in_a_row = 0
+        self._has_loaded = False  # a state dict
         self._lacks_outer_state = False  # A state dict without the key "diloco" was loaded.
         self._earlier = {"steps": 0, "tokens": 0}  # In a copy, these counters come from the original.
         Optimizer.__setstate__(self, {})
@@ -542,7 +553,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         State is matched by parameter name, or by position if the checkpoint has no names. All ranks of an island load
         together.
         """
-        state_dict = dict(state_dict)
+        state_dict, self._has_loaded = dict(state_dict), True
         for pre_hook in self._optimizer_load_state_dict_pre_hooks.values():
             changed = pre_hook(self, state_dict)
             state_dict = state_dict if changed is None else changed

@@ -324,6 +324,7 @@ void bind_learner(py::module_& m) {
       .def("tokens_under_way", &tokens_under_way, py::arg("while_waiting"))
       .def("finish", &finish, py::arg("within_s"), py::arg("while_waiting"), py::arg("stays"))
       .def("budget", [](PyLearner& self) { return self.get().budget(); }, GilFree())
+      .def("asked_to_finish", [](PyLearner& self) { return self.get().asked_to_finish(); })
       .def("ask_ranks_to_finish", [](PyLearner& self, double within_s) { self.get().ask_ranks_to_finish(within_s); },
            py::arg("within_s"), GilFree())
       .def("close", [](PyLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"), GilFree())

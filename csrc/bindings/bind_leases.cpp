@@ -62,6 +62,11 @@ Lease lease_in(const py::dict& given) {
   take("rewinds", request.rewinds);
   take("file", request.file);
   take("recalls", request.recalls);
+  take("unit", request.unit);
+  take("phase", request.phase);
+  take("until", request.until);
+  take("decree_version", request.decree.version);
+  take("decree", request.decree.text);
   request.dataset.kind = static_cast<DatasetKind>(kind);
   for (const auto& [id, token, read, marks] : batches) {
     Batch& batch = request.batches.emplace_back(Batch{id, token, read});
@@ -83,6 +88,7 @@ void bind_leases(py::module_& m) {
       .def_readonly("overrules", &LeaseGrant::overrules)
       .def_readonly("lost", &LeaseGrant::lost)
       .def_property_readonly("marks", &marks_of)
+      .def_property_readonly("decree", [](const LeaseGrant& grant) { return std::pair(grant.decree.version, grant.decree.text); })
       .def_readonly("known", &LeaseGrant::known)
       .def_readonly("merged", &LeaseGrant::merged)
       .def_readonly("heard", &LeaseGrant::heard)

@@ -23,6 +23,7 @@ _semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the
 
 class Event(StrEnum):
     TRAINS = enum.auto()  # The learner has made its first step.
+    LOOPS = enum.auto()  # The script has begun a loop over steps(), epochs() or batches().
     PULSE = enum.auto()  # The main thread has run Python again.
     WAITS = enum.auto()  # A transfer that the rank waits for is making progress.
     LEFT = enum.auto()  # All ranks have left the training loop.

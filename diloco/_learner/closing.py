@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
@@ -43,6 +44,8 @@ class Closing:
         self._session, self._replica = context.session, context.replica
         self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
         self._waited_s = 0.0  # in the native learner, while finishing
+        self._has_stalled = False  # whether a delivery has been given up
+        self.after_delivery: Callable[[], None] = lambda: None  # for a framework that keeps copies of the weights
         self.at_close = ExitStack()  # what recover() leaves to do
         self.checkpointer: Checkpointer | None = None  # of a launched learner that has called recover()
         self.keeper: SiteCopyKeeper | LastCopyKeeper | None = None  # in a run of several sites
@@ -81,6 +84,21 @@ class Closing:
         # A wrong count may end the script's loop before a step can raise.
         if freely and finish and session.syncer and (refusal := session.native.refusal())[0] == "refused-tokens":
             raise with_code("refused-tokens", ValueError(refusal[1]))
+
+    def deliver(self) -> bool:
+        """Does what a close with `finish` does to the updates and the weights, but the learner may train on.
+
+        Returns False if the syncer or the other ranks have made no progress for too long.
+        """
+        session, start = self._session, time.perf_counter()
+        self._has_stalled = not self._finish(WHILE_PROGRESSING_S) or session.ranks.of_leader(lambda: _is_away(session))
+        self._context.timing.delivered(start, self._waited_s)
+        self._waited_s = 0.0
+        if not self._has_stalled:
+            self._replica.weights.rewritten()
+            self._loads.accept()
+        self.after_delivery()
+        return not self._has_stalled
 
     def budget_is_spent(self) -> bool:
         """Returns whether the budget is spent. What a script does once it knows that is no hang."""
@@ -142,7 +160,7 @@ class Closing:
             return
         session.closed, start = True, time.perf_counter()
         session.readers.close()  # The last merges then store the last positions.
-        if finish:
+        if finish and not self._has_stalled:
             self._finish(flush_s)
             while session.readers.unsent_reports and not _is_away(session):
                 session.readers.unsent_reports.popitem()[1]()
@@ -173,27 +191,29 @@ class Closing:
             self.at_close.close()
             _log_summary(session, context.stats(), finish)
 
-    def _finish(self, within_s: float) -> None:
+    def _finish(self, within_s: float) -> bool:
         """Delivers the trained weights, then leaves the global weights in the model.
 
-        The local weights stay while any of their updates is unmerged, so that a checkpoint loses nothing.
+        The local weights stay while any of their updates is unmerged, so that a checkpoint loses nothing. Returns False
+        if it could not deliver.
         """
         weights, deadline = self._replica.weights, time.monotonic() + within_s
         with weights.finishing():
             # The other ranks wait in vain for one that returns here, within their time limit, and keep their weights.
             if not weights.may_use("the steps since the last contribution are not delivered"):
-                return
+                return False
             if self._loads.due:
                 self._loads.settle(closes=True)
             weights.trust()  # the adoptions that follow are not a swap
-            merged = False
+            merged = None
             try:
                 merged = self._deliver(within_s, deadline)
             finally:
-                weights.finished(take_global=merged)
+                weights.finished(take_global=bool(merged))
+        return merged is not None
 
-    def _deliver(self, within_s: float, deadline: float) -> bool:
-        """Sends the last steps, and returns whether all work of all ranks is merged."""
+    def _deliver(self, within_s: float, deadline: float) -> bool | None:
+        """Sends the last steps. Returns whether all work of all ranks is merged, or None if it could not send them."""
         session, stays = self._session, self._leave_within_s is None
         before = session.waited_s(session.native.stats())
         watch = partial(_watch, session, Delivery(session, stays=stays), within_s == WHILE_PROGRESSING_S)
@@ -202,7 +222,7 @@ class Closing:
                 delivered = self._context.deliver(within_s, stays, watch)
         except StalledError as error:
             session.warn("work-not-delivered", f"it gives up waiting for its last updates: {error}")
-            return False
+            return None
         stats, island = session.native.stats(), session.ranks.island
         self._waited_s = session.waited_s(stats) - before
         if not delivered:
@@ -212,7 +232,7 @@ class Closing:
                     "close(finish=True) could not deliver the last steps, so the model keeps its local "
                     "weights. Expected a learner that is still in the run, and the thread that made its steps",
                 )
-            return False
+            return None
         merged = session.ranks.rank > 0 or (session.ever_adopted() and stats["tokens_outstanding"] == 0)
         left_s = PAUSE_S if within_s == WHILE_PROGRESSING_S else deadline - time.monotonic()
         return _on_all_ranks(island, merged, max(_AGREE_S, left_s)) if island else merged

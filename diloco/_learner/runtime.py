@@ -203,6 +203,12 @@ class Runtime:
         self._end_step()
         return StepResult(adopted, self._to_reset(reset))
 
+    def deliver(self) -> bool:
+        """Waits until this learner's updates are merged, as `Closing.deliver()` does, and follows a request to leave."""
+        if within_s := self.session.native.asked_to_finish():
+            self._leave_on_request(within_s)
+        return self.closing.deliver()
+
     @contextmanager
     def showing_global(self) -> Iterator[None]:
         with self.session.doing(Activity.EVALUATING), self.replica.weights.showing_global():

@@ -6,7 +6,10 @@ import copy
 from collections.abc import Iterator
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from diloco._base.errors import Advised
+from diloco._learner.data.origin import STEP_NUMBERS
 from diloco._learner.data.sampled import SampledBatches
 from diloco._loop.share import LoaderShare, options_of, share_of
 from diloco.data import ShareLoader
@@ -48,6 +51,7 @@ class Batches:
         else:
             self.loader = share_of(plain, share, seed, ranks, **named)
         self.dataset = dataset if isinstance(self.loader.dataset, SampledBatches) else self.loader.dataset
+        self.are_numbers = isinstance(dataset, range) and len(dataset) == STEP_NUMBERS
         self.repeats: int = sampler.repeat_count if self.are_prompts else 1
         self.owed = 0  # repeats of the last batch
         self._last: Any = None
@@ -74,3 +78,9 @@ class Batches:
         size, copies = self.plain.batch_size, self._sampler.mini_repeat_count
         places = range(self.rank * size, (self.rank + 1) * size)
         return self.plain.collate_fn([copy.deepcopy(self._last[place // copies]) for place in places])
+
+
+def step_numbers(identity: str | None = None) -> Batches:
+    """Returns the numbers of the run's steps, which are leased like samples. Each `identity` has its own count."""
+    numbers = DataLoader[int](range(STEP_NUMBERS), collate_fn=min)  # type: ignore[arg-type]
+    return Batches(numbers, numbers.dataset, numbers.sampler, "lease", 0, (0, 1), name="steps", identity=identity)

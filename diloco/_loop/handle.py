@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from itertools import islice
 from typing import Any, Protocol
+
+from torch import nn
 
 from diloco._base.around import around
 from diloco._base.run_state import RunState
 from diloco._learner.parts.ranks import Ranks as Ranks
 from diloco._learner.parts.trained import earlier_tokens
 from diloco._learner.recovery.save import Copies as Copies
+from diloco._model.dtensor import reshard
 from diloco._model.state.state import FrameworkState as FrameworkState
 from diloco._model.state.state import Recovery as Recovery
 from diloco._model.state.state import Stateful as Stateful
@@ -39,7 +41,7 @@ class LearnerHandle:
     """
 
     def __init__(self, optimizer: Wrapper) -> None:
-        self._runtime = runtime_of(optimizer.learner)
+        self.learner, self._runtime = optimizer.learner, runtime_of(optimizer.learner)
         self._session, self._state = self._runtime.session, self._runtime.replica.state
         self.learner_id, self.ranks = self._session.learner_id, self._session.ranks
 
@@ -54,9 +56,18 @@ class LearnerHandle:
         """The steps that this process has made."""
         return self._session.progress.steps
 
-    def last_tokens(self, steps: int) -> int:
-        """Returns the tokens of all ranks in so many of the last steps."""
-        return sum(islice(reversed(self._session.progress.recent), steps))
+    @property
+    def mean_step_s(self) -> float:
+        return self._session.progress.mean_step_s()
+
+    def deliver(self) -> bool:
+        """Waits until its updates are merged, and takes the global weights. All ranks call it together.
+
+        It may train on after that. Returns False if it has given up, and raises Drained if it was asked to leave.
+        """
+        if isinstance(model := self._runtime.replica.model, nn.Module):
+            reshard(model)
+        return self._runtime.deliver()
 
     @property
     def has_trained_before(self) -> bool:
@@ -103,6 +114,10 @@ class LearnerHandle:
     def has_stopped_early(self) -> bool:
         """Returns whether the syncer has told of any learner's stop_early(). Only rank 0 knows."""
         return self._session.native.has_stopped_early()
+
+    def steps_of_run(self) -> int:
+        """Asks the syncer for the steps of all learners that count as trained."""
+        return sum(one.counted_steps for one in self.run_state().totals.values())
 
     def earlier_tokens(self) -> int:
         """Asks the syncer for the tokens of earlier processes under this learner's id. All ranks call it together."""

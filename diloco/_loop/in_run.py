@@ -2,122 +2,129 @@
 
 from __future__ import annotations
 
-import atexit
 import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar
 
 from torch import nn
-from torch.utils.data import DataLoader
 
+from diloco._base.config import launched
 from diloco._base.errors import refused
-from diloco._loop.alone import Loop, endless, has_left_by_break
-from diloco._loop.batches import Batches
+from diloco._base.rank_reports import Event, report
+from diloco._loop.alone import LACKS_START, Loop, endless
+from diloco._loop.averages import MovingAverages
+from diloco._loop.batches import Batches, step_numbers
+from diloco._loop.decrees import Decrees
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import finish, prepare_end
 from diloco._loop.handle import LearnerHandle, Wrapper
-from diloco._loop.peers import is_next_in_line, leads_run, leads_site, mark_finished, mark_unfinished
+from diloco._loop.kept import Kept, holders_of, objects_in
+from diloco._loop.leaving import before_next_line, has_left_by_break
+from diloco._loop.numbers import Numbers
+from diloco._loop.peers import leads_run, leads_site, mark_unfinished
 from diloco._loop.plan import Plan
-from diloco._loop.schedule import FirstValues, LoopSchedule, follows_metric, follows_run, schedulers_of
+from diloco._loop.schedule import (
+    FirstValues,
+    LoopSchedule,
+    follows_metric,
+    follows_run,
+    options_of,
+    schedulers_of,
+    set_options,
+)
 from diloco._loop.seeds import seeds_of_process
 from diloco._loop.share import share_of
 from diloco._loop.taken_over import taken_over
 from diloco._loop.tokens import tokens_or_samples
-from diloco._model.state.state import Stateful
-from diloco.data import ShareLoader
+from diloco.data import ShareLoader, in_order
 
 _T = TypeVar("_T")
-_ENDLESS = 1 << 40  # Stored runs know their count of steps as a dataset of this size.
+_NUMBERS = "kept numbers"
 
 
 class LoopInRun(Loop):
-    """Makes this learner's passes, and numbers them by the work of all learners.
+    """Makes the iterations whose numbers the run leases to this learner.
 
-    The site's first learner makes one more pass after the run's end, with the last number and the final weights. The
-    other learners never get that number, and their script ends with the loop.
+    The last step waits until all others are merged, and goes to the owner of a site. Any other owner gets an idle
+    iteration with that number and the final weights. Only owners pause, and go on after the loop.
     """
 
     def __init__(
-        self,
-        optimizer: Wrapper,
-        model: nn.Module,
-        keep: Mapping[str, Stateful],
-        options: Mapping[str, Any],
-        generators: Iterable[object],
+        self, optimizer: Wrapper, model: nn.Module, keep: Kept, options: Mapping[str, Any], others: Iterable[object]
     ) -> None:
-        """Joins the run. `options` are for the ShareLoader, and the `generators` among the objects get new seeds."""
+        """Joins the run. `options` are for the ShareLoader, and the generators among the `others` get new seeds."""
         super().__init__()
-        self._optimizer, self._model, self._keep, self._generators = optimizer, model, keep, generators
+        self._optimizer, self._model, self._keep, self._others = optimizer, model, holders_of(keep), others
         self._learner, self._options = LearnerHandle(optimizer), dict(options)
         if self._learner.steps:
             raise _refusal("no step() before the loop. To warm kernels up, step optimizer.inner")
         self._ranks = self._options.pop("ranks", (self._learner.ranks.rank, self._learner.ranks.size))
-        self._own = self._tokens = 0  # the passes of this process, and the tokens that no step has taken
-        self._stepped = 0, 0  # the learner's steps, and `_own` after the last of them
-        self._is_in_pass = self._has_paused = False
-        self._restore_buffers: Callable[[], None] = lambda: None  # Only the last pass has something to undo.
+        self._averages = MovingAverages(objects_in(keep), model, lambda: None if self._is_pausing else self._counts())
+        self._tokens = self._missed_epochs = 0
+        self._is_in_iteration = self._is_pausing = self._has_paused = self._owes_save = self._has_ended = False
+        self._shared_decree = 0, ""
+        self._restore_buffers: Callable[[], None] = lambda: None  # Only an idle iteration has something to undo.
         self._calls: dict[LoopSchedule, int] = {}  # of each, until the last step
         self._unstepped: set[LoopSchedule] = set()  # These have missed one of the optimizer's steps.
 
     def steps(self, count: int, start: int) -> Generator[int]:
-        self._begin_counting(count, start, [])
+        self._begin(step_numbers(), count, start)
         tokens = int(self._learner.ranks.rank == 0)  # The tokens of the run are then its steps.
-        yield from self._until_end(self.position for _ in self._passes(lambda _: tokens))
+        yield from self._until_end(self.position for _ in self._iterations(lambda _: tokens))
 
-    def batches(self, loader: Any, count: int) -> Generator[tuple[int, Any]]:
-        share = share_of(loader, "lease", 0, self._ranks, **self._options)
-        self._begin_counting(count, 0, [share])
+    def batches(self, loader: Any, count: int, start: int) -> Generator[tuple[int, Any]]:
+        in_order(share := share_of(loader, "lease", 0, self._ranks, **self._options))
+        self._begin(step_numbers(), count, start, [share])
         batches, samples_of = endless(share), _samples_of(loader)
 
         def numbered() -> Iterator[tuple[int, Any]]:
-            for _ in self._passes(lambda _: 0):
+            for _ in self._iterations(lambda _: 0):
                 self._tokens += samples_of(batch := next(iter(loader) if self.is_idle else batches))
                 yield self.position, batch
 
         yield from self._until_end(numbered())
 
-    def batches_of_epochs(self, loader: Any, count: int) -> Generator[tuple[int, Any]]:
-        self._begin_epochs(count, loader, 0, uses_epochs=False)
-        yield from self._until_end((self.position, batch) for batch in self._passes(_samples_of(loader)))
+    def batches_of_epochs(self, loader: Any, count: int, start: int) -> Generator[tuple[int, Any]]:
+        self._begin(self._batches_of(loader), count * len(loader), start, length=len(loader))
+        yield from self._until_end((self.position, batch) for batch in self._iterations(_samples_of(loader)))
 
     def epochs(self, count: int, loader: Any, start: int) -> Generator[int]:
-        self._begin_epochs(count, loader, start, uses_epochs=True)
-        plan, length, samples_of, number = self._plan, len(loader), _samples_of(loader), -1
-
-        def of_run() -> int:
-            return min(count - 1, self._position_of_run() // length if plan.budget else plan.whole_epochs)
+        self._length = length = len(loader)
+        self._begin(self._batches_of(loader), count * length, start * length, length=length, has_epochs=True)
+        numbers, stop, samples_of, epoch = self._numbers, self._plan.early_stop, _samples_of(loader), -1
 
         def of_epoch(plain: Iterator[Any]) -> Iterator[Any]:
-            if not self._learner.closed:
-                yield from self._real_passes(samples_of, lambda: of_run() > number)
-            if plan.is_done:
-                self._end()
-                if number == count - 1 and not plan.early_stop.is_due:
-                    yield from self._idle_pass(next(plain))
+            yield from self._real_iterations(samples_of, (epoch + 1) * length)
+            if numbers.next is None and epoch == count - 1:
+                yield from self._idle_iteration(lambda: next(plain))
 
-        def numbers() -> Iterator[int]:
-            nonlocal number
-            with taken_over(loader, of_epoch) as taken:
-                while number < count - 1:
-                    if plan.is_done:
+        def epochs() -> Iterator[int]:
+            nonlocal epoch
+            with taken_over(loader, of_epoch, lambda: self.position) as self._taken:
+                while epoch < count - 1 and not stop.is_due:
+                    if numbers.next is None:
                         self._end()
-                    if plan.early_stop.is_due:
-                        return
-                    before, number = number, count - 1 if self._learner.closed else of_run()
+                    before, epoch = epoch, (count * length - 1 if numbers.next is None else self._front()) // length
+                    self._missed_epochs, numbers.epoch = max(0, epoch - numbers.epoch), epoch
+                    self._share_decisions()
                     for schedule in self._schedules:
-                        schedule.enter_epoch(number, after_another=before >= 0)
-                    taken.begin_epoch()
-                    yield number
+                        schedule.enter_epoch(epoch, after_another=before >= 0)
+                    self._taken.begin_epoch()
+                    yield epoch
+                    numbers.epoch = epoch + 1
                     self._look_for_stop()
-                    if not (taken.is_read or plan.early_stop.is_due):
+                    if not (self._taken.is_read or stop.is_due):
                         raise _refusal(
                             "every epoch to loop over the loader of epochs() to its end, with gradients enabled. For "
                             "shorter epochs, give the loader a Subset"
                         )
 
-        yield from self._until_end(numbers())
+        yield from self._until_end(epochs())
+
+    def every(self, steps: int) -> bool:
+        return self._passed(steps) > 0 if self._plan.budget else super().every(steps)  # A budget may skip numbers.
 
     def take_tokens(self) -> int:
         tokens, self._tokens = self._tokens, 0
@@ -125,95 +132,98 @@ class LoopInRun(Loop):
 
     # ---- the start ----
 
-    def _begin_counting(self, count: int, start: int, data: Sequence[ShareLoader]) -> None:
-        """Leases the steps like samples, so that the run's record of them outlasts restarts and forgets lost work."""
-        numbers = DataLoader[int](range(_ENDLESS))  # type: ignore[arg-type]
-        batches = Batches(numbers, numbers.dataset, numbers.sampler, "lease", 0, (0, 1), name="steps")
-        self._plan = Plan(batches, count, math.inf, 1, lambda _: 1)
-        self._plan.uses_epochs, self._counts_passes = False, True
-        self._plan.resume(0, start)
-        self._begin(count, start, data)
+    def _batches_of(self, loader: Any) -> Batches:
+        return Batches(loader, loader.dataset, loader.sampler, "lease", 0, self._ranks, **self._options)
 
-    def _begin_epochs(self, count: int, loader: Any, start: int, *, uses_epochs: bool) -> None:
-        batches = Batches(loader, loader.dataset, loader.sampler, "lease", 0, self._ranks, **self._options)
-        self._plan = Plan(batches, math.inf, count, 1, _samples_of(loader))
-        self._plan.uses_epochs, self._counts_passes = uses_epochs, False
-        self._plan.resume(start, start * len(loader))
-        self._begin(count * len(loader), start * len(loader), [])
-
-    def _begin(self, count: int, start: int, data: Sequence[ShareLoader]) -> None:
-        optimizer, learner, plan = self._optimizer, self._learner, self._plan
+    def _begin(
+        self,
+        batches: Batches,
+        count: int,
+        start: int,
+        data: Sequence[ShareLoader] = (),
+        *,
+        length: int = 0,
+        has_epochs: bool = False,
+    ) -> None:
+        """Recovers, and finds the first of `count` iterations. An epoch has `length`, unless the batches are numbers."""
+        optimizer, learner = self._optimizer, self._learner
+        self._plan = plan = Plan(batches, *((math.inf, count // length) if length else (count, math.inf)), 1)
+        plan.uses_epochs, plan.ends_loop, self._last = has_epochs, leads_site(), count - 1
+        plan.resume(start // length + start % length / plan.per_epoch if length else 0, start)
+        self._numbers = numbers = Numbers(plan, count, start, length)
         if leads_site():
             mark_unfinished()
+        report(Event.LOOPS)
         learner.follow_run()
         if start:
             learner.resume_at(start)
-        found = [one for one in schedulers_of(optimizer) if not follows_run(one)]
-        first = FirstValues(optimizer)
-        self._by_metric = list(filter(follows_metric, found))
-        self._schedules = [LoopSchedule(one, first, 0, self._counts) for one in found if one not in self._by_metric]
+        found, first = [one for one in schedulers_of(optimizer) if not follows_run(one)], FirstValues(optimizer)
+        self._schedules = [LoopSchedule(one, first, 0, self._counts) for one in found if not follows_metric(one)]
+        self._decrees = Decrees(optimizer, found, self._schedules, lambda: self._version(None))
         paces = {f"schedule {at}": one for at, one in enumerate(self._schedules)}
-        shared = paces | {f"plateau {at}": one for at, one in enumerate(self._by_metric)}
-        optimizer.learner.recover(data=[*data, plan.loader], shared=shared, own={**paces, **self._keep})
+        shared = paces | {f"plateau {at}": one for at, one in enumerate(filter(follows_metric, found))}
+        optimizer.learner.recover(data=[*data, plan.loader], shared=shared, own={**paces, **self._own_objects()})
         if self._schedules:  # The recovered rates may be those of another stage.
             first.restore_once()
+        if self.lacks_start and not learner.ranks.of_leader(learner.budget)[0]:
+            raise refused("refused-loop", LACKS_START)
         plan.begin(learner)
+        plan.early_stop.decides = True  # A `break` may depend on a number that only this learner has.
         dataset = data[0].dataset if data else plan.dataset
-        seeds_of_process().set_apart(plan.text_for_seeds, self._ranks[0], dataset, self._generators)
-        self._generators = ()
-        self._last = count - 1
-        self._next = self._position_of_run()
-        self._highest = self._next - 1 if learner.has_trained_before else min(self._next, start) - 1
-        self._follow()
+        seeds_of_process().set_apart(plan.text_for_seeds, self._ranks[0], dataset, self._others)
+        numbers.begin(learner)
+        for schedule in self._schedules:
+            schedule.begin_with(numbers.origin, numbers.epoch_of(numbers.origin))
+        self._others, self._highest, self._averages.first = (), numbers.served, numbers.served + 1
 
-    # ---- the passes ----
+    def _own_objects(self) -> dict[str, Any]:
+        return {**self._keep, _NUMBERS: self._numbers}
 
-    def _until_end(self, passes: Iterator[_T]) -> Generator[_T]:
-        try:
-            for one in passes:  # noqa: UP028 The passes must be closed after the end, and not before it.
-                yield one
-        except GeneratorExit:
-            if has_left_by_break():
-                self._end(by_break=True)
-                self._leave_to_script()
-            raise
-        self._leave_to_script()
+    # ---- the iterations ----
 
-    def _passes(self, tokens_of: Callable[[Any], int]) -> Iterator[Any]:
-        yield from self._real_passes(tokens_of, lambda: False)
-        self._end()
-        if not self._plan.early_stop.is_due:
-            yield from self._idle_pass(None if self._counts_passes else self._plan.any_batch())
+    def _iterations(self, tokens_of: Callable[[Any], int]) -> Iterator[Any]:
+        yield from self._real_iterations(tokens_of, math.inf)
+        yield from self._idle_iteration(self._plan.any_batch)
 
-    def _real_passes(self, tokens_of: Callable[[Any], int], is_over: Callable[[], bool]) -> Iterator[Any]:
-        plan = self._plan
-        while not (plan.is_done or (self._counts_passes and self._own and self._next >= max(1, self._last))):
-            batch = next(plan.endless())
-            self._begin_pass(max(0, min(self._next, int(self._last) - 1)))
-            self._own, self._tokens, self._is_in_pass = self._own + 1, self._tokens + tokens_of(batch), True
-            yield batch
-            self._is_in_pass, self._next = False, self.position + 1
-            if self._learner.steps > self._stepped[0]:
-                self._after_step()
-            self._follow()
-            if is_over():
-                return
+    def _real_iterations(self, tokens_of: Callable[[Any], int], end: float) -> Iterator[Any]:
+        """Yields the batches while their numbers are below `end`. It closes the learner once all are merged."""
+        plan, numbers, learner = self._plan, self._numbers, self._learner
+        while numbers.next is not None and numbers.next < end:
+            batch, steps, front = next(plan.endless()), learner.steps, self._front()
+            self._share_decisions()
+            for schedule in self._schedules:
+                schedule.follow(self.iterations, front, is_regular=numbers.is_regular)
+            is_late = self.iterations > 0 and numbers.next < front
+            self._begin_iteration(numbers.next, front)
+            self._tokens, self._is_in_iteration = self._tokens + tokens_of(batch), True
+            with self._steps_prepared(is_late=is_late), self._averages.iteration(lambda: not self._has_paused):
+                yield batch
+            self._is_in_iteration, numbers.served = False, self._highest
+            numbers.note(self.position, has_stepped=learner.steps > steps)
+            if learner.steps > steps:
+                self._check_schedules(is_first=not steps)
+                plan.early_stop.is_wished = self._is_told_to_stop
+                plan.after_step()
+            numbers.look_ahead()
+        if numbers.next is None:
+            self._end()
 
-    def _after_step(self) -> None:
-        """Moves to the run's position, by a multiple of the passes that the step has taken.
+    def _front(self) -> int:
+        """Returns the next number, or a higher one that the run is known to have reached."""
+        return max(self._numbers.next or 0, self._highest, self._numbers.first)
 
-        So `(step + 1) % n == 0` still ends every n-th pass of a loop that accumulates gradients that way. A process's
-        first step may have taken fewer passes than the others.
-        """
-        steps, own = self._stepped
-        self._stepped, passes = (self._learner.steps, self._own), self._own - own
-        self._plan.early_stop.is_wished = self._is_told_to_stop
-        self._plan.after_step()
-        self._check_schedules(is_first=not steps)
-        self._keep_results_of_pause()
-        if steps:
-            wanted = min(self._position_of_run(), int(self._last) - passes)
-            self._next = max(0, self._next + max(-1, (wanted - self._next) // passes) * passes)
+    @contextmanager
+    def _steps_prepared(self, *, is_late: bool) -> Iterator[None]:
+        """Gives work that is made up for the present learning rate, and lets the last step end with final weights."""
+        optimizer: Any = self._optimizer
+        with ExitStack() as stack:
+            if is_late:
+                present = options_of(optimizer)
+                stack.enter_context(optimizer.register_step_pre_hook(lambda *_: set_options(optimizer, present)))
+                stack.callback(set_options, optimizer, present)
+            if self.position == self._last:
+                stack.enter_context(optimizer.register_step_post_hook(lambda *_: self._learner.deliver()))
+            yield
 
     def _check_schedules(self, *, is_first: bool) -> None:
         for one in self._schedules:
@@ -223,86 +233,113 @@ class LoopInRun(Loop):
             elif one.calls > before and one in self._unstepped:
                 raise _refusal(
                     f"the {type(one.moved).__name__} to be stepped after each of the optimizer's steps, or only "
-                    "between epochs. Let the scheduler count the steps, as StepLR and SequentialLR do"
+                    "between epochs or in a pause(). Let the scheduler count the steps, as StepLR and SequentialLR do"
                 )
 
-    def _position_of_run(self) -> int:
-        return min(int(self._last), int(round(self._plan.progress * (self._last + 1), 6)))
+    def _counts(self) -> tuple[int, int] | None:
+        return (self.iterations, self._highest + 1) if self._is_in_iteration and not self.is_idle else None
 
-    def _counts(self) -> tuple[int, float] | None:
-        return (self._own, self.position + 1) if self._is_in_pass else None
-
-    def _follow(self) -> None:
-        for schedule in self._schedules:
-            schedule.follow(self._own, self._next)
-
-    def _idle_pass(self, batch: Any) -> Iterator[Any]:
-        self._begin_pass(int(self._last))
-        self._is_in_pass, self._restore_buffers = True, self._learner.keep_final_buffers()
+    def _idle_iteration(self, batch: Callable[[], Any]) -> Iterator[Any]:
+        if self._plan.early_stop.is_due or (self.iterations and self.position == self._last):
+            return
+        self._begin_iteration(int(self._last), int(self._last))
+        self._restore_buffers = self._learner.keep_final_buffers()
         try:
-            yield batch
+            yield batch()
         finally:
             self._restore_buffers()
             self._restore_buffers = lambda: None
 
-    # ---- pauses and the end ----
+    # ---- pauses ----
 
     def _pauses(self) -> bool:
-        return leads_site() or self._learner.closed
+        return leads_site()
+
+    def _version(self, every: int | None) -> int:
+        """Returns a number for the present moment in the script, which is the same at all sites."""
+        if not self._is_in_iteration and self._length:
+            return (self._numbers.epoch_of(self._highest) + 1) * self._length
+        return self._highest // (every or 1) * (every or 1) + 1
 
     @contextmanager
-    def _for_a_pause(self) -> Iterator[None]:
-        before, self._has_paused = [one.last_epoch for one in self._by_metric], True
+    def _for_a_pause(self, every: int | None) -> Iterator[None]:
+        numbers, is_of_epoch = self._numbers, self._length and not self._is_in_iteration
+        version, missed = self._version(every), self._missed_epochs if is_of_epoch else self._passed(every or 1) - 1
+        missed = min(missed, (version - self._decrees.last[0] - 1) // (self._length if is_of_epoch else every or 1))
         self._restore_buffers()
-        with on_global_weights(self._optimizer, self._model):
-            yield
-        if before != [one.last_epoch for one in self._by_metric] and not self._learner.closed:
-            raise _refusal(
-                "all learners to step a scheduler that follows a metric, and only one runs a pause(). Evaluate inside "
-                "`with optimizer.global_weights():` instead, and step the scheduler after that"
-            )
+        self._is_pausing = self._has_paused = self._owes_save = True
+        try:
+            with (
+                numbers.given_back(),
+                on_global_weights(self._optimizer, self._model),
+                self._decrees.watching(version, max(0, missed)),
+            ):
+                yield
+        finally:
+            self._is_pausing = False
+        numbers.served, numbers.epoch = self._highest, numbers.epoch_of(self._highest) + bool(is_of_epoch)
+        numbers.announce(self._decrees.last)
+        if self._learner.ranks.size == 1:  # Otherwise only this rank may be here.
+            self._owes_save = False
+            self._learner.save_own(self._own_objects())
 
-    def _keep_results_of_pause(self) -> None:
-        """Stores the kept objects, or a restart would bring back an older best loss, and overwrite a better model.
-
-        A pause itself cannot do that, because only one rank may run it.
-        """
-        if self._keep and any(self._learner.ranks.gather(self._has_paused)):
-            self._learner.save_own(self._keep)
-        self._has_paused = False
+    def _share_decisions(self) -> None:
+        """Adopts a new decree on all ranks. They also store what a pause has noted, such as its best loss."""
+        learner, decree = self._learner, self._numbers.announce(self._decrees.last)
+        news = learner.ranks.gather((self._owes_save, decree if decree != self._shared_decree else None))
+        if (decree := news[0][1]) and decree[1]:
+            self._decrees.adopt(decree)
+            self._shared_decree = decree
+        if any(owes_save for owes_save, _ in news):
+            learner.save_own(self._own_objects())
+        self._has_paused = self._owes_save = False
 
     def _look_for_stop(self) -> None:
         if not self._learner.closed:
             self._plan.early_stop.is_wished = self._is_told_to_stop
             self._plan.early_stop.look()
 
-    def _end(self, *, by_break: bool = False) -> None:
+    # ---- the end ----
+
+    def _until_end(self, iterations: Iterator[_T]) -> Generator[_T]:
+        try:
+            yield from iterations
+        except GeneratorExit:
+            if has_left_by_break():
+                before_next_line(lambda: self._leave(early=self.position < self._last))
+            elif launched() and not sys.is_finalizing():
+                before_next_line(self._refuse_to_go_on)
+            raise
+        self._leave(early=False)
+
+    def _refuse_to_go_on(self) -> None:
+        if self._learner.closed and not (self._has_ended and leads_site()):
+            raise SystemExit  # The script has caught the one with which it was stopped.
+        if not self._has_ended:
+            raise _refusal(
+                "the loop to run to its end or to be left by `break`. The script has caught an error from it, or an "
+                "iterator beside it has run out. For a loader, write `for step, batch in optimizer.batches(loader, ...)`"
+            )
+        self._leave(early=False)
+
+    def _end(self, *, early: bool = False) -> None:
         """Waits for the final weights. Raises SystemExit if another learner of the site runs the rest of the script."""
-        learner = self._learner
-        if learner.closed:
-            return
-        prepare_end(self._plan, learner, early=by_break or self._plan.early_stop.is_due, waits=leads_run())
-        goes_on = by_break or leads_site() or learner.ranks.of_leader(lambda: is_next_in_line(learner))
-        finish(self._optimizer, self._model, None)
-        self.is_idle = True
+        if not self._learner.closed:
+            prepare_end(self._plan, self._learner, early=early or self._plan.early_stop.is_due, waits=leads_run())
+            finish(self._optimizer, self._model, None)
+        self.is_idle = self._has_ended = True
         for schedule in self._schedules:
             schedule.is_idle = True
-        if not goes_on:
+        if not leads_site():
             raise SystemExit
 
-    def _leave_to_script(self) -> None:
-        self._end()
-        self._keep_results_of_pause()
+    def _leave(self, *, early: bool) -> None:
+        self._is_in_iteration = False
+        self._end(early=early)
+        self._share_decisions()
         self.is_idle = False
         for schedule in self._schedules:
             schedule.release()
-        if leads_site() and self._learner.ranks.rank == 0:
-            atexit.register(_note_end_of_script)
-
-
-def _note_end_of_script() -> None:
-    if not hasattr(sys, "last_value"):  # which an exception has left
-        mark_finished()
 
 
 def _samples_of(loader: Any) -> Callable[[Any], int]:

@@ -83,13 +83,14 @@ class EarlyStop:
     the script has run to its end, so that a script which fails after its stop does not train on when it is repeated.
 
     Attributes:
+        decides: Whether this learner's script may end the run.
         is_repeat: Whether the site had decided before this process began.
         is_wished: Whether rank 0 alone has found a reason to stop, which look() then passes on to the other ranks.
     """
 
     def __init__(self, learner: LearnerHandle, plan: str) -> None:
         self._learner = learner
-        self.is_due, self.is_wished, self._decides = False, False, leads_site()
+        self.is_due, self.is_wished, self.decides = False, False, leads_site()
         self.look()
         self._plan, self._file = plan, site_directory().unfinished_script
         self.is_repeat = self._learner.ranks.of_leader(self._is_recorded)
@@ -98,8 +99,8 @@ class EarlyStop:
 
     def is_ours_to_decide(self) -> bool:
         """Returns whether this learner's script may end the run. All ranks call it together."""
-        self._decides = self._decides or self._learner.ranks.of_leader(lambda: is_next_in_line(self._learner))
-        return self._decides
+        self.decides = self.decides or self._learner.ranks.of_leader(lambda: is_next_in_line(self._learner))
+        return self.decides
 
     def announce(self) -> None:
         self.is_due = True

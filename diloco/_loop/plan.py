@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import islice
-from statistics import fmean
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -14,18 +13,19 @@ from torch.utils.data import DataLoader, IterableDataset
 from diloco._base.launch import this_launch
 from diloco._C_light import DataOrigin
 from diloco._checkpoint.run_directory import of_this_learner
+from diloco._learner.data.ordered_lease import NO_END
 from diloco._learner.data.spans import Spans
 from diloco._learner.data.stream_traits import files_of, node_of
+from diloco._loop.alone import endless
 from diloco._loop.attendance import Attendance
-from diloco._loop.batches import Batches
+from diloco._loop.batches import Batches, step_numbers
 from diloco._loop.first_learner import FirstLearner
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import EarlyStop, data_of_run
 from diloco._loop.seeds import seeds_of_process
 from diloco._loop.share import LoaderShare
-from diloco.data import begin_at, description_of, ends_epoch, expect_read_ahead, origin_of, share
-
-_MEASURED_BATCHES = 64
+from diloco._loop.work import await_work
+from diloco.data import begin_at, description_of, ends_epoch, expect_read_ahead, in_order, origin_of, share
 
 
 def share_for(dataset: Any) -> LoaderShare:
@@ -48,28 +48,23 @@ def batches_of(plain: Any, ranks: tuple[int, int], given: LoaderShare | None = N
 
 
 class Plan:
-    """Gives a script its batches, and measures the run's progress.
+    """Gives a script its batches, and follows the run until all its work is merged.
 
-    It counts in batches of this learner's size. Every answer is the same on all ranks. A learner with a fixed share of
-    a map-style dataset does its own part of the work, so it takes all others to have come as far as it has.
+    That work is leased: the samples if the script counts epochs, and the numbers of the steps if it counts those. Only
+    a learner with a fixed share of a map-style dataset does its own part, and takes the others to be as far as it is.
+    A plan counts in batches of this learner's size. Every answer is the same on all ranks.
 
     Attributes:
         steps: How many the script would make alone. They may be infinite.
         progress: The share of those that all learners have done. It waits while lost work is made up for.
+        work: The source of the leased work.
         uses_epochs: Whether the script may evaluate or save after an epoch. If not, its first learner may miss some.
+        ends_loop: Whether this learner may take the work that `work.extent` holds back for the end.
     """
 
-    def __init__(
-        self,
-        batches: Batches,
-        steps: float,
-        epochs: float,
-        accumulated: int,
-        tokens_of: Callable[[Any], int],
-        limit: int = 0,
-    ) -> None:
+    def __init__(self, batches: Batches, steps: float, epochs: float, accumulated: int, limit: int = 0) -> None:
         """Plans for so many `steps` or `epochs`, whichever end first. A `limit` cuts epochs to so many batches."""
-        self._batches, self.accumulated, self.tokens_of = batches, accumulated, tokens_of
+        self._batches, self.accumulated = batches, accumulated
         self.loader = batches.loader
         self.dataset, self.per_epoch = batches.dataset, batches.per_epoch
         self._samples = self.loader.batch_size * self.loader.ranks[1]  # of a batch
@@ -82,14 +77,23 @@ class Plan:
         self.steps: float = fewer if (fewer := min(steps, of_epochs)) == math.inf else math.ceil(fewer)
         self._epochs, self.limit, self._counts_steps = epochs, limit, steps < of_epochs
         self._has_resumed, self._skipped = False, 0.0  # the batches before the checkpoint from which the run has begun
-        self.uses_epochs = True
-        self._is_exact = steps >= of_epochs and self._stream is None and epochs % 1 == 0  # The leases tell the end.
-        self._own = self._stepped = self._tokens = 0  # Of this process: batches, those in a step, and their tokens.
-        self._last_batches = 0  # of the last step
-        self._estimate = self.progress = 0.0
+        self.uses_epochs = self.ends_loop = True
+        self._own = self._stepped = self._last_batches = 0  # the batches of this process, until and in its last step
+        self._read_at_step = self.progress = 0.0
         self._epoch_of_held: int | None = None  # while a batch is read ahead
         self._endless = self._without_end()
-        self.has_begun, self._first = False, FirstLearner()
+        self.has_begun, self._is_merged, self._first = False, False, FirstLearner()
+        self._numbers: Iterator[Any] | None = None  # of the steps, unless the loader's own positions count them
+        self._number = 0  # the highest of them
+        self.work = in_order(self.loader)
+        self._has_numbers = not (self._shares or batches.are_numbers) and (self._counts_steps or self.work is None)
+        if self.work:
+            self.work.extent.unit = 1 if batches.are_prompts else accumulated
+            if not self._has_numbers and self._total < math.inf:
+                whole, part = divmod(self._total / self.per_epoch if self._counts_steps else epochs, 1)
+                size = len(self.loader.dataset)
+                end = int(whole) * size + min(size, math.ceil(round(part * size / self._samples, 6)) * self._samples)
+                self.work.extent.end = self.work.extent.until = end
         begin_at(self.loader, DataOrigin())
 
     def resume(self, epochs: float, steps: float) -> None:
@@ -119,10 +123,11 @@ class Plan:
         self.early_stop, self.has_begun = EarlyStop(learner, self.name), True
         self._origin = origin_of(self.loader)
         self._skipped = self._in_batches(self._origin.samples)
-        self._first_read, self._steps_seen = self._read(), learner.steps
-        is_measured = self._stream is not None and not self._batches.are_prompts and not self.budget
-        self._stream_tokens = learner.ranks.of_leader(self._measure_stream) if is_measured else 0.0
-        self._measure(self._first_tokens)
+        if self._has_numbers:
+            self._lease_numbers()
+        if self.work and self.budget:
+            self.work.extent.end = self.work.extent.until = NO_END
+        self._advance(1)
         if self._has_resumed and not self._first_tokens:
             self._check_start()
         self._epoch_of_step = self.whole_epochs
@@ -130,18 +135,29 @@ class Plan:
         number = int(self._shared(self.whole_epochs))
         first = int(self._skipped / (self.limit or self.per_epoch or math.inf) + 1e-6)
         self.attendance = Attendance(learner, f"{self.stage} {self.limit}", number, self._shared(self.position), first)
-        if not self.budget and self.steps < math.inf:
-            if self._stream is not None and self._batches.are_prompts:
-                raise ValueError(
-                    "the tokens of generated text cannot be foreseen, so a stream of prompts has no known end; "
-                    "expected --max-tokens, or a dataset that is loaded without streaming"
-                )
+        if self.budget or self.steps == math.inf:
+            return
+        if self._has_numbers or self._batches.are_numbers:
+            learner.describe("planned steps", f"{self.steps:,}")
+        else:
             learner.describe("planned samples", f"{self._total * self._samples / self._batches.repeats:,.0f}")
-            if self._stream is None and self._total > self.per_epoch / 1e6 > 0:  # A count of steps has no epochs.
-                learner.describe("planned epochs", f"{self._total / self.per_epoch:.3g}")
-            if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
-                tokens = self._stream_tokens * (self._total - self._skipped)
-                learner.describe("planned tokens of the whole run", f"{tokens:.3g}")
+        if self._stream is None and not self._batches.are_numbers:
+            learner.describe("planned epochs", f"{self._total / self.per_epoch:.3g}")
+
+    def _lease_numbers(self) -> None:
+        """Other map-style data have their own count. A new count begins with the steps that the run has made."""
+        learner, made = self._learner, self._in_steps(self._read())
+        loader = step_numbers(None if self._stream is not None else description_of(self.loader)).loader
+        self.work = in_order(loader)
+        assert self.work
+        self.work.extent.end = self.work.extent.until = int(min(self.steps, NO_END))
+        begin_at(loader, self._origin)
+        loader.attach(learner.learner)
+        if self.work.is_new:
+            if self._stream is not None and self._first_tokens:
+                made += learner.ranks.of_leader(learner.steps_of_run)
+            self.work.skip_to(made)
+        self._numbers = endless(loader)
 
     @property
     def text_for_seeds(self) -> str:
@@ -183,21 +199,34 @@ class Plan:
     def any_batch(self) -> Any:
         """Returns a batch that does not count as read."""
         plain = self._batches.plain
-        return next(iter(plain if self._stream is None else self._start_of_stream()))
+        if self._stream is not None:
+            plain = DataLoader(self._stream, plain.batch_size, collate_fn=plain.collate_fn, drop_last=True)
+        return next(iter(plain))
 
     def after_step(self) -> None:
-        """Follows the run. A GradScaler may have skipped the step, whose tokens then count for the next."""
-        self._tokens += self._learner.last_tokens(self._learner.steps - self._steps_seen)
-        self._steps_seen = self._learner.steps
+        """Follows the run, and waits if that has no work for this learner. A GradScaler may have skipped the step."""
         batches, self._stepped = self._own - self._stepped, self._own
         if self.accumulated == 1 < batches == self._last_batches:  # The script accumulates by hand.
             self._learner.describe("batches of a step", str(batches))
         self._last_batches = batches
-        self._measure(self._learner.budget()[0])
         self.early_stop.look()
+        self._advance(max(1, batches // self.accumulated))
         self.attendance.after_step(self._shared(self.position))
         if self._stream is None:  # The run does not know the length of a stream.
             self._keep_epochs_together()
+
+    def await_work(self) -> bool:
+        """Returns whether this learner has a further batch. If the run has none, it waits until all are merged."""
+        return not self.is_done if self._has_numbers else self._await_work()
+
+    def _await_work(self) -> bool:
+        def is_stopped() -> bool:
+            self.early_stop.look()
+            return self.early_stop.is_due
+
+        if self.work and not (self.is_done or (self._batches.owed and not self._has_numbers)):
+            self._is_merged = not await_work(self.work, self._learner, is_stopped, ends=self.ends_loop)
+        return not self.is_done
 
     def end(self) -> None:
         """Notes that this learner trains no further."""
@@ -206,7 +235,7 @@ class Plan:
 
     def steps_of(self, batches: int) -> int:
         """Returns how many steps of so many batches the run has made. An epoch's short last step counts as one."""
-        filling = -self.per_epoch % (batches if batches == self.accumulated else 1)
+        filling = 0 if self._counts_by_numbers else -self.per_epoch % (batches if batches == self.accumulated else 1)
         return int(round(self.read + self.whole_epochs * filling, 3) // batches)
 
     @property
@@ -246,7 +275,7 @@ class Plan:
     @property
     def read(self) -> float:
         """About how many batches all learners have taken."""
-        return round(self._estimate, 6) + self._own - self._stepped
+        return round(self._read_at_step, 6) + self._own - self._stepped
 
     @property
     def step(self) -> float:
@@ -262,14 +291,17 @@ class Plan:
 
     @property
     def has_read_all(self) -> bool:
-        if self.budget:
-            return False
-        return self.whole_epochs >= self._epochs or (self._is_exact and self._read() >= self._total)
+        return not self.budget and self.whole_epochs >= self._epochs
 
     @property
     def is_done(self) -> bool:
-        is_estimated = bool(self.budget) or not self._is_exact
-        return self.early_stop.is_due or self.has_read_all or (is_estimated and self.progress >= 1)
+        if self.budget or self._shares:
+            return self.early_stop.is_due or self.has_read_all or self.progress >= 1
+        return self.early_stop.is_due or self._is_merged or (self._stream is not None and self.has_read_all)
+
+    @property
+    def _counts_by_numbers(self) -> bool:
+        return self._has_numbers and (self._stream is not None or self.limit > 0)
 
     def _count_batch(self, epoch: int) -> None:
         if self.has_begun:
@@ -292,18 +324,20 @@ class Plan:
         if (self.budget or self._total > self.per_epoch) and not self.is_done:
             self._first.wait_if_ahead(self.epoch, self._learner)
 
-    def _measure(self, tokens: int) -> None:
-        """Updates the progress. The leases tell of the others only now and then, so their tokens give an estimate."""
-        since = (tokens - self._first_tokens) * self._own / self._tokens if self._tokens and not self._shares else 0
-        read = max(self._read(), self._first_read + since)
-        if self._stream_tokens:
-            read = self._skipped + tokens / self._stream_tokens
-        self._estimate = max(self._estimate, read)
+    def _advance(self, steps: int) -> None:
+        """Takes the numbers of so many steps, and updates the progress."""
         if self.budget:  # It is for the rest of the schedule.
-            spent = tokens / self.budget
+            spent = self._learner.budget()[0] / self.budget
             self.progress = max(self.progress, spent + self._origin.progress * max(0, 1 - spent))
-        else:
-            self.progress = max(self.progress, read / self._total)
+        for _ in range(steps):
+            if self._await_work() and self._numbers:
+                self._number = max(self._number, int(next(self._numbers)))
+        if self._is_merged and self._has_numbers and not self.early_stop.is_due:
+            self._number = max(self._number, int(self.steps))
+        read = self._number * self.accumulated if self._counts_by_numbers else self._read()
+        self._read_at_step = max(self._read_at_step, read)
+        if not self.budget:
+            self.progress = max(self.progress, self._number / self.steps if self._has_numbers else read / self._total)
 
     def _without_end(self) -> Iterator[Any]:
         if self._stream is not None:  # Only its next batch shows whether a stream has ended.
@@ -312,7 +346,7 @@ class Plan:
             batches = iter(self.loader)
             held = list(islice(batches, 1))
             while held:
-                reads_ahead = self._stream is not None or ends_epoch(self.loader)
+                reads_ahead = self._stream is not None or (not self._batches.are_numbers and ends_epoch(self.loader))
                 epoch = self.loader.epoch
                 held += islice(batches, reads_ahead)
                 self._epoch_of_held = epoch if held[1:] else None
@@ -323,21 +357,15 @@ class Plan:
     def _in_batches(self, samples: int) -> float:
         return samples * self._batches.repeats / self._samples
 
+    def _in_steps(self, batches: float) -> int:
+        epochs, rest = divmod(batches, self.limit or self.per_epoch or math.inf)
+        return int(epochs) * math.ceil((self.limit or self.per_epoch) / self.accumulated) + round(
+            rest / self.accumulated
+        )
+
     def _read(self) -> float:
         if self._stream is not None:
             return self._skipped
         state, size = self.loader.state_dict(), len(self.loader.dataset)
         read = state["epoch"] * size + state["position"] * self._shares if self._shares else len(Spans(state["read"]))
         return self._in_batches(read) - self._batches.owed * (self._shares or 1)
-
-    def _measure_stream(self) -> float:
-        """Estimates the tokens of a batch.
-
-        The run does not count a stream's samples. All learners take its first batches to have the usual tokens.
-        """
-        return fmean(map(self.tokens_of, islice(self._start_of_stream(), _MEASURED_BATCHES))) * self.loader.ranks[1]
-
-    def _start_of_stream(self) -> DataLoader[Any]:
-        assert self._stream is not None
-        plain = self._batches.plain
-        return DataLoader(self._stream, plain.batch_size, collate_fn=plain.collate_fn, drop_last=True)

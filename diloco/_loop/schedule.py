@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 import inspect
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
+from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from diloco._base.around import around_all
@@ -29,16 +31,27 @@ def follows_metric(scheduler: Any) -> bool:
     return "metrics" in inspect.signature(scheduler.step).parameters
 
 
+def options_of(optimizer: Any) -> list[dict[str, Any]]:
+    """Returns a copy of what schedulers may have written into each parameter group."""
+    return [{key: copy.deepcopy(one[key]) for key in one.keys() & SCHEDULED} for one in optimizer.param_groups]
+
+
+def set_options(optimizer: Any, options: list[dict[str, Any]]) -> None:
+    """Writes them back. A tensor stays in its place, since a compiled step may refer to it."""
+    for group, values in zip(optimizer.param_groups, options, strict=False):
+        for key, value in values.items():
+            group[key] = group[key].fill_(float(value)) if isinstance(group.get(key), Tensor) else value
+
+
 class FirstValues:
     """What the schedulers of an optimizer have written into its groups before any of them is moved."""
 
     def __init__(self, optimizer: Any) -> None:
-        self._optimizer, groups = optimizer, optimizer.param_groups
-        self._values = [{key: copy.deepcopy(one[key]) for key in one.keys() & SCHEDULED} for one in groups]
+        self._optimizer, self._values = optimizer, options_of(optimizer)
 
     def restore_once(self) -> None:
-        for group, values in zip(self._optimizer.param_groups if self._values else (), self._values, strict=False):
-            group.update(values)
+        if self._values:
+            set_options(self._optimizer, self._values)
         self._values = []
 
 
@@ -52,7 +65,7 @@ class Schedule:
         """
         self.moved, self._first, self._is_smooth = scheduler, first, is_smooth
         self._reached = getattr(scheduler, "last_epoch", 0)
-        self._is_free = False
+        self._is_free = self._is_released = False
         if isinstance(scheduler, LRScheduler):  # or torch warns of a step before the optimizer's first
             vars(scheduler.optimizer)["_opt_called"] = True
         # These are hooks on the class, because an attribute of the object would enter its state_dict().
@@ -81,7 +94,7 @@ class Schedule:
 
     def release(self) -> None:
         """Lets the scheduler go on by itself, from the next whole step."""
-        self._is_free = True
+        self._is_free = self._is_released = True
         if isinstance(self.moved, LambdaLR):
             self.moved.last_epoch = math.ceil(self.moved.last_epoch)
 
@@ -128,6 +141,8 @@ class LoopSchedule(Schedule):
         self._epoch_calls = self._new_epoch_calls = 0  # between epochs: all of them, and those since the last one
         self._first_call: tuple[int, int] | None = None  # the calls and this learner's batches, after the first call
         self._per_batch: float | None = None  # A learner that recovers knows it before its first step.
+        self._first_batch = self._first_epoch = 0  # of the run, at which the script's first call is due
+        self._offset, self._is_off = 0.0, False  # It makes up for the calls of irregular steps.
         # the last epoch that was entered, `_epoch_calls` at that time, and the calls that an epoch adds
         self._epoch, self._at_entry, self._per_epoch = 0, 0, 1
 
@@ -140,8 +155,14 @@ class LoopSchedule(Schedule):
             self._epoch, self._epoch_calls, self._per_epoch = entered
             self._at_entry = self._epoch_calls
 
+    def begin_with(self, batch: int, epoch: int) -> None:
+        """Notes where the run's loop has begun. A new scheduler is then at 0, as for `range(1, EPOCHS + 1)`."""
+        if not self._loaded:
+            self._first_batch, self._first_epoch = batch, epoch
+
     def enter_epoch(self, number: int, *, after_another: bool) -> None:
         """Makes up for the calls after the epochs that this learner has missed, and whose loop it does not run."""
+        number -= self._first_epoch
         if after_another:
             self._epoch, self._per_epoch = self._epoch + 1, self._epoch_calls - self._at_entry
         # The number is lower than a stored one if the run has other data now, or has lost work.
@@ -150,15 +171,31 @@ class LoopSchedule(Schedule):
         if self._epoch_calls and not (self.calls or self._per_batch):
             self.go_to(self._epoch_calls)
 
-    def follow(self, own: int, of_run: float) -> None:
-        """Measures how often the script steps, after a batch. It takes the batches of this learner and of the run."""
+    @contextmanager
+    def free_unless_paced(self) -> Iterator[None]:
+        """Lets the script step the scheduler itself within the block, unless it does so after its batches."""
+        self._is_free = not (self.calls or self._per_batch)
+        try:
+            yield
+        finally:
+            self._is_free = self._is_released
+
+    def follow(self, own: int, of_run: float, *, is_regular: bool = True) -> None:
+        """Measures how often the script steps, between two batches. It takes those of this learner and of the run.
+
+        It measures only over regular steps, which have the script's usual number of batches.
+        """
+        of_run -= self._first_batch
         has_stepped, self._counted, self._new_epoch_calls = self.calls > self._counted, self.calls, 0
         if self.is_idle or not (has_stepped or (self._per_batch and not own)):
             return
-        if self._first_call:
+        if self._first_call and is_regular:
             self._per_batch = (self.calls - self._first_call[0]) / (own - self._first_call[1])
         elif has_stepped:
             self._first_call = self.calls, own
+        if self._per_batch and has_stepped and (self._is_off or not is_regular):
+            self._offset = math.ceil(round(of_run * self._per_batch, 6)) - self.calls - (of_run - own) * self._per_batch
+        self._is_off = not is_regular
         self._go_by_batches(own, of_run)
 
     def _on_call(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
@@ -168,12 +205,12 @@ class LoopSchedule(Schedule):
         elif (batches := self._batches()) or self.calls or self._per_batch:  # Some step on an epoch's last gradients.
             if not self.is_idle:
                 self.calls += 1
-                self._go_by_batches(*(batches or self._last))
+                self._go_by_batches(*((batches[0], batches[1] - self._first_batch) if batches else self._last))
         else:
             self._epoch_calls, self._new_epoch_calls = self._epoch_calls + 1, self._new_epoch_calls + 1
             self.go_to(self._epoch_calls + self._skipped * self._new_epoch_calls)
 
     def _go_by_batches(self, own: int, of_run: float) -> None:
         self._last = own, of_run
-        ahead = self._loaded if self._per_batch is None else (of_run - own) * self._per_batch
+        ahead = self._loaded if self._per_batch is None else (of_run - own) * self._per_batch + self._offset
         self.go_to(round(self.calls + ahead, 6))

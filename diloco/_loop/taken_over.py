@@ -8,19 +8,26 @@ from typing import Any
 
 import torch
 
+_OfEpoch = Callable[[Iterator[Any]], Iterator[Any]]
+
 
 class TakenOver:
     """Gives the first whole loop with gradients in each epoch to `of_epoch`. Any other loop reads the loader itself.
 
     Attributes:
         is_read: Whether that loop has come to its end.
+        samples: The part of `len(loader.dataset)` that it has given.
     """
 
-    def __init__(self, of_epoch: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
-        self._of_epoch, self.is_read, self.count = of_epoch, False, 0
+    def __init__(self, loader: Any, of_epoch: _OfEpoch, position: Callable[[], int]) -> None:
+        self._of_epoch, self._position, self._length = of_epoch, position, len(loader)
+        short = -len(loader.sampler) % loader.batch_size / loader.batch_size if loader.batch_size else 0
+        self._short = 0 if loader.drop_last else short  # the part that an epoch's last batch lacks
+        self._samples_per_batch = len(loader.dataset) / max(1e-9, self._length - self._short)
+        self.begin_epoch()
 
     def begin_epoch(self) -> None:
-        self.is_read, self.count = False, 0
+        self.is_read, self.count, self.samples = False, 0, 0.0
 
     def batches(self, plain: Iterator[Any]) -> Iterator[Any]:
         return plain if self.is_read or not torch.is_grad_enabled() else self._counted(plain)
@@ -28,17 +35,18 @@ class TakenOver:
     def _counted(self, plain: Iterator[Any]) -> Iterator[Any]:
         for batch in self._of_epoch(plain):
             self.count += 1
+            self.samples += self._samples_per_batch * (1 - self._short * ((self._position() + 1) % self._length == 0))
             yield batch
         self.is_read = True
 
 
 @contextmanager
-def taken_over(loader: Any, of_epoch: Callable[[Iterator[Any]], Iterator[Any]]) -> Iterator[TakenOver]:
+def taken_over(loader: Any, of_epoch: _OfEpoch, position: Callable[[], int]) -> Iterator[TakenOver]:
     """Changes the loader's class within the block.
 
     After an epoch its length is the number of batches that it has given, so that `total / len(loader)` is a true mean.
     """
-    kind, taken = type(loader), TakenOver(of_epoch)
+    kind, taken = type(loader), TakenOver(loader, of_epoch, position)
 
     def plain() -> Iterator[Any]:  # It starts workers only once it is read.
         yield from kind.__iter__(loader)

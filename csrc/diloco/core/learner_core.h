@@ -101,7 +101,8 @@ struct CopiesDone {};  // of a boundary whose StagesDone was late; before the ne
 struct AdoptsDone {};
 struct JoinAdopt {};  // before the first step: adopt whatever has arrived (no step is counted); ends with AdoptsDone
 // No more steps: whatever is not merged yet is to reach the syncer, at most within `within_s`. The training thread stages and
-// adopts for it as in lockstep, as long as holding(). CloseEvent follows.
+// adopts for it as in lockstep, as long as holding(). CloseEvent follows, or another FinishEvent, which fetches newer weights, or a
+// Boundary if the learner has been given more work after all.
 struct FinishEvent {
   Seconds within_s = 0.0;
   std::uint64_t tokens = 0;  // of the last step, where they come late (islands)

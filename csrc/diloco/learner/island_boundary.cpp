@@ -118,7 +118,7 @@ void Learner::Impl::carry_out(const std::shared_ptr<const IslandPlan>& plan_now,
   const std::lock_guard lock(mutex);
   adopted_count += adopted;
   result->state_wanted = recorded || !desk.wanted().empty();
-  result->asked_to_finish = plan_now->leave_within_s;
+  result->asked_to_finish = island_leaves_within_s = plan_now->leave_within_s;
   feed_any(AdoptsDone{});
   wake_if_needed();
 }
@@ -213,6 +213,7 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
     if (closed) throw std::logic_error("boundary(): this learner is closed; create a new one to train on");
     trains = std::this_thread::get_id();
   }
+  if (std::exchange(finishing, false) && !lockstep()) start_exchange(0, false, false);  // as after joining
   if (exchanging) {
     const auto plan_now = end_exchange(interrupted);
     carry_out(plan_now, true, event.lr, interrupted, result);

@@ -272,6 +272,12 @@ bool Learner::has_stopped_early() const {
   return impl_->core && impl_->core->has_stopped_early();
 }
 
+Seconds Learner::asked_to_finish() const {
+  impl_->check_process("asked_to_finish()");
+  const std::lock_guard lock(impl_->mutex);
+  return impl_->options.island ? impl_->island_leaves_within_s : impl_->core->asked_to_finish();
+}
+
 void Learner::ask_ranks_to_finish(Seconds within_s) {
   impl_->check_process("ask_ranks_to_finish()");
   const std::lock_guard lock(impl_->mutex);

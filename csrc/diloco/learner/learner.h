@@ -127,6 +127,8 @@ class Learner {
   // after the same step; if they do not, the log says so. `interrupted` as for boundary(). `stays`: as in FinishEvent.
   // False if it did nothing, or the ranks did not finish together.
   bool finish(Seconds within_s, const std::function<void()>& interrupted = {}, bool stays = false);
+  // What boundary() would return as `asked_to_finish`, for a learner that waits in finish() and makes no steps.
+  Seconds asked_to_finish() const;
   // One rank of an island is enough: the second boundary from now, at the latest, returns `asked_to_finish` on all. Any thread.
   void ask_ranks_to_finish(Seconds within_s);
   // Waits (bounded) until everything sent so far has reached the syncer and tells it goodbye. Idempotent.

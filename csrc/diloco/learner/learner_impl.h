@@ -226,6 +226,7 @@ struct Learner::Impl {
   std::uint64_t island_budget = 0;
   InnerScale island_scale;
   Seconds leave_within_s = 0.0;  // of ask_ranks_to_finish()
+  Seconds island_leaves_within_s = 0.0;  // by the last exchange, so it is the same on all ranks
   std::string refused_as;        // the code of `failure`
   bool refused = false, gave_up = false, core_closed = false, closed = false;
   std::vector<bool> ever_up = std::vector<bool>(shards);

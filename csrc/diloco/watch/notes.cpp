@@ -27,6 +27,7 @@ std::string progress_in(const nlohmann::json& dataset) {
   for (std::size_t at = 0; at + 1 < edges.size(); at += 2) read += edges[at + 1] - edges[at];
   const auto part_of = [size](std::uint64_t count) { return static_cast<double>(count) / static_cast<double>(size); };
   const bool indexed = dataset.at("kind") == "indexed";
+  if (size == kStepNumbers) return count_text(read, "step");
   if (read > 0 && indexed) return fmt::format("{} of the {}", part_text(part_of(read)), count_text(size, "sample"));
   if (read > 0 && dataset.at("kind") == "sequence") return count_text(read, "sample");
   if (read > 0 || !dataset.at("files").empty()) return fmt::format("{} of the {}", part_text(part_of(read)), count_text(size, "file"));
@@ -48,12 +49,15 @@ std::string progress_in(const nlohmann::json& dataset) {
 
 std::vector<std::string> data_notes(const std::string& records) {
   const auto datasets = nlohmann::json::parse(records);
+  const auto has_samples = [](const nlohmann::json& one) { return one.at("size") != kStepNumbers; };
   std::vector<std::string> notes;
   for (std::size_t at = datasets.size() - std::min(datasets.size(), kMostNotes); at < datasets.size(); ++at) {
     const std::string name = datasets.at(at).at("name");
-    const std::string which = datasets.size() == 1 ? "its dataset" : fmt::format("dataset {}", at + 1);
-    notes.push_back(
-        fmt::format("The run has read {} of {}{}.", progress_in(datasets.at(at)), which, name.empty() ? "" : " '" + name + "'"));
+    const std::string which = std::ranges::count_if(datasets, has_samples) == 1 ? "its dataset" : fmt::format("dataset {}", at + 1);
+    const std::string progress = progress_in(datasets.at(at));
+    notes.push_back(datasets.at(at).at("size") == kStepNumbers
+                        ? fmt::format("The run has made {}.", progress)
+                        : fmt::format("The run has read {} of {}{}.", progress, which, name.empty() ? "" : " '" + name + "'"));
   }
   return notes;
 }

@@ -10,6 +10,7 @@
 
 #include "diloco/watch/joined_status.h"
 #include "diloco/watch/notes.h"
+#include "diloco/wire/lease_messages.h"
 
 namespace diloco::watch {
 namespace {
@@ -63,14 +64,15 @@ double planned(const json& status, const std::string& what) {
 }
 
 double merged_share_of_plan(const json& status) {
-  if (const double tokens = planned(status, "tokens of the whole run"); tokens > 0.0) return status.value("run_tokens", 0.0) / tokens;
-  const double samples = planned(status, "samples");
-  const json data = status.value("data", json::array());
-  if (samples == 0.0 || data.empty()) return 0.0;
-  const auto edges = data.back().value("read", std::vector<double>());
+  const double steps = planned(status, "steps"), total = steps > 0.0 ? steps : planned(status, "samples");
+  std::vector<double> edges;
+  for (const json& dataset : status.value("data", json::array())) {
+    if ((dataset.value("size", std::uint64_t{0}) == kStepNumbers) == (steps > 0.0)) edges = dataset.value("read", std::vector<double>());
+  }
+  if (total == 0.0) return 0.0;
   double read = 0.0;
   for (std::size_t i = 1; i < edges.size(); i += 2) read += edges[i] - edges[i - 1];
-  return read / samples;
+  return read / total;
 }
 
 ShardCounters counters_of(const json& status) {

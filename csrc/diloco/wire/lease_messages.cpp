@@ -80,6 +80,12 @@ constexpr auto kLeaseFields = [](auto& io, auto& m) {
   io.field("rewinds", m.rewinds);
   io.field("file", m.file, text_form(kMaxLearnerId));
   io.field("recalls", m.recalls);
+  io.field("unit", m.unit, uint_form(kLargestLease));
+  io.field("phase", m.phase);
+  io.require(m.phase < m.unit, "phase must be below unit");
+  io.field("until", m.until, uint_form(kLastPosition));
+  io.field("decree_version", m.decree.version);
+  io.field("decree", m.decree.text, text_form(kLongestState));
 };
 
 constexpr auto kLeaseGrantFields = [](auto& io, auto& m) {
@@ -101,6 +107,8 @@ constexpr auto kLeaseGrantFields = [](auto& io, auto& m) {
   io.field("heard", m.heard);
   io.field("settled", m.settled);
   io.field("rewinds", m.rewinds);
+  io.field("decree_version", m.decree.version);
+  io.field("decree", m.decree.text, text_form(kLongestState));
 };
 
 }  // namespace

@@ -16,6 +16,8 @@ using SpanEdges = std::vector<std::uint64_t>;
 constexpr std::size_t kMostReadSpans = 8192, kMostHeldSpans = 1024, kMostMarks = 4096, kLongestState = std::size_t{512} << 10;
 constexpr std::size_t kMostBatches = 1024;
 constexpr std::uint64_t kLastPosition = std::uint64_t{1} << 60;
+// The numbers of a loop's steps are leased like the samples of a dataset of this size.
+constexpr std::uint64_t kStepNumbers = std::uint64_t{1} << 40;
 
 // A position is a sample of a map-style dataset, a file of a stream, or a sample of a stream that is repeated without end.
 enum class DatasetKind : std::uint8_t { kIndexed = 0, kFiles, kSequence };
@@ -53,6 +55,13 @@ struct DatasetKey {
   DatasetKind kind = DatasetKind::kIndexed;
   control::DataOrigin origin = {};
   bool operator==(const DatasetKey&) const = default;
+  bool counts_steps() const { return samples == kStepNumbers; }
+};
+
+// What a script has decided for all learners, such as a lower learning rate. Of those with the highest version, the first one counts.
+struct Decree {
+  std::uint64_t version = 0;
+  std::string text = {};  // Only learners read it. It is left out if the other side has it.
 };
 
 struct Lease {
@@ -72,6 +81,10 @@ struct Lease {
   std::uint64_t after = 0;    // The batches follow the one with this id, or are the oldest that the learner has.
   std::uint64_t rewinds = 0;  // The learner has obeyed this many.
   std::string file = {};      // With `recalls`, it asks how far this file was read as a part of other streams.
+  // A grant ends with an epoch, or at a place in it that leaves the remainder `phase` when divided by `unit`.
+  std::uint64_t unit = 1, phase = 0;
+  std::uint64_t until = kLastPosition;  // This position and later ones are not wanted.
+  Decree decree = {};
 };
 
 struct LeaseGrant {
@@ -93,6 +106,7 @@ struct LeaseGrant {
   SpanEdges merged = {};                 // It is `read` without the work under way.
   std::uint64_t heard = 0, settled = 0;  // Up to these ids, the learner's batches have arrived, and may be forgotten.
   std::uint64_t rewinds = 0;             // When it rises, the learner must go back to the run's marks.
+  Decree decree = {};
 };
 
 std::string encode(const Lease&);

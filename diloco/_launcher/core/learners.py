@@ -125,7 +125,7 @@ class Learners:
         context = self._context
         for name in names:
             member = self.member(name)
-            if not (context.answer and member and member.connected) or member.delivered:
+            if not (context.answer and member and member.connected) or (member.delivered and context.spent):
                 continue
             if context.now >= self.drained_at.get(member.incarnation, -_DRAIN_AGAIN_S) + _DRAIN_AGAIN_S:
                 self.drained_at[member.incarnation] = context.now

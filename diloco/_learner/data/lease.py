@@ -18,7 +18,7 @@ _MOST_STEPS_PER_PORTION = 16
 _LEASED_FRACTION = 0.01  # All leases together hold about this much of an epoch.
 _REPORTS_PER_SYNC = 4
 _REPORT_EVERY_S = 5.0
-_FIRST_LEASE_S, _NEXT_FILE_S = 10.0, 3.0
+FIRST_LEASE_S, _NEXT_FILE_S = 10.0, 3.0
 _MOST_READ_SPANS, _MOST_HELD_SPANS = 8192, 1024  # These are the protocol's limits.
 
 
@@ -144,11 +144,11 @@ class SampleLease(Lease):
 
     def __init__(self, client: LeaseClient, read: Spans, step: int, ahead: int = 0, tokens: float = 0.0) -> None:
         super().__init__(client, read)
-        self._step, self._ahead, self._tokens = step, ahead, tokens
+        self._step, self._ahead, self.tokens = step, ahead, tokens
 
     def begin(self) -> None:
         self._ask(self._wanted())
-        self._client.wait(_FIRST_LEASE_S)
+        self._client.wait(FIRST_LEASE_S)
 
     def draw(self) -> Spans:
         """Returns the samples of the next few whole steps."""
@@ -170,7 +170,7 @@ class SampleLease(Lease):
         return max(0, (self._steps() + self._ahead) * self._step - len(self._stock - later))
 
     def _request(self, held: Spans, want: int) -> dict[str, Any]:
-        return super()._request(held, want) | {"tokens": self._tokens}
+        return super()._request(held, want) | {"tokens": self.tokens}
 
 
 class SequenceLease(SampleLease):
@@ -233,7 +233,7 @@ class FileLease(Lease):
 
     def draw(self, count: int) -> list[Cursor]:
         """Returns that many files, each with the place that its last reader has reported."""
-        patience_s = _NEXT_FILE_S if self.connected else _FIRST_LEASE_S
+        patience_s = _NEXT_FILE_S if self.connected else FIRST_LEASE_S
         self._client.wait(patience_s)
         self._take_reply()
         self._ask(max(0, count - len(self._stock)))

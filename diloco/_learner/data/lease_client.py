@@ -24,6 +24,7 @@ _ANSWER_S = 30.0  # The weights may fill a slow link.
 _LAST_REPORT_S = 1.0
 _RECALL_S, _RECALLS = 30.0, 3
 _SLICE_S = 0.2
+_FADING = 0.95
 
 
 class LeaseClient:
@@ -33,6 +34,7 @@ class LeaseClient:
         self.dataset, self.journal = dataset, Journal()
         self.session: Session = weakref.proxy(session)  # A learner that is dropped must close at once.
         self.trouble = ""  # why the last request has failed
+        self.round_trip_s = 0.0  # the longest of the recent ones
         self._address, self._keys = addresses(session.syncer)[0], session.keys
         self._incarnation = session.native.incarnation()
         self._connection: _C.LeaseLine | None = None
@@ -138,10 +140,11 @@ class LeaseClient:
         return self._exchange(connection, request, is_wanted)
 
     def _exchange(self, connection: _C.LeaseLine, request: dict[str, Any], is_wanted: Callable[[], bool]) -> _Answer:
-        deadline = time.monotonic() + _ANSWER_S
+        asked_at = time.monotonic()
         if is_wanted():
             connection.ask(request)
-        while is_wanted() and time.monotonic() < deadline:
+        while is_wanted() and time.monotonic() < asked_at + _ANSWER_S:
             if (reply := connection.reply(_SLICE_S)) is not None:
+                self.round_trip_s = max(_FADING * self.round_trip_s, time.monotonic() - asked_at)
                 return reply, connection
         raise ConnectionError(f"the syncer at {self._address} does not answer")

@@ -13,6 +13,8 @@ from diloco._C_light import DataOrigin
 from diloco._learner.parts.session import Session
 from diloco._model.native import _C
 
+STEP_NUMBERS = 1 << 40  # A run knows the numbers of its steps as a dataset of this size.
+
 
 def origin_of_run(session: Session, own: DataOrigin) -> DataOrigin:
     """Returns the script's `own` origin only if the run is new. Otherwise it may have loaded one of its checkpoints."""
@@ -27,7 +29,8 @@ def origin_of_run(session: Session, own: DataOrigin) -> DataOrigin:
 
 def is_first_dataset(session: Session, described: dict[str, Any]) -> bool:
     """Returns whether the run has begun with this dataset. The samples of its origin lie in no other."""
-    for first in session.run_state(RECOVERY_S, in_detail=True).first.datasets[:1]:
+    datasets = session.run_state(RECOVERY_S, in_detail=True).first.datasets
+    for first in [one for one in datasets if one.samples != STEP_NUMBERS][:1]:
         is_alike = (first.samples, first.order) == (described["samples"], described["order"])
         return is_alike and _C.digests_agree(list(first.digests), described["digests"])
     return True

@@ -40,6 +40,11 @@ class Spans:
             count -= end - begin
         return Spans(edges)
 
+    def between(self, begin: int, end: int) -> Spans:
+        """Returns the positions from `begin` up to `end` that are in this set."""
+        low, high = bisect_right(self.edges, begin), bisect_left(self.edges, end)
+        return Spans([begin] * (low % 2) + self.edges[low:high] + [end] * (high % 2) if begin < end else [])
+
     def first_missing(self) -> int:
         return self.edges[1] if self.edges[:1] == [0] else 0
 

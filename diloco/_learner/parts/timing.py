@@ -39,8 +39,12 @@ class Timing:
         self._catching_up_s += took_s
 
     def closed(self, since: float, waited_s: float) -> None:
+        self.delivered(since, waited_s)
         self._ended = time.perf_counter()
-        self._closing_s, self._waited_closing_s = self._ended - since, waited_s
+
+    def delivered(self, since: float, waited_s: float) -> None:
+        self._closing_s += time.perf_counter() - since
+        self._waited_closing_s += waited_s
 
     def take_calls(self) -> list[float]:
         calls = list(self._calls)

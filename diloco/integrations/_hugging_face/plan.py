@@ -67,7 +67,7 @@ class TrainerPlan:
         joined, args = self._joined, self._joined.trainer.args
         batches = divided_batches(joined.trainer, make, self._share)
         steps, epochs = (self._max_steps, math.inf) if self._max_steps > 0 else (math.inf, args.num_train_epochs)
-        self._plan = Plan(batches, steps, epochs, args.gradient_accumulation_steps, joined.tokens_of)
+        self._plan = Plan(batches, steps, epochs, args.gradient_accumulation_steps)
         args.max_steps = self._plan.steps  # It stays until train() returns, since some versions read it in each epoch.
         joined.loader, joined.generates_every = batches.loader, batches.repeats if batches.are_prompts else 0
         return self._plan

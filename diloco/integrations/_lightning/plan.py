@@ -77,7 +77,7 @@ class FitPlan:
         if limit:
             steps, epochs = min(steps, epochs * math.ceil(limit / accumulated)), math.inf
         self.tokens_of = self._tokens or tokens_or_samples(plain.batch_size)
-        self._plan = Plan(batches, steps, epochs, accumulated, self.tokens_of, limit)
+        self._plan = Plan(batches, steps, epochs, accumulated, limit)
         self._epochs, self.has_data = _Epochs(self._plan, plain, trainer.fit_loop), True
         while states := trainer.fit_loop._combined_loader_states_to_load:  # Lightning would find no loader for them.
             if "share" in (state := states.pop()):  # It is that of a ShareLoader.

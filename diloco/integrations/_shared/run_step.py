@@ -15,7 +15,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from diloco._base.around import replace
-from diloco.integrations._shared.step_uses import Use, is_installed, uses_of
+from diloco._loop.source import is_installed
+from diloco.integrations._shared.step_uses import Use, uses_of
 
 _FRAMEWORKS = ("builtins", "diloco", "lightning", "pytorch_lightning", "torch", "transformers")
 _TRAINS = re.compile("compute_loss|forward|training_step|step_begin|batch_start")

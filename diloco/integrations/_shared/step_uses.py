@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import enum
 import re
-import sysconfig
 from collections.abc import Callable, Iterator
 
 _LOGGING = re.compile(
@@ -66,8 +65,3 @@ def uses_of(code: ast.AST, is_count: Callable[[ast.AST], bool]) -> Iterator[tupl
 
     for load in filter(is_count, loads):
         yield from uses(load, False)
-
-
-def is_installed(file: str) -> bool:
-    """Returns whether a source file belongs to Python or to an installed package."""
-    return file.startswith(("<", sysconfig.get_path("stdlib"))) or bool(re.search("/(site|dist)-packages/", file))

@@ -53,6 +53,7 @@ class EngineOptimizer(DiLoCoOptimizer):
         self._reset = _FullReset(self._partitions)
         vars(self)["_opt_called"] = True  # or torch's schedulers warn that step() was not called
         self._runtime.resumed(engine.global_steps)
+        self._runtime.closing.after_delivery = self._update_model
         self._update_model()
         engine.diloco_learner = self.learner
         self._partitions.when_stepped(self._masters_stepped)

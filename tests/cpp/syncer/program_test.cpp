@@ -57,7 +57,7 @@ TEST(SyncerProgram, VersionNamesPackageProtocolAndLibrary) {
   Child child(program({"--version"}));
   ASSERT_EQ(child.wait(), 0);
   EXPECT_NE(child.out().find("diloco "), std::string::npos) << child.out();
-  EXPECT_NE(child.out().find("protocol 13"), std::string::npos) << child.out();
+  EXPECT_NE(child.out().find("protocol 14"), std::string::npos) << child.out();
   EXPECT_NE(child.out().find("libzmq 4."), std::string::npos) << child.out();
 }
 

@@ -40,7 +40,7 @@ def running() -> Iterator[diloco.Syncer]:
 def test_version_names_everything() -> None:
     done = run("--version", cold=True)
     assert done.returncode == 0
-    assert f"diloco {diloco.__version__} (protocol 13, torch {torch.__version__}, libzmq 4." in done.stdout
+    assert f"diloco {diloco.__version__} (protocol 14, torch {torch.__version__}, libzmq 4." in done.stdout
     assert "pybind11 internals" in done.stdout
     kernels = torch._C._dispatch_has_kernel_for_dispatch_key("diloco::rda_merge", "CUDA")
     assert done.stdout.endswith(f"), {'with' if kernels else 'without'} CUDA kernels\n")

@@ -6,8 +6,8 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import diloco
-from diloco._loop.alone import has_left_by_break
-from diloco._loop.calls import _named
+from diloco._loop.kept import holders_of
+from diloco._loop.leaving import has_left_by_break
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_a_break_is_told_from_an_error(around, leave, by_break):
 def test_a_kept_dictionary_gets_its_values_back_and_its_objects_their_states():
     before, after = ({"loss": loss, "average": nn.Linear(2, 1)} for loss in (0.5, 9.0))
     average = after["average"]
-    _named(after)["kept 0"].load_state_dict(_named(before)["kept 0"].state_dict())
+    holders_of(after)["kept 0"].load_state_dict(holders_of(before)["kept 0"].state_dict())
     assert after == {"loss": 0.5, "average": average} and torch.equal(average.weight, before["average"].weight)
 
 

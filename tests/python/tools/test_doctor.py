@@ -177,7 +177,7 @@ def test_a_syncer_of_another_protocol(impostor: Any) -> None:
 
     report = learner(impostor(answer))
     said = wrong(report, "syncer")
-    assert said.startswith("expected a syncer of protocol 13, got one of protocol 1: ")
+    assert said.startswith("expected a syncer of protocol 14, got one of protocol 1: ")
     assert text in said
     assert report.next.startswith("diloco --version")
     with pytest.raises(ConnectionError, match="got one of protocol 1") as caught:

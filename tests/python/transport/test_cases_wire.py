@@ -313,7 +313,7 @@ def test_another_protocol_is_refused_naming_both(cluster: Cluster, protocol: int
         peer.send("hello", b"whatever that version says", incarnation=5, protocol=protocol)
         refused = refusal(peer.rest())
     assert refused["code"] == "protocol"
-    assert f"this syncer speaks protocol 13, the learner speaks {protocol}" in refused["text"]
+    assert f"this syncer speaks protocol 14, the learner speaks {protocol}" in refused["text"]
     assert "install the same diloco version on both sides" in refused["text"]
     cluster.syncer.wait_line("[refused-protocol]")
 

@@ -7,6 +7,7 @@
 namespace diloco::learner_core {
 
 void Boundaries::on_boundary(const Boundary& boundary) {
+  context().train_on();
   warn_if_over_budget();
   ++counters().steps;
   ++counters().clock;

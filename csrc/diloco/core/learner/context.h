@@ -73,6 +73,7 @@ class LearnerContext {
   std::optional<TimePoint> finish_by() const { return finish_by_; }  // it makes no more steps
   bool stays() const { return stays_; }
   void finish(const FinishEvent& event) { finish_by_ = now_ + event.within_s, stays_ = event.stays; }
+  void train_on() { finish_by_.reset(); }
   std::optional<TimePoint> closing() const { return closing_; }
   void close_within(Seconds flush_s) { closing_ = now_ + flush_s; }
   bool closed() const { return closed_; }

@@ -8,13 +8,14 @@ namespace diloco::learner_core {
 
 // The syncer asks for all that it has not got. Copies of earlier steps do not do: nothing newer will follow them.
 void Leaving::on_finish(const FinishEvent& event) {
-  if (context().finish_by()) return;
   context().finish(event);
   count_late(event.tokens);
   for (auto& fragment : fragments_) {
     if (fragment.staged && fragment.staged->to < tokens()) fragment.staged.reset();
   }
   for (auto& link : links_) {
+    link.let_go = false;
+    link.settled.reset();
     if (link.up()) links_.say_finish(link);
   }
   boundaries_.on_recheck();

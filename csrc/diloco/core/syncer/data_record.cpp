@@ -91,6 +91,7 @@ DataRecord DataRecord::from_json(const nlohmann::json& row) {
   for (const auto& one : list("invited_places")) record.invited_places[{mark_in(one).at, mark_in(one).name}] = mark_in(one);
   list("file_names").get_to(record.file_names);
   for (const auto& one : list("journals")) read_journal(one, record);
+  if (row.contains("decree")) record.decree = {row.at("decree").at(0), row.at("decree").at(1)};
   return record;
 }
 
@@ -158,7 +159,7 @@ std::optional<Mark> DataRecord::mark_of_file(const std::string& file) const {
 }
 
 std::size_t DataRecord::bytes() const {
-  std::size_t sum = 0;
+  std::size_t sum = decree.text.size();
   for (const auto& [file, mark] : files) sum += mark.state.size();
   for (const auto& [share, mark] : places) sum += mark.state.size();
   for (const auto& [share, mark] : invited_places) sum += mark.state.size();
@@ -182,6 +183,7 @@ nlohmann::json DataRecord::to_json(bool whole) const {
   if (!whole) return row;
   row["invited_places"] = marks_json(invited_places | std::views::values, true);
   row["file_names"] = file_names;
+  if (decree.version > 0) row["decree"] = {decree.version, decree.text};
   for (const Journal& journal : journals) row["journals"].push_back(journal_json(journal));
   return row;
 }

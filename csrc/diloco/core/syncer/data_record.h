@@ -24,6 +24,7 @@ struct DataRecord {
   bool local = false;    // The first site has leased it.
   bool trained = false;  // A batch has been reported, although it may not be merged.
   ReadRecord read;
+  Decree decree;
   std::map<std::uint64_t, Mark> files;              // These are begun and not finished.
   std::map<std::uint64_t, std::string> file_names;  // by position, of the epoch that is open and of the one before
   using Places =

@@ -12,6 +12,7 @@ namespace diloco::syncer_core {
 void Finishing::on_finish(Session& session, const Header& header) {
   session.account->finished = true;
   session.finish.announced_ = true;
+  session.finish.acknowledged_ = false;
   session.finish.owed_.clear();
   const Account& account = *session.account;
   const RunProgress claim = RunProgress::of(account.tokens - write_offs_.overdue_tokens(account), header.others_tokens);
@@ -99,6 +100,7 @@ void Finishing::answer_stays() {
     }
     if (!back) continue;
     session.finish.stay_.reset();
+    if (!held && !budget_.ended()) write_offs_.on_settled(account);
     send(session.control, MessageType::kFinishAck, &session, held && !budget_.ended() ? why_unmerged() : std::string(), 0,
          session.pace.steps())
         .flags = budget_.ended() ? kFinishSettled | kFinishRunEnded : kFinishSettled;

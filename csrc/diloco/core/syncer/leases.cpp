@@ -54,6 +54,23 @@ void limit_marks(std::vector<Mark>& marks) {
   }
 }
 
+// Returns the lowest free positions that the request wants, with the rest of their last unit.
+SampleSpans portion_for(const Lease& request, const SampleSpans& taken) {
+  SampleSpans portion = taken.lowest_missing(request.want);
+  if (portion.empty()) return portion;
+  const std::uint64_t end = portion.edges().back(), place = end % request.dataset.samples;
+  const std::uint64_t rest = (request.phase + request.unit - (place % request.unit)) % request.unit;
+  if (place > 0) portion.add(end, end + std::min(rest, request.dataset.samples - place));
+  return portion.without(taken).without(SampleSpans({request.until, kLastPosition}));
+}
+
+// Returns the run's decree, after the request's has had its turn.
+Decree settle_decree(Decree& of_run, const Decree& asked) {
+  if (!asked.text.empty() && asked.version > of_run.version) of_run = asked;
+  const bool is_overruled = !asked.text.empty() && asked.text != of_run.text;
+  return of_run.version > asked.version || is_overruled ? of_run : Decree{of_run.version};
+}
+
 }  // namespace
 
 void Leases::on_request(const FrameEvent& frame) {
@@ -164,7 +181,7 @@ void Leases::add_to(control::ShardState& state) const {
 
 bool Leases::data_may_differ(const std::string& learner) const {
   return std::ranges::any_of(datasets_, [&](const Dataset& dataset) {
-    if (!dataset.holders.contains(learner) && !dataset.share_readers.contains(learner)) return false;
+    if (dataset.key.counts_steps() || (!dataset.holders.contains(learner) && !dataset.share_readers.contains(learner))) return false;
     const SampleDigests& digests = dataset.digests;
     const bool has_identity = !digests.empty() && std::ranges::count(digests, digests.front()) == std::ssize(digests);
     const std::size_t readers = std::max(dataset.holders.size(), dataset.share_readers.size());
@@ -291,7 +308,8 @@ LeaseGrant Leases::recall(const Lease& request, const Account& account) {
   LeaseGrant reply;
   reply.other_data = std::ranges::any_of(begun(), [&](const DataRecord* other) {
     const DataRecord::Places places = other->places_for(account.learner);
-    return other != dataset && (other->leased || places.empty() || std::ranges::any_of(places, is_own));
+    return other != dataset && !other->key.counts_steps() &&
+           (other->leased || places.empty() || std::ranges::any_of(places, is_own));
   });
   if (!dataset) return reply;
   const DataRecord record = with_work_under_way(*dataset);
@@ -389,7 +407,8 @@ LeaseGrant Leases::grant(const Lease& request, const Account& account, Standing 
   reply.overrules = !dataset.read.take(request, standing.is_witness(), is_early(dataset));
   dataset.holders[account.learner] = {account.incarnation, SampleSpans(request.held)};  // This frees what it held before.
   take_batches(dataset, request, dataset.journal_of(account.incarnation, account.learner, 0, account.invited), reply);
-  release_absent(dataset, account.incarnation);
+  release_absent(dataset, account.incarnation, request.until);
+  reply.decree = settle_decree(dataset.decree, request.decree);
   if (dataset.key.kind == DatasetKind::kFiles) {
     SampleSpans& held = dataset.holders.at(account.learner).held;
     SampleSpans lost = held.without(held.without(held_by_others(dataset, account.learner)));
@@ -405,7 +424,7 @@ LeaseGrant Leases::grant(const Lease& request, const Account& account, Standing 
   reply.waits = is_early(dataset) && (dataset.arrived.size() < dataset.awaited || std::ranges::any_of(dataset.journals, is_unheard));
   SampleSpans taken = taken_for(dataset, account.incarnation);
   taken.add(0, request.from);
-  SampleSpans granted = taken.lowest_missing(reply.waits ? 0 : request.want);
+  SampleSpans granted = reply.waits ? SampleSpans() : portion_for(request, taken);
   granted.keep_lowest(kMostHeldSpans);
   taken.keep_lowest(kMostReadSpans);
   dataset.holders.at(account.learner).held.add(granted);
@@ -437,9 +456,10 @@ SampleSpans Leases::held_by_others(const Dataset& dataset, const std::string& le
   return all;
 }
 
-// A learner that is only cut off goes on reading its lease, so the lease stands until the rest of its epoch has been given out.
-void Leases::release_absent(Dataset& dataset, Incarnation asker) const {
-  const std::uint64_t open_epoch = taken_for(dataset, asker).end_of(0) / dataset.key.samples;
+// A learner that is only cut off goes on reading its lease, so the lease stands until the rest of its epoch has been given out, or
+// all that the asker may take.
+void Leases::release_absent(Dataset& dataset, Incarnation asker, std::uint64_t until) const {
+  const std::uint64_t first_free = taken_for(dataset, asker).end_of(0), open_epoch = first_free / dataset.key.samples;
   std::erase_if(dataset.holders, [&](const auto& one) {
     const Holder& holder = one.second;
     if (sessions_.of_incarnation(holder.incarnation)) return false;
@@ -448,7 +468,7 @@ void Leases::release_absent(Dataset& dataset, Incarnation asker) const {
       if (journal.incarnation != holder.incarnation) continue;
       for (const Batch& batch : journal.batches) stands.add(SampleSpans(batch.read));
     }
-    return holder.held.empty() || stands.first() / dataset.key.samples < open_epoch;
+    return holder.held.empty() || first_free >= until || stands.first() / dataset.key.samples < open_epoch;
   });
 }
 

@@ -79,7 +79,7 @@ class Leases : Component {
   LeaseGrant grant(const Lease& request, const Account& account, Standing standing);
   SampleSpans held_by_others(const Dataset& dataset, const std::string& learner) const;
   bool is_early(const Dataset& dataset) const;
-  void release_absent(Dataset& dataset, Incarnation asker) const;
+  void release_absent(Dataset& dataset, Incarnation asker, std::uint64_t until) const;
   void take_last_report(const Lease& request, const FrameEvent& frame);
 
   std::list<Dataset> datasets_;  // The oldest comes first.

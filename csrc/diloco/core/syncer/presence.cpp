@@ -16,6 +16,10 @@ void Presence::on_step(Session& session, const Step& step, std::uint64_t other_s
     account.miscounted_to = step.tokens;
     write_offs_.on_refused(account, session.pace.tokens(), step.tokens);
   }
+  if (step.steps > session.pace.steps()) {  // A learner that had finished may take up work that another has lost.
+    account.finished = false;
+    session.finish = {};
+  }
   session.pace.on_step(step, now());
   account.steps = session.pace.steps();
   ledger_.count_tokens(account, session.pace.tokens());

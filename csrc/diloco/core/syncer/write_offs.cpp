@@ -103,6 +103,15 @@ void WriteOffs::on_refused(const Account& account, std::uint64_t from, std::uint
   refused.keep_lowest(kMostDroppedRuns);
 }
 
+void WriteOffs::on_settled(const Account& account) {
+  Row& row = rows_[account.incarnation];
+  for (FragmentId p = 0; p < account.merged_to.size(); ++p) {
+    if (!fragments_.owns(p) || fragments_.added(p) || account.merged_to[p] >= account.tokens || row.settled_to == account.tokens) continue;
+    drop(account, account.merged_to[p], account.tokens);
+    row.settled_to = account.tokens;
+  }
+}
+
 // A learner drops the unmerged work of all fragments, although the others show that only at their next merge.
 void WriteOffs::drop(const Account& account, std::uint64_t from, std::uint64_t to) {
   Row& row = rows_[account.incarnation];
@@ -142,6 +151,7 @@ bool WriteOffs::review(Incarnation incarnation, Row& row) {
   }
   const bool is_held = !held_to.empty();
   if (has_weights()) fates.merged_to = reach(row, [&](FragmentId p) { return ledger_.merged_to(incarnation, p); });
+  fates.merged_to = std::max(fates.merged_to, row.settled_to);
   fates.expected_to = is_expected ? TokenFates::kAll : fates.merged_to;
   if (is_held && !row.overdue_from) {
     fates.expected_to = reach(row, [&](FragmentId p) { return std::max(ledger_.merged_to(incarnation, p), held_to[p]); });

@@ -28,6 +28,8 @@ class WriteOffs : InContext {
   // before its next contribution. Returns the steps of such a gap before this one, or 0.
   std::uint64_t on_merged(const Account& account, const Begin& begin);
   void on_refused(const Account& account, std::uint64_t from, std::uint64_t to);
+  // The learner has finished, and nothing of it is held here. No later contribution would show what it has dropped.
+  void on_settled(const Account& account);
   // Brings the run's count up to date, and returns whether any fate may have changed.
   bool review();
   // Keeps only the sums of the incarnations that the Ledger has forgotten.
@@ -58,6 +60,7 @@ class WriteOffs : InContext {
     std::optional<std::uint64_t> overdue_from;
     std::vector<Version> missed;         // by fragment, the version that it found when it came back with overdue work
     std::uint64_t tokens = 0, lost = 0;  // as of the last review
+    std::uint64_t settled_to = 0;        // The tokens up to this one are merged or dropped.
     // How far the other shards have merged. A report counts from the next merge here, which shows whether they have passed over a gap.
     std::uint64_t elsewhere_to = TokenFates::kAll, reported_elsewhere_to = TokenFates::kAll;
   };

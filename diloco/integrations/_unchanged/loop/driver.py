@@ -72,7 +72,8 @@ class LoopDriver:
         batches = batches_of(plain, (accelerator.process_index, accelerator.num_processes))
         accumulated, (prepared,) = accelerator.gradient_accumulation_steps, accelerator._optimizers
         steps = extent.batches / accumulated
-        self._plan = Plan(batches, steps, extent.epochs.stop, accumulated, tokens_or_samples(plain.batch_size))
+        self._plan = Plan(batches, steps, extent.epochs.stop, accumulated)
+        self._tokens_of = tokens_or_samples(plain.batch_size)
         per_epoch, ranks = self._plan.per_epoch, accelerator.num_processes
         samples = len(plain.dataset) if per_epoch else 0
         self._sums = EpochSums(loops, [per_epoch, per_epoch * ranks, per_epoch / accumulated, samples, samples / ranks])
@@ -168,7 +169,7 @@ class LoopDriver:
             loader.end_of_dataloader = is_last = self._is_idle or plan.has_read_all or plan.whole_epochs >= until
             if not self._is_idle:
                 self._own += 1
-                self._optimizer.add_tokens(plan.tokens_of(batch))
+                self._optimizer.add_tokens(self._tokens_of(batch))
             try:
                 yield batch if device is None else send_to_device(batch, device, non_blocking=loader._non_blocking)
             except GeneratorExit:  # The script has left its loop.
@@ -188,6 +189,8 @@ class LoopDriver:
             self._move_counter()
             if self._extent.may_stop_in_epoch:
                 self._plateau.after_batch()
+            if is_last and until == math.inf and not self._is_idle:  # Lost work may prolong the last epoch.
+                is_last = not plan.await_work()
             if is_last or self._learner.closed:
                 break
         loader.end()

@@ -24,8 +24,8 @@ from itertools import takewhile
 from types import FrameType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
+from diloco._loop.source import is_installed
 from diloco.integrations._shared.manual_rates import sets_rate
-from diloco.integrations._shared.step_uses import is_installed
 
 FORM = "`for batch in loader`, alone or inside `for epoch in range(...)`"
 _LIMIT = "a limit such as `if steps >= max_steps: break`"

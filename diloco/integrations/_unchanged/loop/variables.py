@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+from diloco._loop.source import is_installed
 from diloco._loop.toolkit import is_sharded
-from diloco.integrations._shared.step_uses import is_installed
 from diloco.integrations._unchanged.loop.dataflow import Dataflow, assigned
 from diloco.integrations._unchanged.loop.source import Extent, Statement
 
