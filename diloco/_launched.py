@@ -8,15 +8,19 @@ import logging
 import sys
 
 from diloco._base import config, own_gpus
+from diloco._base.errors import code_of
 from diloco._base.launch import this_launch
 from diloco._base.log_lines import print_lines
 from diloco._base.patience import WHILE_PROGRESSING_S
+from diloco._base.rank_reports import Event, report
 from diloco._learner import exit, loader_workers, lone_rank
 from diloco._loop.seeds import seed_for_loop
 from diloco.sigterm import DELIVER_S, leave_before_sigkill, sigterm_is_free
 
 # With the default --stop-s, this and DELIVER_S stay below the 30 s before Slurm's SIGKILL. A longer one stretches both.
 _MEET_S, _DEFAULT_STOP_S = 10.0, 60
+# The syncer's refusals that are about the script. The others are about one process, or about the run.
+_OF_THE_SCRIPT = ("buffers", "data", "frozen", "layout", "parts", "settings", "tokens")
 
 
 def prepare_process() -> None:
@@ -38,3 +42,5 @@ def prepare_process() -> None:
 def _deliver() -> None:
     if not hasattr(sys, "last_value"):  # after an exception the weights may be those of half a step
         exit.close_learners(lambda: WHILE_PROGRESSING_S)
+    elif sys.last_value and code_of(sys.last_value).removeprefix("refused-") in _OF_THE_SCRIPT:
+        report(Event.SCRIPT_REFUSED)

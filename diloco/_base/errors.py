@@ -62,8 +62,8 @@ def with_code(code: str, error: Exception) -> Exception:
 
 
 def refused(code: str, text: str) -> Exception:
-    """Returns the ValueError with which a learner refuses to go on, and tells a launcher not to restart it."""
-    report(Event.REFUSED)
+    """Returns the ValueError with which a learner refuses to go on, and tells a launcher to end the launch."""
+    report(Event.SCRIPT_REFUSED)
     return with_code(code, ValueError(coded(code, text)))
 
 

@@ -30,6 +30,8 @@ class Launch(NamedTuple):
     is_joined: bool = False  # whether the syncer is at another site
     run_dir: str = ""  # if the learner can reach the run's directory
     volume: str = ""  # Otherwise it is a pod, and keeps its files in this folder.
+    owner: int = 0  # the index of the learner that owns the script's state at this site
+    handovers: int = 0  # how often that role has moved
     lockstep: bool = False
     gpus: str = ""  # of this learner on this host, as CUDA names them
     grace_s: int = 0  # between SIGTERM and SIGKILL
@@ -39,6 +41,11 @@ class Launch(NamedTuple):
     def learners(self) -> int:
         """The number of learners at this site."""
         return int(self.share.rpartition("/")[2] or 1)
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether this learner runs the site's pauses and the code after the loop."""
+        return self.share.startswith(f"{self.owner}/")
 
     def variables(self) -> dict[str, str]:
         """Returns the variables from which this_launch() reads it again."""

@@ -33,7 +33,8 @@ class Event(StrEnum):
     CLOSES = enum.auto()  # It delivers its work and stores its state.
     CLOSED = enum.auto()
     UNDELIVERED = enum.auto()  # No syncer took its last work.
-    REFUSED = enum.auto()  # The script would spoil the model, which a restart would not change.
+    REFUSED = enum.auto()  # This learner would spoil the model, which a restart would not change.
+    SCRIPT_REFUSED = enum.auto()  # The script would do so in any learner.
     ENDED = enum.auto()  # The rank's process has ended. Its witness in `node/tied.py` reports that.
     SIGNALLED = enum.auto()  # The launcher's process on this host has got a signal that stops it.
 

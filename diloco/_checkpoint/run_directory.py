@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -109,11 +110,20 @@ class RunDirectory:
 
     @property
     def unfinished_script(self) -> Path:
-        """The file that exists until the unchanged script of the site's first learner has run to its end.
+        """The file that exists until the script of the site's owner has run to its end.
 
         It is empty, or names the plan that the script has stopped early.
         """
         return self.script_results / "unfinished"
+
+    def mark_finished(self) -> None:
+        with suppress(OSError):
+            self.unfinished_script.unlink()
+
+    @property
+    def owner_file(self) -> Path:
+        """The file that names the learner which owns the script's state, once that role has moved."""
+        return self.script_results / "owner"
 
     @property
     def returns_file(self) -> Path:

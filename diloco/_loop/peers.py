@@ -30,8 +30,7 @@ def mark_unfinished() -> None:
 
 
 def mark_finished() -> None:
-    with suppress(OSError):
-        site_directory().unfinished_script.unlink()
+    site_directory().mark_finished()
 
 
 def data_of_run() -> tuple[DatasetState, ...]:
@@ -43,9 +42,9 @@ def data_of_run() -> tuple[DatasetState, ...]:
 
 
 def leads_site() -> bool:
-    """Returns whether this is the first learner of its site. One that no launcher has started is."""
+    """Returns whether this is the site's owner, which never changes in a process. One without a launcher is."""
     launch = this_launch()
-    return launch.share.startswith("0/") or not launch.learner_dir
+    return launch.is_owner or not launch.learner_dir
 
 
 def leads_run() -> bool:

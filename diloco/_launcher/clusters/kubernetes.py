@@ -293,6 +293,7 @@ def _learner_job(
         NEVER_AGAIN: "FailIndex",
         STATUS_OF[Outcome.LOST_THE_RUN]: "FailIndex",
         STATUS_OF[Outcome.REFUSED]: "FailIndex",
+        STATUS_OF[Outcome.SCRIPT_REFUSED]: "FailJob",
         STATUS_OF[Outcome.WENT_BACK]: "Ignore",
     }
     if options.max_restarts is None:

@@ -68,7 +68,13 @@ def dialled_as(node: str) -> str:
 
 
 def variables_of_learner(
-    options: LaunchOptions, index: int | str, syncer: str, keys: Path, out: Path | None, volume: str = ""
+    options: LaunchOptions,
+    index: int | str,
+    syncer: str,
+    keys: Path,
+    out: Path | None,
+    volume: str = "",
+    owner: tuple[int, int] = (0, 0),
 ) -> dict[str, str]:
     """Returns a learner's environment. `out` is the run's directory. A pod that cannot reach it has a `volume`."""
     key_file, syncer_key_file = (str(keys / name) for name in LEARNER_FILES)
@@ -83,6 +89,8 @@ def variables_of_learner(
         is_joined=bool(options.join),
         run_dir=str(out or ""),
         volume=volume,
+        owner=owner[0],
+        handovers=owner[1],
     )
     given = options.given_settings
     own_settings = {f"DILOCO_{name.upper()}": given[name] for name in OWN_SETTINGS if name in given}

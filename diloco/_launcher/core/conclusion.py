@@ -20,7 +20,7 @@ class LaunchEnd(enum.Enum):
 
     FAILED = enum.auto()  # An error has ended it, or has spoilt its model.
     FILES_MISSING = enum.auto()  # An unchanged script's last files have not reached the folders that it named.
-    LEARNER_UNFINISHED = enum.auto()  # A learner was given up, and no budget says that the run is complete.
+    LEARNER_UNFINISHED = enum.auto()  # A learner was given up, and nothing else says that the run is complete.
     NOTHING_MERGED = enum.auto()  # The scripts have ended without contributing.
     INTERRUPTED = enum.auto()  # A signal has stopped it before its work was done.
     EXPORT_INTERRUPTED = enum.auto()  # That signal came only after the scripts and the syncer had ended.
@@ -100,10 +100,11 @@ class Conclusion:
             return [LaunchEnd.FAILED]
         ended_by_scripts = not (context.stopping or context.spent)
         has_contributed = self._site.merged or learners.nothing_to_do or not learners.processes
+        failed = [] if learners.owner.is_complete else learners.failed
         applies = {
             LaunchEnd.FILES_MISSING: self._expects_files() and learners.lack_files and not self._is_interrupted,
-            LaunchEnd.LEARNER_UNFINISHED: ended_by_scripts and bool(learners.failed),
-            LaunchEnd.NOTHING_MERGED: ended_by_scripts and not (learners.failed or has_contributed),
+            LaunchEnd.LEARNER_UNFINISHED: learners.awaits_owner or (ended_by_scripts and bool(failed)),
+            LaunchEnd.NOTHING_MERGED: ended_by_scripts and not (failed or has_contributed),
             LaunchEnd.INTERRUPTED: self._is_interrupted and context.stopping,
             LaunchEnd.EXPORT_INTERRUPTED: self._is_interrupted,
             LaunchEnd.STOPPED: context.stopping,
@@ -120,7 +121,8 @@ class Conclusion:
     def _report(self, ends: list[LaunchEnd]) -> None:
         context, learners = self._context, self._learners
         if LaunchEnd.LEARNER_UNFINISHED in ends:
-            context.fail("learner-unfinished", f"{learners.failed[0]} did not finish", learners.failed[0])
+            name = learners.owner.name if learners.awaits_owner else learners.failed[0]
+            context.fail("learner-unfinished", f"{name} did not finish", name)
         if LaunchEnd.NOTHING_MERGED in ends:
             text = Advised(
                 "the script ended, and none of its updates were merged",

@@ -23,6 +23,7 @@ class Outcome(StrEnum):
     WENT_BACK = "went back"
     LOST_THE_RUN = "lost the run"
     REFUSED = "refused"  # another try would end alike
+    SCRIPT_REFUSED = "script refused"  # and so would a try by any other learner
 
 
 class Ending(NamedTuple):
@@ -102,6 +103,25 @@ class Begin:
 @dataclass(frozen=True)
 class Start:
     name: str
+
+
+class Owner(NamedTuple):
+    """The learner that runs a site's pauses and the code after the loop, and that has the kept objects."""
+
+    place: int = 0  # among the site's learners
+    handovers: int = 0  # how often the role has moved
+
+
+@dataclass(frozen=True)
+class Appoint:
+    """Record the owner for later launches, and tell it to each learner that starts from now on."""
+
+    owner: Owner
+
+
+@dataclass(frozen=True)
+class MarkFinished:
+    """Record that the owner's script has run to its end."""
 
 
 @dataclass(frozen=True)
@@ -287,7 +307,7 @@ class Exit:
 _OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget
 _OfModel = WriteModel | ModelFromCopy | LeaveWithCopy | ExportCopy | WriteFolder
 _OfHosts = SetRole | Mark | Unmark | GrantLease | CopyLog | FetchShard | RestoreShard | CopyShard | DropShard
-_OfProcesses = Open | Start | Terminate | Kill | SurveyGpus
+_OfProcesses = Open | Start | Terminate | Kill | SurveyGpus | Appoint | MarkFinished
 Action = _OfState | _OfModel | _OfHosts | _OfProcesses | Begin | Command | Send | Cancel | Say | Exit
 
 
@@ -298,7 +318,8 @@ class FoundOnDisk(NamedTuple):
     joined_state: bool = False
     rescued_weights: bool = False
     wants_snapshot: bool = False  # whether --from-snapshot names one that the run has not gone back to yet
-    unfinished_script: bool = False  # whether the first learner's unchanged script has not run to its end
+    unfinished_script: bool = False  # whether the owner's script has not run to its end
+    owner: Owner = Owner()
 
 
 class Observation(NamedTuple):
@@ -312,6 +333,7 @@ class Observation(NamedTuple):
     stored: Steps | None = None  # None if the state directory was not read
     results: Mapping[Action, Ending] = {}  # of the actions that have ended since the last observation
     finished: Collection[str] = ()  # the learners that have finished training, whose scripts may still run
+    unfinished_script: bool = False  # as in `found`, but at this moment
     signals: Sequence[int] = ()  # all so far
     stop_asked: bool = False
     invited: Sequence[str] = ()

@@ -345,6 +345,7 @@ class FirstSite:
         stays = not context.seen.signals and self._begun and not self._shards.lost
         waits = stays and self._serves and self._guests.await_sites(self._weights)
         waits |= stays and bool(self._shards.newest) and not context.stopping and self._guests.await_pods()
+        waits |= stays and bool(context.answer) and self._learners.awaits_owner
         if not (waits or self._learners.running):
             self._shards.end(at_once=False)
             return Phase.CLOSING

@@ -131,18 +131,20 @@ class JoinedSite:
         if view.stopping:
             self._told_to_stop = True
             context.stop("the first site stops the run")
-        elif view.final and self._learners.training:
+        elif view.final and self._learners.training and not self._learners.awaits_owner:
             context.stop("the run is over")
         # The scripts may go on for longer than the syncer stays. After a stop, their state gets the disk first.
-        if view.final and not self._stores_state(view):
+        if view.final and not self._needs_time(view):
             self._advance_fetch(view)
         if view.confirmed.get(self._options.site, ACTIVE) != (confirmation := self._confirmation(phase)):
             self._confirm(confirmation)
 
-    def _stores_state(self, view: View) -> bool:
+    def _needs_time(self, view: View) -> bool:
+        """Whether the model is fetched later, because learners store their state or the owner is starting again."""
         learners = self._learners
         running = (name for name, one in learners.processes.items() if one.running and name not in learners.finished)
-        return view.stopping and any(one and one.delivered for one in map(learners.member, running))
+        stores = view.stopping and any(one and one.delivered for one in map(learners.member, running))
+        return stores or learners.awaits_owner
 
     def _fetch_gets_further(self) -> bool:
         context = self._context
@@ -179,7 +181,7 @@ class JoinedSite:
         """
         if self._has_final:
             return self._fetched_at.saved
-        if self._context.view.final and (self._stores_state(self._context.view) or self._fetch_gets_further()):
+        if self._context.view.final and (self._needs_time(self._context.view) or self._fetch_gets_further()):
             return STORING
         return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ACTIVE
 

@@ -10,6 +10,7 @@ from diloco._C_light import LearnerState, Order
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Command, Outcome, Say
+from diloco._launcher.core.owner import Ownership
 from diloco._launcher.core.process import IN_A_ROW, ProcessState, Supervised
 from diloco._launcher.core.ranks import CUT_SHORT, HALTED
 
@@ -24,6 +25,7 @@ class Learners:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.processes: dict[str, Supervised] = {}  # empty where the cluster starts them
+        self.owner = Ownership(context, self.processes)
         self.finished: set[str] = set()
         self.drained_at: dict[str, float] = {}  # by incarnation
         self.cut_short = False  # whether a stop has ended a script that had finished training
@@ -54,7 +56,17 @@ class Learners:
     def training(self) -> bool:
         """Whether any may still train. Until the budget is spent, a script may make another learner."""
         left = [name for name in self.finished if (member := self.member(name)) and not member.connected]
-        return any(one.active and not (self._context.spent and name in left) for name, one in self.processes.items())
+        spent = self._context.spent
+        return any(one.active and not (spent and one.running and name in left) for name, one in self.processes.items())
+
+    @property
+    def awaits_owner(self) -> bool:
+        """Whether the owner is starting again, and needs the syncer's weights to run the end of the script."""
+        if not self.owner.is_needed or self._context.stopping:
+            return False
+        process = self.processes[self.owner.name]
+        is_new = process.running and not (process.progress or process.name in self.finished)
+        return is_new or self.owner.is_pending or process.state is ProcessState.RESTARTING
 
     @property
     def failed(self) -> list[str]:
@@ -62,25 +74,31 @@ class Learners:
 
     @property
     def lack_files(self) -> bool:
-        """Whether an unchanged script's folders still lack its last files. The first learner's replace all others."""
+        """Whether an unchanged script's folders still lack its last files. The owner's replace all others."""
         if not (self._context.options.trainer and self.processes) or self.skipped:
             return False
-        return bool(self.unpublished.get(next(iter(self.processes)), all(self.unpublished.values())))
+        return bool(self.unpublished.get(self.owner.name, all(self.unpublished.values())))
 
     @property
     def must_end_script(self) -> bool:
-        """Whether an unchanged script must run again, because an earlier launch missed the code after training."""
+        """Whether the script must run again, because an earlier launch missed the code after training."""
         return self._context.seen.found.unfinished_script and not self._context.in_pod
 
     def start(self) -> None:
         context, names = self._context, self._context.options.names
-        for name in [] if context.in_pod else names:
+        if context.in_pod or not names:
+            return
+        self.owner.begin()
+        for name in names:
             process = self.processes[name] = Supervised(name, context)
-            if context.spent and name != names[0]:
+            is_owner = name == self.owner.name
+            if context.spent and not is_owner:
                 process.state = ProcessState.DONE
                 continue
             has_trained = context.spent or name in context.seen.finished
-            if has_trained and not (self.must_end_script and name == names[0]):
+            if has_trained and not (self.must_end_script and is_owner):
+                if is_owner:
+                    self.owner.has_finished_earlier()
                 process.state, self.nothing_to_do, self.skipped = ProcessState.DONE, True, True
                 text = f"{name} finished its training in an earlier launch, so its script is not started again."
                 advice = f"To start it, remove {context.options.directory.endings} and launch again."
@@ -107,10 +125,15 @@ class Learners:
                     context.do(Say(f"{name} {HALTED}."))
                 if ending.outcome is Outcome.FINISHED:
                     self.unpublished[name] = ending.unpublished
+                self.owner.ended(name, ending.outcome)
                 self._ended(process, ending.outcome, trained)
-            if context.stopping or (context.spent and not self._owes_files(name)):
+        self.owner.advance()
+        if self.owner.is_pending and not context.stopping:
+            self.drain([self.owner.name])
+        for name, process in self.processes.items():
+            if context.stopping or self.owner.is_complete or (context.spent and not self._owes_end(name)):
                 process.cancel_restart()
-            elif context.spent and any(one.running for one in self.processes.values()):
+            elif context.spent and self.lack_files and any(one.running for one in self.processes.values()):
                 pass  # Another learner may still leave the files.
             elif process.state is ProcessState.RESTARTING and context.answer and context.answer.can_seed:
                 self._ignore_previous_process(name)
@@ -203,9 +226,9 @@ class Learners:
         for process in self.processes.values():
             process.kill()
 
-    def _owes_files(self, name: str) -> bool:
+    def _owes_end(self, name: str) -> bool:
         """Whether a learner is needed for the end of the script, even if nothing is left to train."""
-        return self.lack_files and name == next(iter(self.processes))
+        return name == self.owner.name and (self.owner.is_needed or self.lack_files)
 
     def _ignore_previous_process(self, name: str) -> None:
         """Ignores the syncer's row for the learner's previous process, which stays until the new one joins."""
@@ -217,7 +240,19 @@ class Learners:
         context, name = self._context, process.name
         is_refused, outcome = outcome is Outcome.REFUSED, Outcome.FAILED if outcome is Outcome.REFUSED else outcome
         finished, own_fault = name in self.finished, outcome in (Outcome.FAILED, Outcome.HUNG)
-        if outcome in (Outcome.FINISHED, Outcome.STOPPED):
+        takes_over = name == self.owner.name and self.owner.is_pending
+        self.owner.is_pending &= not takes_over
+        # A script that has failed after its loop is not repeated unasked, since it may have uploaded or appended. The
+        # first site does not wait for one that has finished at another site.
+        may_repeat = self._owes_end(name) and not (finished and (own_fault or context.options.join))
+        if outcome is Outcome.SCRIPT_REFUSED:
+            process.state = ProcessState.FAILED
+            code = "learner-unfinished" if trained else "failed-before-training"
+            context.fail(code, f"the script of {name} was refused", name)
+            context.stop(f"the script of {name} was refused")
+        elif takes_over and not context.stopping:
+            process.restart_after(0)
+        elif outcome in (Outcome.FINISHED, Outcome.STOPPED):
             process.state = (
                 ProcessState.STOPPED if context.stopping and outcome is Outcome.STOPPED else ProcessState.DONE
             )
@@ -232,8 +267,9 @@ class Learners:
         elif process.terminated or context.seen.signals or (context.stopping and not finished):
             process.state = ProcessState.FAILED if process.killed or finished else ProcessState.STOPPED
             self.cut_short |= finished
-        elif context.spent and self._owes_files(name) and not (finished or own_fault):
-            process.failed(outcome, patient=False)
+        elif (finished or context.spent) and may_repeat and not is_refused:
+            if not process.failed(outcome, patient=False) and finished:
+                context.fail("failed-after-training", f"{name} {outcome} after it had finished training", name)
         elif finished or context.spent:
             why = f"{outcome} after " + ("the budget was spent" if context.spent else "it had finished training")
             process.give_up(why)
@@ -244,7 +280,7 @@ class Learners:
             context.fail("failed-before-training", f"{name} failed before the first round", name)
             context.stop(f"{name} failed")
         elif is_refused:
-            process.give_up("was refused, and is not restarted because the same script would be refused again")
+            process.give_up("was refused, and is not restarted because it would be refused again")
         else:
             # Without a budget, a script that always fails after its loop, before it has closed its learner, would be
             # restarted and train again for ever.

@@ -33,7 +33,7 @@ class Supervised:
         self.terminated = self.killed = False
         self.since_terminated = context.timer()
         self.awaits_syncer = context.timer()  # while its restart waits for an answer
-        self._failures = self._in_a_row = 0
+        self._failures = self._in_a_row = self._without_work = 0
         self._due_at = self._first_work_at = 0.0
 
     @property
@@ -43,6 +43,12 @@ class Supervised:
     @property
     def active(self) -> bool:
         return self.state in (ProcessState.RUNNING, ProcessState.RESTARTING)
+
+    @property
+    def fails_to_start(self) -> bool:
+        """Whether it has used up its restarts in a row without any progress, and now waits for a further one."""
+        is_patient = self._context.options.max_restarts is None
+        return is_patient and self.state is ProcessState.RESTARTING and self._without_work > IN_A_ROW
 
     def start(self) -> None:
         self.state, self.progress, self.terminated, self.killed = ProcessState.RUNNING, 0.0, False, False
@@ -64,6 +70,7 @@ class Supervised:
         """
         context, most = self._context, self._context.options.max_restarts
         self._failures, self._in_a_row = self._failures + 1, self._in_a_row + 1
+        self._without_work = 0 if self.progress else self._without_work + 1
         used, limit = (self._in_a_row, IN_A_ROW) if most is None else (self._failures, most)
         pause_s, log = self._pause_s(), context.options.log(self.name)
         if used <= limit:

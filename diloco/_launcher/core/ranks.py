@@ -18,7 +18,8 @@ class RankTracker:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = self._have_left = self._undelivered = False
-        self.signalled = self._is_stopped = self._halted = self._is_refused = False
+        self.signalled = self._is_stopped = self._halted = False
+        self._refusal: Outcome | None = None
         self._learners: dict[tuple[int, int], Event] = {}  # the last reported state, by process and Learner object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
         self._closing: set[tuple[int, int]] = set()
@@ -41,7 +42,9 @@ class RankTracker:
             case Event.HALTS:
                 self._halted = True
             case Event.REFUSED:
-                self._is_refused = True
+                self._refusal = self._refusal or Outcome.REFUSED
+            case Event.SCRIPT_REFUSED:
+                self._refusal = Outcome.SCRIPT_REFUSED
             case Event.SPENT:
                 self.saw_the_budget = True
             case Event.UNDELIVERED:
@@ -90,6 +93,6 @@ class RankTracker:
         if succeeded:
             return Outcome.STOPPED if Event.STOPPED in self._learners.values() else Outcome.FINISHED
         has_raised = self.first_failure and self.first_failure[1] > 0 and not self.signalled
-        if has_raised and self._is_refused:
-            return Outcome.REFUSED
+        if has_raised and self._refusal:
+            return self._refusal
         return Outcome.FAILED if has_raised else Outcome.KILLED

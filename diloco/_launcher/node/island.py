@@ -214,7 +214,7 @@ def main() -> int:
     task, failed_at = task_of(program, view), 0.0
     has_finished = of_this_learner() and reports.has_finished(task)
     folder = _run_directory().of_timeline(view.timeline) if joined else _run_directory()
-    must_end_script = name.endswith("-0") and folder.unfinished_script.exists()
+    must_end_script = launch.is_owner and folder.unfinished_script.exists()
     if in_pod and must_end_script and view.spent:  # The syncer's pod would not wait for the script.
         _say(coded("files-not-kept", _ENDED_WITHOUT_POD))
         return NEVER_AGAIN
@@ -267,6 +267,8 @@ def main() -> int:
             who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")
     report(ranks, outcome)
+    if in_pod and launch.is_owner and outcome is Outcome.FINISHED:  # No launcher sees how a pod has ended.
+        folder.mark_finished()
     code, is_evicted = STATUS_OF.get(outcome, code), code >= 128
     if outcome not in (Outcome.FAILED, Outcome.KILLED, Outcome.HUNG):
         return NEVER_AGAIN if lost_files.is_set() and code == 0 else code

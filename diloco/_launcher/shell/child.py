@@ -33,7 +33,7 @@ class Child:
     ) -> None:
         self.name, self.command, self.log = name, command, log
         self.starts = 0
-        self._environment, self._ended_by = environment, ended_by
+        self.environment, self._ended_by = environment, ended_by
         self._process: subprocess.Popen[bytes] | None = None
         self._ends_taken, self._rotated = 0, False
         self._log_from = self._read_to = log.stat().st_size if log.exists() else 0
@@ -50,7 +50,7 @@ class Child:
                 self._log_from += log.write(time.strftime(f"--- %F %T diloco launch starts {self.name}\n").encode())
             self._process = subprocess.Popen(
                 tied(self.command, self._ended_by),
-                env=self._environment,
+                env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

@@ -6,16 +6,20 @@ import os
 import shutil
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
+from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters.placement import Placement, island_command, variables_of_learner
-from diloco._launcher.core.events import Ending, Silence, ending_of
+from diloco._launcher.core.events import Ending, Owner, Silence, ending_of
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.private import secrets_of
 from diloco._launcher.state.endings import NEVER_AGAIN, Reports, task_of
 from diloco._launcher.state.results import unpublished
+from diloco._launcher.state.site_copy import learners_directory
 
 
 class Islands:
@@ -24,20 +28,37 @@ class Islands:
         self._seats = dict(zip(options.names, placement.seats, strict=False))
         self._reports = {name: Reports(options.directory, name, options.nodes) for name in self._seats}
         self._returncodes: dict[str, int | None] = {}  # of those that this launch has started
-        self._task = ""
+        self._task = self._syncer = ""
+        self._children: dict[str, Child] = {}
 
     def children(self, syncer: str, settings: Iterable[str]) -> dict[str, Child]:
-        options, children = self._options, {}
+        options, self._syncer = self._options, syncer
         # A learner whose variables disagree with the syncer's settings would be refused.
         replaced = {f"DILOCO_{name.upper()}" for name in settings}
         inherited = {name: value for name, value in os.environ.items() if name not in replaced}
         patient = options.patient and not self._placement.on_cluster
-        keys = secrets_of(self._placement.keys)
         for index, (name, seat) in enumerate(self._seats.items()):
-            own = variables_of_learner(options, index, syncer, keys, Path(options.out).absolute())
+            variables = inherited | seat.variables | self._variables(index, Owner())
             command = [*seat.prefix, *island_command(sys.executable, options, patient=patient)]
-            children[name] = Child(name, command, inherited | seat.variables | own, options.log(name))
-        return children
+            self._children[name] = Child(name, command, variables, options.log(name))
+        return self._children
+
+    def appoint(self, owner: Owner) -> None:
+        """Names the owner to the processes that start from now on, and to later launches."""
+        for index, child in enumerate(self._children.values()):
+            child.environment = {**child.environment, **self._variables(index, owner)}
+        with suppress(OSError):
+            self._options.directory.script_results.mkdir(exist_ok=True)
+            replace_text(self._options.directory.owner_file, f"{owner.place} {owner.handovers}\n")
+
+    def _variables(self, index: int, owner: Owner) -> dict[str, str]:
+        keys, out = secrets_of(self._placement.keys), Path(self._options.out).absolute()
+        return variables_of_learner(self._options, index, self._syncer, keys, out, owner=owner)
+
+    @property
+    def directory(self) -> RunDirectory:
+        """The directory that the learners are given."""
+        return RunDirectory(learners_directory(self._options.directory))
 
     def prepare(self, name: str) -> None:
         """Clears a learner's reports before its process is started."""

@@ -157,6 +157,7 @@ class _Shell:
             seen = seen._replace(answer=self._ask(self._client))
         finished, asked = self._islands.finished(seen.answer), self._options.directory.stop_asked()
         seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked, kept=self._kept)
+        seen = seen._replace(unfinished_script=self._islands.directory.unfinished_script.exists())
         model, activity = _identity(self._options.model), self._islands.activity()
         if self._options.join and isinstance(seen.answer, View) and seen.answer.final:
             activity[events.FETCH] = last_write(self._options.directory)
@@ -197,6 +198,10 @@ class _Shell:
                 if owner := syncer or self._hosted:
                     owner.prepare(name)
                 self._children[name].start()
+            case events.Appoint(appointed):
+                self._islands.appoint(appointed)
+            case events.MarkFinished():
+                self._islands.directory.mark_finished()
             case events.Terminate(name):
                 learner = self._machine.learners.processes.get(name)
                 if not (learner and learner.progress and self._placement.terminate(name)):

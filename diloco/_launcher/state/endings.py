@@ -26,6 +26,7 @@ STATUS_OF = {
     Outcome.WENT_BACK: 74,
     Outcome.LOST_THE_RUN: 75,
     Outcome.REFUSED: 76,
+    Outcome.SCRIPT_REFUSED: 77,
 }
 NEVER_AGAIN, ALWAYS_AGAIN = 72, 73
 _BYTES = 256

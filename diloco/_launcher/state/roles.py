@@ -10,7 +10,7 @@ import secrets
 import shlex
 import shutil
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 from diloco._base import config
@@ -22,7 +22,7 @@ from diloco._checkpoint.export.extra_files import copy_extra_files
 from diloco._checkpoint.manifest import Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.sources import copy_missing, weights_in
-from diloco._launcher.core.events import FoundOnDisk
+from diloco._launcher.core.events import FoundOnDisk, Owner
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.admission import has_joined, invited_sites
@@ -54,7 +54,14 @@ def survey(options: LaunchOptions) -> FoundOnDisk:
         rescued_weights=bool(rescue_links(options)),
         wants_snapshot=wants_snapshot,
         unfinished_script=options.learners > 0 and folder.unfinished_script.exists(),
+        owner=_owner(options.directory),
     )
+
+
+def _owner(site: RunDirectory) -> Owner:
+    with suppress(OSError, ValueError, TypeError):
+        return Owner(*map(int, site.owner_file.read_text().split()))
+    return Owner()
 
 
 def take_over_state(options: LaunchOptions, say: Callable[[str], None]) -> None:

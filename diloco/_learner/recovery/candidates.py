@@ -11,12 +11,14 @@ from diloco._base.errors import Warn
 from diloco._base.launch import this_launch
 from diloco._base.run_state import RunState
 from diloco._checkpoint import released
-from diloco._checkpoint.manifest import OPTIMIZER, Checkpoint
+from diloco._checkpoint.manifest import OPTIMIZER, OWN, Checkpoint
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._checkpoint.snapshot import learner_checkpoint, read_index
 from diloco._checkpoint.store import Store
 from diloco._learner.recovery.plan import StoredLearner, run_version
 from diloco._model.state.serialise import unpack
+
+KEPT = "kept "  # The names of the objects in a loop's `keep=` begin with it.
 
 
 def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: Warn) -> list[StoredLearner]:
@@ -48,6 +50,27 @@ def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: W
         others = (one for one in sorted(run.learner_states.glob("*learner-*/")) if one.name != learner)
         found += [described(checkpoint, one.name) for one in others for checkpoint in Store(one).checkpoints()]
     return found
+
+
+def term_of(checkpoint: Checkpoint, learner: str) -> int | None:
+    """Returns how often the site's owner had changed, if an owner has stored kept objects in this checkpoint."""
+    if not any(name.startswith(OWN + KEPT) for name in checkpoint.names):
+        return None
+    term: int | None = checkpoint.metadata.get("term", 0 if learner.endswith("-0") else None)
+    return term
+
+
+def of_owners(run: RunDirectory) -> list[StoredLearner]:
+    """Lists the checkpoints with the site's kept objects, newest first, for a learner that has taken their role over."""
+    if not (this_launch().is_owner and this_launch().handovers):
+        return []
+    found = [
+        (term, StoredLearner(str(checkpoint.path), folder.name, checkpoint.metadata["step"], ()))
+        for folder in run.learner_states.glob("*learner-*/")
+        for checkpoint in Store(folder).checkpoints()
+        if (term := term_of(checkpoint, folder.name)) is not None
+    ]
+    return [stored for _, stored in sorted(found, key=lambda one: -one[0])]
 
 
 def with_versions(stored: Sequence[StoredLearner]) -> list[StoredLearner]:

@@ -30,6 +30,7 @@ from diloco._checkpoint.store import QUIET_S, Content, Store, Writer
 from diloco._learner.parts.replica import Replica
 from diloco._learner.parts.session import Session
 from diloco._learner.parts.trained import tokens_of_incarnation
+from diloco._learner.recovery.candidates import term_of
 from diloco._learner.recovery.plan import run_version
 from diloco._learner.recovery.positions import KeptPosition
 from diloco._learner.recovery.rounded import rounded_entries
@@ -70,7 +71,9 @@ class Checkpointer:
         incarnation = session.ranks.of_leader(lambda: uuid.uuid4().hex)
         self._writer = Writer(self._store, "state", incarnation, session.ranks.rank, session.ranks.size)
         self._own_writer = Writer(self._store, "own", incarnation, session.ranks.rank, session.ranks.size)
-        self._origin = {"timeline": this_launch().run_id, "launch": run.launch_id()}
+        launch = this_launch()
+        self._term = launch.handovers if launch.is_owner else None
+        self._origin = {"timeline": launch.run_id, "launch": run.launch_id(), "term": self._term}
         self._objects_by_rank = session.ranks.gather([OPTIMIZER, *(OWN + name for name in own)])
         # The run itself keeps the positions of its loaders.
         self._due_at = {name: 0.0 for name, holder in own.items() if not isinstance(holder, KeptPosition)}
@@ -274,7 +277,9 @@ class Checkpointer:
         for checkpoint in self._store.checkpoints():
             ranks = zip(self._objects_by_rank, cycle(checkpoint.manifests))
             lacking = {name for names, manifest in ranks for name in names if name not in manifest.objects}
-            if wanted <= lacking:
+            # The site's next owner may not yet have loaded what this learner has kept as the former one.
+            is_inherited = self._term is None and term_of(checkpoint, self._session.learner_id) is not None
+            if wanted <= lacking and not is_inherited:
                 self._store.remove(checkpoint)
             wanted &= lacking
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diloco._base.config import launched
+from diloco._base.launch import this_launch
 from diloco._base.patience import RECOVERY_S
 from diloco._base.run_state import RunState
 from diloco._checkpoint.run_directory import RunDirectory, of_this_learner
@@ -82,7 +83,7 @@ def recover(learner: LearnerContext, named: Path | None, given_s: float | None) 
         loaded_at=state.loaded_at,
         donors_are_far=bool(stored) and ranks.of_leader(lambda: all_are_far(session, patience_s)),
     )
-    plan, donated, stored_offset = _load(learner, situation, given_s)
+    plan, donated, stored_offset = _load(learner, situation, given_s, run)
     if plan.optimizer is Live.SCRIPT and not situation.run_is_new and any(map(situation.is_before_load, stored)):
         state.resumed_at = state.resumed_at or state.loaded_at
     source, replay, at_close = plan.optimizer, None, ExitStack()
@@ -123,7 +124,7 @@ def recover(learner: LearnerContext, named: Path | None, given_s: float | None) 
 
 
 def _load(
-    learner: LearnerContext, situation: Situation, patience_s: float | None
+    learner: LearnerContext, situation: Situation, patience_s: float | None, run: RunDirectory | None
 ) -> tuple[RestorePlan, Donated, int | None]:
     """Loads the best sources, and plans again without each one that fails.
 
@@ -154,7 +155,13 @@ def _load(
             if donated.step is None:
                 situation = situation._replace(may_have_donors=False)
                 continue
-        loader.load_own(plan.own)
+        of_owners = (
+            session.ranks.of_leader(lambda: candidates.of_owners(run)) if run and this_launch().handovers else []
+        )
+        inherited = {name for name in state.own if of_owners and name.startswith(candidates.KEPT)}
+        loader.load_own(plan.own, [name for name in state.own if name not in inherited])
+        if of_owners and not situation.begins_run:
+            loader.load_own([StoredLearner(*one) for one in of_owners], inherited)
         return plan, donated, schedule.get("step_offset")
 
 

@@ -77,9 +77,9 @@ class StateLoader:
             if (scheduler := step_counter(holder)) and 0 < scheduler.last_epoch == source.step - 1:
                 scheduler.step()
 
-    def load_own(self, sources: Sequence[StoredLearner]) -> None:
-        """Gives each own object its state from the first source that has it for all ranks."""
-        waiting, faults = dict(self._state.own), {}
+    def load_own(self, sources: Sequence[StoredLearner], wanted: Collection[str]) -> None:
+        """Gives each wanted own object its state from the first source that has it for all ranks."""
+        waiting, faults = {name: one for name, one in self._state.own.items() if name in wanted}, {}
         for source in sources:
             if not (names := self._ranks.union(waiting)):
                 break

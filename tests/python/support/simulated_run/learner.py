@@ -17,6 +17,7 @@ class Learner:
         self.incarnation, self.ranks, self.judge = str(next(self.world.numbers)), RankTracker(), None
         self.stage, self.since = "starting", self.world.now  # then training, leaving, storing and afterwards
         self.step, self.held, self.sent, self.timeline = 0, {}, {}, None
+        self.is_owner = site.options.names.index(name) == site.owner.place
         self.samples = []  # of its steps
         self.busy_at = self.step_ends_at = 0.0
         self.hangs = self.drained = self.terminated = self.done = self.has_given_up = False

@@ -42,7 +42,7 @@ class Site:
         self.pending = {}  # by action, when its result comes
         self.learners, self.ended, self.signals, self.served = {}, {}, [], ()
         self.reports, self.has_finished = {}, {}  # the files, and the truth
-        self.unfinished_script = False
+        self.unfinished_script, self.owner = False, events.Owner()
         self.wanted = False  # whether somebody has given its command
         self.stop_asked, self.pods, self.fetched_at = False, set(), 0.0
         self.killed_at, self.owed = None, set()  # the end of a preemption's grace, and the site's samples until then
@@ -90,7 +90,7 @@ class Site:
         self.kept = {self.copy.timeline: self.copy.weights} if self.copy and self.joins else {}
         goes_back = self.world.goes_back and self.had_trained
         self.found = FoundOnDisk(
-            self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back, self.unfinished_script
+            self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back, self.unfinished_script, self.owner
         )
         self.done, self.shard_deaths, self.unreachable_s = set(), Counter(), Counter()
         self.hosting.roles, self.heard_at = {}, self.world.now  # by all shards, or at the first SIGTERM
@@ -150,8 +150,8 @@ class Site:
             self.learners[name] = Learner(self, name)
         for name, learner in list(self.learners.items()):
             how = learner.tick(view)
-            if self.options.trainer and name == self.options.names[0] and learner.judge:
-                self.unfinished_script = how is not Outcome.FINISHED
+            if self.options.trainer and learner.is_owner and learner.judge:
+                self.unfinished_script = True
             if self.joins and (not view or learner.stage == "leaving") and not learner.hangs:
                 self._keep(Copy(learner.timeline, dict(learner.held)))
             if not self.joins and learner.stage == "leaving" and learner.connected and not learner.hangs:
@@ -275,6 +275,7 @@ class Site:
             stored=None if self.joins else dict(self.syncer.stored),
             results=self.results,
             finished=[name for name, done in self.reports.items() if name in self.started or done == task],
+            unfinished_script=self.unfinished_script,
             signals=self.signals,
             stop_asked=self.stop_asked,
             invited=self.world.invited,
@@ -335,6 +336,10 @@ class Site:
                 self.learners[name] = Learner(self, name)
                 self.started.add(name)
                 self.reports.pop(name, None)
+            case events.Appoint(owner):
+                self.owner = owner
+            case events.MarkFinished():
+                self.unfinished_script = False
             case events.Terminate(name) | events.Kill(name):
                 self._end_process(name, isinstance(action, events.Kill))
             case events.Rescue():
