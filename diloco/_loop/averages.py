@@ -41,14 +41,17 @@ class MovingAverages:
 
     @contextmanager
     def iteration(self, is_plain: Callable[[], bool]) -> Iterator[None]:
-        """Repeats what a plain iteration does to a copy of the model, by the decay that one of its tensors shows."""
+        """Repeats what an iteration does to a copy of the model, by the decay that one of its tensors shows.
+
+        `is_plain` says afterwards whether the iteration has had a step, and no pause that might have saved into it.
+        """
         samples = [max(pairs, key=lambda pair: pair[0].numel()) for pairs in self._by_hand]
         before = [_sample(own) for own, _ in samples]
         yield
         for pairs, (own, weight), old in zip(self._by_hand, samples, before, strict=True):
-            gap, repeats = _sample(weight) - old, self._repeats(pairs)
-            decay = (1 - (_sample(own) - old) @ gap / (gap @ gap)).nan_to_num(1).clamp(max=1)
-            if repeats > 1 and is_plain():
+            if is_plain() and (repeats := self._repeats(pairs)) > 1:
+                gap = _sample(weight) - old
+                decay = (1 - (_sample(own) - old) @ gap / (gap @ gap)).nan_to_num(1).clamp(max=1)
                 part = torch.where(decay < _LEAST_DECAY, 0, 1 - decay ** (repeats - 1))
                 for mine, theirs in ((local(a.detach()), local(b.detach())) for a, b in pairs):
                     mine.lerp_(theirs.to(mine), part.to(mine))

@@ -6,6 +6,7 @@ import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 from torch import nn
@@ -196,7 +197,7 @@ class LoopInRun(Loop):
             is_late = self.iterations > 0 and numbers.next < front
             self._begin_iteration(numbers.next, front)
             self._tokens, self._is_in_iteration = self._tokens + tokens_of(batch), True
-            with self._steps_prepared(is_late=is_late), self._averages.iteration(lambda: not self._has_paused):
+            with self._steps_prepared(is_late=is_late), self._averages.iteration(partial(self._is_plain, steps)):
                 yield batch
             self._is_in_iteration, numbers.served = False, self._highest
             numbers.note(self.position, has_stepped=learner.steps > steps)
@@ -207,6 +208,9 @@ class LoopInRun(Loop):
             numbers.look_ahead()
         if numbers.next is None:
             self._end()
+
+    def _is_plain(self, steps_before: int) -> bool:
+        return self._learner.steps > steps_before and not self._has_paused
 
     def _front(self) -> int:
         """Returns the next number, or a higher one that the run is known to have reached."""

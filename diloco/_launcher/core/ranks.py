@@ -11,6 +11,10 @@ CUT_SHORT = "was ended before it had closed, so its last steps and its optimizer
 UNDELIVERED = (
     "has finished while the syncer was away, so the model lacks its last steps. The same command runs it again"
 )
+LEFT_LOOP = (
+    "the script has ended within its loop, so the run cannot tell whether its training is over. Expected the loop to "
+    "run to its end, or to be left by a `break` out of a `for` statement that alone holds its iterator"
+)
 HALTED = "has stopped without finishing the step under way. diloco's loaders will read that step's samples again"
 
 
@@ -18,7 +22,7 @@ class RankTracker:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = self._have_left = self._undelivered = False
-        self.signalled = self._is_stopped = self._halted = False
+        self.signalled = self._is_stopped = self._halted = self._has_looped = False
         self._refusal: Outcome | None = None
         self._learners: dict[tuple[int, int], Event] = {}  # the last reported state, by process and Learner object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
@@ -39,6 +43,8 @@ class RankTracker:
                 self.signalled = True
             case Event.ENDED if report.detail:
                 self.first_failure = self.first_failure or (report.who, report.detail)
+            case Event.LOOPS:
+                self._has_looped = True
             case Event.HALTS:
                 self._halted = True
             case Event.REFUSED:
@@ -67,6 +73,11 @@ class RankTracker:
         return self._undelivered and not (self.saw_the_budget or were_made_to)
 
     @property
+    def is_in_loop(self) -> bool:
+        """Whether the script has begun a loop that has neither come to its end nor been stopped."""
+        return self._has_looped and not (self.finished or self.signalled or Event.STOPPED in self._learners.values())
+
+    @property
     def are_closing(self) -> bool:
         """Whether any rank is delivering its work or storing its state."""
         return bool(self._closing)
@@ -88,6 +99,8 @@ class RankTracker:
 
     def outcome(self, succeeded: bool) -> Outcome:
         """Returns how the learner has ended. The errors of later ranks are only consequences of the first."""
+        if succeeded and self.is_in_loop:
+            return Outcome.SCRIPT_REFUSED
         if succeeded and self.lost_work:
             return Outcome.FAILED
         if succeeded:

@@ -34,7 +34,7 @@ from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S, IN_A_ROW
-from diloco._launcher.core.ranks import CUT_SHORT, HALTED, UNDELIVERED, RankTracker
+from diloco._launcher.core.ranks import CUT_SHORT, HALTED, LEFT_LOOP, UNDELIVERED, RankTracker
 from diloco._launcher.core.view import View, site_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.gpus import claim_gpus
@@ -257,7 +257,9 @@ def main() -> int:
                 code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
         ranks = listener.ranks
         outcome = watchdog.verdict or ranks.outcome(succeeded=code == 0)
-        if ranks.were_cut_short:
+        if code == 0 and ranks.is_in_loop:
+            _say(coded("refused-loop", LEFT_LOOP))
+        elif ranks.were_cut_short:
             log_warning("stop-cut-short", "[%s] it %s", name, CUT_SHORT)
         elif ranks.gave_up_step:
             _say(f"{name} {HALTED}")
