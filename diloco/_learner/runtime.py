@@ -204,7 +204,7 @@ class Runtime:
         return StepResult(adopted, self._to_reset(reset))
 
     def deliver(self) -> bool:
-        """Waits until this learner's updates are merged, as `Closing.deliver()` does, and follows a request to leave."""
+        """Follows a request to leave, or else waits until this learner's updates are merged."""
         if within_s := self.session.native.asked_to_finish():
             self._leave_on_request(within_s)
         return self.closing.deliver()

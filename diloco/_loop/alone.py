@@ -13,8 +13,8 @@ from diloco._loop.taken_over import TakenOver, taken_over
 
 _T = TypeVar("_T")
 LACKS_START = (
-    "the optimizer has loaded the state of earlier steps, and the loop begins at 0. To resume, give it the step or epoch "
-    "that comes next, as in `optimizer.steps(STEPS, start=step)`. To begin again with that state, give it start=0"
+    "the optimizer has loaded the state of earlier steps, and the loop begins at 0. To resume, give it the step or "
+    "epoch that comes next, as in `optimizer.steps(STEPS, start=step)`. To begin again, give it start=0"
 )
 
 

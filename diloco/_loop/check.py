@@ -58,15 +58,14 @@ class _Check:
 
     def _of_leaving(self) -> Iterator[_Finding]:
         code, loop = self._code, self._loop
-        for one in below(code.scope):
-            is_kept_iterator = isinstance(one, ast.Assign) and stored([one]) & read(loop.iter)
-            if is_kept_iterator and any(calls(part, "enumerate", "zip", "iter") for part in below(one)):
-                if any(self._leaves(part, loop) for part in below(loop)):
-                    yield code, one, "hides a `break` from the run", "that iterator into the `for` statement itself"
-
-    def _leaves(self, node: Node, loop: Node, code: Code | None = None) -> bool:
-        loops = (one for one in (code or self._code).around(node) if isinstance(one, ast.For | ast.While))
-        return isinstance(node, ast.Break) and next(loops) is loop
+        breaks = (one for one in below(loop) if isinstance(one, ast.Break))
+        has_break = any(
+            next(it for it in code.around(one) if isinstance(it, ast.For | ast.While)) is loop for one in breaks
+        )
+        for one in below(code.scope) if has_break else ():
+            is_stored = isinstance(one, ast.Assign) and stored([one]) & read(loop.iter)
+            if is_stored and any(calls(part, "enumerate", "zip", "iter") for part in below(one)):
+                yield code, one, "hides a `break` from the run", "that iterator into the `for` statement itself"
 
     def _of_own_counts(self, code: Code, loop: Node) -> Iterator[_Finding]:
         """Finds an index or a counter of the script's own that decides the learning rate, a step or the end."""
@@ -138,9 +137,9 @@ class _Check:
 
     def _of_state(self, code: Code, node: Any) -> Iterator[_Finding]:
         """Finds what belongs to the site's owner, and is neither in a pause nor kept."""
-        if calls(node, "update_parameters") and (average := code.value_of(node.func.value)) is not None:
-            if not any(average is one for one in self._kept):
-                yield code, node, _ONE_LEARNER, f"`keep={ast.unparse(node.func.value)}` into the loop's call"
+        average = code.value_of(node.func.value) if calls(node, "update_parameters") else None
+        if average is not None and not any(average is one for one in self._kept):
+            yield code, node, _ONE_LEARNER, f"`keep={ast.unparse(node.func.value)}` into the loop's call"
         if not _is_pause(node):
             return
         saves = (one for one in below(node) if isinstance(one, ast.If) and _saves(code, one))

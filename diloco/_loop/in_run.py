@@ -146,7 +146,7 @@ class LoopInRun(Loop):
         length: int = 0,
         has_epochs: bool = False,
     ) -> None:
-        """Recovers, and finds the first of `count` iterations. An epoch has `length`, unless the batches are numbers."""
+        """Recovers, and finds the first of `count` iterations. `length` is that of an epoch, or 0 for mere numbers."""
         optimizer, learner = self._optimizer, self._learner
         self._plan = plan = Plan(batches, *((math.inf, count // length) if length else (count, math.inf)), 1)
         plan.uses_epochs, plan.ends_loop, self._last = has_epochs, leads_site(), count - 1
@@ -310,7 +310,7 @@ class LoopInRun(Loop):
             yield from iterations
         except GeneratorExit:
             if has_left_by_break():
-                before_next_line(lambda: self._leave(early=self.position < self._last))
+                before_next_line(partial(self._leave, early=self.position < self._last))
             elif launched() and not sys.is_finalizing():
                 before_next_line(self._refuse_to_go_on)
             raise
@@ -322,7 +322,7 @@ class LoopInRun(Loop):
         if not self._has_ended:
             raise _refusal(
                 "the loop to run to its end or to be left by `break`. The script has caught an error from it, or an "
-                "iterator beside it has run out. For a loader, write `for step, batch in optimizer.batches(loader, ...)`"
+                "iterator beside it has run out. For a loader, write `optimizer.batches(loader, ...)`"
             )
         self._leave(early=False)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -13,6 +14,7 @@ from diloco._loop.plan import Plan
 from diloco.data import origin_of
 
 _SHORT_PAUSE_S = 0.2
+_ALIKE = 3
 
 
 class Numbers(FrameworkState):
@@ -35,7 +37,8 @@ class Numbers(FrameworkState):
         self.next: int | None = None
         self.first, self.served, self.epoch = start, start - 1, start // self._length
         self.is_regular = self._is_known = self._is_unbroken = False
-        self._last, self._group, self._stepped = -2, 0, 0  # the last number, and the iterations since and in a step
+        self._last, self._group = -2, 0  # the last number, and the iterations since the last step
+        self._sizes = deque[int](maxlen=_ALIKE)  # of the last steps
         self._pause_s = math.inf
         self._hold_last_step_back()
 
@@ -61,20 +64,23 @@ class Numbers(FrameworkState):
         return number // self._length
 
     def note(self, number: int, *, has_stepped: bool) -> None:
-        """Learns how many iterations an optimizer step has, from two steps with no other learner's numbers between.
+        """Learns how many iterations an optimizer step has.
 
-        Until then, the leases grow as long as one of them ends within a step.
+        That shows between two steps with no other learner's numbers among them, or after three steps of one size. Until
+        then, the leases grow as long as one of them ends within a step.
         """
         extent, place = self._extent, number % self._length + 1
         self._is_unbroken &= number == self._last + 1
-        self._last, self._group, self._stepped = number, self._group + 1, 0
-        if has_stepped and self._is_unbroken and place < self._length:
-            extent.unit, extent.phase, self._is_known = self._group, place % self._group, True
+        self._last, self._group = number, self._group + 1
+        self._sizes += [self._group] * has_stepped
+        if has_stepped and place < self._length and (self._is_unbroken or self._sizes.count(self._group) == _ALIKE):
+            extent.phase = (place if self._is_unbroken else extent.phase) % self._group
+            extent.unit, self._is_known = self._group, True
         elif not has_stepped and self._group >= extent.unit:
             extent.unit, self._is_known = 2 * extent.unit, False
         self.is_regular = self._is_known and (not has_stepped or self._group == extent.unit)
         if has_stepped:
-            self._stepped, self._group, self._is_unbroken = self._group, 0, True
+            self._group, self._is_unbroken = 0, True
         if extent.until < extent.end:
             self._hold_last_step_back()
 
@@ -83,7 +89,8 @@ class Numbers(FrameworkState):
         if not self._plan.await_work():
             self.next = None
         elif self._plan.budget:  # It moves by whole steps, so that `(step + 1) % n == 0` still ends every n-th one.
-            after, step = self.first if self._last < 0 else self._last + 1, self._stepped
+            after = self.first if self._last < 0 else self._last + 1
+            step = self._sizes[-1] if len(self._sizes) > 1 and not self._group else 0  # A first one may be shorter.
             jump = max(-1, (min(self._of_run(), self._count - 1 - step) - after) // step) * step if step else 0
             self.next = max(0, min(after + jump, self._count - 2))
         else:

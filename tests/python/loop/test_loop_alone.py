@@ -39,6 +39,30 @@ def test_epochs_count_the_batches_of_their_loader_and_give_it_back(optimizer):
     assert seen == [(1, 2), (1, 3), (2, 4), (2, 5)] and type(loader) is DataLoader and optimizer.position == 6
 
 
+def test_a_loop_may_run_again_as_in_a_notebook(optimizer):
+    assert [list(optimizer.steps(3)) for _ in range(2)] == [[0, 1, 2]] * 2
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_the_index_and_the_divisor_of_an_epoch_are_the_plain_ones(optimizer, drop_last):
+    loader, other = DataLoader(range(7), 2, drop_last=drop_last), "ab"
+    for _ in optimizer.epochs(2, loader):
+        seen = [(at, batch, list(optimizer.enumerate(other))) for at, batch in optimizer.enumerate(loader, 1)]
+        assert [one[0] for one in seen] == list(range(1, len(loader) + 1)) and seen[-1][2] == [(0, "a"), (1, "b")]
+        assert optimizer.epoch_samples == 7
+
+
+@pytest.mark.parametrize(("start", "warns"), [({}, True), ({"start": 0}, False), ({"start": 1}, False)])
+def test_a_loop_that_begins_at_zero_after_a_checkpoint_says_so(caplog, start, warns):
+    model = nn.Linear(2, 1)
+    earlier = torch.optim.AdamW(model.parameters())
+    model(torch.ones(2)).backward(), earlier.step()
+    optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model)
+    optimizer.load_state_dict(earlier.state_dict())
+    list(optimizer.steps(2, **start))
+    assert ("start=" in caplog.text) == warns
+
+
 def test_a_break_in_a_pause_ends_the_loop_after_its_pass(optimizer):
     for step in optimizer.steps(100):
         for _ in optimizer.pause(every=10):
@@ -102,7 +126,7 @@ class Stream(IterableDataset):
         (lambda one: one.epochs(1, DataLoader([1]), seeed=1), TypeError, "'seeed'"),
         (lambda one: one.epochs(1, DataLoader(Stream())), ValueError, "steps=N"),
         (lambda one: list(one.batches(DataLoader([]), steps=1)), ValueError, "none"),
-        (lambda one: [list(one.steps(1)) for _ in range(2)], RuntimeError, "one loop"),
+        (lambda one: [one.epoch_samples for _ in one.steps(1)], RuntimeError, "epochs"),
         (lambda one: [bool(one.pause(5)) for _ in one.steps(1)], TypeError, "not in an `if`"),
     ],
 )
@@ -123,4 +147,4 @@ def test_a_learner_with_an_address_continues_at_the_runs_step():
 
     with diloco.Syncer("127.0.0.1:0") as syncer:
         first, second = steps_until(19), steps_until(39)
-    assert first == [*range(19), 18, 19] and second == [*range(20, 39), 38, 39]
+    assert first == [*range(20)] and second == [*range(20, 40)]

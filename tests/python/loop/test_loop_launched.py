@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 import torch
-from looping import LOOPS, Site
+from looping import LOOPS
 from safetensors.torch import load_file
 
 sys.path.append(str(LOOPS))
@@ -16,38 +16,22 @@ import common
 pytestmark = pytest.mark.timeout(300)
 warm = pytest.mark.usefixtures("warm_starts")
 
-START = """
-import copy, os, numpy as np, torch, diloco
-from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, IterableDataset, random_split
-from common import classifier, fact, pace, table, table_loss
-model = classifier()
-def wrapped(lr=2e-3):
-    return diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), lr), model)
-def backward(batch=None):
-    inputs, classes, _ = batch or table(16, torch.randint(10**9, ()).item()).tensors
-    torch.nn.functional.cross_entropy(model(inputs), classes).backward()
-    pace()
-def train(batch=None):
-    backward(batch)
-    optimizer.step()
-    optimizer.zero_grad()
-"""
+
+def after_the_first_two(steps):
+    """Returns the facts without each process's first two steps, which show how often its script steps a scheduler."""
+    seen = Counter()
+    return [one for one in steps if seen.update([one["pid"]]) or seen[one["pid"]] > 2]
 
 
-@pytest.fixture
-def site(program, tmp_path):
-    return lambda source: Site(program, tmp_path / "site", START + source)
-
-
-def with_step_of_schedule(own):
-    """Yields one learner's facts, each with the step that its scheduler should have reached.
-
-    The last number is kept for the pass after the end, so the run's last batch may repeat the number before it. Its
-    rate is still that of the next step. A new learner's first two steps show how often its script steps the scheduler.
-    """
-    for before, one in pairwise(own[1:]):
-        yield one, one["step"] + ((one["pid"], one["step"]) == (before["pid"], before["step"]))
+def in_order(steps):
+    """Leaves out the steps that a learner has made after one with a higher number. They keep its learning rate."""
+    highest = {}
+    return [
+        one
+        for one in steps
+        if highest.update({one["pid"]: max(one["step"], highest.get(one["pid"], 0))})
+        or highest[one["pid"]] == one["step"]
+    ]
 
 
 @warm
@@ -71,13 +55,11 @@ fact(ended=optimizer.position)
     assert len({one["first"] for one in run.facts("first")}) == 2
     assert [one["ended"] for one in run.facts("ended")] == [300]
     steps = run.facts("step")
-    assert 298 <= len(steps) <= 320 and [one["who"] for one in steps if one["step"] == 299] == ["learner-0 0"]
-    for who in "learner-0 0", "learner-1 0":
-        own = [one for one in steps if one["who"] == who and one["step"] < 298]
-        assert len({one["pid"] for one in own}) == 2 and own[-1]["averaged"] >= len(own) - 3
-        assert len(due := [one["step"] // 50 for one in own if one["due"]]) == len(set(due)) >= 5
-        for one, step in with_step_of_schedule(own):
-            assert one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * step / 300))), one
+    assert {one["step"] for one in steps} == set(range(300)) and len(steps) <= 302  # A stop may end an iteration.
+    assert all(one["due"] == (one["step"] % 50 == 0) for one in steps) and len({one["pid"] for one in steps}) == 4
+    assert steps[-1]["who"] == "learner-0 0" and steps[-1]["averaged"] >= 290
+    for one in in_order(after_the_first_two(steps)):
+        assert one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["step"] / 300))), one
 
 
 @warm
@@ -130,13 +112,13 @@ for step, batch in optimizer.batches(DataLoader(table(1600, 0), 8, shuffle=True)
 """).launch("--learners 2", MEET=2, PACE=0.01)
     run.end()
     steps = run.facts("step")
-    assert 396 <= len(steps) <= 430 and len({one["drawn"] for one in steps}) == len(steps)
+    assert sorted(one["step"] for one in steps) == list(range(400)) and len({one["drawn"] for one in steps}) == 400
     counts = Counter(sample for one in steps for sample in one["samples"])
     assert len(counts) == 1600 and sum(count == 2 for count in counts.values()) >= 1400
     for who in "learner-0 0", "learner-1 0":
-        own = [one for one in steps if one["who"] == who and one["step"] < 398]
-        assert {(after["step"] - one["step"]) % 4 for one, after in pairwise(own)} == {1}
-        assert max(abs(one["place"] - one["step"] // 4) for one in own[12:]) <= 1
+        own = [one for one in steps if one["who"] == who][24:]  # Its first steps show how many iterations one has.
+        assert all(after["step"] == one["step"] + 1 for one, after in pairwise(own) if (one["step"] + 1) % 4)
+        assert all(one["place"] == one["step"] // 4 for one in in_order(own)[8:])
 
 
 @warm
@@ -272,7 +254,7 @@ for step in optimizer.steps(100):
         backward() if (skips := skips - 1) >= 0 else train()
 """).launch("--learners 2", MEET=2, PACE=0.02)
     run.end()
-    assert 98 <= len(run.facts("step")) <= 112
+    assert sorted(one["step"] for one in run.facts("step")) == list(range(100))
 
 
 @warm
@@ -298,7 +280,7 @@ torch.save(model.state_dict(), "missing/final.pt")
     [
         ("model = torch.nn.parallel.DistributedDataParallel(model)", 2),
         ("from torch.distributed.fsdp import fully_shard; fully_shard(model)", 2),
-        ("model = torch.nn.parallel.DistributedDataParallel(model)", 1),  # Its last batch always repeats a number.
+        ("model = torch.nn.parallel.DistributedDataParallel(model)", 1),
     ],
     ids=["ddp", "fsdp2", "lone"],
 )
@@ -321,11 +303,10 @@ for step, batch in optimizer.batches(loader, epochs=1):
         fact(paused=step, loss=table_loss(model))
 """).launch(f"--learners {learners} --ranks 2", MEET=learners, PACE=0.03)
     run.end()
-    steps, paused = [one for one in run.facts("step") if one["step"] < 99], run.facts("paused")
+    steps, paused = run.facts("step"), run.facts("paused")
     assert sorted(sample for one in steps for sample in one["samples"]) == list(range(1600))
-    for who in {one["who"] for one in steps}:
-        for one, step in with_step_of_schedule([one for one in steps if one["who"] == who]):
-            assert one["rates"] == pytest.approx([rate * (1 - step / 100) for rate in (2e-3, 1e-2)]), one
+    for one in in_order(after_the_first_two(steps)):
+        assert one["rates"] == pytest.approx([rate * (1 - one["step"] / 100) for rate in (2e-3, 1e-2)]), one
     assert Counter(one["who"] for one in paused) == {"learner-0 0": 3, "learner-0 1": 3}
     (model := common.classifier()).load_state_dict(load_file(run.out / "model.safetensors"))
     assert (
@@ -347,8 +328,8 @@ for step, batch in optimizer.batches(DataLoader(Stream(), 8), steps=100):
     train(batch)
 """).launch("--learners 2", MEET=2, PACE=0.03)
     run.end()
-    samples = [sample for one in run.facts("step") if one["step"] < 99 for sample in one["samples"]]
-    assert 8 * 97 <= len(samples) == len(set(samples)) <= 8 * 112
+    samples = [sample for one in run.facts("step") for sample in one["samples"]]
+    assert len(samples) == len(set(samples)) == 800
 
 
 def test_an_unseeded_script_has_the_same_dataset_in_all_learners_and_other_numbers_in_its_loop(site):
@@ -360,7 +341,7 @@ for step, batch in optimizer.batches(DataLoader(data, 8), epochs=1):
     train(batch)
 """).launch("--learners 2", MEET=2, PACE=0.02)
     run.end()
-    steps = [one for one in run.facts("step") if one["step"] < 39]
+    steps = run.facts("step")
     assert len({sample for one in steps for sample in one["samples"]}) == 320 == 8 * len(steps)
     assert len({drawn for one in steps for drawn in one["drawn"]}) == 2 * len(steps)
 
@@ -378,15 +359,15 @@ for step in optimizer.steps(5):
     train()
 """).launch("--learners 2", MEET=2, PACE=0.03)
     assert "[trains-alone]" in run.end()
-    assert 39 <= len(steps := [one["step"] for one in run.facts("step")]) <= 50 and (min(steps), max(steps)) == (
-        960,
-        999,
-    )
+    assert sorted(one["step"] for one in run.facts("step")) == list(range(960, 1000))
     assert [one["later"] for one in run.facts("later")] == list(range(5))
 
 
-PLATEAU = "scheduler = lr_scheduler.ReduceLROnPlateau(optimizer)\n"
-STEP_LR = "scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)\n"
+RESUMES = """
+backward(), optimizer.inner.step()
+optimizer.load_state_dict(optimizer.inner.state_dict())
+for step in optimizer.steps(99): train()"""
+STEP_LR = "rates = lr_scheduler.ExponentialLR(optimizer, 0.5)\n"
 
 
 @warm
@@ -394,12 +375,12 @@ STEP_LR = "scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)\n"
     ("loop", "advice"),
     [
         ("train()\nfor step in optimizer.steps(99): train()", "step optimizer.inner"),
+        ("for step, _ in zip(optimizer.steps(99), range(5)): train()\nfact(ended=True)", "has run out"),
+        ("for step in optimizer.steps(99):\n train()\n if step == 5: raise SystemExit", "has ended within its loop"),
+        ("try:\n for step in optimizer.steps(99): 1 / 0\nexcept Exception: pass\nfact(ended=True)", "caught an error"),
+        (RESUMES, "start=step"),
         (
-            f"{PLATEAU}for step in optimizer.steps(99):\n for _ in optimizer.pause(10): scheduler.step(1.0)",
-            "with optimizer.global_weights():",
-        ),
-        (
-            f"{STEP_LR}for step in optimizer.steps(99):\n train()\n if optimizer.every(10): scheduler.step()",
+            f"{STEP_LR}for step in optimizer.steps(99):\n train()\n if optimizer.every(10): rates.step()",
             "as StepLR and SequentialLR do",
         ),
         (
@@ -407,8 +388,8 @@ STEP_LR = "scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)\n"
             "give the loader a Subset",
         ),
     ],
-    ids=["step before", "plateau in a pause", "rare scheduler", "cut epoch"],
+    ids=["step before", "zip", "exit", "caught", "no start", "rare scheduler", "cut epoch"],
 )
 def test_a_loop_that_would_train_wrongly_is_refused(site, loop, advice):
-    said = site(f"optimizer = wrapped()\n{loop}\n").launch("--learners 1").end(status=1)
-    assert advice in said and "[refused-loop]" in said
+    said = (run := site(f"optimizer = wrapped()\n{loop}\n")).launch("--learners 1").end(status=1)
+    assert advice in said and "[refused-loop]" in said and not run.facts("ended")

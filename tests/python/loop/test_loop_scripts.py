@@ -22,8 +22,10 @@ WRAP = "optimizer = diloco.DiLoCoOptimizer(optimizer, model)\n"
 GPT = edited(
     "gpt.py",
     IMPORT,
-    ("iter_num, best_val_loss", f"{WRAP}iter_num, best_val_loss"),
-    ("while True:", "for iter_num in optimizer.steps(max_iters + 1):"),
+    ("iter_num, best_val_loss, rows = 0, 1e9,", f"{WRAP}iter_num, best, rows = 0, dict(loss=1e9),"),
+    ("while True:", "for iter_num in optimizer.steps(max_iters + 1, keep=best):"),
+    ("if loss < best_val_loss:", 'if loss < best["loss"]:'),
+    ("best_val_loss = loss", 'best["loss"] = loss'),
     (
         "if iter_num % eval_interval == 0 and master_process:",
         "for _ in optimizer.pause(eval_interval, only_if=master_process):",
@@ -38,7 +40,7 @@ CLASSIFIER = edited(
 
 
 @pytest.mark.parametrize(
-    ("name", "source", "lines"), [("gpt.py", GPT, 4), ("classifier.py", CLASSIFIER, 3)], ids=["gpt", "classifier"]
+    ("name", "source", "lines"), [("gpt.py", GPT, 7), ("classifier.py", CLASSIFIER, 3)], ids=["gpt", "classifier"]
 )
 def test_a_few_lines_change_and_the_script_alone_does_what_it_did(program, tmp_path, name, source, lines):
     changes = difflib.ndiff(edited(name).splitlines(), source.splitlines())

@@ -68,7 +68,7 @@ def of_steps(ours, theirs):
         inexact += 1
         near = [rates[at] for at in range(min(number, front) - NEAR, front + NEAR) if at in rates]
         if not 0.98 * min(near) <= step["rate"] <= 1.02 * max(near) and front + NEAR in rates:
-            yield f"{step['who']} made its step {made[step['pid']]}, number {number}, at {step['rate']}, not {rates[number]}"
+            yield f"step {made[step['pid']]} of {step['who']}, number {number}, had {step['rate']} for {rates[number]}"
     if inexact > 0.3 * len(ours):
         yield f"{inexact} of {len(ours)} steps have the learning rate of another"
     if apart > 4 * len(made) * (size > 1):  # A process finds the size of a step during its first ones.

@@ -76,7 +76,9 @@ class Meter:
         self.avg = self.sum / self.count
 
 
-class bar:  # noqa: N801 It stands for tqdm.
+class bar:
+    """Stands for tqdm."""
+
     def __init__(self, iterable):
         self.iterable = iterable
 

@@ -1,6 +1,6 @@
 """Writes an ordinary training script from a seed.
 
-The forms are those of PyTorch's tutorials and examples, nanoGPT, timm, DiT and Hugging Face's scripts without a Trainer.
+The forms are those of PyTorch's tutorials and examples, nanoGPT, timm, DiT and Hugging Face's plain loops.
 `<<rule:before||after>>` marks what one of the README's rules changes. Now and then the user overlooks one of them.
 """
 
@@ -29,7 +29,8 @@ PER_STEP = {
     "one cycle": "OneCycleLR(optimizer, LR, total_steps=UPDATES + 1)",
     "lambda": "LambdaLR(optimizer, lambda at: min((at + 1) / 10, 1.1 - at / UPDATES))",
     "sequential": (
-        "SequentialLR(optimizer, [LinearLR(optimizer, 0.1, total_iters=10), CosineAnnealingLR(optimizer, UPDATES)], [10])"
+        "SequentialLR(optimizer, [LinearLR(optimizer, 0.1, total_iters=10), CosineAnnealingLR(optimizer, UPDATES)], "
+        "[10])"
     ),
 }
 PER_EPOCH = {"step": "StepLR(optimizer, 2, 0.5)", "exponential": "ExponentialLR(optimizer, 0.8)"}
@@ -102,7 +103,8 @@ class Writer:
             "from torch.optim.lr_scheduler import *\nfrom torch.utils.data import DataLoader",
             "from probe import Meter, Net, bar, evaluate, log, loss_of, table",
             self.choose("seed", "torch.manual_seed(0)", "torch.manual_seed(0)", ""),
-            f"EPOCHS, BATCH, LR = 4, 16, 4e-3\ntrain_set = table({3840 if form == 'indexed' else rows})\nX, Y = train_set.tensors",
+            f"EPOCHS, BATCH, LR = 4, 16, 4e-3\ntrain_set = table({3840 if form == 'indexed' else rows})",
+            "X, Y = train_set.tensors",
             body + "\n",
         )
 

@@ -1,0 +1,160 @@
+"""What the learners of a loop have in common: the numbers, the end, and the decisions of the owner."""
+
+import math
+import os
+import signal
+import time
+
+import pytest
+import torch
+from launched import status_of, syncer_pids
+from safetensors.torch import load_file
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]
+
+
+def test_the_work_of_a_killed_learner_is_made_up_at_the_present_learning_rate(site):
+    run = site("""
+optimizer = wrapped()
+optimizer.inner.register_step_pre_hook(lambda inner, *_: fact(step=step, rate=inner.param_groups[0]["lr"]))
+for step in optimizer.steps(150):
+    optimizer.param_groups[0]["lr"] = 1e-3 * (1 - step / 150)
+    if step > 60 and os.environ["DILOCO_SHARE"] == "1/2":
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+    train()
+    if step == 149:
+        torch.save(model.state_dict(), "last.pt")
+fact(ended=True)
+""").launch("--learners 2 --max-restarts 0", MEET=2, PACE=0.02)
+    run.launcher.wait(200)
+    own = [one for one in run.facts("step") if one["who"] == "learner-0 0"]
+    lost = {one["step"] for one in run.facts("step") if one["who"] == "learner-1 0"} & {one["step"] for one in own}
+    assert lost and {one["step"] for one in run.facts("step")} == set(range(150)) and len(run.facts("ended")) == 1
+    assert [one["rate"] for one in own] == sorted((one["rate"] for one in own), reverse=True)
+    assert all(one["rate"] < 0.6e-3 for one in own if one["step"] in lost) and own[-1]["step"] == 149
+    exported = load_file(run.out / "model.safetensors")
+    torch.testing.assert_close(dict(torch.load(run.folder / "last.pt")), exported, rtol=0, atol=0)
+
+
+def test_learners_take_turns_with_the_numbers_while_the_syncer_stands_still(site):
+    run = site("optimizer = wrapped()\nfor step in optimizer.steps(500):\n fact(step=step)\n train()")
+    run.launch("--learners 2", MEET=2, PACE=0.03).wait_for("step", 60)
+    os.kill(syncer := syncer_pids(run.out)[0], signal.SIGSTOP)
+    try:
+        run.wait_for("step", len(run.facts("step")) + 120)
+    finally:
+        os.kill(syncer, signal.SIGCONT)
+    run.end()
+    steps = run.facts("step")
+    assert {one["step"] for one in steps} == set(range(500))
+    assert len({one["step"] for one in steps[:180]}) == 180 and max(one["step"] for one in steps[:180]) < 300
+
+
+@pytest.mark.parametrize(
+    ("ranks", "made", "decides"),
+    [
+        (1, "lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)", "scheduler.step(1.0)"),
+        (2, "lr_scheduler.StepLR(optimizer, 2, 0.25)", "scheduler.step()"),
+        (1, "None", "optimizer.param_groups[0]['lr'] /= 2 if epoch else 1"),
+    ],
+    ids=["plateau", "island", "by hand"],
+)
+def test_all_learners_adopt_the_learning_rate_of_a_pause(site, ranks, made, decides):
+    run = site(f"""
+if {ranks} > 1:
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = wrapped()
+scheduler, loader = {made}, DataLoader(table({ranks} * 800, 0), 16)
+for epoch in optimizer.epochs(4, loader):
+    for batch in loader:
+        fact(epoch=epoch, rate=optimizer.param_groups[0]["lr"])
+        train(batch)
+    for _ in optimizer.pause(only_if=os.environ["RANK"] == "0"):
+        {decides}
+""").launch(f"--learners 2 --ranks {ranks}", MEET=2, PACE=0.03)
+    assert "Warning" not in run.end()
+    last = {one["who"]: one["rate"] for one in run.facts("rate") if one["epoch"] == 3}
+    assert len(last) == 2 * ranks and set(last.values()) == {5e-4}
+
+
+@pytest.mark.parametrize("by_hand", [False, True], ids=["torch", "by hand"])
+def test_a_kept_average_forgets_as_fast_as_alone(site, by_hand):
+    """The weights stay at 0, and the average begins at 1."""
+    run = site(f"""
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+torch.nn.utils.vector_to_parameters(torch.ones(9999), model.parameters())
+average = copy.deepcopy(model) if {by_hand} else AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.99))
+{by_hand} or average.update_parameters(model)
+torch.nn.utils.vector_to_parameters(torch.zeros(9999), model.parameters())
+optimizer = wrapped(1e-9)
+for step in optimizer.steps(200, keep=[average]):
+    train()
+    for mean, weight in zip(average.parameters(), model.parameters()) if {by_hand} else ():
+        mean.data.lerp_(weight.data, 0.01)
+    {by_hand} or average.update_parameters(model)
+fact(left=next(average.parameters()).mean().item())
+""").launch("--learners 3", MEET=3, PACE=0.03)
+    run.end()
+    assert math.log(run.facts("left")[0]["left"], 0.99) == pytest.approx(200, abs=3)
+
+
+def test_an_epoch_has_the_batches_the_index_and_the_means_of_the_script_alone(site):
+    run = site("""
+optimizer, loader = wrapped(), DataLoader(table(500, 0), 16)
+scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)
+for epoch in optimizer.epochs(3, loader, start=1):
+    seen = 0
+    for index, batch in optimizer.enumerate(loader):
+        fact(place=[epoch, index], samples=batch[2].tolist(), rate=optimizer.param_groups[0]["lr"])
+        train(batch)
+        seen += len(batch[2])
+    fact(mean=seen / optimizer.epoch_samples)
+    scheduler.step()
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.end()
+    batches = [list(range(at, min(500, at + 16))) for at in range(0, 500, 16)]
+    alone = [([epoch, at], batch, 4e-3 / 2**epoch) for epoch in (1, 2) for at, batch in enumerate(batches)]
+    assert sorted((one["place"], one["samples"], one["rate"]) for one in run.facts("place")) == alone
+    assert {one["mean"] for one in run.facts("mean")} == {1}
+
+
+def test_a_break_in_any_learner_ends_the_run_and_only_the_owner_goes_on(site):
+    run = site("""
+def loop():
+    for step in optimizer.steps(100_000):
+        train()
+        if step > 30 and os.environ["DILOCO_SHARE"] == "1/2":
+            return
+optimizer = wrapped()
+loop(), fact(ended=True), torch.save(model.state_dict(), "final.pt")
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    assert "stopped the run early" in run.end() and [one["who"] for one in run.facts("ended")] == ["learner-0 0"]
+    torch.testing.assert_close(dict(torch.load(run.folder / "final.pt")), load_file(run.out / "model.safetensors"))
+
+
+def test_a_stop_reaches_a_learner_that_waits_for_the_last_step(site, program):
+    run = site("""
+import time
+optimizer = wrapped()
+for step in optimizer.steps(40):
+    fact(step=step)
+    if step > 10 and os.environ["DILOCO_SHARE"] == "0/2" and not os.path.exists("go on"):
+        fact(waits=True)
+        while not os.path.exists("go on"):
+            time.sleep(0.05)
+    train()
+fact(ended=True)
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.wait_for("waits", 1)
+    deadline = time.monotonic() + 100
+    while not any(one["finished"] for one in status_of(run.out)["learners"]):
+        assert time.monotonic() < deadline
+    stopping = program("stop", run.out, module="diloco")
+    run.launcher.wait_line("learner-1 stopped", stream="stdout", timeout_s=50)
+    (run.folder / "go on").touch()
+    run.end(), stopping.wait()
+    assert not run.facts("ended")
+    run.launch("--learners 2").end()
+    assert {one["step"] for one in run.facts("step")} == set(range(40)) and len(run.facts("ended")) == 1
