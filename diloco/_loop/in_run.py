@@ -174,7 +174,7 @@ class LoopInRun(Loop):
         seeds_of_process().set_apart(plan.text_for_seeds, self._ranks[0], dataset, self._others)
         numbers.begin(learner)
         for schedule in self._schedules:
-            schedule.begin_with(numbers.origin, numbers.epoch_of(numbers.origin))
+            schedule.begin_with(start, numbers.origin, length or count)
         self._others, self._highest, self._averages.first = (), numbers.served, numbers.served + 1
 
     def _own_objects(self) -> dict[str, Any]:

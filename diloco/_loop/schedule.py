@@ -141,7 +141,7 @@ class LoopSchedule(Schedule):
         self._epoch_calls = self._new_epoch_calls = 0  # between epochs: all of them, and those since the last one
         self._first_call: tuple[int, int] | None = None  # the calls and this learner's batches, after the first call
         self._per_batch: float | None = None  # A learner that recovers knows it before its first step.
-        self._first_batch = self._first_epoch = 0  # of the run, at which the script's first call is due
+        self._first_batch = self._first_epoch = self._calls_before = 0  # See begin_with().
         self._offset, self._is_off = 0.0, False  # It makes up for the calls of irregular steps.
         # the last epoch that was entered, `_epoch_calls` at that time, and the calls that an epoch adds
         self._epoch, self._at_entry, self._per_epoch = 0, 0, 1
@@ -155,10 +155,14 @@ class LoopSchedule(Schedule):
             self._epoch, self._epoch_calls, self._per_epoch = entered
             self._at_entry = self._epoch_calls
 
-    def begin_with(self, batch: int, epoch: int) -> None:
-        """Notes where the run's loop has begun. A new scheduler is then at 0, as for `range(1, EPOCHS + 1)`."""
-        if not self._loaded:
-            self._first_batch, self._first_epoch = batch, epoch
+    def begin_with(self, start: int, origin: int, length: int) -> None:
+        """Counts from the script's `start` if it has loaded the scheduler, and else from the run's, which is `origin`.
+
+        Both are batches, of which an epoch has `length`. So a loop may count from 1, or resume with a new scheduler.
+        """
+        if start or not self._loaded:
+            self._first_batch, self._calls_before = start if self._loaded else origin, self._loaded
+            self._first_epoch = self._first_batch // length - self._loaded
 
     def enter_epoch(self, number: int, *, after_another: bool) -> None:
         """Makes up for the calls after the epochs that this learner has missed, and whose loop it does not run."""
@@ -213,4 +217,5 @@ class LoopSchedule(Schedule):
     def _go_by_batches(self, own: int, of_run: float) -> None:
         self._last = own, of_run
         ahead = self._loaded if self._per_batch is None else (of_run - own) * self._per_batch + self._offset
+        ahead += self._calls_before if self._per_batch else 0
         self.go_to(round(self.calls + ahead, 6))
