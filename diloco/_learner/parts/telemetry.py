@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from torch import Tensor
 
@@ -17,7 +19,7 @@ from diloco._learner.parts.metrics import Metric, Metrics, send_metrics
 from diloco._learner.parts.session import Session
 from diloco._model.parameters import Named
 
-_COMPARISON_S = 5.0
+_SHORTEST_COMPARISON_S, _LONGEST_COMPARISON_S = 5.0, 30.0
 
 
 class Telemetry:
@@ -58,7 +60,7 @@ class Telemetry:
         session, step, self._digest_step = self._session, self._digest_step, 0
         if not launched() or session.readers.attached or session.progress.trained_before:
             return
-        learners, deadline = this_launch().learners, time.monotonic() + _COMPARISON_S
+        learners, deadline = this_launch().learners, time.monotonic() + _comparison_s()
         with suppress(ConnectionError, ValueError):
             while learners > 1 and session.has_global_weights() and (left_s := deadline - time.monotonic()) > 0:
                 if sum(one.step >= step for one in session.run_state(left_s).learners.values()) >= learners:
@@ -69,3 +71,10 @@ class Telemetry:
         """Dates later metrics at the run's present tokens."""
         if self.metrics is not None:
             self.metrics.tokens = self._session.budget()[0]
+
+
+def _comparison_s() -> float:
+    """Returns how long to wait for the other learners. The longer a script needs to start, the more they differ."""
+    ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
+    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return min(max(_SHORTEST_COMPARISON_S, age_s), _LONGEST_COMPARISON_S)
