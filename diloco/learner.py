@@ -40,7 +40,7 @@ class Learner:
         named_parameters: The model, or pairs of name and tensor. Trainable floating-point and complex tensors are
             synchronised, and so are the persistent buffers of a model.
         syncer: The syncer's "host:port", or the comma-separated addresses of all its shards in order. The default is
-            `DILOCO_SYNCER`, and then 127.0.0.1:29400.
+            `DILOCO_SYNCER`. Without either, the learner connects to nothing and trains alone.
         **options: The arguments below, and any setting (docs/reference/settings.md). A setting must equal the syncer's,
             or the learner is refused.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -22,6 +23,7 @@ from diloco._learner.options import OPTIONS, LearnerOptions, Selection, takes_op
 from diloco._learner.recovery.positions import Loader
 from diloco._learner.recovery.save import check, check_format, counters_only
 from diloco._learner.runtime import Runtime
+from diloco._learner.together import Turns, model_of_all
 from diloco._loop.alone import Loop
 from diloco._loop.calls import LoopCalls
 from diloco._loop.in_run import LoopInRun
@@ -58,6 +60,9 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
     trains alone. `recover()`, `step()` and `learner` join too, on all ranks together, and the constructor does if it
     has an address and no launcher.
 
+    All wrappers that exist when a loop begins are one learner, as the two of a GAN are. Each `step()` steps only its
+    own inner optimizer.
+
     Schedulers, GradScaler, closures, hooks and checkpoints work on the wrapper. `param_groups`, `state` and `defaults`
     are the inner optimizer's own, and its other public methods, such as `train()` and `eval()`, are forwarded. Global
     step hooks run once per step. A copy or an unpickled wrapper is disconnected: it steps, but takes no part in the
@@ -83,6 +88,10 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
     _model: Named
     _tokens: Callable[[], int] | None
     _reset: InnerReset
+    _options: dict[str, Any] | None = None  # of a wrapper that can be one learner with others
+    _whole: DiLoCoOptimizer | None = None  # the wrapper of all their inner optimizers, which has the learner
+    _turns: Turns
+    _members: Sequence[DiLoCoOptimizer] = ()  # of that wrapper
 
     @takes_options
     def __init__(
@@ -106,6 +115,8 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             given.masters,
             later=joins_later,
         )
+        if syncer is None and given.learner_id is None:
+            self._options = options
 
     def _wrap(
         self,
@@ -139,8 +150,10 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
 
     def _join(self) -> None:
         """Makes the learner, unless that is done or this wrapper trains alone."""
-        if self._to_join is None:
+        if self._to_join is None or self._whole is not None:
             return
+        if launched() and self._options is not None and any(one._is_open() for one in _wrappers()):
+            raise _refusal_of_several("another has joined the run without this one")
         (make_learner, masters), model, optimizer = self._to_join, self._model, self._inner
         parameters = of_optimizer(model, optimizer, paired(model, masters, optimizer))
         if optimizer.state:
@@ -154,6 +167,44 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         while self._early_reports:
             self._learner.report(*self._early_reports.popitem())
 
+    def _is_open(self) -> bool:
+        return self._options is not None and self._learner is not None and not self._learner.closed
+
+    def _partners(self) -> list[DiLoCoOptimizer]:
+        """Returns the wrappers that share this one's loop, with this one, in the order in which they were made."""
+
+        def waiting() -> list[DiLoCoOptimizer]:
+            ones = (one for one in _wrappers() if one._options is not None and one._to_join and not one._whole)
+            own = set(tensors_of(self._inner))
+            return [one for one in ones if one is self or own.isdisjoint(tensors_of(one._inner))]
+
+        if self not in waiting() or len(waiting()) == 1:
+            return []
+        gc.collect()  # A wrapper that the script has dropped must not count in some learners only.
+        return ones if len(ones := waiting()) > 1 else []
+
+    def _loop_of_all(self, members: list[DiLoCoOptimizer], *arguments: Any) -> Loop:
+        """Makes one learner of all inner optimizers, and returns its loop."""
+        if _has_looped or not launched():
+            self._options = None
+            loop = self._make_loop(*arguments)
+            for one in members:
+                one._to_join, one._loop = None, None if launched() else loop
+            return loop
+        given = [one for one in members if one._options] or members
+        if any(repr(one._options) != repr(given[0]._options) for one in given):
+            raise _refusal_of_several("they have different options")
+        whole = object.__new__(DiLoCoOptimizer)
+        whole._adopt_inner(Several([inner for one in members for inner in inner_optimizers(one._inner)]))
+        whole._model, whole._rated = model_of_all([one._model for one in members]), self._rated
+        whole._to_join, whole._members, whole._turns = given[0]._to_join, members, Turns(len(members))
+        whole._tokens = next(filter(None, (one._tokens for one in members)), None)
+        whole._loop = loop = whole._make_loop(*arguments)
+        for one in members:
+            one._whole, one._loop, one._names = whole, loop, whole._names
+            one._learner, one._runtime = whole._learner, whole._runtime
+        return loop
+
     def _join_in_step(self) -> None:
         """Joins, and drops the step's gradients if they belong to other weights than the run's."""
 
@@ -166,6 +217,8 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             self.zero_grad()
 
     def _make_loop(self, keep: dict[str, Stateful], options: dict[str, Any], variables: list[object]) -> Loop:
+        if members := self._partners():
+            return self._loop_of_all(members, keep, options, variables)
         if self._learner is None and (self._to_join is None or not launched() or _has_looped):
             if self._to_join and launched():
                 text = "only the script's first loop belongs to the run. The later ones train in this learner alone"
@@ -244,7 +297,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         """
         self._inner.add_param_group(param_group)
         if self._learner is not None:
-            self._synchronise_new(self._inner.param_groups[-1]["params"])
+            (self._whole or self)._synchronise_new(self._inner.param_groups[-1]["params"])
 
     def _synchronise_new(self, tensors: list[torch.Tensor]) -> None:
         """Synchronises the tensors that are newly trained. Raises ValueError if any of them cannot be."""
@@ -286,7 +339,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         if initialising or self._learner is None:
             self._stepping = False
         else:
-            call(self._boundary)
+            call(self._boundary if self._whole is None else self._take_turn)
         if self._optimizer_step_post_hooks:
             for hook in self._optimizer_step_post_hooks.values():
                 hook(self, (self,), {"closure": closure})
@@ -301,7 +354,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         Returns the closure to use, and whether the call only makes the optimizer allocate its state, as checkpoint
         tools do. Such a call does not count as a step.
         """
-        if self._to_join is not None:
+        if self._to_join is not None and self._whole is None:
             self._join_in_step()
         runtime = None if self._learner is None else self._runtime
         may_only_save = runtime is not None and (runtime.session.closed or runtime.replica.weights.are_aside)
@@ -338,6 +391,15 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
                 args, kwargs = changed
                 closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         return closure
+
+    def _take_turn(self) -> None:
+        """Ends the step of one of several wrappers. The last one of an iteration reports them as one step."""
+        assert self._whole is not None and self._loop is not None
+        self._stepping, self._bypassed_in_a_row = False, 0
+        if self._whole._turns.is_last(id(self), self._loop.position):
+            self._whole._boundary()
+        else:
+            self._runtime.replica.weights.trust()
 
     def _boundary(self) -> StepResult:
         """Reports the step to the learner, which may stage and adopt, and resets the state of refused parameters."""
@@ -396,7 +458,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
 
     def add_tokens(self, n: int) -> None:
         """Counts `n` tokens or samples for the next step. If GradScaler skips that step, they count for the next."""
-        eager()(self._add_tokens, n)
+        eager()((self._whole or self)._add_tokens, n)
 
     def _add_tokens(self, n: int) -> None:
         self._counts_tokens = True
@@ -468,15 +530,19 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         With `finish`, it waits until this learner's updates are merged, and leaves the global weights in the model. See
         `Learner.close`.
         """
+        for member in self._members:
+            if self._turns.have_stepped and id(member) not in self._turns.have_stepped:  # It may have a later loop.
+                member._whole = member._loop = member._learner = None
         if self._to_join is not None and not finish:
             self._to_join = None
         self._join()
         if self._learner is not None:
             self._learner.close(flush_s, finish=finish)
-        for handle in self._handles:
-            handle.remove()
-        for one in inner_optimizers(self._inner):
-            _wrapped.pop(one, None)
+        for wrapper in [one for one in self._members if one._whole] or [self]:
+            for handle in wrapper._handles:
+                handle.remove()
+            for one in inner_optimizers(wrapper._inner):
+                _wrapped.pop(one, None)
 
     def __enter__(self) -> DiLoCoOptimizer:
         return self
@@ -622,8 +688,21 @@ def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
 
 def in_a_step() -> bool:
     """Returns whether an inner optimizer has begun a step that its learner has not yet counted."""
-    optimizers = [opt for wrapper in list(_wrapped.values()) if (opt := wrapper()) is not None]
-    return any(opt._stepping or (opt._learner is not None and opt._runtime.is_mid_step) for opt in optimizers)
+    return any(opt._stepping or (opt._learner is not None and opt._runtime.is_mid_step) for opt in _wrappers())
+
+
+def _wrappers() -> list[DiLoCoOptimizer]:
+    """Returns the open wrappers of this process, in the order in which they were made."""
+    return list(dict.fromkeys(opt for wrapper in list(_wrapped.values()) if (opt := wrapper()) is not None))
+
+
+def _refusal_of_several(fault: str) -> Exception:
+    return refused(
+        "refused-parameters",
+        f"expected the script's DiLoCoOptimizers to be one learner, but {fault}. Make all of them before a loop over "
+        "steps(), epochs() or batches(), over different parameters and with the same options. Or wrap a list of "
+        "optimizers once, as in DiLoCoOptimizer([first, second], model)",
+    )
 
 
 def _checked_inner(optimizer: Any) -> Optimizer:

@@ -17,7 +17,8 @@ from diloco._base.light import light
 
 SettingValue: TypeAlias = str | int | float | bool | enum.Enum
 
-DEFAULT_SYNCER = "127.0.0.1:29400"
+NO_SYNCER = "none"  # The native client opens no socket for this address, so its learner trains alone.
+_RENDEZVOUS_PORT = 29400
 OWN_SETTINGS = ("staging_bytes", "staging_threads", "device_buffer_bytes")  # Learners do not get them from the syncer.
 STACKS_SIGNAL = signal.SIGRTMIN + 7  # makes a launched process log its stacks; scripts use SIGUSR1 and SIGUSR2
 # Variables that are no settings: the arguments of a learner, and what the build and the tests read.
@@ -78,7 +79,7 @@ def take_own_settings(texts: dict[str, str]) -> dict[str, int]:
 
 def torchrun_hint(port: int) -> str:
     """Returns advice to append to a message about a busy port, if torchrun may be what uses it."""
-    if not DEFAULT_SYNCER.endswith(f":{port}"):
+    if port != _RENDEZVOUS_PORT:
         return ""
     return f". Port {port} is also the default of torchrun's c10d rendezvous; give one of the two another port"
 

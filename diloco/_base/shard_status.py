@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
+from diloco._base.config import NO_SYNCER
 from diloco._base.errors import code_of, with_code
 from diloco._base.interruptible import result_of, started
 from diloco._base.light import light
@@ -25,6 +26,8 @@ class Answer(NamedTuple):
 
 def addresses(syncer: str) -> list[str]:
     """Returns each shard's "host:port". Raises ValueError for one that is malformed or named twice."""
+    if syncer == NO_SYNCER:
+        return [syncer]
     return [one.removeprefix("tcp://") for one in light.parse_endpoints(syncer)]
 
 

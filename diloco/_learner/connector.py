@@ -38,7 +38,7 @@ class Connector:
         self._run_id = config.argument(named, "run_id", from_environment)
         self._launched = launch.is_launched
         self.ring = RingOptions(texts, options.device_kernels)
-        self.syncer = address("syncer", config.argument(options.syncer, "syncer", config.DEFAULT_SYNCER))
+        self.syncer = address("syncer", config.argument(options.syncer, "syncer", config.NO_SYNCER))
         unnamed = options.learner_id is None and not launch.learner_id
         default_id = default_learner_id(self.syncer) if unnamed else ""
         self.name = text("learner_id", config.argument(options.learner_id, "learner_id", default_id))

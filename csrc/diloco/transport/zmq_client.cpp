@@ -23,7 +23,11 @@ struct Remote {
   std::string key = {};  // of a site that hosts the shard
 };
 
+// A client with this in place of its addresses opens no socket, and every attempt to connect fails at once.
+constexpr const char* kNoSyncer = "none";
+
 std::vector<Remote> remotes_of(const std::string& list) {
+  if (list == kNoSyncer) return {{list, ""}};
   std::vector<Remote> remotes;
   for (const std::string& endpoint : parse_endpoints(list)) {
     const Endpoint split = split_endpoint(endpoint);
@@ -119,6 +123,7 @@ void Client::connect(Channel channel) {
 }
 
 void Client::open(Line& fresh) {
+  if (fresh.remote->endpoint == kNoSyncer) throw TransportError("no syncer's address was given");
   fresh.socket = Socket(context_, ZMQ_DEALER);
   const std::uint64_t largest = std::max({max_payload_bytes(MessageType::kWelcome, limits_.chunk_bytes),
                                           max_payload_bytes(MessageType::kStatusReply, limits_.chunk_bytes),

@@ -61,7 +61,7 @@ def term_of(checkpoint: Checkpoint, learner: str) -> int | None:
 
 
 def of_owners(run: RunDirectory) -> list[StoredLearner]:
-    """Lists the checkpoints with the site's kept objects, newest first, for a learner that has taken their role over."""
+    """Lists the checkpoints with the site's kept objects, newest first, for an owner that has taken the role over."""
     if not (this_launch().is_owner and this_launch().handovers):
         return []
     found = [
