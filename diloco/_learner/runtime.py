@@ -27,6 +27,7 @@ from diloco._learner.inner_step import InnerStep
 from diloco._learner.late_load import LateLoads
 from diloco._learner.parts.context import LearnerContext
 from diloco._learner.parts.goodput import Activity
+from diloco._learner.pinned import Pinned
 from diloco._learner.placement import DevicePlacement, RingOptions
 from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.keeper import LastCopyKeeper, SiteCopyKeeper
@@ -106,6 +107,10 @@ class Runtime:
         self.completed_sync = self.is_mid_step = self.may_lack_weights = False
         self.starting_over, self.expects_steps = StartingOver(session, replica.state), True
         self._script, self._constants = ScriptReporter(session, replica.state), constants
+        self._pinned = None
+        if context.uploader:
+            self._pinned = Pinned(session, replica.parameters, context.uploader)
+            replica.weights.after_global = self._pinned.restore
         self._placement = DevicePlacement(session, replica, ring)
         self.inner_step = InnerStep(  # A refusal can replace the native learner.
             lambda: NEUTRAL if session.closed else session.native.inner_scale(),
@@ -139,6 +144,8 @@ class Runtime:
     def before_update(self) -> None:
         """Applies the syncer's newest scale for the learning rate and the momenta. Call it before the inner step."""
         steps = self.session.progress.steps
+        if self._pinned and self._pinned.is_due:
+            self._pinned.before_step()
         if steps == 0:  # A scheduler may have been made since the optimizer was attached.
             self.inner_step.report()
         if steps < light.EARLY_STEPS:  # Later, one step's delay does not matter.
@@ -197,6 +204,8 @@ class Runtime:
                 self.session.write_log()
             self.context.timing.called(time.perf_counter() - start - device_wait_s)
         self._check_model(adopted)
+        if self._pinned and self.replica.state.optimizer is not None and not self.replica.weights.replays:
+            self._pinned.after_step(adopted=adopted > 0, completed_sync=self.completed_sync)
         self.inner_step.prepare()
         if leave_within_s > 0.0:
             self._leave_on_request(leave_within_s)

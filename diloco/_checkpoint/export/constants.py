@@ -8,9 +8,11 @@ from pathlib import Path
 
 from diloco._base.errors import log_warning, name_list
 from diloco._base.safetensors import DTYPES
+from diloco._checkpoint.export.extra_files import PINNED
 from diloco._checkpoint.export.model_file import ModelFile
 from diloco._checkpoint.export.splice import StoredTensor, metadata_of, splice, tensors_in
 
+_PIECE = 4 << 20
 # The largest bit pattern without its sign that is no NaN.
 _LARGEST = {
     "float64": 0x7FF0 << 48,
@@ -28,6 +30,9 @@ def apply_constants(export: Path, model: ModelFile, files: Iterable[Path]) -> No
     dropped: set[str] = set()
     for file in files:
         try:
+            if file.name == PINNED:
+                _pin(export, model, file)
+                continue
             tensors, names = _checked(file, model)
         except (ValueError, RecursionError) as error:
             log_warning("export-names", "the model keeps the run's constants, and not those in %s: %s", file, error)
@@ -36,6 +41,25 @@ def apply_constants(export: Path, model: ModelFile, files: Iterable[Path]) -> No
     if changed or dropped:
         kept = {name: one for name, one in (tensors_in(export) | changed).items() if name not in dropped}
         splice(export, kept, {alias: name for alias, name in metadata_of(export).items() if name in kept})
+
+
+def _pin(export: Path, model: ModelFile, file: Path) -> None:
+    """Writes the file's elements into the exported parameters, except for those that are NaN."""
+    import numpy as np
+
+    tensors, exported = tensors_in(file), tensors_in(export)
+    for name, tensor in tensors.items():
+        spec = model.specs.get(name)
+        if not spec or spec.buffer or tensor.dtype not in _LARGEST or tensor[:2] != exported[name][:2]:
+            raise ValueError(f"expected the dtypes and shapes of the run's parameters, got another in {name!r}")
+    source, target = np.memmap(file, mode="r"), np.memmap(export, mode="r+")
+    for name, tensor in tensors.items():
+        (theirs,), (ours,), kind = tensor.ranges, exported[name].ranges, f"u{DTYPES[tensor.dtype].itemsize}"
+        for at in range(0, len(theirs), _PIECE):
+            size = min(_PIECE, len(theirs) - at)
+            bits = source[theirs.start + at :][:size].view(kind)
+            np.copyto(target[ours.start + at :][:size].view(kind), bits, where=bits << 1 >> 1 < _LARGEST[tensor.dtype])
+    target.flush()
 
 
 def _checked(file: Path, model: ModelFile) -> tuple[dict[str, StoredTensor], set[str]]:

@@ -11,6 +11,7 @@ from diloco._checkpoint.run_directory import RECEIVED, RunDirectory
 from diloco._checkpoint.sources import AtSyncer, OnDisk, copy_missing
 
 _CONSTANTS = "constants-*.safetensors"
+PINNED = "constants-f.safetensors"  # It has the elements of parameters that the script holds fixed, and NaN for others.
 
 
 def template_of(folder: Path) -> Path | None:

@@ -22,6 +22,7 @@ from diloco._checkpoint.export.template import Entry, read_template, untrained_f
 _LIST = ".diloco-files"  # It names the files that the next export may replace or remove.
 _DRAFT = ".diloco-draft-"
 _WEIGHTS = (".safetensors", ".ckpt", ".distcp")
+_LOADED_FILE = {"lightning": "model.ckpt", "torch": "model.safetensors"}  # Other kinds load the whole folder.
 
 
 def is_ours(folder: Path) -> bool:
@@ -93,7 +94,7 @@ def fill(
         _to_checkpoint(template.kind, weights.rename(draft / "mapped.safetensors"), made)
     remark = _keep_edits(made, folder, find_edits(folder))
     _move(made, folder)
-    path = json.dumps(str(folder / "model.ckpt" if template.kind == "lightning" else folder), ensure_ascii=False)
+    path = json.dumps(str(folder / _LOADED_FILE.get(template.kind, "")), ensure_ascii=False)
     path = shlex.quote(str(folder.absolute())) if template.kind == "dcp" else path
     return f"{remark}Load the model with {template.load.replace('PATH', path)}"
 

@@ -24,7 +24,7 @@ class Entry(NamedTuple):
 
 
 class Template(NamedTuple):
-    kind: str  # "transformers", "peft", "lightning" or "dcp" for torch.distributed.checkpoint
+    kind: str  # "transformers", "peft", "lightning", "torch" or "dcp" for torch.distributed.checkpoint
     entries: dict[str, Entry]
     load: str  # how to load it, with PATH in place of the path
     untrained: str = ""  # the file beside this one that has the tensors which the syncer lacks

@@ -37,11 +37,24 @@ def leave_template(session: Session, replica: Replica, uploader: Uploader | None
         return
     if isinstance(model, nn.Module) and not (session.ranks.island and session.ranks.island.model.stages > 1):
         original = hints_of(model).original or model
-        if found := framework_of(original):
+        if found := framework_of(original) or _without_framework(original, replica):
             with ExitStack() as held:
                 _Writer(session, replica, model, uploader, held).write(original, *found)
     if session.ranks.rank == 0:
         uploader.discard_received()
+
+
+def _without_framework(model: nn.Module, replica: Replica) -> tuple[nn.Module, Describe] | None:
+    """Describes a plain module, if it needs frozen tensors that the run's weights lack."""
+    untrained = replica.untrained
+
+    def describe(subject: Subject, _: Path) -> Template:
+        common = subject.trained | untrained.frozen.constant()
+        common |= {one.name for one in untrained.buffers} | {one.name for one in untrained.masks}
+        entries = {entry.source: entry for entry in subject.entries.values() if entry.source in common}
+        return Template("torch", entries, "safetensors.torch.load_model(model, PATH)")
+
+    return None if untrained.frozen.are_held() else (model, describe)
 
 
 class _Writer:

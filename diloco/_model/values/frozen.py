@@ -54,6 +54,14 @@ class Frozen:
         self._own = {name: _COPY if _digest(text) in trained else text for name, text in found.items()}
         return dict(self._own)
 
+    def are_held(self) -> bool:
+        """Returns whether the run's weights have the values of all constant ones, and not only their digests."""
+        return all(" " in self._own[name] for name in self.constant())
+
+    def constant(self) -> set[str]:
+        """Returns the names of those that are alike in all learners. One that begins as a copy may change in each."""
+        return {name for name, text in self._own.items() if text != _COPY}
+
     def refuse_other(self, theirs: Mapping[str, str], *, may_write: bool = True) -> list[str]:
         """Raises ValueError for a tensor that differs and whose values cannot be taken. Returns those that can."""
         pairs = ((name, own, theirs.get(name, own)) for name, own in self._own.items())

@@ -69,6 +69,7 @@ class Weights:
         self.shows_local = False  # With it, showing_global() only protects the local weights from what its block loads.
         self.borrowed = False  # the parameters have their trained values only until trained() ends
         self.wants_before_step = True
+        self.after_global: Callable[[], None] = lambda: None  # It runs when the parameters have got the global weights.
 
     # ---- writes outside a step ----
 
@@ -347,6 +348,7 @@ class Weights:
             for tensor in _holders(parameter):
                 tensor.copy_(values)
         self._buffers.put(self._buffer_anchors())
+        self.after_global()
 
     def _drop_caches(self) -> None:
         """Drops the weights that autocast has converted and FSDP2 has gathered for the next forward pass."""
