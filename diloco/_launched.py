@@ -14,7 +14,8 @@ from diloco._base.log_lines import print_lines
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._base.rank_reports import Event, report
 from diloco._learner import exit, loader_workers, lone_rank
-from diloco._loop.seeds import seed_for_loop
+from diloco._loop.seeds import seed_at_import
+from diloco.integrations._frameworks.lone import needs_rank
 from diloco.sigterm import DELIVER_S, leave_before_sigkill, sigterm_is_free
 
 # With the default --stop-s, this and DELIVER_S stay below the 30 s before Slurm's SIGKILL. A longer one stretches both.
@@ -28,11 +29,11 @@ def prepare_process() -> None:
         return
     print_lines(logging.WARNING)  # in the form that the launcher reads, however the script formats its own log
     own_gpus.translate()
-    lone_rank.hide_rank()
+    lone_rank.hide_rank(unless=needs_rank)
     grace_s = this_launch().grace_s
     stretch = max(1.0, grace_s / _DEFAULT_STOP_S)
     loader_workers.shield()
-    seed_for_loop()
+    seed_at_import()
     if sigterm_is_free():
         leave_before_sigkill(grace_s if grace_s == WHILE_PROGRESSING_S else stretch * DELIVER_S, stretch * _MEET_S)
     faulthandler.register(config.STACKS_SIGNAL, 2)

@@ -20,6 +20,7 @@ from diloco._learner.parts.goodput import goodput
 from diloco._learner.recovery.positions import Loader, with_positions
 from diloco._learner.runtime import Drained, Runtime, StepResult
 from diloco._learner.saving import copy_of_state
+from diloco._loop.seeds import seeds_of_process
 from diloco._model.optim.scaling import NEUTRAL
 from diloco._model.overlap import refuse_overlap
 from diloco._model.parameters import Named, collect, repeatable
@@ -91,6 +92,7 @@ class Learner:
         if given is not selection:  # else its optimizer attaches itself
             runtime.replica.weights.attach(None, masters)
             runtime.find_optimizers()
+            seeds_of_process().release()
 
     @property
     def learner_id(self) -> str:

@@ -27,6 +27,7 @@ from diloco._learner.together import Turns, model_of_all
 from diloco._loop.alone import Loop
 from diloco._loop.calls import LoopCalls
 from diloco._loop.in_run import LoopInRun
+from diloco._loop.seeds import seeds_of_process
 from diloco._model.claimed import refuse_claimed
 from diloco._model.combined_optimizer import Several, clear_gradients, inner_optimizers
 from diloco._model.dtensor import local
@@ -381,6 +382,8 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             runtime.loads.expect_load(initialising)  # Such a call prepares for loading a checkpoint.
         if runtime is not None:
             runtime.before_update()
+            if self._loop is None and not runtime.session.progress.steps:
+                seeds_of_process().release()
         self._stepping = True
         return closure, initialising
 
@@ -513,6 +516,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         Call it before the first step, as in `first = optimizer.recover(data=loader).step`.
         `Learner.recover` describes the arguments.
         """
+        seeds_of_process().release()
         return self.learner.recover(data=data, shared=shared, own=own, snapshot=snapshot, patience_s=patience_s)
 
     def global_weights(self) -> AbstractContextManager[None]:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import linecache
 import os
-import sys
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -12,26 +11,18 @@ import torch
 from diloco._base.config import variable
 
 
-def hide_rank() -> None:
-    """Answers "no" when such a script asks whether RANK is set. Libraries, and code that needs its value, see it."""
+def hide_rank(*, unless: Callable[[], bool]) -> None:
+    """Answers "no" to the question whether RANK is set. Code that needs its value and has no default still gets it."""
+
+    def is_hidden(name: object) -> bool:
+        return name == "RANK" and not (unless() or torch.cuda.is_available())
+
+    class WithoutRank(os._Environ[str]):
+        def get(self, name: str, default: Any = None) -> Any:
+            return default if default is not None and is_hidden(name) else super().get(name, default)
+
+        def __contains__(self, name: object) -> bool:
+            return not is_hidden(name) and super().__contains__(name)
+
     if variable("WORLD_SIZE") == "1" and type(os.environ) is os._Environ:  # Another class stands for given GPUs.
-        os.environ.__class__ = _WithoutRank
-
-
-class _WithoutRank(os._Environ[str]):
-    def get(self, name: str, default: Any = None) -> Any:
-        return default if default is not None and _is_hidden(name) else super().get(name, default)
-
-    def __contains__(self, name: object) -> bool:
-        return not _is_hidden(name) and super().__contains__(name)
-
-
-def _is_hidden(name: object) -> bool:
-    if name != "RANK":
-        return False
-    frame = sys._getframe(2)
-    if frame.f_back and frame.f_globals is vars(os):  # getenv()
-        frame = frame.f_back
-    file = frame.f_code.co_filename
-    is_script = "-packages/" not in file and not frame.f_globals.get("__name__", "").startswith("diloco.")
-    return is_script and "nccl" in "".join(linecache.getlines(file)).lower() and not torch.cuda.is_available()
+        os.environ.__class__ = WithoutRank

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import linecache
 import multiprocessing
 import os
 import random
-import re
-import traceback
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -23,8 +20,6 @@ from diloco._learner.data.generators import reseed, seed_generators
 
 _SEED = 42  # A stored run's data depend on it, so it must stay the same in every release.
 _MOST_GENERATORS = 1024  # A script may make one for each sample that it prepares.
-_LOOP = re.compile(r"\.(steps|epochs|batches)\(")
-_LIBRARIES = ("diloco", "diloco._loop", "importlib")
 
 
 class Seeds:
@@ -65,6 +60,17 @@ class Seeds:
                 if (drawn := _draw_from(generator)) is not None:
                     reseed(generator, random.Random(seed(key not in made, drawn)).getrandbits)
 
+    def release(self) -> None:
+        """Makes the generators that the script has not seeded unpredictable again, in a script without a loop."""
+        if not self.are_common:
+            return
+        self.are_common, entropy = False, random.SystemRandom()
+        for module, seed in (random, random.seed), (np.random, np.random.seed), (torch, torch.manual_seed):
+            if module not in self._seeded:
+                seed(entropy.getrandbits(32))
+        for generator in self._made:
+            reseed(generator, entropy.getrandbits)
+
     def _note_seed(self, module: object, seed: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         self._seeded.add(module)
         return seed(*arguments, **options)
@@ -95,21 +101,16 @@ def _draw_from(generator: object) -> float | None:
 _of_script: list[Seeds] = []
 
 
-def seed_for_loop() -> None:
-    """Seeds a script that is importing diloco for a loop in which all learners need the same dataset.
-
-    Other scripts may rely on the different numbers of unseeded processes. One that has set a seed already keeps it.
-    """
-    frames = (frame for frame, _ in traceback.walk_stack(None))
-    files = {one.f_code.co_filename for one in frames if one.f_globals.get("__package__") not in _LIBRARIES}
-    has_loop = any(_LOOP.search("".join(linecache.getlines(file))) for file in files)
+def seed_at_import() -> None:
+    """Seeds a launched script, because a loop needs the same dataset in all learners. One that has a seed keeps it."""
     # An unseeded torch has drawn 64 bits, and numpy's seed() drops the sequence.
     is_seeded = torch.initial_seed() < 2**32 or np.random.mtrand._rand._bit_generator.seed_seq is None
-    if has_loop and not is_seeded and multiprocessing.current_process().name == "MainProcess":
+    if not is_seeded and multiprocessing.current_process().name == "MainProcess":
         seed_like_the_others()
 
 
 def seed_like_the_others() -> None:
+    seeds_of_process().are_common = False
     _of_script.append(Seeds())
 
 
