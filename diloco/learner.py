@@ -20,6 +20,7 @@ from diloco._learner.parts.goodput import goodput
 from diloco._learner.recovery.positions import Loader, with_positions
 from diloco._learner.runtime import Drained, Runtime, StepResult
 from diloco._learner.saving import copy_of_state
+from diloco._loop.seeds import seeds_of_process
 from diloco._model.optim.scaling import NEUTRAL
 from diloco._model.overlap import refuse_overlap
 from diloco._model.parameters import Named, collect, repeatable
@@ -40,7 +41,7 @@ class Learner:
         named_parameters: The model, or pairs of name and tensor. Trainable floating-point and complex tensors are
             synchronised, and so are the persistent buffers of a model.
         syncer: The syncer's "host:port", or the comma-separated addresses of all its shards in order. The default is
-            `DILOCO_SYNCER`, and then 127.0.0.1:29400.
+            `DILOCO_SYNCER`. Without either, the learner connects to nothing and trains alone.
         **options: The arguments below, and any setting (docs/reference/settings.md). A setting must equal the syncer's,
             or the learner is refused.
 
@@ -91,6 +92,7 @@ class Learner:
         if given is not selection:  # else its optimizer attaches itself
             runtime.replica.weights.attach(None, masters)
             runtime.find_optimizers()
+            seeds_of_process().release()
 
     @property
     def learner_id(self) -> str:
