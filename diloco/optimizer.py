@@ -383,6 +383,8 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             refuse_claimed(parameter.in_model for parameter in runtime.replica.parameters)
             runtime.replica.weights.check_open("step()")
             runtime.loads.settle()
+        if self._loop is not None:
+            self._loop.before_step()
         if self._optimizer_step_pre_hooks:
             closure = self._run_pre_hooks(closure)
         if runtime is not None and runtime.replica.weights.wants_before_step:
@@ -432,6 +434,8 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             self._runtime.session.warn(
                 "contribution-refused", f"a contribution was refused; the global weights were reloaded and {outcome}"
             )
+        if self._loop is not None:
+            self._loop.after_step()
         return result
 
     def _check_groups(self) -> None:

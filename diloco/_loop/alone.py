@@ -112,6 +112,12 @@ class Loop:
                     self._is_told_to_stop |= has_left_by_break()
                     raise
 
+    def before_step(self) -> None:
+        """Runs before each inner step of a learner."""
+
+    def after_step(self) -> None:
+        """Runs once a learner has counted a step."""
+
     def take_tokens(self) -> int:
         """Returns the tokens since the last step of the optimizer, for a script that does not count them."""
         return 1

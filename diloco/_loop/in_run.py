@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -66,6 +66,7 @@ class LoopInRun(Loop):
         self._tokens = self._missed_epochs = 0
         self._is_in_iteration = self._is_pausing = self._has_paused = self._owes_save = self._has_ended = False
         self._shared_decree = 0, ""
+        self._present: list[dict[str, Any]] = []  # the learning rates, during an iteration that comes late
         self._restore_buffers: Callable[[], None] = lambda: None  # Only an idle iteration has something to undo.
         self._calls: dict[LoopSchedule, int] = {}  # of each, until the last step
         self._unstepped: set[LoopSchedule] = set()  # These have missed one of the optimizer's steps.
@@ -126,6 +127,16 @@ class LoopInRun(Loop):
 
     def every(self, steps: int) -> bool:
         return self._passed(steps) > 0 if self._plan.budget else super().every(steps)  # A budget may skip numbers.
+
+    def before_step(self) -> None:
+        """Work that is made up for gets the present learning rate, whatever the script derives from its number."""
+        if self._present:
+            set_options(self._optimizer, self._present)
+
+    def after_step(self) -> None:
+        """The last step ends with the final weights."""
+        if self._is_in_iteration and self.position == self._last:
+            self._learner.deliver()
 
     def take_tokens(self) -> int:
         tokens, self._tokens = self._tokens, 0
@@ -194,12 +205,13 @@ class LoopInRun(Loop):
             self._share_decisions()
             for schedule in self._schedules:
                 schedule.follow(self.iterations, front, is_regular=numbers.is_regular)
-            is_late = self.iterations > 0 and numbers.next < front
+            self._present = options_of(self._optimizer) if self.iterations and numbers.next < front else []
             self._begin_iteration(numbers.next, front)
             self._tokens, self._is_in_iteration = self._tokens + tokens_of(batch), True
-            with self._steps_prepared(is_late=is_late), self._averages.iteration(partial(self._is_plain, steps)):
+            with self._averages.iteration(partial(self._is_plain, steps)):
                 yield batch
-            self._is_in_iteration, numbers.served = False, self._highest
+            self.before_step()
+            self._is_in_iteration, numbers.served, self._present = False, self._highest, []
             numbers.note(self.position, has_stepped=learner.steps > steps)
             if learner.steps > steps:
                 self._check_schedules(is_first=not steps)
@@ -215,19 +227,6 @@ class LoopInRun(Loop):
     def _front(self) -> int:
         """Returns the next number, or a higher one that the run is known to have reached."""
         return max(self._numbers.next or 0, self._highest, self._numbers.first)
-
-    @contextmanager
-    def _steps_prepared(self, *, is_late: bool) -> Iterator[None]:
-        """Gives work that is made up for the present learning rate, and lets the last step end with final weights."""
-        optimizer: Any = self._optimizer
-        with ExitStack() as stack:
-            if is_late:
-                present = options_of(optimizer)
-                stack.enter_context(optimizer.register_step_pre_hook(lambda *_: set_options(optimizer, present)))
-                stack.callback(set_options, optimizer, present)
-            if self.position == self._last:
-                stack.enter_context(optimizer.register_step_post_hook(lambda *_: self._learner.deliver()))
-            yield
 
     def _check_schedules(self, *, is_first: bool) -> None:
         for one in self._schedules:
@@ -271,6 +270,7 @@ class LoopInRun(Loop):
         version, missed = self._version(every), self._missed_epochs if is_of_epoch else self._passed(every or 1) - 1
         missed = min(missed, (version - self._decrees.last[0] - 1) // (self._length if is_of_epoch else every or 1))
         self._restore_buffers()
+        self.before_step()
         self._is_pausing = self._has_paused = self._owes_save = True
         try:
             with (
@@ -283,6 +283,7 @@ class LoopInRun(Loop):
             self._is_pausing = False
         numbers.served, numbers.epoch = self._highest, numbers.epoch_of(self._highest) + bool(is_of_epoch)
         numbers.announce(self._decrees.last)
+        self._present = self._present and options_of(self._optimizer)
         if self._learner.ranks.size == 1:  # Otherwise only this rank may be here.
             self._owes_save = False
             self._learner.save_own(self._own_objects())
