@@ -81,9 +81,14 @@ double lag_discount(std::uint64_t versions_behind) {
 // A round may include a learner that still pauses.
 std::size_t LastStep::sharing(const SeenRound& round) {
   const auto any = [&round](bool SeenMember::* flag) { return std::ranges::any_of(round.members, flag); };
-  if (!any(&SeenMember::finished) || any(&SeenMember::makes_steps)) return learners_ = 0;
-  if (round.others_with_more == 0 && !any(&SeenMember::has_more)) return std::exchange(learners_, 0);
-  return learners_ = std::max(learners_, round.members.size() + round.others_with_more);
+  const bool is_last = any(&SeenMember::finished) && !any(&SeenMember::makes_steps);
+  if (is_last && std::ranges::all_of(round.members, &SeenMember::resumed)) return std::max(latest_, round.members.size());
+  const bool is_whole = round.others_with_more == 0 && !any(&SeenMember::has_more);
+  const std::size_t so_far = is_whole ? learners_ : std::max(learners_, round.members.size() + round.others_with_more);
+  const std::size_t sharing = is_last ? so_far : 0;
+  learners_ = is_whole ? 0 : sharing;
+  latest_ = std::max(sharing, round.members.size());
+  return sharing;
 }
 
 RoundFacts facts_of(const Settings& settings, const RuleState& state, const SeenRound& round, std::size_t sharing) {
@@ -92,6 +97,7 @@ RoundFacts facts_of(const Settings& settings, const RuleState& state, const Seen
                    .is_first = is_first(round),
                    .is_alone = is_alone(round, sharing, state),
                    .shares_last_step = sharing > 0,
+                   .is_addition = sharing > 0 && std::ranges::all_of(round.members, &SeenMember::resumed),
                    .agreement = round.agreement};
   if (sharing > 0) facts.share = std::min(round.share, static_cast<double>(round.members.size()) / static_cast<double>(sharing));
   const double total = weight_of(round.members);

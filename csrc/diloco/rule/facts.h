@@ -42,7 +42,9 @@ struct SeenMember {
   double rate_scale = 1.0;    // the factor that it applies to its inner rate
   bool has_momentum = false;  // or may have one
   bool scalable = false;      // Its optimizer follows the inner scale.
-  bool finished = false, makes_steps = false;
+  bool finished = false;
+  bool resumed = false;  // It has trained on after it had finished, as for the last step of a loop.
+  bool makes_steps = false;
   bool has_more = false;  // It has not finished, and has work that this round lacks.
 };
 
@@ -60,7 +62,8 @@ struct SeenRound {
 };
 
 // Learners that pause before they finish, as for an evaluation, are merged one after the other. Their updates all began at the same
-// weights, so they share one outer step. There is one of these for each fragment.
+// weights, so they share one outer step. So do the few steps of a learner that has resumed after them.
+// There is one of these for each fragment.
 class LastStep {
  public:
   // Returns how many learners share the step of this round, or 0 for an ordinary round.
@@ -68,6 +71,7 @@ class LastStep {
 
  private:
   std::size_t learners_ = 0;
+  std::size_t latest_ = 0;  // the learners of the last outer step
 };
 
 // `sharing` is the answer of the fragment's LastStep.

@@ -46,6 +46,7 @@ struct RoundFacts {
   bool is_first = false;            // It is the fragment's first round in the run.
   bool is_alone = false;            // The run has one learner, and expects no other.
   bool shares_last_step = false;    // Its members have finished, and others have updates from the same weights to come.
+  bool is_addition = false;         // It only adds a few steps to the last outer step, after all learners had finished.
   std::optional<double> agreement;  // See agreement.h.
 };
 

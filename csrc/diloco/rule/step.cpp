@@ -109,7 +109,8 @@ StepResult step(const Settings& settings, const RunFacts& run, const RoundFacts&
   StepNumbers outer = adapted_step(settings, run, state, round, learners, factor);
   outer.share = round.share * shorter;
   // Rounds that share one step also share what the old momentum adds to it.
-  if (round.shares_last_step) outer.retraction = (1.0 - outer.share) * outer.lr * outer.momentum * outer.momentum;
+  const double part = round.is_addition ? std::min(1.0, round.steps / settings.sync_every) : 1.0;
+  if (round.shares_last_step) outer.retraction = (1.0 - (part * outer.share)) * outer.lr * outer.momentum * outer.momentum;
   return {outer, std::move(state)};
 }
 

@@ -72,6 +72,7 @@ struct LearnerNode {
   bool copying = false;  // since the last boundary
   double rate = 1.0;  // the factor of its schedule and of the inner scale on the learning rate
   bool finishing = false;  // makes no more steps
+  bool lingers = false;    // It stays connected once it has finished, and may train on.
   TimePoint frozen_at = 0.0;
   enum class Poison { kNone, kNan, kHuge } poison = Poison::kNone;
   bool holding = false;

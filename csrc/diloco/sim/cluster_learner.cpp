@@ -242,6 +242,7 @@ void Cluster::Impl::finish_boundary(std::size_t i) {
   node.holding = false;
   feed_learner(i, AdoptsDone{});
   if (!node.finishing) return push_step(i);
+  if (node.lingers) return;
   constexpr Seconds kGoodbyeS = 5.0;
   feed_learner(i, CloseEvent{kGoodbyeS, 0});
 }

@@ -117,6 +117,33 @@ TEST_F(SiteLeases, AFileHasOneReaderAndIsHandedOnWithItsMark) {
   EXPECT_EQ(status().at("data").at(0).at("files").dump(), R"([[0,0,9,"",""]])");
 }
 
+TEST_F(SiteLeases, AGrantEndsWithAUnitWithItsEpochOrWhereTheLoopEnds) {
+  begin(false);
+  Lease request = lease_of(20);
+  request.unit = 6, request.phase = 1, request.until = 24;
+  const auto grant = [&](Incarnation who) { return ask(who, request).granted; };
+  EXPECT_EQ(grant(kHome), (SpanEdges{0, 7}));
+  request.want = 13;
+  EXPECT_EQ(grant(kOslo), (SpanEdges{7, 20}));
+  EXPECT_EQ(grant(kLyon), (SpanEdges{20, 24}));
+}
+
+TEST_F(SiteLeases, TheFirstDecreeOfTheHighestVersionCountsAndIsStored) {
+  begin(false);
+  const auto tell = [&](Incarnation who, const Decree& decree) {
+    Lease request = lease_of(1000);
+    request.decree = decree;
+    request.batches = {{++batches, 0, {0, 1}}};
+    return ask(who, request).decree.text;
+  };
+  EXPECT_EQ(tell(kHome, {5, "half"}), "");
+  EXPECT_EQ(tell(kOslo, {5, "tenth"}), "half");
+  EXPECT_EQ(tell(kLyon, {}), "half");
+  EXPECT_EQ(tell(kLyon, {5, ""}), "");
+  EXPECT_EQ(tell(kOslo, {6, "tenth"}), "");
+  EXPECT_EQ(syncer_core::DataRecord::from_json(nlohmann::json::parse(core.data_records()).at("datasets").at(0)).decree.text, "tenth");
+}
+
 TEST(StoredPositions, ALaterFormatIsRefused) {
   SyncerCoreOptions options;
   options.random = std::mt19937_64(1);

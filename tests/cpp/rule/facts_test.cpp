@@ -24,6 +24,23 @@ TEST(RuleFacts, LearnersThatFinishInTurnShareOneStep) {
   EXPECT_DOUBLE_EQ(facts_of(Settings{}, {}, round(2), 3).share, 1.0 / 3.0);
 }
 
+TEST(RuleFacts, AStepAfterAllHaveFinishedAddsItsPartAndHardlyAnyMomentum) {
+  const std::vector<SeenMember> all(4, {.weight = 1.0, .steps = 16, .finished = true});
+  const std::vector<SeenMember> owner{{.weight = 1.0, .steps = 1, .finished = true, .resumed = true}};
+  LastStep last;
+  EXPECT_EQ(last.sharing({.agreement = {}, .members = all}), 0U);
+  const SeenRound round{.clock = 1000, .outer_steps = 60, .agreement = {}, .members = owner};
+  const Settings settings = Settings::from_map({{"preset", "auto"}, {"sync_every", "16"}});
+  RuleState state;
+  state.learners = 4, state.round_steps = 16.0;
+  RunFacts run;
+  run.clock = 1000;
+  const StepNumbers outer = step(settings, run, facts_of(settings, state, round, last.sharing(round)), state).outer;
+  EXPECT_DOUBLE_EQ(outer.share, 0.25);
+  ASSERT_GT(outer.momentum, 0.0);
+  EXPECT_NEAR(outer.retraction / (outer.lr * outer.momentum * outer.momentum), 63.0 / 64.0, 1e-9);
+}
+
 TEST(RuleFacts, TheFirstLearnerOfARestartedSyncerIsNotAloneAtOnce) {
   const std::vector<SeenMember> one{{.weight = 1.0, .steps = 4}};
   const auto is_alone = [&](bool knows_others, Seconds uptime) {

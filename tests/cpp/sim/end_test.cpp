@@ -245,6 +245,28 @@ TEST(Stay, InLockstepALearnerThatPausesBeforeItsLastStepsIsWaitedFor) {
   EXPECT_FALSE(said(cluster, "export"));
 }
 
+TEST(Stay, ALearnerThatHasFinishedMayAddAStep) {
+  for (const std::uint32_t shards : {1, 2}) {
+    ClusterOptions options = with_settings({1.0, 1.0}, {{"preset", "auto"}});
+    options.shards = shards;
+    Cluster cluster(options);
+    cluster.run_until(300.5);
+    let_linger(cluster, 0);
+    for (const std::size_t i : {0, 1}) finish_learner(cluster, i, kStayS, true);
+    cluster.run_until(310.0);
+    const auto before = cluster.global_parameters();
+    const std::uint64_t steps = cluster.learner(0)->stats().steps;
+    resume_learner(cluster, 0);
+    cluster.run_until(311.5);
+    EXPECT_FALSE(status(cluster)["learners"][0]["finished"]);
+    finish_learner(cluster, 0, kStayS, true);
+    cluster.run_until(320.0);
+    EXPECT_EQ(cluster.learner(0)->stats().steps, steps + 1);
+    EXPECT_NE(cluster.global_parameters(), before);
+    expect_final_model(cluster, 0);
+  }
+}
+
 // Among these moments is one at which the other learner's step opens a round while that work is being validated.
 TEST(Stay, LastWorkIsAskedForOnceWheneverItsRoundOpens) {
   for (const char* mode : {"lockstep", "decoupled"}) {

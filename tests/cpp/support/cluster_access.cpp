@@ -51,6 +51,14 @@ void finish_learner(Cluster& cluster, std::size_t learner, Seconds within_s, boo
   inside.finish_boundary(learner);
 }
 
+void let_linger(Cluster& cluster, std::size_t learner) { ClusterAccess::of(cluster).nodes.at(learner).lingers = true; }
+
+void resume_learner(Cluster& cluster, std::size_t learner) {
+  auto& inside = ClusterAccess::of(cluster);
+  inside.nodes.at(learner).finishing = inside.nodes.at(learner).lingers = false;
+  inside.push_step(learner);
+}
+
 const std::vector<LearnerCut>& learner_cuts(const Cluster& cluster) { return ClusterAccess::of(cluster).cuts; }
 const Tensors& learner_anchors(const Cluster& cluster, std::size_t learner) { return ClusterAccess::of(cluster).nodes.at(learner).anchor; }
 bool syncer_stopped(const Cluster& cluster, std::uint32_t shard) { return ClusterAccess::of(cluster).syncers.at(shard).stopped; }

@@ -13,6 +13,9 @@ CtlReply give_order(Cluster& cluster, const Ctl& order, std::uint32_t shard = 0)
 bool grow_learner(Cluster& cluster, std::size_t learner, const std::vector<TensorSpec>& tensors);
 // It delivers the rest of its work, and leaves. `stays`: as in FinishEvent.
 void finish_learner(Cluster& cluster, std::size_t learner, Seconds within_s, bool stays = false);
+// After let_linger() it stays connected when it has finished, and resume_learner() lets it make further steps.
+void let_linger(Cluster& cluster, std::size_t learner);
+void resume_learner(Cluster& cluster, std::size_t learner);
 
 const std::vector<LearnerCut>& learner_cuts(const Cluster& cluster);  // in order of time
 const Tensors& learner_anchors(const Cluster& cluster, std::size_t learner);

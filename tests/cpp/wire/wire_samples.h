@@ -238,14 +238,15 @@ inline Lease any_lease(Random& random) {
           any_uint(random) >> 32, any_uint(random) >> 32, any_spans(random), any_spans(random), any_spans(random),
           SampleDigests(below(random, 20), any_uint(random)), any_uint(random) >> 8, std::uint64_t{below(random, 3)} << 32,
           std::vector<Batch>(below(random, 3), {any_uint(random), below(random, 2) * any_uint(random), any_spans(random), any_marks(random)}),
-          below(random, 8) == 0, below(random, 2), below(random, 2), any_text(random, 2)};
+          below(random, 8) == 0, below(random, 2), below(random, 2), any_text(random, 2),
+          2 + below(random, 9), below(random, 2), any_uint(random) >> 8, {below(random, 9), any_text(random, 20)}};
 }
 
 inline LeaseGrant any_lease_grant(Random& random) {
   return {static_cast<LeaseGrant::Outcome>(below(random, 3)), any_text(random, 90), any_spans(random), any_spans(random), any_spans(random),
           {any_text(random, 12), any_text(random, 12)}, any_uint(random) >> 32, below(random, 2) == 1, below(random, 2) == 1,
           any_spans(random), any_marks(random), any_uint(random), below(random, 2) == 1, below(random, 2) == 1, any_spans(random),
-          any_uint(random), any_uint(random), any_uint(random)};
+          any_uint(random), any_uint(random), any_uint(random), {below(random, 9), any_text(random, 20)}};
 }
 
 inline FigureReport any_figures(Random& random) {

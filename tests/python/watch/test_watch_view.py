@@ -96,11 +96,11 @@ def test_the_start_of_the_learners_is_no_part_of_the_rate(status) -> None:
     assert seen["history"][-1]["tokens_per_s"] == 100
 
 
-@pytest.mark.parametrize("script", [{"planned samples": "1,000"}, {"planned tokens of the whole run": "2e+03"}])
-def test_a_run_without_a_budget_has_the_time_left_of_its_scripts_plan(status, script) -> None:
-    view, left = light.RunView(), []
+@pytest.mark.parametrize(("planned", "size"), [("planned samples", 500), ("planned steps", 1 << 40)])
+def test_a_run_without_a_budget_has_the_time_left_of_its_scripts_plan(status, planned, size) -> None:
+    view, left, script = light.RunView(), [], {planned: "1,000"}
     for now, read in enumerate([0, 0, 100, 100, 200, 1000]):
-        data = [{"name": "", "kind": "indexed", "size": 500, "files": [], "places": [], "read": [50, 50 + read]}]
+        data = [{"name": "", "kind": "indexed", "size": size, "files": [], "places": [], "read": [50, 50 + read]}]
         left.append(update(view, now, status({"data": data, "run_tokens": 2 * read}, a={"script": script}))["left_s"])
     assert left == [None, None, None, None, pytest.approx(16), None]
 

@@ -69,6 +69,7 @@ struct Account : Life {
   TimeSpent spent;                                   // likewise
   std::vector<Version> adopted;                      // last known
   unsigned unheard = 0;                              // its sessions that timed out without any message after the WELCOME
+  bool resumed = false;                              // has made a step after a FINISH
   bool finished = false;                             // has said FINISH after its last step
   bool invited = false;                              // its key is that of an invited site
   bool rereads = false;                              // It reports its batches, so it reads refused ones once more.

@@ -192,7 +192,8 @@ rule::RoundFacts Fitter::measure_round(const MergeJob& job, const Round& round) 
                        .rate_scale = account.rate_scale,
                        .has_momentum = account.momentum != 0.0,
                        .scalable = account.scalable,
-                       .finished = account.finished});
+                       .finished = account.finished,
+                       .resumed = account.resumed});
   }
   rule::SeenRound seen{.fragment = p,
                        .clock = round.clock,

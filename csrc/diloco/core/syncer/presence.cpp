@@ -17,7 +17,7 @@ void Presence::on_step(Session& session, const Step& step, std::uint64_t other_s
     write_offs_.on_refused(account, session.pace.tokens(), step.tokens);
   }
   if (step.steps > session.pace.steps()) {  // A learner that had finished may take up work that another has lost.
-    account.finished = false;
+    account.resumed = std::exchange(account.finished, false) || account.resumed;
     session.finish = {};
   }
   session.pace.on_step(step, now());
