@@ -21,6 +21,7 @@ from diloco._base.launch import this_launch
 from diloco._C_light import DataOrigin
 from diloco._learner.data import stream_traits
 from diloco._learner.data.by_file import ByFile
+from diloco._learner.data.common_order import with_common_order
 from diloco._learner.data.cutter import Cutter
 from diloco._learner.data.indexed import IndexedLease, IndexedShare
 from diloco._learner.data.leased_files import LeasedFiles
@@ -121,7 +122,7 @@ class ShareLoader(Loader):
         self.dataset, self.batch_size, self._drop_last = dataset, batch_size, drop_last
         self._ranks = None if ranks is None else index_and_count("ranks", ranks)
         options["worker_init_fn"] = partial(_start_worker, options.get("worker_init_fn"))
-        data = Data(dataset, name, identity, bool(shuffle), operator.index(seed), options)
+        data = Data(with_common_order(dataset), name, identity, bool(shuffle), operator.index(seed), options)
         self._source = _source_of(data, fixed_or_leased(share), per_rank)
 
     @property

@@ -11,6 +11,7 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from diloco._learner.data.order import permutation
+from diloco._learner.data.source import FEWEST_LEASED_FILES, has_oversized
 
 
 class ByFile(IterableDataset[Any]):
@@ -34,6 +35,9 @@ class ByFile(IterableDataset[Any]):
             raise ValueError(f"lengths: expected numbers of samples that add up to {len(dataset)}, got {lengths!r:.80}")
         self.dataset, self._seed = dataset, operator.index(seed)
         files = [range(begin, end) for begin, end in pairwise(edges)]
+        if has_oversized(list(map(len, files))):  # Several ranks must be able to read such a file.
+            most = 2 * -(-len(dataset) // max(len(files), 2 * FEWEST_LEASED_FILES))
+            files = [file[at : at + most] for file in files for at in range(0, len(file), most)]
         self._files = [files[at] for at in self._order(len(files), 0)]
         self._epoch = self._start = self._taken = 0
 

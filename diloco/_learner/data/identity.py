@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import random
 import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -41,6 +43,18 @@ def digests_of(dataset: Any, given: str | None, options: dict[str, Any]) -> list
         )
         log_warning("data-position", text, repr(error))
         return []
+
+
+def has_one_order(stream: Any, digests: list[int], options: dict[str, Any]) -> bool:
+    """Returns whether a stream begins with the same samples whenever the global generators are in the same state."""
+    if not digests or any(_tells_samples_apart(digests[at : at + _SAMPLES]) for at in range(0, len(digests), _SAMPLES)):
+        return True
+    with random_states_kept():
+        return all(_read(_OrderProbe(stream, options.get("worker_init_fn")), options))
+
+
+def _tells_samples_apart(field: list[int]) -> bool:
+    return len(set(field)) > 1
 
 
 def name_of_file(file: Any, identity: str | None, of_dataset: list[int], options: dict[str, Any]) -> str:
@@ -100,6 +114,28 @@ class _Probe(IterableDataset[int]):
                 yield from islice(iterator, _SAMPLES)
             if state:
                 dataset.load_state_dict(*traits.unpacked_states(state))
+
+
+class _OrderProbe(_Probe):
+    """Yields 1 if two readings with one seed agree, at least in a field that differs between samples, and else 0."""
+
+    def __iter__(self) -> Iterator[int]:
+        become_worker(self.dataset, (0, 1), self.prepare, seed=1)
+        with traits.without_pause():
+            first, second = (_Probe(_with_own_generators(self.dataset), None)._trial(1) for _ in range(2))
+        agreeing = [field for name, field in first.items() if second.get(name) == field]
+        yield int(first == second or any(map(_tells_samples_apart, agreeing)))
+
+
+def _with_own_generators(value: Any) -> Any:
+    """Returns a copy of a stream whose reading moves none of the original's generators, or any other value as it is."""
+    if isinstance(value, random.Random | np.random.Generator | np.random.RandomState | torch.Generator):
+        return copy.deepcopy(value)
+    if not isinstance(value, IterableDataset) or traits.files_of(value):  # Only copies of one with files are read.
+        return value
+    stream = copy.copy(value)
+    stream.__dict__ = {name: _with_own_generators(one) for name, one in vars(value).items()}
+    return stream
 
 
 class _FileProbe(_Probe):

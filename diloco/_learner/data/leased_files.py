@@ -24,7 +24,7 @@ from diloco._learner.data.lease import FileLease
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.leased import Leased
 from diloco._learner.data.order import permutation
-from diloco._learner.data.source import Data, DataRecord
+from diloco._learner.data.source import Data, DataRecord, has_oversized
 from diloco._learner.data.spans import Spans
 from diloco._learner.data.strand import PlacedBatch, Strand, collated
 from diloco._learner.data.stream_position import Place
@@ -64,6 +64,7 @@ class LeasedFiles(Leased[FileLease]):
         self._drawn_names: dict[int, str] = {}  # by position, until the journal has them
         self._may_inherit = False  # whether the run has read other data, which may have had some of these files
         self._per_rank, self._warned = 1, False
+        self._ended_files = self._their_samples = 0
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"_readers": {}}
@@ -207,12 +208,26 @@ class LeasedFiles(Leased[FileLease]):
     def _advance(self, rank: int, after: Place) -> None:
         self._turns[rank].remove(file := self._due(rank))
         if after.ended:
+            self._warn_of_size(after.taken)
             self._ended |= Spans([file, file + 1])
             self._forget(file)
         else:
             state = f"{after.state_at} {after.state}" if after.state and self._exact else self._cursors[file].state
             self._cursors[file] = Cursor(file, 0, after.taken, state)
             self._turns[rank].append(file)
+
+    def _warn_of_size(self, samples: int) -> None:
+        """Compares a file that has ended with the earlier ones. The sizes of remote files are not known before."""
+        usual = self._their_samples // max(1, self._ended_files)
+        self._ended_files, self._their_samples = self._ended_files + 1, self._their_samples + samples
+        is_shared = self._lease is not None and self._lease.connected * len(self._turns) > 1
+        if is_shared and usual and not self._warned and has_oversized([samples] + [usual] * (self._files - 1)):
+            self._warned = True
+            self._session.warn(
+                "few-files",
+                f"a file of the stream has {samples:,} samples and others about {usual:,}, so some ranks begin the "
+                "next epoch long before it ends. Store the data in files of similar sizes",
+            )
 
     def _forget(self, file: int) -> None:
         del self._cursors[file]

@@ -6,8 +6,11 @@ from collections.abc import Iterator, Mapping
 from itertools import chain, count, pairwise
 from typing import Any
 
+from diloco._base.errors import Advised, refused
+from diloco._base.launch import this_launch
 from diloco._learner.data import stream_traits as traits
 from diloco._learner.data.cutter import Cutter
+from diloco._learner.data.identity import has_one_order
 from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease import SampleLease, SequenceLease
 from diloco._learner.data.lease_client import LeaseClient
@@ -97,6 +100,7 @@ class LeasedSequence(LeasedSteps):
 
     def _begin(self, record: DataRecord, cutter: Cutter) -> None:
         """Begins at the earliest cursor that is within reach. Nobody will go back to what lies before that."""
+        self._refuse_random_order(cutter)
         cursors = [self._reader.cursor, *(cursor for cursor in record.cursors if cursor.at == 0)]
         front = max(cursor.taken for cursor in cursors) - _REACH_STEPS * cutter.step * len(cursors)
         first = max(front, (record.read | self._read).first_missing())
@@ -111,6 +115,22 @@ class LeasedSequence(LeasedSteps):
         if self._lease is not None:
             self._lease.claim(Spans.below(max(first, start.taken)) - record.read)
         super()._begin(record, cutter)
+
+    def _refuse_random_order(self, cutter: Cutter) -> None:
+        data, launch = self._data, this_launch()
+        is_only_reader = launch.is_launched and not launch.site and launch.learners * cutter.ranks == 1
+        if is_only_reader or data.identity is not None:
+            return
+        if not self._session.ranks.of_leader(
+            lambda: has_one_order(data.dataset, self.described["digests"], data.options)
+        ):
+            text = Advised(
+                "expected a stream with one order in all learners, and it gave other samples at a second try, so some "
+                "would be trained twice and others never. Give its shuffle a seed, or let it draw from the global "
+                "generators, as in `random.shuffle(files)` in place of `random.Random().shuffle(files)`",
+                ". If it makes new random samples, or changes all their fields at random, pass identity=",
+            )
+            raise refused("refused-data", text)
 
     def _epoch_of(self, at: int) -> int:
         self._reader.sample(self._step_at(at).edges[0])
@@ -134,6 +154,6 @@ class LeasedSequence(LeasedSteps):
             self._session.warn(
                 "slow-reading",
                 "each rank reads as much of this stream as the whole run trains on. A stream of at least "
-                f"{FEWEST_LEASED_FILES} files without skip() and take() is leased by file",
+                f"{FEWEST_LEASED_FILES} similar files without skip() and take() is leased by file",
             )
         super()._trained()

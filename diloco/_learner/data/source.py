@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
@@ -30,6 +31,11 @@ _ENDLESS = 1 << 56
 _MEASURED_BATCHES = 32
 
 
+def has_oversized(sizes: list[int]) -> bool:
+    """Returns whether a file is so large that the other readers would be far into the next epoch before it ends."""
+    return max(sizes, default=0) * min(FEWEST_LEASED_FILES, len(sizes) // 2) > sum(sizes)
+
+
 class Kind(IntEnum):
     """What a position counts, as `DatasetKind` of the protocol."""
 
@@ -50,12 +56,13 @@ class Data:
     options: dict[str, Any]
     files_end: bool = True
 
-    @property
+    @cached_property
     def kind(self) -> Kind:
         if not isinstance(self.dataset, IterableDataset):
             return Kind.INDEXED
         by_file = traits.divides_by_file(self.dataset) and traits.files_of(self.dataset) >= FEWEST_LEASED_FILES
-        return Kind.FILES if by_file and self.files_end else Kind.SEQUENCE
+        by_file = by_file and self.files_end and not has_oversized(traits.sizes_of_files(self.dataset))
+        return Kind.FILES if by_file else Kind.SEQUENCE
 
     def described(self) -> dict[str, Any]:
         """Returns the fields that all requests about this dataset share."""

@@ -54,8 +54,9 @@ class Strand(IterableDataset[PlacedBatch]):
         return iter(DataLoader(self, batch_size=None, **options))
 
     def __iter__(self) -> Iterator[PlacedBatch]:
-        become_worker(self.dataset, self.worker, self.options["worker_init_fn"])
-        pieces = self._pieces() if self.seed is None else drawn_apart(self._pieces(), self.seed + self.epoch)
+        seed = None if self.seed is None else self.seed + self.epoch
+        become_worker(self.dataset, self.worker, self.options["worker_init_fn"], seed)
+        pieces = self._pieces() if seed is None else drawn_apart(self._pieces(), seed)
         collate = self.options["collate_fn"] or default_collate
         while True:
             with without_pause():
@@ -103,11 +104,19 @@ class Strand(IterableDataset[PlacedBatch]):
             yield sample
 
 
-def become_worker(dataset: Any, worker: tuple[int, int], prepare: Callable[[int], None] | None) -> None:
+def become_worker(
+    dataset: Any, worker: tuple[int, int], prepare: Callable[[int], None] | None, seed: int | None = None
+) -> None:
     """Lets the dataset see itself in get_worker_info() as that one of so many workers, in a worker process."""
     if info := get_worker_info():
         torch_worker._worker_info = changed = copy(info)
-        for name, value in {"id": worker[0], "num_workers": worker[1], "dataset": dataset}.items():
+        own = {
+            "id": worker[0],
+            "num_workers": worker[1],
+            "dataset": dataset,
+            "seed": info.seed if seed is None else seed,
+        }
+        for name, value in own.items():
             object.__setattr__(changed, name, value)  # It is frozen, and in torch 2.11 it is no dataclass.
         if prepare:
             prepare(worker[0])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import copy
 import hashlib
+import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -23,6 +24,15 @@ def files_of(dataset: Any) -> int:
     """Returns into how many parts its shard() can divide it, or 0."""
     files = getattr(dataset, "num_shards", 0)
     return files if isinstance(files, int) and callable(getattr(dataset, "shard", None)) else 0
+
+
+def sizes_of_files(dataset: Any) -> list[int]:
+    """Returns the bytes of each file of a Hugging Face stream if they are all on a disk, and otherwise nothing."""
+    lists = (value for stage in _pipeline(dataset) for value in getattr(stage, "kwargs", {}).values())
+    for paths in (one for one in lists if isinstance(one, list) and len(one) == files_of(dataset)):
+        if all(isinstance(path, str | os.PathLike) and os.path.isfile(path) for path in paths):
+            return list(map(os.path.getsize, paths))
+    return []
 
 
 def divides_by_file(dataset: Any) -> bool:
