@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, TypeAlias
 
 import torch.utils.data
@@ -46,6 +48,8 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int],
         )
     batcher = loader.batch_sampler
     options: dict[str, Any] = options_of(loader) | {"seed": seed, "ranks": ranks} | named
+    if batcher is None:  # The stream forms its batches itself.
+        return ShareLoader(loader.dataset, share, 1, **options | {"collate_fn": partial(_only, loader.collate_fn)})
     if _has_plain_order(loader):
         shuffle = _plain_type(batcher.sampler) is RandomSampler or getattr(batcher.sampler, "shuffle", False)
         options |= {"shuffle": shuffle, "drop_last": batcher.drop_last}
@@ -54,6 +58,10 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int],
     options |= {"ranks": (0, 1)} if batches.is_of_one_rank else {}
     options.setdefault("name", "sampled batches")
     return ShareLoader(batches, share, **options)
+
+
+def _only(convert: Callable[[Any], Any], batches: list[Any]) -> Any:
+    return convert(batches[0])
 
 
 def options_of(loader: Any) -> dict[str, Any]:
@@ -75,7 +83,7 @@ def _not_divisible(loader: Any) -> str:
     """Returns what a ShareLoader could not imitate, or ""."""
     if not _iterates_as(loader, DataLoader):
         return f"a {type(loader).__name__}"
-    if loader.batch_sampler is None:
+    if loader.batch_sampler is None and not isinstance(loader.dataset, IterableDataset):
         return "one without a batch_size"
     if type(loader.sampler).__name__ == "RepeatSampler":  # The repeats of a batch must stay in one learner.
         return "one with a RepeatSampler"

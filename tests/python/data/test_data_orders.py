@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 from readers import Life
 from streams import Files
-from torch.utils.data import IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from diloco._loop.share import share_of
 from diloco.data import ByFile, ShareLoader
 
 SAMPLES = 800
@@ -96,3 +97,15 @@ def test_such_a_file_is_named_if_its_size_was_not_known(cleanup, syncer, caplog)
         for one in lives:
             one.train(1)
     assert "has 420 samples and others about 20" in caplog.text
+
+
+def test_a_stream_that_forms_its_own_batches_is_leased_by_batch(cleanup, syncer):
+    class Batched(IterableDataset):
+        def __iter__(self):
+            return iter(np.arange(SAMPLES).reshape(-1, 4))
+
+    run = syncer()
+    lives = [Life(cleanup, run, name, share_of(DataLoader(Batched(), None), "lease", 0, (0, 1))) for name in "ab"]
+    batches = [one.train(1) for _ in range(20) for one in lives]
+    assert len({batch[0] for batch in batches}) == 40
+    assert all(batch == list(range(batch[0], batch[0] + 4)) for batch in batches)
