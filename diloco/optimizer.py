@@ -383,6 +383,8 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             refuse_claimed(parameter.in_model for parameter in runtime.replica.parameters)
             runtime.replica.weights.check_open("step()")
             runtime.loads.settle()
+        if self._whole is not None:
+            self._whole._run_pre_hooks(None)
         if self._optimizer_step_pre_hooks:
             closure = self._run_pre_hooks(closure)
         if runtime is not None and runtime.replica.weights.wants_before_step:
@@ -408,10 +410,13 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
 
     def _take_turn(self) -> None:
         """Ends the step of one of several wrappers. The last one of an iteration reports them as one step."""
-        assert self._whole is not None and self._loop is not None
+        whole = self._whole
+        assert whole is not None and self._loop is not None
         self._stepping, self._bypassed_in_a_row = False, 0
-        if self._whole._turns.is_last(id(self), self._loop.position):
-            self._whole._boundary()
+        if whole._turns.is_last(id(self), self._loop.position):
+            whole._boundary()
+            for hook in whole._optimizer_step_post_hooks.values():
+                hook(whole, (whole,), {})
         else:
             self._runtime.replica.weights.trust()
 

@@ -61,6 +61,10 @@ class Pinned:
             self._differences.append((list(self._sums), HostCopy(sums)))
         self._sums = {}
 
+    def skip_comparison(self) -> None:
+        """Notes that the learner itself changes the weights before the next step."""
+        self.is_due, self._sums = False, {}
+
     def restore(self) -> None:
         """Writes the values into parameters that have just got the global weights."""
         for at, kept in self._agreed.items():

@@ -216,6 +216,8 @@ class Runtime:
         """Waits until this learner's updates are merged, as `Closing.deliver()` does, and follows a request to leave."""
         if within_s := self.session.native.asked_to_finish():
             self._leave_on_request(within_s)
+        if self._pinned:
+            self._pinned.skip_comparison()
         return self.closing.deliver()
 
     @contextmanager
