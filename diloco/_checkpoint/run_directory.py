@@ -116,6 +116,11 @@ class RunDirectory:
         """
         return self.script_results / "unfinished"
 
+    def mark_unfinished(self) -> None:
+        with suppress(OSError):
+            self.script_results.mkdir(exist_ok=True)
+            self.unfinished_script.touch()
+
     def mark_finished(self) -> None:
         with suppress(OSError):
             self.unfinished_script.unlink()

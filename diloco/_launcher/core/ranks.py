@@ -22,7 +22,7 @@ class RankTracker:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = self._have_left = self._undelivered = False
-        self.signalled = self._is_stopped = self._halted = self._has_looped = False
+        self.signalled = self._is_stopped = self._halted = self.has_looped = False
         self._refusal: Outcome | None = None
         self._learners: dict[tuple[int, int], Event] = {}  # the last reported state, by process and Learner object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
@@ -44,7 +44,7 @@ class RankTracker:
             case Event.ENDED if report.detail:
                 self.first_failure = self.first_failure or (report.who, report.detail)
             case Event.LOOPS:
-                self._has_looped = True
+                self.has_looped = True
             case Event.HALTS:
                 self._halted = True
             case Event.REFUSED:
@@ -75,7 +75,7 @@ class RankTracker:
     @property
     def is_in_loop(self) -> bool:
         """Whether the script has begun a loop that has neither come to its end nor been stopped."""
-        return self._has_looped and not (self.finished or self.signalled or Event.STOPPED in self._learners.values())
+        return self.has_looped and not (self.finished or self.signalled or Event.STOPPED in self._learners.values())
 
     @property
     def are_closing(self) -> bool:

@@ -224,6 +224,8 @@ def main() -> int:
 
     def report(ranks: RankTracker, outcome: Outcome | None = None) -> None:
         nonlocal failed_at
+        if ranks.has_looped and not in_pod:  # The loop needs the owner, which may never have come so far.
+            folder.mark_unfinished()
         lost_state = outcome is not None and ranks.were_cut_short  # Until the end, some may still close.
         if ranks.first_failure and not failed_at:  # at once, since srun kills this process when another host fails
             failed_at, outcome = time.time(), watchdog.verdict or ranks.outcome(succeeded=False)

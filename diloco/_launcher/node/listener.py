@@ -19,7 +19,7 @@ _END = b"\0"
 
 class Listener:
     """Reads the ranks' reports. Make it on the main thread. `changed` is called on another, when the ranks have
-    finished or one has failed."""
+    begun a loop or finished, or one has failed."""
 
     def __init__(self, scratch: str, changed: Callable[[RankTracker], None]) -> None:
         self.ranks = RankTracker()
@@ -58,9 +58,9 @@ class Listener:
         if report.event is Event.WAITS:
             self.waits += 1
             return
-        before = ranks.finished, ranks.first_failure
+        before = ranks.has_looped, ranks.finished, ranks.first_failure
         ranks.take(report)
-        if before != (ranks.finished, ranks.first_failure):
+        if before != (ranks.has_looped, ranks.finished, ranks.first_failure):
             self._changed(ranks)
             if ranks.are_stranded:  # under NCCL they wait inside CUDA, where no handler of SIGTERM runs
                 kill_descendants()

@@ -10,6 +10,7 @@ import os, sys, torch, diloco
 from common import NAME, classifier, fact, pace, table
 def once(name):
     return not os.path.exists(name) and not open(name, "w").close()
+BEFORE_THE_LOOP
 model, kept = classifier(), {"pauses": []}
 optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model)
 for step in optimizer.steps(160, keep=kept):
@@ -31,9 +32,9 @@ FIRST, SECOND = "learner-0 0", "learner-1 0"
 
 @pytest.fixture
 def site(program, tmp_path):
-    def make(inside="", after=""):
+    def make(inside="", after="", before=""):
         source = SCRIPT.replace("IN_THE_LOOP", inside).replace("AFTER_THE_LOOP", after)
-        return Site(program, tmp_path / "site", source)
+        return Site(program, tmp_path / "site", source.replace("BEFORE_THE_LOOP", before))
 
     return make
 
@@ -50,6 +51,21 @@ def test_the_kept_objects_move_with_the_role_of_an_owner_that_is_given_up(site, 
     [end], pauses = run.facts("after"), [one["who"] for one in run.facts("pauses")]
     assert end["who"] == SECOND and end["after"] == pauses == [FIRST] * 2 + [SECOND] * (len(pauses) - 2)
     assert not list(run.out.glob(".scripts/unfinished"))
+
+
+def test_the_role_moves_from_an_owner_that_never_begins_its_loop(site):
+    run = site(before=f"if NAME == '{FIRST}': os.kill(os.getpid(), 9)")
+    run.launch("--learners 2 --max-restarts 0", PACE=0.01).end()
+    assert [one["who"] for one in run.facts("after")] == [SECOND]
+
+
+def test_a_joined_site_waits_for_an_owner_that_is_killed_at_the_end(program, site, tmp_path):
+    first = site(f"if NAME == 'lyon.{FIRST}' and step > 120 and once('killed'): os.kill(os.getpid(), 9)")
+    source = (first.folder / "train.py").read_text()
+    lyon = Site(program, tmp_path / "lyon", "import os, time; time.sleep(20 * os.path.exists('killed'))" + source)
+    first.launch("--learners 1 --listen 127.0.0.1:0 --max-tokens 160", MEET=2, PACE=0.05).invite(lyon)
+    lyon.launch("--learners 1 --join lyon.invite", MEET=2, PACE=0.05).end(), first.end()
+    assert sorted(one["who"] for one in first.facts("after")) == [FIRST, f"lyon.{FIRST}"]
 
 
 @pytest.mark.parametrize("budget", ["", "--max-tokens 160"])
