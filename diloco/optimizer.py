@@ -410,10 +410,11 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
 
     def _take_turn(self) -> None:
         """Ends the step of one of several wrappers. The last one of an iteration reports them as one step."""
-        assert self._whole is not None and self._loop is not None
+        whole = self._whole
+        assert whole is not None and self._loop is not None
         self._stepping, self._bypassed_in_a_row = False, 0
-        if self._whole._turns.is_last(id(self), self._loop.position):
-            self._whole._boundary()
+        if whole._turns.is_last(id(self), self._loop.position):
+            whole._boundary()
         else:
             self._runtime.replica.weights.trust()
 

@@ -85,13 +85,13 @@ class Closing:
         if freely and finish and session.syncer and (refusal := session.native.refusal())[0] == "refused-tokens":
             raise with_code("refused-tokens", ValueError(refusal[1]))
 
-    def deliver(self) -> bool:
+    def deliver(self, within_s: float) -> bool:
         """Does what a close with `finish` does to the updates and the weights, but the learner may train on.
 
         Returns False if the syncer or the other ranks have made no progress for too long.
         """
         session, start = self._session, time.perf_counter()
-        self._has_stalled = not self._finish(WHILE_PROGRESSING_S) or session.ranks.of_leader(lambda: _is_away(session))
+        self._has_stalled = not self._finish(within_s) or session.ranks.of_leader(lambda: _is_away(session))
         self._context.timing.delivered(start, self._waited_s)
         self._waited_s = 0.0
         if not self._has_stalled:

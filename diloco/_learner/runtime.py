@@ -212,11 +212,13 @@ class Runtime:
         self._end_step()
         return StepResult(adopted, self._to_reset(reset))
 
-    def deliver(self) -> bool:
+    def deliver(self, within_s: float) -> bool:
         """Follows a request to leave, or else waits until this learner's updates are merged."""
-        if within_s := self.session.native.asked_to_finish():
-            self._leave_on_request(within_s)
-        return self.closing.deliver()
+        if leave_within_s := self.session.native.asked_to_finish():
+            self._leave_on_request(leave_within_s)
+        if self._pinned:
+            self._pinned.skip_comparison()
+        return self.closing.deliver(within_s)
 
     @contextmanager
     def showing_global(self) -> Iterator[None]:

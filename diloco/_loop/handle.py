@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from torch import nn
 
 from diloco._base.around import around
+from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._base.run_state import RunState
 from diloco._learner.parts.ranks import Ranks as Ranks
 from diloco._learner.parts.trained import earlier_tokens
@@ -60,14 +61,14 @@ class LearnerHandle:
     def mean_step_s(self) -> float:
         return self._session.progress.mean_step_s()
 
-    def deliver(self) -> bool:
+    def deliver(self, within_s: float | None = None) -> bool:
         """Waits until its updates are merged, and takes the global weights. All ranks call it together.
 
         It may train on after that. Returns False if it has given up, and raises Drained if it was asked to leave.
         """
         if isinstance(model := self._runtime.replica.model, nn.Module):
             reshard(model)
-        return self._runtime.deliver()
+        return self._runtime.deliver(within_s or WHILE_PROGRESSING_S)
 
     @property
     def has_trained_before(self) -> bool:

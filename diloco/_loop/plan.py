@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from typing import Any
 
@@ -60,6 +61,7 @@ class Plan:
         work: The source of the leased work.
         uses_epochs: Whether the script may evaluate or save after an epoch. If not, its first learner may miss some.
         ends_loop: Whether this learner may take the work that `work.extent` holds back for the end.
+        waiting: Encloses each wait for the other learners, and may give it a time limit.
     """
 
     def __init__(self, batches: Batches, steps: float, epochs: float, accumulated: int, limit: int = 0) -> None:
@@ -78,6 +80,7 @@ class Plan:
         self._epochs, self.limit, self._counts_steps = epochs, limit, steps < of_epochs
         self._has_resumed, self._skipped = False, 0.0  # the batches before the checkpoint from which the run has begun
         self.uses_epochs = self.ends_loop = True
+        self.waiting: Callable[[], AbstractContextManager[float | None]] = nullcontext
         self._own = self._stepped = self._last_batches = 0  # the batches of this process, until and in its last step
         self._read_at_step = self.progress = 0.0
         self._epoch_of_held: int | None = None  # while a batch is read ahead
@@ -151,7 +154,6 @@ class Plan:
         self.work = in_order(loader)
         assert self.work
         self.work.extent.end = self.work.extent.until = int(min(self.steps, NO_END))
-        begin_at(loader, self._origin)
         loader.attach(learner.learner)
         if self.work.is_new:
             if self._stream is not None and self._first_tokens:
@@ -174,7 +176,7 @@ class Plan:
                 "the script's checkpoint is at the end of its training, so a new run has nothing to do. Give the "
                 "script more epochs or steps, or do not let it resume"
             )
-        if not (self.progress or self._learner.has_trained_before):
+        if not (self._origin.samples or self._learner.has_trained_before):
             raise ValueError(
                 "expected all learners to resume from the script's checkpoint, and another has begun the run without "
                 "it. Give every site that checkpoint, and launch again with a new --out"
@@ -224,8 +226,10 @@ class Plan:
             self.early_stop.look()
             return self.early_stop.is_due
 
-        if self.work and not (self.is_done or (self._batches.owed and not self._has_numbers)):
-            self._is_merged = not await_work(self.work, self._learner, is_stopped, ends=self.ends_loop)
+        repeats = self._batches.owed and not self._has_numbers
+        if self.work and not (self.is_done or repeats) and self.work.next_position() is None:
+            with self.waiting() as limit_s:
+                self._is_merged = not await_work(self.work, self._learner, is_stopped, limit_s, ends=self.ends_loop)
         return not self.is_done
 
     def end(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 
@@ -14,16 +15,17 @@ from diloco._loop.handle import LearnerHandle
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 2.0  # between two requests, which may cross a slow link
 
 
-def await_work(source: OrderedSteps, learner: LearnerHandle, is_stopped: Callable[[], bool], *, ends: bool) -> bool:
-    """Returns whether the source has a further batch. All ranks call it together.
+def await_work(
+    source: OrderedSteps, learner: LearnerHandle, is_stopped: Callable[[], bool], limit_s: float | None, *, ends: bool
+) -> bool:
+    """Returns whether a source that has run out gets a further batch. All ranks call it together.
 
-    If the run has none, the learner delivers its updates and waits, since the others may still lose theirs. One that
+    The learner delivers its updates and waits, since the others may still lose theirs. One that
     `ends` the loop then takes what lies beyond `until`, with all earlier work in its weights.
     """
-    if source.next_position() is not None:
-        return True
     source.leave_unstepped()
     extent, patience, pause_s = source.extent, Patience(PAUSE_S), 0.0
+    deadline = time.monotonic() + (limit_s or math.inf)
     line = WaitLine("the other learners' last updates", lambda text: learner.warn("long-wait", text))
 
     def ask() -> tuple[int, bool]:
@@ -31,7 +33,7 @@ def await_work(source: OrderedSteps, learner: LearnerHandle, is_stopped: Callabl
         source.lease.refresh()
         line.show()
         progress = source.lease.merged_to, len(source.lease.read)
-        return progress[0], patience.lasts(time.monotonic(), progress, learner.mean_step_s)
+        return progress[0], (now := time.monotonic()) < deadline and patience.lasts(now, progress, learner.mean_step_s)
 
     while True:
         merged_to, is_patient = learner.ranks.of_leader(ask)
@@ -46,6 +48,6 @@ def await_work(source: OrderedSteps, learner: LearnerHandle, is_stopped: Callabl
             extent.until, pause_s = extent.end, 0.0
         report(Event.WAITS)
         time.sleep(pause_s)
-        if not learner.deliver():
+        if not learner.deliver(limit_s and max(_FIRST_PAUSE_S, deadline - time.monotonic())):
             return False
         pause_s = min(_FIRST_PAUSE_S + 1.2 * pause_s, _LONGEST_PAUSE_S)

@@ -116,7 +116,11 @@ class DiLoCoCallback(Callback):
         self._loaded, self._has_position = {}, False
         self._unnamed_savers = [one for one in trainer.checkpoint_callbacks if not getattr(one, "dirpath", None)]
         self._leave()
-        self._plan = None if self._share is False else FitPlan(trainer, self._share, self._tokens)
+        self._plan = (
+            None
+            if self._share is False
+            else FitPlan(trainer, self._share, self._tokens, partial(self._waiting, trainer))
+        )
 
     def _leave(self) -> None:
         """Gives the Trainer its own limits and loader back, for another fit()."""
@@ -319,9 +323,14 @@ class DiLoCoCallback(Callback):
     def _finish(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self._plan:
             self._plan.before_finish()
-        with _ended_by_sigterm():
-            within_s = _AFTER_SIGTERM_S if trainer.received_sigterm else self._finish_s
+        with self._waiting(trainer) as within_s:
             finish(self.optimizer, pl_module, within_s, is_interrupted=trainer.received_sigterm)
+
+    @contextmanager
+    def _waiting(self, trainer: Trainer) -> Iterator[float | None]:
+        """Encloses a wait for the last merge, and gives its time limit."""
+        with _ended_by_sigterm():
+            yield _AFTER_SIGTERM_S if trainer.received_sigterm else self._finish_s
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Closes the learner, because a fit() that has no step left to make does not call on_train_end()."""

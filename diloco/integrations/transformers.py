@@ -112,7 +112,7 @@ def join(
         load()
 
     callback.joined = JoinedTrainer(trainer, wrap, schedule, recover, patience_s)
-    callback._plan = None if share is False else TrainerPlan(callback.joined, share)
+    callback._plan = None if share is False else TrainerPlan(callback.joined, share, callback._finish_s)
     around(trainer, "train", callback._train)
     around(trainer, "_load_best_model", load_best_model)
     if evaluate_global:

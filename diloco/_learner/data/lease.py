@@ -54,7 +54,7 @@ class Lease:
 
     def claim(self, positions: Spans) -> None:
         """Counts the positions as read, although nobody has leased them."""
-        self.read |= positions
+        self._take_out(positions)
         self._own |= positions
 
     def put_back(self) -> None:

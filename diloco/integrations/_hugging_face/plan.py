@@ -6,6 +6,7 @@ import copy
 import math
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -33,8 +34,8 @@ class TrainerPlan:
     The callback passes its events on before it handles them itself. `global_step` still counts one learner's steps.
     """
 
-    def __init__(self, joined: JoinedTrainer, share: LoaderShare | None) -> None:
-        self._joined, self._share, trainer = joined, share, joined.trainer
+    def __init__(self, joined: JoinedTrainer, share: LoaderShare | None, finish_s: float | None) -> None:
+        self._joined, self._share, self._finish_s, trainer = joined, share, finish_s, joined.trainer
         self._step = RunStep([trainer, *trainer.model.modules(), *trainer.callback_handler.callbacks])
         self._is_in_train = self._trains = self._is_repeat = False
         framework.make_short_steps(trainer)
@@ -68,6 +69,7 @@ class TrainerPlan:
         batches = divided_batches(joined.trainer, make, self._share)
         steps, epochs = (self._max_steps, math.inf) if self._max_steps > 0 else (math.inf, args.num_train_epochs)
         self._plan = Plan(batches, steps, epochs, args.gradient_accumulation_steps)
+        self._plan.waiting = partial(nullcontext, self._finish_s)
         args.max_steps = self._plan.steps  # It stays until train() returns, since some versions read it in each epoch.
         joined.loader, joined.generates_every = batches.loader, batches.repeats if batches.are_prompts else 0
         return self._plan

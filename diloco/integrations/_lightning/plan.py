@@ -42,8 +42,10 @@ class FitPlan:
         has_data: Whether it has divided the training loader. It leaves a ShareLoader alone, and then has no job.
     """
 
-    def __init__(self, trainer: Any, share: LoaderShare | None, tokens: Callable[[Any], int] | None) -> None:
-        self._trainer, self._share, self._tokens = trainer, share, tokens
+    def __init__(
+        self, trainer: Any, share: LoaderShare | None, tokens: Callable[[Any], int] | None, waiting: Any
+    ) -> None:
+        self._trainer, self._share, self._tokens, self._waiting = trainer, share, tokens, waiting
         self.has_data = self._has_begun = self._has_left = self._has_missed_end = self._stops_early = False
         self._validations = 0
         self._schedules: list[tuple[Any, Schedule]] = []  # with Lightning's configuration of each
@@ -78,6 +80,7 @@ class FitPlan:
             steps, epochs = min(steps, epochs * math.ceil(limit / accumulated)), math.inf
         self.tokens_of = self._tokens or tokens_or_samples(plain.batch_size)
         self._plan = Plan(batches, steps, epochs, accumulated, limit)
+        self._plan.waiting = self._waiting
         self._epochs, self.has_data = _Epochs(self._plan, plain, trainer.fit_loop), True
         while states := trainer.fit_loop._combined_loader_states_to_load:  # Lightning would find no loader for them.
             if "share" in (state := states.pop()):  # It is that of a ShareLoader.

@@ -240,7 +240,10 @@ def test_sigterm_ends_the_wait_for_the_last_merge(syncer: Callable[..., Any]) ->
     callback = DiLoCoCallback(s.endpoint)
 
     def terminate_while_it_waits() -> None:
-        while not callback.optimizer.learner.closed:
+        while (
+            callback.optimizer.stats()["steps"] < 3
+            or getattr(signal.getsignal(signal.SIGTERM), "__name__", "") != "end"
+        ):
             time.sleep(0.01)
         os.kill(os.getpid(), signal.SIGTERM)
 

@@ -10,7 +10,7 @@ import torch
 from deepspeed_on_cpu import zero_config
 from described import describe_launch
 from launch import SUPPORT, forks, run_diloco
-from launched import events, logs, report_of, until
+from launched import events, logs, report_of, status_of, until
 from mock_hub import mock_hub
 from peft import AutoPeftModelForCausalLM
 from safetensors.torch import load, load_file
@@ -185,10 +185,10 @@ def test_the_scripts_steps_are_those_of_the_whole_run(run, stream):
     run.release(0, *BOTH)
     run.until(lambda: len(run.batches()) > 20)
     run.release(1, "learner-1")
-    run.until((run.own("learner-1") / "trainer_state.json").exists)
+    run.until(lambda: any(one["finished"] for one in status_of(run.out)["learners"]))
     run.release(20, "learner-0")
     run.end()
-    assert sum(len(run.batches(name)) for name in BOTH) == pytest.approx(41, abs=3)
+    assert sum(len(run.batches(name)) for name in BOTH) == 40
     assert set(run.seen(*BOTH).values()) == {1}
 
 
@@ -229,9 +229,7 @@ def test_grpo_keeps_the_copies_of_a_prompt_in_one_island(run, streams):
     if TRL.is_before("0.18"):  # Its script needs a reward model, and it generates once for each step.
         config |= {"reward_model_name_or_path": "base", "gradient_accumulation_steps": 2}
     run.hold(0, *BOTH)
-    run.launch_trl(
-        "--ranks 2" + " --max-tokens 480" * streams, "grpo", lambda n: {"prompt": f"{n} 1"}, max_steps=16, **config
-    )
+    run.launch_trl("--ranks 2", "grpo", lambda n: {"prompt": f"{n} 1"}, max_steps=16, **config)
     run.release(0, *BOTH)
     run.end()
     prompts = []
@@ -403,7 +401,7 @@ def test_a_large_trainer_resumes_from_a_checkpoint_without_copies_of_the_weights
     assert b"versions" in saved.read_bytes() and b"anchors" not in saved.read_bytes()
 
 
-def test_a_stream_of_longer_samples_says_how_it_moves_the_end_unless_it_has_a_budget(run):
+def test_a_stream_of_longer_samples_has_the_same_steps_unless_it_has_a_budget(run):
     def stage(length, options=""):
         (run.folder / "stage.py").write_text(
             "import unchanged_script, watched_trainers\n"
@@ -415,7 +413,7 @@ def test_a_stream_of_longer_samples_says_how_it_moves_the_end_unless_it_has_a_bu
         return run.end()
 
     stage(4)
-    assert "planned tokens of the whole run from 160 to 320" in stage(8)
+    assert "has trained on 160 tokens" in stage(8)
     assert "has trained on 480 tokens" in stage(4, "--max-tokens 480")
 
 
@@ -507,12 +505,6 @@ def test_a_launch_without_the_option_names_it(run):
     (run.folder / "train.py").write_text("import unchanged_script\nunchanged_script.make()")
     done = run_diloco("launch", "--learners", 1, "--out", "run", "train.py", cwd=run.folder)
     assert done.returncode == 1 and "a launch with --trainer. [never-joined]" in done.stdout
-
-
-def test_grpo_on_a_stream_needs_a_budget(run):
-    config = {"reward_funcs": ["think_format_reward"], "num_generations": 4, "dataset_streaming": True, "max_steps": 2}
-    run.launch_trl("--learners 1", "grpo", lambda n: {"prompt": f"{n} 1"}, **config)
-    assert "expected --max-tokens" in run.end(1)
 
 
 def test_ranks_that_would_train_on_the_same_batches_are_refused(run):

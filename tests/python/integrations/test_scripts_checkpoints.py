@@ -196,7 +196,10 @@ def test_a_loop_names_its_checkpoints_after_the_runs_steps(train, tmp_path):
 @pytest.mark.parametrize("kind", CHECKPOINTS)
 def test_later_trainings_run_in_the_first_learner_as_they_do_alone(train, tmp_path, kind):
     notes, said = train(kind, 3, learners=2)
-    assert said.count("[trains-alone]") >= 1 and logs(tmp_path / "run").count("[trains-alone]") == 1
+    assert (
+        said.count("[trains-alone]") >= 1
+        and sum(log.read_text().count("[trains-alone]") for log in tmp_path.glob("run/logs/*")) == 1
+    )
     assert (tmp_path / CHECKPOINTS[kind].replace("out0", "out2")).exists()
     later, alone = ([row for row in one if row["training"]] for one in (notes, train(kind, 3)[0]))
     assert {row["name"] for row in later} == {"learner-0"} and rates(later) == pytest.approx(rates(alone))
