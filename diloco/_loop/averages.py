@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -28,6 +27,7 @@ class MovingAverages:
         weights = [one for one in model.parameters() if one.requires_grad]
         self._counts, self._last = counts, dict[int, tuple[int, int]]()
         self._by_hand: list[list[tuple[Tensor, Tensor]]] = []
+        self._before: list[Tensor] = []
         self.first = 0  # the run's iterations that the averages had when this process began
         for one in kept:
             shapes = {tensor.shape for tensor in tensors_in(one.state_dict())} if hasattr(one, "state_dict") else set()
@@ -37,24 +37,23 @@ class MovingAverages:
                 around_all(type(one), method, self._repeating(one))
             elif isinstance(one, nn.Module) and _shapes(one) == _shapes(model):
                 pairs = zip(one.parameters(), model.parameters(), strict=True)
-                self._by_hand.append([(own, weight) for own, weight in pairs if weight.requires_grad])
+                trained = (pair for pair in pairs if pair[1].requires_grad)
+                self._by_hand.append(sorted(trained, key=lambda pair: -pair[0].numel()))
 
-    @contextmanager
-    def iteration(self, is_plain: Callable[[], bool]) -> Iterator[None]:
-        """Repeats what an iteration does to a copy of the model, by the decay that one of its tensors shows.
+    def watch(self) -> None:
+        """Notes one tensor of each copy of the model, whose change will show the decay of the script's update."""
+        self._before = [_sample(pairs[0][0]) for pairs in self._by_hand]
 
-        `is_plain` says afterwards whether the iteration has had a step, and no pause that might have saved into it.
-        """
-        samples = [max(pairs, key=lambda pair: pair[0].numel()) for pairs in self._by_hand]
-        before = [_sample(own) for own, _ in samples]
-        yield
-        for pairs, (own, weight), old in zip(self._by_hand, samples, before, strict=True):
-            if is_plain() and (repeats := self._repeats(pairs)) > 1:
-                gap = _sample(weight) - old
-                decay = (1 - (_sample(own) - old) @ gap / (gap @ gap)).nan_to_num(1).clamp(max=1)
+    def catch_up(self) -> None:
+        """Repeats what the script has done to these copies since watch(), if that was a small move to the weights."""
+        for pairs, old in zip(self._by_hand, self._before, strict=False):
+            if (repeats := self._repeats(pairs)) > 1:
+                own, weight = map(_sample, pairs[0])
+                decay = (1 - (own - old) @ (weight - old) / (weight - old).square().sum()).nan_to_num(1).clamp(max=1)
                 part = torch.where(decay < _LEAST_DECAY, 0, 1 - decay ** (repeats - 1))
                 for mine, theirs in ((local(a.detach()), local(b.detach())) for a, b in pairs):
                     mine.lerp_(theirs.to(mine), part.to(mine))
+        self._before = []
 
     def _repeating(self, average: object) -> Callable[..., Any]:
         def update(call: Callable[..., Any], one: object, /, *arguments: Any, **options: Any) -> Any:

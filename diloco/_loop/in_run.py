@@ -62,9 +62,9 @@ class LoopInRun(Loop):
         if self._learner.steps:
             raise _refusal("no step() before the loop. To warm kernels up, step optimizer.inner")
         self._ranks = self._options.pop("ranks", (self._learner.ranks.rank, self._learner.ranks.size))
-        self._averages = MovingAverages(objects_in(keep), model, lambda: None if self._is_pausing else self._counts())
+        self._averages = MovingAverages(objects_in(keep), model, self._counts_of_averages)
         self._tokens = self._missed_epochs = 0
-        self._is_in_iteration = self._is_pausing = self._has_paused = self._owes_save = self._has_ended = False
+        self._is_in_iteration = self._is_pausing = self._owes_save = self._has_ended = False
         self._shared_decree = 0, ""
         self._present: list[dict[str, Any]] = []  # the learning rates, during an iteration that comes late
         self._restore_buffers: Callable[[], None] = lambda: None  # Only an idle iteration has something to undo.
@@ -134,9 +134,10 @@ class LoopInRun(Loop):
             set_options(self._optimizer, self._present)
 
     def after_step(self) -> None:
-        """The last step ends with the final weights."""
+        """The last step ends with the final weights. A script updates its averages from here on."""
         if self._is_in_iteration and self.position == self._last:
             self._learner.deliver()
+        self._averages.watch()
 
     def take_tokens(self) -> int:
         tokens, self._tokens = self._tokens, 0
@@ -180,6 +181,7 @@ class LoopInRun(Loop):
         if self.lacks_start and not learner.ranks.of_leader(learner.budget)[0]:
             raise refused("refused-loop", LACKS_START)
         plan.begin(learner)
+        learner.describe("batches of a step", "")  # Its first steps will show them.
         plan.early_stop.decides = True  # A `break` may depend on a number that only this learner has.
         dataset = data[0].dataset if data else plan.dataset
         seeds_of_process().set_apart(plan.text_for_seeds, self._ranks[0], dataset, self._others)
@@ -208,9 +210,9 @@ class LoopInRun(Loop):
             self._present = options_of(self._optimizer) if self.iterations and numbers.next < front else []
             self._begin_iteration(numbers.next, front)
             self._tokens, self._is_in_iteration = self._tokens + tokens_of(batch), True
-            with self._averages.iteration(partial(self._is_plain, steps)):
-                yield batch
+            yield batch
             self.before_step()
+            self._averages.catch_up()
             self._is_in_iteration, numbers.served, self._present = False, self._highest, []
             numbers.note(self.position, has_stepped=learner.steps > steps)
             if learner.steps > steps:
@@ -220,9 +222,6 @@ class LoopInRun(Loop):
             numbers.look_ahead()
         if numbers.next is None:
             self._end()
-
-    def _is_plain(self, steps_before: int) -> bool:
-        return self._learner.steps > steps_before and not self._has_paused
 
     def _front(self) -> int:
         """Returns the next number, or a higher one that the run is known to have reached."""
@@ -242,14 +241,20 @@ class LoopInRun(Loop):
     def _counts(self) -> tuple[int, int] | None:
         return (self.iterations, self._highest + 1) if self._is_in_iteration and not self.is_idle else None
 
+    def _counts_of_averages(self) -> tuple[int, int] | None:
+        return (self.iterations, self._highest + 1) if self._is_in_iteration and not self._is_pausing else None
+
     def _idle_iteration(self, batch: Callable[[], Any]) -> Iterator[Any]:
         if self._plan.early_stop.is_due or (self.iterations and self.position == self._last):
             return
         self._begin_iteration(int(self._last), int(self._last))
-        self._restore_buffers = self._learner.keep_final_buffers()
+        self._is_in_iteration, self._restore_buffers = True, self._learner.keep_final_buffers()
+        self._averages.watch()
         try:
             yield batch()
+            self._averages.catch_up()
         finally:
+            self._is_in_iteration = False
             self._restore_buffers()
             self._restore_buffers = lambda: None
 
@@ -271,7 +276,8 @@ class LoopInRun(Loop):
         missed = min(missed, (version - self._decrees.last[0] - 1) // (self._length if is_of_epoch else every or 1))
         self._restore_buffers()
         self.before_step()
-        self._is_pausing = self._has_paused = self._owes_save = True
+        self._averages.catch_up()
+        self._is_pausing = self._owes_save = True
         try:
             with (
                 numbers.given_back(),
@@ -297,7 +303,7 @@ class LoopInRun(Loop):
             self._shared_decree = decree
         if any(owes_save for owes_save, _ in news):
             learner.save_own(self._own_objects())
-        self._has_paused = self._owes_save = False
+        self._owes_save = False
 
     def _look_for_stop(self) -> None:
         if not self._learner.closed:

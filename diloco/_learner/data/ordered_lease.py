@@ -85,7 +85,8 @@ class OrderedLease(SampleLease):
         self._client.wait(_PATIENCE_S)
         self._take_reply()
         if self._client.is_ready():
-            self._taken, self._stock = self._taken - self._stock, Spans()
+            begun = self._stock.between(self._next, self._end_of_unit(self._next))
+            self._taken, self._stock = self._taken - (self._stock - begun), begun
             self._ask(0)
 
     def announce(self, decree: tuple[int, str]) -> tuple[int, str]:

@@ -47,7 +47,7 @@ def test_a_script_means_the_same_at_two_sites_with_a_kill_and_a_stop(program, tm
             for site in sites if file.exists() else ():
                 shutil.copy(file, site.folder)
     total = len(alone.alone().facts("batches"))
-    dies_at = chance.randrange(70, 180) + 60 * script.traits["first number"] * ("epoch" in script.template)
+    dies_at = chance.randrange(70, 180) + 60 * script.traits.get("first number", 0) * ("epoch" in script.template)
     plan = json.dumps({"pace": PACES, "dies": {chance.choice(list(PACES)): dies_at}})
 
     launch(first, lyon, "127.0.0.1:0", plan)
@@ -64,7 +64,7 @@ def test_a_script_means_the_same_at_two_sites_with_a_kill_and_a_stop(program, tm
     first.stop()
     first.end(), lyon.end()
     if not first.facts("ended"):
-        shutil.rmtree(tmp_path / "facts/started")
+        (tmp_path / "facts/stopped").touch()
         launch(first, lyon, address, plan)
         first.end(), lyon.end()
     assert not list(differences(script, alone, sites)), (script.traits, script.overlooked)

@@ -96,7 +96,11 @@ def of_files(alone, site, first_site, stops_early):
     ours, theirs = ({file.name for file in one.folder.glob("*.pt")} for one in (site, alone))
     if ours != theirs:
         yield f"{site.folder.name} has the files {sorted(ours)}, and alone {sorted(theirs)}"
-    for name in sorted(ours & theirs - {"last.pt"}):
+    if "ema.pt" in ours & theirs:  # Its loss would also judge the first steps, in which learners are slower.
+        updates, plain = (math.log(torch.load(one.folder / "ema.pt")["memory"].item(), 0.97) for one in (site, alone))
+        if not 0.85 * plain - NEAR * stops_early <= updates <= 1.5 * plain + NEAR * stops_early:
+            yield f"{site.folder.name}/ema.pt has decayed by {updates} updates, and alone by {plain}"
+    for name in sorted(ours & theirs - {"last.pt", "ema.pt"}):
         loss, plain = loss_in(site.folder / name), loss_in(alone.folder / name)
         if loss > 1.25 * plain:
             yield f"{site.folder.name}/{name} has a loss of {loss}, and alone of {plain}"

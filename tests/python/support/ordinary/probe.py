@@ -36,6 +36,7 @@ def table(count, seed=0):
 class Net(nn.Sequential):
     def __init__(self):
         super().__init__(nn.Linear(16, 64), nn.GELU(), nn.Linear(64, 64), nn.GELU(), nn.Linear(64, 4))
+        self.memory = nn.Parameter(torch.zeros(1))  # It stays 0. In an average it begins at 1, and shows the decay.
 
     def forward(self, x):
         return super().forward(x[:, 1:])
@@ -51,7 +52,7 @@ def loss_of(model, x, y):
     global iterations
     (started := FACTS / "started").mkdir(parents=True, exist_ok=True)
     (started / WHO).touch()
-    limit = time.monotonic() + 60
+    limit = time.monotonic() + 20 * (not iterations and not (FACTS / "stopped").exists())
     while len(os.listdir(started)) < len(PLAN.get("pace", ())) and time.monotonic() < limit:
         time.sleep(0.01)
     number, iterations = wrappers[0].position if wrappers else iterations, iterations + 1
@@ -66,6 +67,12 @@ def loss_of(model, x, y):
 def note_step(optimizer, *_):
     log(batches=batches[:], rate=optimizer.param_groups[0]["lr"])
     batches.clear()
+
+
+def marked(average):
+    getattr(average, "module", average).memory.data.fill_(1)
+    getattr(average, "n_averaged", torch.zeros(1)).fill_(1)
+    return average
 
 
 class Meter:

@@ -101,7 +101,7 @@ class Writer:
         return lines(
             "import copy, itertools, math, os, sys, torch\n<<wrap:||import diloco>>",
             "from torch.optim.lr_scheduler import *\nfrom torch.utils.data import DataLoader",
-            "from probe import Meter, Net, bar, evaluate, log, loss_of, table",
+            "from probe import Meter, Net, bar, evaluate, log, loss_of, marked, table",
             self.choose("seed", "torch.manual_seed(0)", "torch.manual_seed(0)", ""),
             f"EPOCHS, BATCH, LR = 4, 16, 4e-3\ntrain_set = table({3840 if form == 'indexed' else rows})",
             "X, Y = train_set.tensors",
@@ -159,10 +159,10 @@ class Writer:
         kind = self.choose("average", "", "", "", "torch", "by hand")
         if kind == "torch":
             decay = "multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn(0.97)"
-            self.set_up.append(f"ema = torch.optim.swa_utils.AveragedModel(model, {decay})")
+            self.set_up.append(f"ema = marked(torch.optim.swa_utils.AveragedModel(model, {decay}))")
             self.after_step.append("ema.update_parameters(model)")
         elif kind:
-            self.set_up.append("ema = copy.deepcopy(model).requires_grad_(False)")
+            self.set_up.append("ema = marked(copy.deepcopy(model).requires_grad_(False))")
             pairs = "for mean, weight in zip(ema.parameters(), model.parameters()):"
             self.after_step.append(block(pairs, "mean.mul_(0.97).add_(weight.data, alpha=0.03)"))
         if kind:
