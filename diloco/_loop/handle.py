@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -119,6 +119,12 @@ class LearnerHandle:
     def steps_of_run(self) -> int:
         """Asks the syncer for the steps of all learners that count as trained."""
         return sum(one.counted_steps for one in self.run_state().totals.values())
+
+    def own_steps_of_run(self) -> int:
+        """Like `steps_of_run`, but only those that were made under this learner's id. It is 0 without an answer."""
+        with suppress(ConnectionError, KeyError):
+            return self.run_state().totals[self.learner_id].counted_steps
+        return 0
 
     def earlier_tokens(self) -> int:
         """Asks the syncer for the tokens of earlier processes under this learner's id. All ranks call it together."""

@@ -149,6 +149,8 @@ class TrainerPlan:
             framework.go_to_step(self._joined.trainer, max(state.global_step, least))
         else:  # A donor may have made fewer steps than the checkpoints of this learner are named after.
             least = max(state.best_global_step or 0, self._own_step or 0)
+            if self._own_step is not None:  # What it has trained after its checkpoint is not trained again.
+                least = max(least, min(learner.ranks.of_leader(learner.own_steps_of_run), self._plan.steps_done))
             framework.go_to_step(self._joined.trainer, max(state.global_step, least))
         for callback in self._joined.trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback):

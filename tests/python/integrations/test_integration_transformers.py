@@ -181,6 +181,22 @@ def test_save_and_resume(make: Callable[..., Trainer], caplog: pytest.LogCapture
     assert "weights were loaded into a model that is in a run" not in caplog.text
 
 
+def test_steps_after_the_checkpoint_count_when_it_resumes(make: Callable[..., Trainer]) -> None:
+    """A preempted Trainer saves in the middle of a step, and then completes that step."""
+
+    class Preempted(TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            control.should_training_stop |= state.global_step == 8
+
+    with alone(sync_every=5) as syncer:
+        join(first := make(max_steps=12, save_steps=6, save_strategy="steps"), syncer.endpoint, learner_id="a")
+        first.add_callback(Preempted())
+        first.train()
+        learner = join(second := make(max_steps=12), syncer.endpoint, learner_id="a")
+        second.train(resume_from_checkpoint=str(Path(first.args.output_dir) / "checkpoint-6"))
+    assert (learner.optimizer.stats()["steps"], second.state.global_step) == (4, 12)
+
+
 @pytest.mark.parametrize(("share", "steps"), [(False, 5), (None, 10)])
 def test_train_may_be_called_again(make: Callable[..., Trainer], share: bool | None, steps: int) -> None:
     with alone(sync_every=5) as syncer:

@@ -13,6 +13,7 @@ from quiet import assert_quiet
 EXAMPLES = Path(__file__).parents[3] / "examples"
 LAUNCHED = sorted(file.stem for file in EXAMPLES.glob("*.py") if "\ndiloco launch " in file.read_text())
 GPT2 = ["--layers", 2, "--width", 32, "--batch", 1, "--length", 32, "--text", argparse.__file__]
+ARGUMENTS = {"pretrain_gpt2": GPT2, "classifier": ["--epochs", 10**4]}
 
 
 @pytest.mark.timeout(600)
@@ -22,7 +23,7 @@ GPT2 = ["--layers", 2, "--width", 32, "--batch", 1, "--length", 32, "--text", ar
 @pytest.mark.parametrize("name", LAUNCHED)
 def test_an_example_is_quiet(program, tmp_path, name, sites):
     def launch(*words):
-        script = [EXAMPLES / f"{name}.py", *(GPT2 if name == "pretrain_gpt2" else ["--steps", 10**6])]
+        script = [EXAMPLES / f"{name}.py", *ARGUMENTS.get(name, ["--steps", 10**6])]
         size = ["--learners", 3 - sites, "--ranks", 1 + name.endswith("island")]
         return program("launch", *size, *words, *script, module="diloco", cwd=tmp_path)
 
