@@ -308,8 +308,7 @@ LeaseGrant Leases::recall(const Lease& request, const Account& account) {
   LeaseGrant reply;
   reply.other_data = std::ranges::any_of(begun(), [&](const DataRecord* other) {
     const DataRecord::Places places = other->places_for(account.learner);
-    return other != dataset && !other->key.counts_steps() &&
-           (other->leased || places.empty() || std::ranges::any_of(places, is_own));
+    return other != dataset && !other->key.counts_steps() && (other->leased || places.empty() || std::ranges::any_of(places, is_own));
   });
   if (!dataset) return reply;
   const DataRecord record = with_work_under_way(*dataset);
