@@ -49,7 +49,8 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int],
     batcher = loader.batch_sampler
     options: dict[str, Any] = options_of(loader) | {"seed": seed, "ranks": ranks} | named
     if batcher is None:  # The stream forms its batches itself.
-        return ShareLoader(loader.dataset, share, 1, **options | {"collate_fn": partial(_only, loader.collate_fn)})
+        options["collate_fn"] = partial(_only, loader.collate_fn)
+        return ShareLoader(loader.dataset, share, 1, **options)
     if _has_plain_order(loader):
         shuffle = _plain_type(batcher.sampler) is RandomSampler or getattr(batcher.sampler, "shuffle", False)
         options |= {"shuffle": shuffle, "drop_last": batcher.drop_last}
