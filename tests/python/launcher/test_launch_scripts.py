@@ -246,8 +246,9 @@ def test_a_learner_that_would_spoil_the_model_is_not_restarted_and_fails_the_lau
     for name in names:
         training(out, name)
     (tmp_path / "fault").touch()
-    launcher.wait_line("learner-2 was refused, and is not restarted", stream="stdout", timeout_s=120)
-    (tmp_path / "end").touch()
+    if code == "refused-loss":  # The others train on. A refused script ends them too.
+        launcher.wait_line("learner-2 was refused, and is not restarted", stream="stdout", timeout_s=120)
+        (tmp_path / "end").touch()
     assert launcher.wait() == 1, launcher.tail() + logs(out)
     assert f"[{code}]" in (out / "logs/learner-2.log").read_text()
     assert sorted((tmp_path / "starts").read_text().split()) == names
