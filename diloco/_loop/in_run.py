@@ -160,7 +160,8 @@ class LoopInRun(Loop):
     ) -> None:
         """Recovers, and finds the first of `count` iterations. `length` is that of an epoch, or 0 for mere numbers."""
         optimizer, learner = self._optimizer, self._learner
-        self._plan = plan = Plan(batches, *((math.inf, count // length) if length else (count, math.inf)), 1)
+        steps, epochs = (math.inf, count // length) if length else (count, math.inf)
+        self._plan = plan = Plan(batches, steps, epochs, 1)
         plan.uses_epochs, plan.ends_loop, self._last = has_epochs, leads_site(), count - 1
         plan.resume(start // length + start % length / plan.per_epoch if length else 0, start)
         self._numbers = numbers = Numbers(plan, count, start, length)
@@ -298,9 +299,9 @@ class LoopInRun(Loop):
         """Adopts a new decree on all ranks. They also store what a pause has noted, such as its best loss."""
         learner, decree = self._learner, self._numbers.announce(self._decrees.last)
         news = learner.ranks.gather((self._owes_save, decree if decree != self._shared_decree else None))
-        if (decree := news[0][1]) and decree[1]:
-            self._decrees.adopt(decree)
-            self._shared_decree = decree
+        if (newest := news[0][1]) and newest[1]:
+            self._decrees.adopt(newest)
+            self._shared_decree = newest
         if any(owes_save for owes_save, _ in news):
             learner.save_own(self._own_objects())
         self._owes_save = False
