@@ -41,7 +41,7 @@ class OrderedLease(SampleLease):
 
     def __init__(self, client: LeaseClient, read: Spans, step: int, ahead: int, tokens: float, extent: Extent) -> None:
         super().__init__(client, read, step, ahead, tokens)
-        self._extent, self._size = extent, client.dataset["samples"]
+        self._extent, self._size = extent, int(client.dataset["samples"])
         self._decree, self._version_of_run = (0, ""), 0  # of what a script has decided for all learners
         self._next = 0  # the position after the last batch that was drawn
         self._batch_s, self._stepped_at = math.inf, -math.inf
