@@ -80,6 +80,7 @@ nav:
   - Results:
       - docs/results/quality.md
       - docs/results/speed.md
+      - docs/results/gpu.md
   - The papers' experiments:
       - docs/results/lab.md
       - The papers' claims: docs/results/evidence.md

@@ -22,6 +22,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 BUILD = Path("build/gpu")
+KERNELS = BUILD / "kernels"  # The benchmark would skip its part if it found an earlier result here.
 PYTHON = ".venv/bin/python"
 LAUNCH_TEST = "tests/python/launcher/test_all_gpus.py"
 BUILD_LIMIT_S = 3600.0
@@ -68,14 +69,12 @@ def build_part(rehearse: bool) -> Part:
 def checks(rehearse: bool, for_pytest: Sequence[str]) -> list[Part]:
     pytest = [PYTHON, "-m", "pytest", "-q", "--tb=short", "--color=no", "--disable-warnings", *for_pytest]
     on_device = ["-m", "device and not gpu" if rehearse else "gpu"]
-    kernels = ["--device", "cpu", "--elements", "100000"] if rehearse else ["--device", "cuda"]
-    cost = ["--device", "mock", "--million", "2"] if rehearse else ["--device", "cuda"]
+    kernels = [PYTHON, "-m", "benchmarks.gpu", "kernels", "--out", str(KERNELS), *(["--rehearse"] if rehearse else [])]
     return [
         Part("Machine", [[PYTHON, "-m", "diloco", "--version"], [PYTHON, "-c", DESCRIBE]], 25),
         Part("A launch on all GPUs, with a kill and a stop", [[*pytest, *on_device, "-s", LAUNCH_TEST]], 170),
         Part("Collective mode on NCCL", [[*pytest, "tests/gpu/test_nccl.py"]], 130),
-        Part("The kernels against eager torch", [[PYTHON, "benchmarks/python/gpu_kernels.py", *kernels]], 30),
-        Part("The host's time for a learner", [[PYTHON, "benchmarks/python/device_cost.py", *cost]], 60),
+        Part("The kernels against eager torch", [["rm", "-rf", str(KERNELS)], kernels], 90),
         Part("Device tests", [[*pytest, *on_device, f"--ignore={LAUNCH_TEST}", "tests/python"]], 180),
     ]
 

@@ -4,12 +4,11 @@ import json
 import os
 import tempfile
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 import torch
 from described import describe_launch
-from launch import SUPPORT, forks, run_python
+from launch import SUPPORT, forks
 
 from diloco._lab.testing import LearnerProcess, SyncerProcess
 from diloco._learner.device_defaults import device_defaults
@@ -180,13 +179,6 @@ def test_the_default_ring_holds_the_fragments_of_eight_billion_parameters(job):
 def test_replicas_that_split_the_work_finish_after_their_process_group_is_destroyed(device, job):
     for report in job("destroyed", device, ranks=2, run_settings=EXACT | SCHEDULE, steps=10):
         assert report["wrong"] == 0 and "without uploading" not in report["log"]
-
-
-def test_the_benchmark_measures_both_paths(tmp_path):
-    script, file = Path(__file__).parents[3] / "benchmarks" / "python" / "device_cost.py", tmp_path / "cost.json"
-    done = run_python(script, "--million", "1", "--syncs", "1", "--json", file)
-    assert done.returncode == 0, done.stderr
-    assert all(min(json.loads(file.read_text())[path].values()) > 0 for path in ("kernels", "host"))
 
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
