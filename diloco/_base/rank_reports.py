@@ -23,6 +23,7 @@ _semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the
 
 class Event(StrEnum):
     TRAINS = enum.auto()  # The learner has made its first step.
+    LOOPS = enum.auto()  # The script has begun a loop over steps(), epochs() or batches().
     PULSE = enum.auto()  # The main thread has run Python again.
     WAITS = enum.auto()  # A transfer that the rank waits for is making progress.
     LEFT = enum.auto()  # All ranks have left the training loop.
@@ -33,7 +34,8 @@ class Event(StrEnum):
     CLOSES = enum.auto()  # It delivers its work and stores its state.
     CLOSED = enum.auto()
     UNDELIVERED = enum.auto()  # No syncer took its last work.
-    REFUSED = enum.auto()  # The script would spoil the model, which a restart would not change.
+    REFUSED = enum.auto()  # This learner would spoil the model, which a restart would not change.
+    SCRIPT_REFUSED = enum.auto()  # The script would do so in any learner.
     ENDED = enum.auto()  # The rank's process has ended. Its witness in `node/tied.py` reports that.
     SIGNALLED = enum.auto()  # The launcher's process on this host has got a signal that stops it.
 

@@ -11,6 +11,10 @@ CUT_SHORT = "was ended before it had closed, so its last steps and its optimizer
 UNDELIVERED = (
     "has finished while the syncer was away, so the model lacks its last steps. The same command runs it again"
 )
+LEFT_LOOP = (
+    "the script has ended within its loop, so the run cannot tell whether its training is over. Expected the loop to "
+    "run to its end, or to be left by a `break` out of a `for` statement that alone holds its iterator"
+)
 HALTED = "has stopped without finishing the step under way. diloco's loaders will read that step's samples again"
 
 
@@ -18,7 +22,8 @@ class RankTracker:
     def __init__(self) -> None:
         self.first_failure: tuple[int, int] | None = None  # the rank, and its return code
         self.saw_the_budget = self._have_left = self._undelivered = False
-        self.signalled = self._is_stopped = self._halted = self._is_refused = False
+        self.signalled = self._is_stopped = self._halted = self._has_looped = False
+        self._refusal: Outcome | None = None
         self._learners: dict[tuple[int, int], Event] = {}  # the last reported state, by process and Learner object
         self._unclosed: set[tuple[int, int]] = set()  # the learners that have made steps
         self._closing: set[tuple[int, int]] = set()
@@ -38,10 +43,14 @@ class RankTracker:
                 self.signalled = True
             case Event.ENDED if report.detail:
                 self.first_failure = self.first_failure or (report.who, report.detail)
+            case Event.LOOPS:
+                self._has_looped = True
             case Event.HALTS:
                 self._halted = True
             case Event.REFUSED:
-                self._is_refused = True
+                self._refusal = self._refusal or Outcome.REFUSED
+            case Event.SCRIPT_REFUSED:
+                self._refusal = Outcome.SCRIPT_REFUSED
             case Event.SPENT:
                 self.saw_the_budget = True
             case Event.UNDELIVERED:
@@ -62,6 +71,11 @@ class RankTracker:
         """Whether the ranks have left with undelivered work, without a stop, a failure or a spent budget."""
         were_made_to = self.signalled or self.first_failure or Event.STOPPED in self._learners.values()
         return self._undelivered and not (self.saw_the_budget or were_made_to)
+
+    @property
+    def is_in_loop(self) -> bool:
+        """Whether the script has begun a loop that has neither come to its end nor been stopped."""
+        return self._has_looped and not (self.finished or self.signalled or Event.STOPPED in self._learners.values())
 
     @property
     def are_closing(self) -> bool:
@@ -85,11 +99,13 @@ class RankTracker:
 
     def outcome(self, succeeded: bool) -> Outcome:
         """Returns how the learner has ended. The errors of later ranks are only consequences of the first."""
+        if succeeded and self.is_in_loop:
+            return Outcome.SCRIPT_REFUSED
         if succeeded and self.lost_work:
             return Outcome.FAILED
         if succeeded:
             return Outcome.STOPPED if Event.STOPPED in self._learners.values() else Outcome.FINISHED
         has_raised = self.first_failure and self.first_failure[1] > 0 and not self.signalled
-        if has_raised and self._is_refused:
-            return Outcome.REFUSED
+        if has_raised and self._refusal:
+            return self._refusal
         return Outcome.FAILED if has_raised else Outcome.KILLED

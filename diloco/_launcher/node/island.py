@@ -34,7 +34,7 @@ from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
 from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S, IN_A_ROW
-from diloco._launcher.core.ranks import CUT_SHORT, HALTED, UNDELIVERED, RankTracker
+from diloco._launcher.core.ranks import CUT_SHORT, HALTED, LEFT_LOOP, UNDELIVERED, RankTracker
 from diloco._launcher.core.view import View, site_of
 from diloco._launcher.node import nodes
 from diloco._launcher.node.gpus import claim_gpus
@@ -214,7 +214,7 @@ def main() -> int:
     task, failed_at = task_of(program, view), 0.0
     has_finished = of_this_learner() and reports.has_finished(task)
     folder = _run_directory().of_timeline(view.timeline) if joined else _run_directory()
-    must_end_script = name.endswith("-0") and folder.unfinished_script.exists()
+    must_end_script = launch.is_owner and folder.unfinished_script.exists()
     if in_pod and must_end_script and view.spent:  # The syncer's pod would not wait for the script.
         _say(coded("files-not-kept", _ENDED_WITHOUT_POD))
         return NEVER_AGAIN
@@ -257,7 +257,9 @@ def main() -> int:
                 code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
         ranks = listener.ranks
         outcome = watchdog.verdict or ranks.outcome(succeeded=code == 0)
-        if ranks.were_cut_short:
+        if code == 0 and ranks.is_in_loop:
+            _say(coded("refused-loop", LEFT_LOOP))
+        elif ranks.were_cut_short:
             log_warning("stop-cut-short", "[%s] it %s", name, CUT_SHORT)
         elif ranks.gave_up_step:
             _say(f"{name} {HALTED}")
@@ -267,6 +269,8 @@ def main() -> int:
             who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")
     report(ranks, outcome)
+    if in_pod and launch.is_owner and outcome is Outcome.FINISHED:  # No launcher sees how a pod has ended.
+        folder.mark_finished()
     code, is_evicted = STATUS_OF.get(outcome, code), code >= 128
     if outcome not in (Outcome.FAILED, Outcome.KILLED, Outcome.HUNG):
         return NEVER_AGAIN if lost_files.is_set() and code == 0 else code
