@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 
 from benchmarks.gpu.bench import Bench, Result
@@ -88,5 +88,9 @@ def measure(bench: Bench) -> None:
     _ = bench.text  # The threads must not each make it.
     with ThreadPoolExecutor(max(1, len(os.sched_getaffinity(0)) // (ISLANDS * RANKS))) as pool:
         runs = [pool.submit(bench.once, name, partial(train, bench, *case)) for name, case in cases.items()]
+        try:
+            wait(runs)
+        finally:
+            bench.deadline = 0  # After an interruption, this ends the runs.
     if failures := [f"{name}: {run.exception()!r}" for name, run in zip(cases, runs, strict=True) if run.exception()]:
         raise RuntimeError("\n".join(failures))

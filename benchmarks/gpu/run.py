@@ -69,7 +69,7 @@ class Run:
         path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
         with log.open("a") as file:
             process = subprocess.Popen(
-                [sys.executable, *map(str, words)],
+                ["setpriv", "--pdeathsig", "KILL", "--", sys.executable, *map(str, words)],
                 env=os.environ | {"CUDA_VISIBLE_DEVICES": ",".join(gpus), "PYTHONPATH": path},
                 cwd=self.folder,
                 stdin=subprocess.DEVNULL,
