@@ -17,7 +17,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import chain, cycle
 from typing import Any, NamedTuple
 
@@ -80,7 +80,6 @@ class Checkpointer:
         self._every = (
             min(_MOST_STEPS, sync_every or _MOST_STEPS) if any(session.ranks.gather(bool(self._due_at))) else 0
         )
-        self._watches = [_StepWatch(one) for one in inner_optimizers(replica.state.optimizer)]
         self._own_writes, self._copy_writes = _Queue(), _Queue()
         self._saves = self._adoptions = 0
         self._step_due_at = _FIRST_STORED_STEP if session.ranks.rank == 0 and not self._every else None
@@ -88,12 +87,13 @@ class Checkpointer:
         self._standby = None
         if session.ranks.size > 1 and replica.parameters:
             self._standby = Standby(self._save_for_failed_rank, replica.parameters[0].real.device)
+        self._watches = [_StepWatch(one, self._standby) for one in inner_optimizers(replica.state.optimizer)]
 
     def after_step(self) -> None:
         """Saves the `own` objects if they are due and a version was adopted since, as unmerged steps may be lost."""
         session, replica = self._session, self._replica
         if self._standby:
-            self._standby.after_step()
+            self._standby.after_step(session.progress.steps)
             for watch in self._watches:
                 watch.has_begun_another = False
         if session.progress.steps == self._step_due_at:
@@ -134,21 +134,25 @@ class Checkpointer:
 
     def close(self, *, save: bool) -> None:
         """Writes the exit checkpoint, unless an error has interrupted the optimizer. Other ranks may be gone."""
+        has_failed = hasattr(sys, "last_value") or isinstance(sys.exc_info()[1], Exception)
+        ends_others = has_failed and self._session.ranks.size > 1  # The launcher kills them when this rank ends.
+        is_intact = not has_failed or all(watch.is_between_steps for watch in self._watches)
+        reading: AbstractContextManager[object] = nullcontext()
         if self._standby:
+            if has_failed:
+                is_intact, reading = self._standby.catches_up() and is_intact, self._standby.beside_training()
             self._standby.close()
         self._saves += 1
-        has_failed = hasattr(sys, "last_value") or isinstance(sys.exc_info()[1], Exception)
-        is_intact = not has_failed or all(watch.is_between_steps for watch in self._watches)
         for watch in self._watches:
             watch.close()
         if save and is_intact and self._session.progress.steps and self._may_replace():
-            ends_others = has_failed and self._session.ranks.size > 1  # The launcher kills them when this rank ends.
-            with self._or_warning("the optimizer state"), self._writer.working_on(self._sequence(), urgent=ends_others):
+            working = self._writer.working_on(self._sequence(), urgent=ends_others)
+            with self._or_warning("the optimizer state"), working, reading:
                 self.wait()
                 if contents := self._whole_state(_streamed, self._replica.state.own, has_failed=has_failed):
                     self._write(self._writer, self._sequence(), contents, self._metadata(contents))
-            if ends_others:
-                self._store.await_writers()
+        if ends_others:
+            self._store.await_writers()
         self.wait()
 
     @property
@@ -203,7 +207,9 @@ class Checkpointer:
         session, state = self._session, self._replica.state
         with self._or_warning("the optimizer state"):
             moments = state.moments() if session.ranks.rank == 0 or self._ranks_differ() else {}
-            if has_nan(moments, or_infinity=has_failed):  # The script may have failed because it diverged.
+            if has_nan(
+                moments, or_infinity=has_failed, on_host=has_failed
+            ):  # The script may have failed because it diverged.
                 raise ValueError("it is not finite")
             entries = rounded_entries(moments) if rounds else {"moments": moments}
             return self._copy_own(own) | {
@@ -220,7 +226,7 @@ class Checkpointer:
         """Returns the checkpoint's number. Ranks that end at different steps thus never complete a mixed checkpoint."""
         return self._session.progress.steps + self._saves
 
-    def _metadata(self, contents: Contents) -> Metadata:
+    def _metadata(self, contents: Contents, *, with_tokens: bool = True) -> Metadata:
         session = self._session
         if session.ranks.rank > 0:
             return {}
@@ -229,7 +235,7 @@ class Checkpointer:
             "version": run_version(session.native.stats()["versions"]),
         }
         is_last = OPTIMIZER in contents or session.closed  # A loop's last pass comes after the exit checkpoint.
-        trained = {"trained": self._trained + tokens_of_incarnation(session)} if is_last else {}
+        trained = {"trained": self._trained + tokens_of_incarnation(session)} if is_last and with_tokens else {}
         state = self._replica.state
         position |= {"step_offset": state.step_offset, "scheduler_steps": scheduler_steps(state.shared)}
         return {**self._origin, **position, **trained}
@@ -250,7 +256,8 @@ class Checkpointer:
 
         Its own objects are left out, because they may be in the middle of the next step.
         """
-        if not self._writer.is_urgent(sequence := self._sequence() + 1):
+        steps = standby.steps_on_device() or self._session.progress.steps
+        if not self._writer.is_urgent(sequence := steps + self._saves + 1):
             return False
         writer = copy.copy(self._writer)  # If this rank fails too, close() replaces the part with a complete one.
         with self._or_warning("the optimizer state"), writer.working_on(sequence):
@@ -258,9 +265,11 @@ class Checkpointer:
                 self.wait()
                 with standby.beside_training():
                     contents = self._whole_state(_copied, (), has_failed=True)
-                is_intact = all(one.is_between_steps and not one.has_begun_another for one in self._watches)
-                if contents and is_intact and sequence == self._sequence() + 1:
-                    self._write(writer, sequence, contents, self._metadata({}))
+                rests = all(one.is_between_steps and not one.has_begun_another for one in self._watches)
+                is_held = all(one.has_stepped for one in self._watches) and standby.is_held_after(steps)
+                if contents and (is_held or (rests and sequence == self._sequence() + 1)):
+                    metadata = self._metadata({}, with_tokens=False)  # Counting them can wait for the device.
+                    self._write(writer, sequence, contents, metadata)
         return True
 
     def _write(self, writer: Writer, sequence: int, contents: Contents, metadata: Metadata) -> None:
@@ -333,8 +342,9 @@ class _Queue:
 class _StepWatch:
     """Knows whether an optimizer's last step has ended. That stays unknown for one that does not run torch's hooks."""
 
-    def __init__(self, optimizer: Optimizer) -> None:
-        self.is_between_steps = False
+    def __init__(self, optimizer: Optimizer, standby: Standby | None) -> None:
+        self._standby = standby
+        self.is_between_steps = self.has_stepped = False
         self.has_begun_another = False  # since the learner's last step
         self._hooks = []
         with suppress(AttributeError):
@@ -342,9 +352,11 @@ class _StepWatch:
 
     def _begin(self, *_: object) -> None:
         self.is_between_steps, self.has_begun_another = False, True
+        if self._standby:
+            self._standby.before_step()
 
     def _end(self, *_: object) -> None:
-        self.is_between_steps = True
+        self.is_between_steps = self.has_stepped = True
 
     def close(self) -> None:
         for hook in self._hooks:

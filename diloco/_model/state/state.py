@@ -285,9 +285,11 @@ def states_of(holders: Mapping[str, Stateful]) -> dict[str, Any]:
     return {name: holder.state_dict() for name, holder in holders.items()}
 
 
-def has_nan(moments: Moments, *, or_infinity: bool = False) -> bool:
+def has_nan(moments: Moments, *, or_infinity: bool = False, on_host: bool = False) -> bool:
+    """With `on_host` it only copies from a device, and starts no kernel there."""
     tensors = (local(one) for one in tensors_in(moments) if has_plain_storage(local(one)) and one.element_size() > 1)
-    suspects = (one for one in tensors if not one.sum().isfinite())  # A sum is much faster than a mask.
+    copies = (one.cpu() if on_host else one for one in tensors)
+    suspects = (one for one in copies if not one.sum().isfinite())  # A sum is much faster than a mask.
     return any(one.isnan().any() or (or_infinity and one.isinf().any()) for one in suspects)
 
 

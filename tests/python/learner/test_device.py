@@ -182,6 +182,16 @@ def test_replicas_that_split_the_work_finish_after_their_process_group_is_destro
 
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
+@pytest.mark.parametrize("other_fails_too", [False, True])
+def test_an_island_keeps_its_state_if_a_host_runs_on_after_another_rank_has_failed(
+    other_fails_too, device, job, tmp_path
+):
+    arguments = {"out": str(tmp_path), "steps": 12, "other_fails_too": other_fails_too}
+    _, failed = job("one_rank_fails", device, ranks=2, run_settings=EXACT | SCHEDULE, **arguments)
+    assert set(failed["moments"]) == {12}
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
 @pytest.mark.parametrize("mode", ["decoupled", "lockstep"])
 def test_a_model_larger_than_the_ring_passes_through_it(mode, device, job):
     settings = EXACT | {"num_fragments": 1, "sync_every": 6, "mode": mode}

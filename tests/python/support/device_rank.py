@@ -12,6 +12,7 @@ import re
 import sys
 import time
 import zlib
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,8 +25,9 @@ from torch import distributed, nn
 import diloco
 from diloco._base.launch import update_launch
 from diloco._base.light import light
+from diloco._checkpoint.store import Store
 from diloco._learner.device_defaults import device_defaults
-from diloco._model.state.serialise import tensors_in
+from diloco._model.state.serialise import tensors_in, unpack
 
 PATIENCE_S = 120
 
@@ -398,6 +400,36 @@ def destroyed(device, syncer, steps):
     distributed.destroy_process_group()
     learner.close(60, finish=True)
     say("done", wrong=wrong_elements(model.parameters(), steps))
+
+
+def one_rank_fails(device, syncer, out, steps, other_fails_too):
+    """Rank 1 fails between two steps. Rank 0's host runs on into the next one, which its device never makes."""
+    update_launch(run_dir=out)
+    model = counter_of("single", device)
+    inner = torch.optim.SGD(model.parameters(), lr=1, momentum=1)  # Its state counts the device's steps.
+    optimizer = diloco.DiLoCoOptimizer(inner, model, syncer, learner_id="a", tokens=lambda: 1)
+    optimizer.recover()
+    gradients = [torch.ones_like(weight) for weight in model.parameters()]
+
+    def step():
+        for weight, gradient in zip(model.parameters(), gradients, strict=True):
+            weight.grad = gradient
+            distributed.all_reduce(gradient, distributed.ReduceOp.MAX)
+        optimizer.step()
+
+    for _ in range(steps):
+        step()
+    torch.accelerator.synchronize()
+    with suppress(ZeroDivisionError), optimizer:
+        if distributed.get_rank() == 0:
+            say("done")
+            step()
+            while not other_fails_too:
+                step()
+        raise ZeroDivisionError
+    stored = [one for one in Store(Path(out, "state/learners/a")).checkpoints() if one.names]
+    states = [unpack(one.objects("optimizer")[0].file)["moments"] for one in stored]
+    say("done", moments=[value for one in tensors_in(states) for value in one.unique().tolist()])
 
 
 def forked(device, syncer):
