@@ -28,7 +28,7 @@ from diloco._loop.in_run import LoopInRun
 from diloco._loop.kept import Kept
 from diloco._model.claimed import refuse_claimed
 from diloco._model.combined_optimizer import Several, clear_gradients, inner_optimizers
-from diloco._model.dtensor import local
+from diloco._model.dtensor import is_sharded, local, reshard
 from diloco._model.nested_optimizers import (
     all_optimizers,
     groups_with_modes,
@@ -144,6 +144,8 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         if self._to_join is None:
             return
         (make_learner, masters), model, optimizer = self._to_join, self._model, self._inner
+        if isinstance(model, nn.Module) and any(map(is_sharded, tensors_of(optimizer))):
+            reshard(model)
         parameters = of_optimizer(model, optimizer, paired(model, masters, optimizer))
         if optimizer.state:
             to_train_mode(optimizer)  # Eval mode could not be undone once joining has replaced the weights.

@@ -7,12 +7,8 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from datetime import timedelta
 from functools import partial
 from typing import Any
-
-import torch
-from torch._C._distributed_c10d import AllgatherOptions
 
 from diloco._base.config import launched
 from diloco._base.errors import logger, with_code
@@ -27,7 +23,6 @@ from diloco._learner.parts.session import Session
 from diloco._learner.parts.transfers import Delivery, StalledError
 from diloco._learner.recovery.checkpointer import Checkpointer
 from diloco._learner.recovery.keeper import LastCopyKeeper, SiteCopyKeeper
-from diloco._model.island import Island
 
 EXIT_FLUSH_S = 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
@@ -45,6 +40,7 @@ class Closing:
         self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
         self._waited_s = 0.0  # in the native learner, while finishing
         self._has_stalled = False  # whether a delivery has been given up
+        self._is_merged = False  # whether all ranks have found their work merged at the last delivery
         self.after_delivery: Callable[[], None] = lambda: None  # for a framework that keeps copies of the weights
         self.at_close = ExitStack()  # what recover() leaves to do
         self.checkpointer: Checkpointer | None = None  # of a launched learner that has called recover()
@@ -60,10 +56,16 @@ class Closing:
                     report(Event.REFUSED)
                 report(Event.CLOSES, self._session)
                 afterwards.callback(report, Event.CLOSED, self._session)
+                afterwards.callback(self._meet)
+                self._is_merged = False
                 if self.keeper:
                     afterwards.callback(self.keeper.close)
                 afterwards.callback(self._store_state)
             self._close(flush_s, finish)
+
+    def _meet(self) -> None:
+        if self._is_merged:  # So all ranks are closing together.
+            self._session.ranks.await_writers()
 
     def _store_state(self) -> None:
         if self.checkpointer:
@@ -209,7 +211,8 @@ class Closing:
             try:
                 merged = self._deliver(within_s, deadline)
             finally:
-                weights.finished(take_global=bool(merged))
+                self._is_merged = bool(merged)
+                weights.finished(take_global=self._is_merged)
         return merged is not None
 
     def _deliver(self, within_s: float, deadline: float) -> bool | None:
@@ -235,7 +238,7 @@ class Closing:
             return None
         merged = session.ranks.rank > 0 or (session.ever_adopted() and stats["tokens_outstanding"] == 0)
         left_s = PAUSE_S if within_s == WHILE_PROGRESSING_S else deadline - time.monotonic()
-        return _on_all_ranks(island, merged, max(_AGREE_S, left_s)) if island else merged
+        return session.ranks.agree(merged, max(_AGREE_S, left_s))
 
 
 def _watch(session: Session, delivery: Delivery, follows_progress: bool) -> None:
@@ -268,15 +271,3 @@ def _log_summary(session: Session, stats: dict[str, Any], finish: bool) -> None:
             fate = "were not merged yet; what was delivered will be" if finish else "are not merged"
             logger.info("[%s] closed; the last %d tokens (summed over fragments) %s", name, tail, fate)
     logger.info("[%s] %s", name, describe(stats["goodput"]))
-
-
-def _on_all_ranks(island: Island, holds: bool, within_s: float) -> bool:
-    """Returns whether a condition holds on all ranks, or False if one is gone or does not answer in time."""
-    options = AllgatherOptions()
-    options.timeout = timedelta(seconds=within_s)
-    votes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in range(island.ranks)]
-    try:
-        island.talk.allgather([votes], [torch.tensor([int(holds)], device="cpu")], options).wait(options.timeout)
-    except RuntimeError:
-        return False
-    return all(int(vote) == 1 for vote in votes)

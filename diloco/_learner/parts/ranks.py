@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from datetime import timedelta
 from typing import TypeVar
+
+import torch
+from torch._C._distributed_c10d import AllgatherOptions
 
 from diloco._model.island import Island
 
 _T = TypeVar("_T")
+_WRITING_S = 3600.0
 
 
 class Ranks:
@@ -27,6 +32,24 @@ class Ranks:
     def gather(self, value: _T) -> list[_T]:
         """Returns the values of all ranks."""
         return self.island.gather(value) if self.island else [value]
+
+    def agree(self, holds: bool, within_s: float) -> bool:
+        """Returns whether a condition holds on all ranks, or False if one is gone or does not answer in time."""
+        if self.island is None:
+            return holds
+        options = AllgatherOptions()
+        options.timeout = timedelta(seconds=within_s)
+        votes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in range(self.size)]
+        try:
+            vote = torch.tensor([int(holds)], device="cpu")
+            self.island.talk.allgather([votes], [vote], options).wait(options.timeout)
+        except RuntimeError:
+            return False
+        return all(int(vote) == 1 for vote in votes)
+
+    def await_writers(self) -> None:
+        """Waits for ranks that write to a disk. The script's next collective would do so only until its timeout."""
+        self.agree(True, _WRITING_S)
 
     def union(self, names: Iterable[str]) -> dict[str, None]:
         """Returns the names that any rank gives, as an ordered set."""

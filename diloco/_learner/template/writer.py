@@ -114,6 +114,7 @@ class _Writer:
                     self._written_sha256 = _write_tensors(file, tensors, gathered)
             for _ in gathered:  # The ranks stay in step, also when the disk is full.
                 pass
+            session.ranks.await_writers()
         return file.name
 
     @contextmanager

@@ -98,6 +98,16 @@ def test_an_island_keeps_its_state_if_one_rank_fails_and_the_other_is_stuck(sync
     assert first["at"] == second["at"] - 100 in (4, 8)  # The own objects are those of a sync.
 
 
+def test_the_exit_checkpoint_may_take_longer_than_the_process_groups_timeout(syncer, ranks, tmp_path):
+    job = ranks("writing_slowly", 2, syncer=syncer(**SETTINGS).endpoint, out=str(tmp_path), write_s=8, timeout_s=5)
+    assert len(job.finish()) == 2
+
+
+def test_an_fsdp2_island_may_evaluate_before_it_joins(syncer, ranks):
+    job = ranks("evaluating_first", 2, syncer=syncer(**SETTINGS).endpoint)
+    assert [report["steps"] for report in job.finish()] == [1, 1]
+
+
 def test_an_own_object_that_one_rank_cannot_store_at_the_end_keeps_its_earlier_state(syncer, island, tmp_path):
     live = syncer(**SETTINGS, mode="lockstep")
     island(live, "a", "ddp", 2, steps=10, out=str(tmp_path), loses_data=1).every("closed")

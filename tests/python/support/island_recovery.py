@@ -10,12 +10,46 @@ import zlib
 from contextlib import suppress
 from typing import Any
 
-from island_task import Here, backward, full, make_model, program, say, shard, wrap
+import torch
+from island_task import Here, backward, batch, full, make_model, program, say, shard, wrap
 from recovering import Position
 
 import diloco
 from diloco._base.launch import update_launch
+from diloco._checkpoint.store import Writer
 from diloco._learner.recovery import donor
+
+
+@program
+def writing_slowly(syncer: str, out: str, write_s: float) -> None:
+    """Rank 0 needs so long for its exit checkpoint, and the script then has one more collective."""
+    update_launch(run_dir=out)
+    model = shard(make_model("ddp"), "ddp")
+    opt = wrap(model, "ddp", "adamw", syncer)
+    opt.recover()
+    for step in range(3):
+        backward(model, step, "ddp")
+        opt.step()
+    if Here.rank == 0:
+        commit = Writer.commit
+        Writer.commit = lambda *given: time.sleep(write_s) or commit(*given)
+    opt.close(finish=True)
+    backward(model, 0, "ddp")
+    say("done")
+
+
+@program
+def evaluating_first(syncer: str) -> None:
+    """Under a launcher the wrapper joins only when it is needed, which here is after a forward pass."""
+    update_launch(is_launched=True)
+    model = shard(make_model("fsdp"), "fsdp")
+    opt = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, syncer)
+    with torch.no_grad():
+        model(batch(0)[0])
+    opt.recover()
+    backward(model, 0, "fsdp")
+    opt.step()
+    say("done", steps=opt.stats()["steps"])
 
 
 @program
