@@ -15,7 +15,10 @@ from pathlib import Path
 
 _MOST_LINKS = 5000  # Folders beyond so many entries are linked as a whole.
 _CACHES = ("~/.cache", "~/.triton", "~/.nv")
-_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME", "TRITON_CACHE_DIR")
+_CACHE_VARIABLES = (
+    *("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE"),
+    *("TORCH_HOME", "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"),
+)
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF, _NO_NEW_PRIVS = 444, 445, 446, 38  # the same on every architecture
 _ALL_CHANGES, _TRUNCATE = 0b11_1111_1111_0010, 1 << 14
 _libc = ctypes.CDLL(None, use_errno=True)

@@ -90,7 +90,8 @@ def _placement(options: LaunchOptions, folder: Path) -> Placement:
     (folder / "tmp").mkdir()
     quiet = _NO_TRACKERS | {"TMPDIR": str(folder / "tmp"), "PYTHONDONTWRITEBYTECODE": "1"}
     placed = local.placement(options)
-    return replace(placed, seats=[Seat(variables=seat.variables | quiet) for seat in placed.seats])
+    prefix = [*module_command(), "diloco._launcher.planning.confined", str(folder)] if scratch.can_confine() else []
+    return replace(placed, seats=[Seat(prefix=prefix, variables=seat.variables | quiet) for seat in placed.seats])
 
 
 def _wait_for(look: Callable[[], T | None], children: Iterable[Child]) -> T:

@@ -53,8 +53,6 @@ def main() -> None:
     folder, work, *program = sys.argv[1:]
     places = scratch.writable_places(Path(folder))
     os.chdir(work)
-    if scratch.can_confine():
-        scratch.confine(places)
     _redirect_writes(Path(folder), places)
     stopwatch = Stopwatch(Path(folder))
     try:
