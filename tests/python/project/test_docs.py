@@ -54,6 +54,12 @@ def test_the_install_steps_match_the_set_up() -> None:
     assert needed <= set((ROOT / "Dockerfile").read_text().split())
 
 
+@pytest.mark.parametrize("file", ["Dockerfile", "docs/guides/install.md"])
+def test_a_new_user_gets_no_newer_torch_than_a_release_is_built_for(file):
+    newest = re.findall(r'torch: \[.*"2\.(\d+)"\]', (ROOT / ".github/workflows/release.yml").read_text())[-1]
+    assert f"torch<2.{int(newest) + 1}" in (ROOT / file).read_text()
+
+
 def test_users_keep_their_torch_and_the_guide_names_the_tested_one() -> None:
     (version,) = re.findall(r"^TORCH=(.*)", (ROOT / "tools" / "setup.sh").read_text(), re.MULTILINE)
     assert f"tests torch {version} fully" in INSTALL.read_text()
