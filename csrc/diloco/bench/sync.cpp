@@ -10,7 +10,7 @@
 namespace diloco::bench {
 namespace {
 
-MergeJob round_of_noise(const Settings& settings, const FragmentFormat& format, unsigned members) {
+MergeJob round_of_noise(const Settings& settings, const FragmentFormat& format, unsigned members, const Parallel& parallel) {
   const PayloadLayout& in = format.contribution;
   auto state = std::make_shared<FragmentState>();
   state->theta = Buffer::make(in.numel * sizeof(float));
@@ -20,11 +20,13 @@ MergeJob round_of_noise(const Settings& settings, const FragmentFormat& format, 
   std::vector<float> noise(in.numel + members);
   std::minstd_rand random(1);
   std::ranges::generate(noise, [&] { return std::uniform_real_distribution(-1e-3F, 1e-3F)(random); });
-  for (unsigned m = 0; m < members; ++m) {
-    const BufferPtr payload = Buffer::make(in.bytes);
-    encode_payload(in, noise.data() + m, payload->data());
-    job.members.push_back({"", payload, 1.0, screen(in, payload->data()).norms, nullptr});
-  }
+  std::vector<BufferPtr> payloads(members);
+  std::ranges::generate(payloads, [&] { return Buffer::make(in.bytes); });
+  job.members.resize(members);
+  parallel(members, [&](std::size_t m) {
+    encode_payload(in, noise.data() + m, payloads[m]->data());
+    job.members[m] = {"", payloads[m], 1.0, screen(in, payloads[m]->data()).norms, nullptr};
+  });
   return job;
 }
 
@@ -36,7 +38,7 @@ Workload sync_workload(const Layout& layout, const Settings& settings, unsigned 
   std::vector<MergeJob> jobs;
   BufferPool pool;
   for (FragmentId p = 0; p < plan.size(); ++p) {
-    jobs.push_back(round_of_noise(settings, fragment_format(layout, plan, p, settings), members));
+    jobs.push_back(round_of_noise(settings, fragment_format(layout, plan, p, settings), members, parallel));
     pool.keep_at_least(state_bytes(jobs.back()));
   }
   return {"sync", 0, [=, jobs = std::move(jobs)]() mutable {

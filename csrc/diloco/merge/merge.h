@@ -122,8 +122,11 @@ struct MergeResult {
   // What to store: `next`, but with the shadow as its weights if there is one. So a restarted syncer has what its learners hold.
   std::shared_ptr<const FragmentState> to_store;
 };
-// Writes the merged pseudo-gradient of one segment, from its members with weight (segment_merge.h), in place of the host. It may throw.
-using TensorMerger = std::function<void(const MergeJob&, std::size_t segment, std::span<const SegmentMember>, float* merged)>;
+// Waits for a segment's merged pseudo-gradient, which lives as long as this function does. Its destructor waits too. It may throw.
+using MergedTensor = std::function<const float*()>;
+// Begins to merge one segment in place of the host, from its members with weight (segment_merge.h). The job and the members' payloads
+// must outlive the result. It may throw.
+using TensorMerger = std::function<MergedTensor(const MergeJob&, std::size_t segment, std::span<const SegmentMember>, const Parallel&)>;
 
 // If every weight is 0 there is no outer step: theta and outer state are copied bit for bit, momentum does not move.
 // Not ok if theta, the outer state or the image (bf16 rounds large values to Inf) would not be finite.

@@ -254,12 +254,36 @@ void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::
   }
 }
 
-void merge_by_device(NextState& next, const MergeJob& job, std::size_t index, const Tensor& members, const TensorMerger& device,
-                     const Parallel& parallel) {
-  const std::vector<Part> parts = parts_of(job, index);
-  if (!parts.empty()) device(job, index, members, next.workspace(index));
-  parallel(parts.size(), [&](std::size_t i) { next.finish(parts[i], {}, 1.0f); });
-}
+// The device merges each tensor while the host makes the outer step of the one before.
+class DevicePipeline {
+ public:
+  DevicePipeline(NextState& next, const MergeJob& job, const TensorMerger& device, const Parallel& parallel)
+      : next_(next), job_(job), device_(device), parallel_(parallel) {}
+
+  void add(std::size_t index, const Tensor& members) {
+    if (job_.in.segments[index].numel == 0) return;
+    MergedTensor begun = device_(job_, index, members, parallel_);
+    drain();
+    merged_ = std::move(begun);
+    parts_ = parts_of(job_, index);
+  }
+
+  void drain() {
+    if (!merged_) return;
+    Terms gradient;
+    gradient.add({Codec::kF32, reinterpret_cast<const std::byte*>(merged_()), 0.0, 0.0}, 1.0f);
+    parallel_(parts_.size(), [&](std::size_t i) { next_.finish(parts_[i], gradient, std::nullopt); });
+    merged_ = nullptr;
+  }
+
+ private:
+  NextState& next_;
+  const MergeJob& job_;
+  const TensorMerger& device_;
+  const Parallel& parallel_;
+  MergedTensor merged_;
+  std::vector<Part> parts_;  // of that tensor
+};
 
 }  // namespace
 
@@ -297,6 +321,7 @@ MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& par
   }
   std::vector<Tensor> tensors;
   std::vector<std::vector<float>> room(job.members.size());
+  DevicePipeline pipeline(next, job, device, parallel);
   for (std::size_t index = 0; index < job.in.segments.size() && next.finite(); ++index) {
     tensors.push_back(members_of(job, index, total));
     const bool buffer = job.in.segments[index].buffer;
@@ -308,10 +333,12 @@ MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& par
     }
     // One at a time, so that there is never more than one tensor of each member in memory twice.
     shift(job, index, parallel, room, &tensors.back());
-    if (device) merge_by_device(next, job, index, tensors.back(), device, parallel);
+    if (device) pipeline.add(index, tensors.back());
     else merge_tensors(next, job, index, tensors, parallel);
+    if (shifted) pipeline.drain();  // The next tensor takes the same room.
     tensors.clear();
   }
+  pipeline.drain();
   if (!tensors.empty()) merge_tensors(next, job, 0, tensors, parallel);
   if (next.finite()) return next.result();
   MergeResult failed;

@@ -7,7 +7,7 @@ add_library(diloco_torch OBJECT
   collective/device_numbers.cpp device/tensor_merger.cpp)
 add_library(diloco::torch ALIAS diloco_torch)
 target_include_directories(diloco_torch PUBLIC ${PROJECT_SOURCE_DIR}/csrc)
-target_link_libraries(diloco_torch PUBLIC diloco::learner diloco::merge diloco::outer torch PRIVATE diloco_flags)
+target_link_libraries(diloco_torch PUBLIC diloco::learner diloco::merge diloco::outer diloco::syncer torch PRIVATE diloco_flags)
 if(DILOCO_USE_CUDA)
   target_sources(diloco_torch PRIVATE ops/register_cuda.cpp)
   set_source_files_properties(ops/register_cuda.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)

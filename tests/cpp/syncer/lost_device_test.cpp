@@ -19,9 +19,9 @@ struct LostDevice : ::testing::Test {
 
   static MergeDevice open(const std::string& name, const SyncerOptions&) {
     rounds = 0;
-    return {name, [](const MergeJob&, std::size_t, auto, float* merged) {
+    return {name, [](const MergeJob&, std::size_t, auto, const Parallel&) -> MergedTensor {
               if (++rounds > kGoodRounds) throw std::runtime_error("launch failure");
-              *merged = 0.0F;
+              return [merged = 0.0F] { return &merged; };
             }};
   }
 

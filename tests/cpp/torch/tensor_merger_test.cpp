@@ -1,6 +1,13 @@
 // A merge device against the host, with torch's CPU as the device. tests/python/syncer/test_merge_device.py runs it on an accelerator.
 #include "diloco/torch/device/tensor_merger.h"
 
+#include <ATen/record_function.h>
+
+#include <future>
+#include <mutex>
+#include <set>
+#include <thread>
+
 #include "diloco/codec/parts.h"
 #include "diloco/merge/arrival_screen.h"
 #include "diloco/merge/merge_job.h"
@@ -75,6 +82,32 @@ TEST_P(TensorMergerWith, AnIncompleteLastRoundOfAnyIslandHasTheHostsBytes) {
     job.as_sent = true;
     expect_the_hosts_bytes(job);
   }
+}
+
+// On a GPU, each further thread would take a workspace of cuBLAS.
+TEST_P(TensorMergerWith, OneThreadComputesWhicheverThreadsMerge) {
+  static std::mutex mutex;
+  static std::set<std::thread::id> computing;
+  computing.clear();
+  const auto note = [](const at::RecordFunction& call) -> std::unique_ptr<at::ObserverContext> {
+    const std::lock_guard lock(mutex);
+    if (std::string_view(call.name()) == "aten::mul_") computing.insert(std::this_thread::get_id());
+    return nullptr;
+  };
+  MergeJob job = round_of("iso");
+  job.members[2].base_image = nullptr;  // The device then runs a tensor ahead of the host.
+  const TensorMerger device = open_merge_device("cpu", {}).merge;
+  const auto merge = [&] {
+    BufferPool pool;
+    return run_merge(job, pool, serially, device);
+  };
+  const at::CallbackHandle noting = at::addGlobalCallback(at::RecordFunctionCallback(note));
+  auto other = std::async(std::launch::async, merge);
+  const MergeResult results[] = {merge(), other.get()};
+  at::removeCallback(noting);
+  EXPECT_EQ(computing.size(), 1U);
+  const MergeResult wanted = run_merge(job);
+  for (const MergeResult& found : results) EXPECT_TRUE(std::ranges::equal(found.next->theta->bytes(), wanted.next->theta->bytes()));
 }
 
 TEST_P(TensorMergerWith, RdaIsExactOrRefusedUnderACapture) {

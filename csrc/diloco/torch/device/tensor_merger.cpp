@@ -5,16 +5,18 @@
 #include <ATen/ops/empty.h>
 #include <ATen/ops/from_blob.h>
 #include <ATen/ops/tensor.h>
+#include <c10/core/DeviceGuard.h>
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 
 #include <algorithm>
-#include <mutex>
+#include <future>
 #include <stdexcept>
 
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/merge/segment_merge.h"
+#include "diloco/syncer/workers.h"
 #include "diloco/torch/ops/iso_ops.h"
 #include "diloco/torch/ops/operators.h"
 #include "diloco/torch/ops/ops.h"
@@ -26,6 +28,39 @@ at::Tensor encoded_bytes(const std::byte* payload, Codec codec, std::uint64_t nu
   return at::from_blob(const_cast<std::byte*>(payload), {static_cast<std::int64_t>(codec_bytes(codec, numel))}, at::kByte);
 }
 
+// One tensor on its way through the device.
+struct TensorInFlight {
+  at::Tensor pinned;  // It holds the members' payloads, and afterwards the result.
+  std::vector<SegmentMember> members;
+  std::future<void> done;
+
+  ~TensorInFlight() {
+    if (done.valid()) done.wait();
+  }
+};
+
+// Moves as many payloads into the pinned memory as fit. The driver would copy them on one thread, and not during the transfer before.
+void stage_payloads(TensorInFlight& tensor, std::uint64_t numel, const Parallel& parallel) {
+  constexpr std::uint64_t kPieceBytes = 1 << 18;
+  struct Piece {
+    const std::byte* from;
+    std::byte* to;
+    std::uint64_t bytes;
+  };
+  std::vector<Piece> pieces;
+  std::span room(static_cast<std::byte*>(tensor.pinned.data_ptr()), tensor.pinned.nbytes());
+  for (SegmentMember& member : tensor.members) {
+    const std::uint64_t bytes = codec_bytes(member.codec, numel);
+    if (member.parted != nullptr || bytes > room.size()) continue;
+    for (std::uint64_t at = 0; at < bytes; at += kPieceBytes) {
+      pieces.push_back({member.payload + at, room.data() + at, std::min(kPieceBytes, bytes - at)});
+    }
+    member.payload = room.data();
+    room = room.subspan(bytes);
+  }
+  parallel(pieces.size(), [&](std::size_t i) { std::copy_n(pieces[i].from, pieces[i].bytes, pieces[i].to); });
+}
+
 class TensorsOnDevice {
  public:
   TensorsOnDevice(const at::Device& device, bool captured) : device_(device), captured_(captured) {
@@ -33,8 +68,28 @@ class TensorsOnDevice {
     if (!device.is_cpu()) stream_ = c10::impl::VirtualGuardImpl(device.type()).getStreamFromGlobalPool(device, false);
   }
 
-  void merge(const MergeJob& job, std::size_t segment, SegmentMembers members, float* out) {
-    const std::lock_guard lock(mutex_);
+  MergedTensor begin(const MergeJob& job, std::size_t segment, SegmentMembers members, const Parallel& parallel) {
+    const std::uint64_t numel = job.in.segments[segment].numel;
+    const c10::DeviceGuard on(device_);  // Pinning would otherwise open a context on GPU 0.
+    const auto tensor = std::make_shared<TensorInFlight>();
+    const auto with_room_for_scales = static_cast<std::int64_t>(numel + numel / 16);  // of eight members in int4
+    tensor->pinned = at::empty({with_room_for_scales}, at::TensorOptions(at::kFloat).pinned_memory(!device_.is_cpu()));
+    tensor->members.assign(members.begin(), members.end());
+    stage_payloads(*tensor, numel, parallel);
+    auto* const out = static_cast<float*>(tensor->pinned.data_ptr());
+    const auto task = std::make_shared<std::packaged_task<void()>>(
+        [this, &job, segment, staged = SegmentMembers(tensor->members), out] { merge(job, segment, staged, out); });
+    std::future<void> done = task->get_future();
+    thread_.submit(Workers::Priority::kMerge, [task] { (*task)(); });
+    tensor->done = std::move(done);
+    return [tensor, out]() -> const float* {
+      if (tensor->done.valid()) tensor->done.get();
+      return out;
+    };
+  }
+
+ private:
+  void merge(const MergeJob& job, std::size_t segment, SegmentMembers members, float* out) const {
     const at::NoGradGuard no_grad;
     const c10::OptionalStreamGuard on_stream(stream_);
     const auto numel = static_cast<std::int64_t>(job.in.segments[segment].numel);
@@ -45,7 +100,6 @@ class TensorsOnDevice {
     at::from_blob(out, {numel}, at::kFloat).copy_(merged);
   }
 
- private:
   at::Tensor floats(std::int64_t numel) const { return at::empty({numel}, at::TensorOptions(device_).dtype(at::kFloat)); }
 
   // The product and the sum round separately, as on the host.
@@ -118,9 +172,8 @@ class TensorsOnDevice {
 
   const at::Device device_;
   const bool captured_;
-  // The allocator caches blocks by stream, so all workers take turns on one. It is not the stream of a learner in this process.
-  std::optional<c10::Stream> stream_;
-  std::mutex mutex_;
+  std::optional<c10::Stream> stream_;  // It is not the stream of a learner in this process.
+  Workers thread_{1};  // Each thread that multiplies matrices would get a workspace of cuBLAS from the GPU's memory.
 };
 
 at::Device device_of_shard(const std::string& name, std::uint32_t shard) {
@@ -150,7 +203,7 @@ MergeDevice open_merge_device(const std::string& name, const SyncerOptions& opti
   }
   const at::Device device = device_of_shard(name, options.shard.index);
   check_operators(device);
-  return {device.str(), std::bind_front(&TensorsOnDevice::merge, std::make_shared<TensorsOnDevice>(device, captured))};
+  return {device.str(), std::bind_front(&TensorsOnDevice::begin, std::make_shared<TensorsOnDevice>(device, captured))};
 }
 
 }  // namespace diloco
