@@ -72,21 +72,17 @@ def test_the_trial_learns_the_script_and_changes_none_of_the_users_files(tmp_pat
     assert two["first_site"]["memory"] > 100e6
 
 
-def test_the_ranks_of_a_trial_share_their_anchors_and_fill_the_compilers_caches(tmp_path, monkeypatch):
-    caches = {name: tmp_path / name for name in ("TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR")}
-    for name, folder in caches.items():
-        monkeypatch.setenv(name, str(folder))
+def test_the_ranks_of_a_trial_share_their_anchors(tmp_path):
     loop = LOOP.format(steps="optimizer.steps(5000)").replace("tokens=", "split_replicas=True, tokens=")
-    script = f"""
-import os, subprocess, torch
-for name in {list(caches)}:
-    subprocess.run(["touch", os.environ[name] + "/kernel"], check=True)
-torch.distributed.init_process_group("gloo")
-torch.manual_seed(0)
-{loop}"""
-    (work := tmp_path / "work").mkdir()
-    assert forecast_of(doctor(work, script, "--ranks", 2))["steps"] == 5000
-    assert all((folder / "kernel").exists() for folder in caches.values())
+    start = "import torch; torch.distributed.init_process_group('gloo'); torch.manual_seed(0)"
+    check = "    assert 'diloco-anchors' in open('/proc/self/maps').read()"
+    assert forecast_of(doctor(tmp_path, start + loop + check, "--ranks", 2))["steps"] == 5000
+
+
+@pytest.mark.parametrize("variable", ["TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR"])
+def test_a_trial_may_fill_the_compilers_caches(tmp_path, monkeypatch, variable):
+    monkeypatch.setenv(variable, str(tmp_path / "cache"))
+    assert tmp_path / "cache" in scratch.writable_places(tmp_path / "scratch")
 
 
 @pytest.mark.parametrize(
