@@ -24,7 +24,6 @@ from benchmarks.gpu import faults, kernels, merge, overhead, quality
 from benchmarks.gpu.bench import Bench
 from benchmarks.gpu.sizes import REAL, TINY
 
-PART_LIMIT_S = 475
 PARTS: dict[str, Callable[[Bench], object]] = {
     "alone": partial(quality.alone, optimizer="adamw"),
     "learners": partial(quality.learners, optimizer="adamw"),
@@ -41,15 +40,15 @@ PARTS: dict[str, Callable[[Bench], object]] = {
 
 
 def out_of_time(*_: object) -> None:
-    raise TimeoutError(f"the part has used its {PART_LIMIT_S} s; the same command continues it")
+    raise TimeoutError("the part has used its time; the same command continues it")
 
 
 def run_part(bench: Bench, name: str) -> bool:
     """Returns whether the part is complete."""
     began = time.monotonic()
-    bench.deadline = began + PART_LIMIT_S
+    bench.deadline = began + bench.sizes.part_limit_s
     previous = signal.signal(signal.SIGALRM, out_of_time)
-    signal.alarm(PART_LIMIT_S)
+    signal.alarm(bench.sizes.part_limit_s)
     try:
         PARTS[name](bench)
     except Exception:

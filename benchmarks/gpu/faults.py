@@ -69,7 +69,7 @@ def train(bench: Bench, kind: str, faulty: bool) -> Result:
         "error_at": job.steps // 10 if faulty else None,
         "shared_gpu": gpus[0] if 0 < len(gpus) < ISLANDS * RANKS else None,
     }
-    with Run(bench, f"islands/{kind}/{faulty}", "island", job, **order) as run:
+    with Run(bench, f"islands/{kind}/{faulty}", "island_start", job, **order) as run:
         launch(run)
         if faulty:
             result = disturb(run)

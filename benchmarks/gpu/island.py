@@ -16,11 +16,6 @@ from benchmarks.gpu.llama import Batches, Llama, device_type, warm_up_and_decay
 from benchmarks.gpu.pace import Pace
 
 
-def share_gpu(gpu: str) -> None:
-    """NCCL accepts two ranks on one GPU if it takes them for two hosts. They then talk through sockets."""
-    os.environ.update(CUDA_VISIBLE_DEVICES=gpu, NCCL_HOSTID=f"host-of-{os.environ['RANK']}", NCCL_IB_DISABLE="1")
-
-
 def parallelised(model: Llama, kind: str) -> nn.Module:
     if kind != "fsdp2":
         return nn.parallel.DistributedDataParallel(model)
@@ -32,8 +27,6 @@ def parallelised(model: Llama, kind: str) -> nn.Module:
 
 def main() -> None:
     job, journal, order = read_order()
-    if order["shared_gpu"]:
-        share_gpu(order["shared_gpu"])
     if on_gpu := torch.cuda.is_available():
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
     distributed.init_process_group("nccl" if on_gpu else "gloo")
@@ -60,7 +53,3 @@ def main() -> None:
             journal.note("step", own_step=own_step, adam_steps=inherited + own_step, backend=distributed.get_backend())
         pace.wait()
     distributed.destroy_process_group()
-
-
-if __name__ == "__main__":
-    main()

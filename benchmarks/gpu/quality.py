@@ -16,7 +16,7 @@ import torch
 
 from benchmarks.gpu.bench import Bench, Result
 from benchmarks.gpu.link import Link
-from benchmarks.gpu.llama import Llama, held_out_loss
+from benchmarks.gpu.llama import Llama, device_type, held_out_loss
 from benchmarks.gpu.run import Run, gpus_in_turn
 from benchmarks.gpu.train import Training
 
@@ -116,7 +116,7 @@ def with_diloco(bench: Bench, optimizer: str, case: str, merge_device: str = "cp
                 launch_sites(run, sizes.learners, result["bytes_per_s"], links)
             else:
                 options = ("--learners", sizes.learners, "--merge-device", merge_device)
-                run.launch(*options, gpus=gpus_in_turn(sizes.learners))
+                run.launch(*options, gpus=gpus_in_turn(sizes.learners + (merge_device == "cuda")))
             run.wait()
             if any("[merge-on-host]" in log.read_text() for log in (run.out / "logs").iterdir()):
                 raise RuntimeError(f"the CPU has merged in place of the GPU; the logs in {run.out} say why")
@@ -141,4 +141,4 @@ def learners(bench: Bench, optimizer: str) -> None:
 
 
 def merged_on_gpu(bench: Bench) -> None:
-    with_diloco(bench, "adamw", "gpu-merge", "cuda:0" if torch.cuda.is_available() else "cpu")
+    with_diloco(bench, "adamw", "gpu-merge", device_type())

@@ -20,6 +20,7 @@ class Job:
 @dataclass(frozen=True)
 class Sizes:
     name: str
+    part_limit_s: int
     text_bytes: int
     held_out_batches: int
     llama: Job
@@ -35,6 +36,7 @@ class Sizes:
 
 REAL = Sizes(
     name="real",
+    part_limit_s=475,
     text_bytes=420_000_000,
     held_out_batches=32,
     llama=Job(width=512, layers=8, vocabulary=16384, batch=32, length=512, steps=6144),
@@ -52,6 +54,7 @@ REAL = Sizes(
 )
 TINY = Sizes(
     name="tiny",
+    part_limit_s=1500,  # Two cores need minutes to start the islands.
     text_bytes=1_000_000,
     held_out_batches=4,
     llama=Job(width=64, layers=1, vocabulary=512, batch=4, length=32, steps=128),

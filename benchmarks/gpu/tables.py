@@ -204,7 +204,7 @@ def goals(results: Results, sizes: Sizes) -> Rows:
 def tables_of(results: Results) -> dict[str, Table]:
     sizes = REAL if results["sizes"]["name"] == REAL.name else TINY
     machines = sorted({run["machine"] for run in results.values() if "machine" in run})
-    tables: dict[str, Table] = {"machine": [["machine"], *([machine] for machine in machines)]}
+    tables: dict[str, Table] = {"machine": [["measured on"], *([machine] for machine in machines or ["none yet"])]}
     for table in (goals, quality, islands, overhead, merge, kernels):
         tables[table.__name__] = list(table(results, sizes))
     return tables

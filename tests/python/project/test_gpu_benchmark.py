@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -59,7 +60,7 @@ def test_a_part_that_runs_out_of_time_keeps_its_finished_runs_and_the_next_part_
         bench.once("second", lambda: time.sleep(60))
 
     monkeypatch.setattr(command, "PARTS", {"slow": slow, "next": lambda bench: bench.once("third", dict)})
-    monkeypatch.setattr(command, "PART_LIMIT_S", 1)
+    monkeypatch.setattr(command, "TINY", replace(TINY, part_limit_s=1))
     assert command.main(["--rehearse", "--out", str(tmp_path)]) == 1
     assert list(Bench(tmp_path, TINY).results) == ["sizes", "first", "third"]
 
