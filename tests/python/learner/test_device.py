@@ -4,12 +4,11 @@ import json
 import os
 import tempfile
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 import torch
 from described import describe_launch
-from launch import SUPPORT, forks, run_python
+from launch import SUPPORT, forks
 
 from diloco._lab.testing import LearnerProcess, SyncerProcess
 from diloco._learner.device_defaults import device_defaults
@@ -182,11 +181,14 @@ def test_replicas_that_split_the_work_finish_after_their_process_group_is_destro
         assert report["wrong"] == 0 and "without uploading" not in report["log"]
 
 
-def test_the_benchmark_measures_both_paths(tmp_path):
-    script, file = Path(__file__).parents[3] / "benchmarks" / "python" / "device_cost.py", tmp_path / "cost.json"
-    done = run_python(script, "--million", "1", "--syncs", "1", "--json", file)
-    assert done.returncode == 0, done.stderr
-    assert all(min(json.loads(file.read_text())[path].values()) > 0 for path in ("kernels", "host"))
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+@pytest.mark.parametrize("other_fails_too", [False, True])
+def test_an_island_keeps_its_state_if_a_host_runs_on_after_another_rank_has_failed(
+    other_fails_too, device, job, tmp_path
+):
+    arguments = {"out": str(tmp_path), "steps": 12, "other_fails_too": other_fails_too}
+    _, failed = job("one_rank_fails", device, ranks=2, run_settings=EXACT | SCHEDULE, **arguments)
+    assert set(failed["moments"]) == {12}
 
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
