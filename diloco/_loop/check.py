@@ -78,7 +78,8 @@ class _Check:
                 yield code, call, _ONE_LEARNER + ", and the learning rate or the last step depends on it", instead
         for one in below(loop):
             block = next(code.around(one), loop)
-            if _is_count(one) and (block is loop or (isinstance(block, ast.If) and _steps(block))):
+            is_own = _is_count(one) and ast.unparse(one.target) not in stored([loop.target])
+            if is_own and (block is loop or (isinstance(block, ast.If) and _steps(block))):
                 counts = _derived(code, {name := ast.unparse(one.target)})
                 ends = (test for test in _tests(code.scope, counts) if isinstance(test.body[-1], ast.Break))
                 if any(ends) or any(_schedules(code, code.scope, counts)):

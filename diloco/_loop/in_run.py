@@ -189,7 +189,8 @@ class LoopInRun(Loop):
         numbers.begin(learner)
         for schedule in self._schedules:
             schedule.begin_with(start, numbers.origin, length or count)
-        self._others, self._highest, self._averages.first = (), numbers.served, numbers.served + 1
+        self._others, self._highest = (), numbers.served
+        self._averages.first = numbers.served + 1 if numbers.is_recovered else min(start, numbers.first)
 
     def _own_objects(self) -> dict[str, Any]:
         return {**self._keep, _NUMBERS: self._numbers}

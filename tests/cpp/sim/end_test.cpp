@@ -258,7 +258,8 @@ TEST(Stay, ALearnerThatHasFinishedMayAddAStep) {
     const std::uint64_t steps = cluster.learner(0)->stats().steps;
     resume_learner(cluster, 0);
     cluster.run_until(311.5);
-    EXPECT_FALSE(status(cluster)["learners"][0]["finished"]);
+    const nlohmann::json rows = status(cluster)["learners"];
+    for (const auto& row : rows) EXPECT_EQ(row["finished"], row["id"] == "learner-1");
     finish_learner(cluster, 0, kStayS, true);
     cluster.run_until(320.0);
     EXPECT_EQ(cluster.learner(0)->stats().steps, steps + 1);

@@ -52,7 +52,7 @@ TEST(WireHeader, HasTheDocumentedBytes) {
   const Encoded bytes = encode_header(h);
   const auto byte = [&](std::size_t i) { return std::to_integer<int>(bytes[i]); };
   EXPECT_EQ(std::string(reinterpret_cast<const char*>(bytes.data()), 4), "DLCo");
-  EXPECT_EQ(byte(4), 13);
+  EXPECT_EQ(byte(4), 14);
   EXPECT_EQ(byte(5), 0);
   EXPECT_EQ(byte(6), 11);
   EXPECT_EQ(byte(8), 0x88);
@@ -166,7 +166,7 @@ TEST(WireHeader, OtherVersionsOtherMessagesAreRefusedNamingBoth) {
   h.protocol = 8;
   const std::string why = refusal(encode_header(h));
   EXPECT_NE(why.find("version 8"), std::string::npos) << why;
-  EXPECT_NE(why.find("expected 13"), std::string::npos) << why;
+  EXPECT_NE(why.find("expected 14"), std::string::npos) << why;
 }
 
 TEST(WireHeader, LimitsExistForEveryTypeAndOnlyChunksFollowChunkBytes) {

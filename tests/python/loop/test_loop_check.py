@@ -92,6 +92,7 @@ def test_a_line_that_would_go_wrong_is_shown_with_its_replacement(tmp_path, sour
         f"{BATCHES} for _ in optimizer.pause():\n  bad += 1\n  if bad > 3:\n   break",
         IN_A_FUNCTION.format("print(i * 64, size)", "total / len(batches)"),
         f"{STEPS} group['lr'] = get_lr(step)\n if (step + 1) % 4 == 0:\n  optimizer.step()\n  scheduler.step()",
+        f"{STEPS} group['lr'] = get_lr(step)\n step += 1\n if step > 9:\n  break",
         f"{STEPS} if step % 5 == 0:\n  print({{'lr': group['lr']}})\n  metrics['lr'] = group['lr']",
         f"{STEPS} for _ in optimizer.pause(5):\n  loss = f()\n  if loss < best['loss']:\n   torch.save(1)",
         "for step in optimizer.steps(9, keep=[average]):\n average.update_parameters(model)",

@@ -78,8 +78,10 @@ def at_two_sites(program, tmp_path, source, key):
 def test_a_script_like_nanogpt_ends_at_least_as_low_as_alone(program, tmp_path):
     first, lyon = at_two_sites(program, tmp_path, GPT, "step")
     steps, (alone,) = first.facts("step"), Site(program, tmp_path / "alone", GPT).alone().facts("ended")
-    assert 600 <= len(steps) <= 660 and len({one["batch"] for one in steps}) == len(steps)
-    assert max(abs(one["step"] - at) for at, one in enumerate(steps)) <= 60
+    assert len(steps) <= 660 and len({one["batch"] for one in steps}) == len(steps)
+    assert len(set(range(601)) - {one["step"] for one in steps}) <= 5  # The stop and the kill end a script in step().
+    far = {one["step"] for at, one in enumerate(steps) if abs(one["step"] - at) > 60}
+    assert max(far, default=0) - min(far, default=0) <= 120  # These are the numbers that the killed learner had.
     for who in "learner-0 0", "lyon.learner-0 0":
         evaluated = Counter(one["evaluated"] // 100 for one in first.facts("evaluated") if one["who"] == who)
         assert len(evaluated) >= 6 and evaluated[6] == 1 and evaluated.total() <= 8

@@ -100,6 +100,27 @@ fact(left=next(average.parameters()).mean().item())
     assert math.log(run.facts("left")[0]["left"], 0.99) == pytest.approx(200, abs=3)
 
 
+def test_the_average_of_an_owner_that_begins_late_catches_up(site):
+    run = site("""
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+torch.nn.utils.vector_to_parameters(torch.ones(9999), model.parameters())
+average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.99))
+average.update_parameters(model)
+torch.nn.utils.vector_to_parameters(torch.zeros(9999), model.parameters())
+optimizer = wrapped(1e-9)
+if os.environ["DILOCO_LEARNER_ID"] == "learner-0":
+    while not os.path.exists("far"):
+        time.sleep(0.05)
+for step in optimizer.steps(400, keep=[average]):
+    train()
+    average.update_parameters(model)
+    step < 100 or open("far", "w").close()
+fact(left=next(average.parameters()).mean().item())
+""").launch("--learners 2", PACE=0.03)
+    run.end()
+    assert math.log(run.facts("left")[0]["left"], 0.99) == pytest.approx(400, abs=3)
+
+
 def test_an_epoch_has_the_batches_the_index_and_the_means_of_the_script_alone(site):
     run = site("""
 optimizer, loader = wrapped(), DataLoader(table(500, 0), 16)

@@ -28,7 +28,7 @@ _FIELDS = (
 )  # fmt: skip
 _DEFAULTS: dict[str, Any] = dict.fromkeys(_FIELDS, 0) | {
     "magic": b"DLCo",
-    "protocol": 13,
+    "protocol": 14,
     "parts": 1,
     "reserved3": bytes(8),
 }

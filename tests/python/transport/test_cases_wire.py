@@ -150,7 +150,7 @@ DAMAGED: dict[str, tuple[Callable[[dict[str, int]], bytes], str]] = {
     ),
     "other_protocol_after_hello": (
         lambda s: frame(header("step", STEP, protocol=1, **s), True) + frame(STEP),
-        "protocol version 1, expected 13",
+        "protocol version 1, expected 14",
     ),
 }
 
