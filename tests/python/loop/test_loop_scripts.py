@@ -91,9 +91,8 @@ def test_a_script_like_nanogpt_ends_at_least_as_low_as_alone(program, tmp_path):
         model.load_state_dict(saved["model"])
         assert saved["at"] == 600 and saved["optimizer"].keys() == {"state", "param_groups"}
         assert common.text_loss(model) <= alone["ended"]
-    torch.testing.assert_close(
-        torch.load(first.folder / "ckpt.pt")["model"], load_file(first.out / "model.safetensors")
-    )
+    model.load_state_dict(load_file(first.out / "model.safetensors"))  # As alone, the last step follows the checkpoint.
+    assert [one["ended"] for one in first.facts("ended")] == pytest.approx([common.text_loss(model)] * 2, abs=1e-6)
 
 
 def alone_on(steps):
