@@ -217,10 +217,7 @@ def test_a_second_learner_runs_the_rest_of_the_script_only_if_the_first_is_away(
     assert "files-not-kept" not in launch(loop, 2, words="--max-tokens 168") and not any(own.rglob("final"))
     Path("learner-0").unlink(), Path("learner-1").unlink()
     Path("final").unlink()
-    said = launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0", status=1)
-    assert "What it has saved is below run/learners/learner-1/files" in said and any(own.rglob("final"))
-    assert "The same command runs the end" in said and not Path("final").exists()
-    launch(loop, 7, words="--max-tokens 588")
+    assert "[given-up]" in launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0")
     assert Path("final").exists()
 
 

@@ -294,15 +294,10 @@ def test_a_second_learner_ends_the_run_once_the_first_is_given_up(place, kind):
     best = {"load_best_model_at_end": True, "save_strategy": "epoch"} if kind == "trainer" else {}
     options, launched = {"stops": "learner-1", "arguments": best}, place("launched")
     launched.launch(kind, options, "--max-restarts 0", MEET=2, KILLED="learner-0", KILL_AT=12)
-    said = launched.end(1)
+    said = launched.end()
     assert "[given-up]" in said and "stopped the run early" in said, said
     assert launched.seen().total() < (EPOCHS - 1) * SAMPLES
-    if kind == "accelerate":
-        view = launched.out / "learners/learner-1/files"
-        assert f"What it has saved is below {view}" in said and launched.files() == []
-        assert any(view.rglob("tuned/model.safetensors"))
-    else:
-        assert "files-not-kept" not in said and list(launched.losses()) == ["learner-1"]
+    assert "files-not-kept" not in said and list(launched.losses()) == ["learner-1"]
 
 
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
