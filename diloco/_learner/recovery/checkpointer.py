@@ -207,9 +207,7 @@ class Checkpointer:
         session, state = self._session, self._replica.state
         with self._or_warning("the optimizer state"):
             moments = state.moments() if session.ranks.rank == 0 or self._ranks_differ() else {}
-            if has_nan(
-                moments, or_infinity=has_failed, on_host=has_failed
-            ):  # The script may have failed because it diverged.
+            if has_nan(moments, or_infinity=has_failed, on_host=has_failed):  # A failed script may have diverged.
                 raise ValueError("it is not finite")
             entries = rounded_entries(moments) if rounds else {"moments": moments}
             return self._copy_own(own) | {
