@@ -218,7 +218,7 @@ def test_a_second_learner_runs_the_rest_of_the_script_only_if_the_first_is_away(
     Path("learner-0").unlink(), Path("learner-1").unlink()
     Path("final").unlink()
     assert "[given-up]" in launch(loop, 7, kill_at=3, words="--max-tokens 588 --max-restarts 0")
-    assert Path("final").exists()
+    assert Path("final").exists() and len(list(Path("out").glob("best_*"))) == 1
 
 
 def test_the_first_learner_is_restarted_for_the_last_files_when_the_budget_is_spent(launch):

@@ -10,6 +10,7 @@ import torch
 
 from diloco._base.errors import name_list
 from diloco._loop.handle import LearnerHandle
+from diloco._loop.peers import leads_site
 from diloco._loop.plan import Plan
 from diloco._loop.toolkit import replacing, without_origin
 from diloco.data import share
@@ -33,6 +34,12 @@ class _Record(NamedTuple):
     @classmethod
     def of(cls, stored: dict[str, Any]) -> _Record:
         return cls(**{name: value for name, value in stored.items() if name in cls._fields})
+
+
+def _name_of_record(learner: str) -> str:
+    """The owner's variables describe the script's own folders, so their file passes on with the role."""
+    of_owner = f"{learner.rpartition('-')[0]}-0"
+    return f"{of_owner if leads_site() else learner + '-aside' * (learner == of_owner)}.loop"
 
 
 class CatchUp:
@@ -59,7 +66,7 @@ class CatchUp:
         self._files, self._variables, self._averages = files, variables, averages
         self._patience = self._variables.patience()
         self._first_counts = self._counts()
-        self._file = script.records / f"{script.folder.name}.loop"
+        self._file = script.records / _name_of_record(script.folder.name)
         self._stage = plan.stage
         self._is_behind = self._lacks_variables = plan.progress > 0
         averages.begin(again_later=self._is_behind)
