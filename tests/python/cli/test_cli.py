@@ -245,7 +245,7 @@ def test_example_runs_without_a_syncer(form: str, tmp_path: Path) -> None:
         done = run_python(script, "--steps", 60, env={"DILOCO_SYNCER": address} if form == "unreachable" else {})
     assert done.returncode == 0, done.stderr
     losses = [float(loss) for loss in re.findall(r"loss (\S+)", done.stdout)]
-    assert len(losses) == 60 + (form == "unreachable")  # A learner makes a last pass with the final weights.
+    assert len(losses) == 60
     assert sum(losses[-20:]) < 0.9 * sum(losses[:20])
 
 

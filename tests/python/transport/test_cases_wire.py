@@ -307,7 +307,7 @@ def test_hello_that_cannot_be_read(cluster: Cluster, body: bytes, words: str) ->
     assert cluster.syncer.memory_bytes() < before + 16 * MIB
 
 
-@pytest.mark.parametrize("protocol", [12, 14, 65535], ids=["older", "newer", "newest"])
+@pytest.mark.parametrize("protocol", [13, 15, 65535], ids=["older", "newer", "newest"])
 def test_another_protocol_is_refused_naming_both(cluster: Cluster, protocol: int) -> None:
     with cluster.peer() as peer:
         peer.send("hello", b"whatever that version says", incarnation=5, protocol=protocol)
