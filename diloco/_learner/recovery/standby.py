@@ -47,8 +47,6 @@ class Standby:
     def after_step(self, steps: int) -> None:
         if self._has_streams:
             self._queued.append(_QueuedStep(steps, self._event()))
-            while len(self._queued) > 1 and self._queued[1].ended.query():
-                self._queued.popleft()
 
     def steps_on_device(self) -> int | None:
         """Returns how many steps the device has finished, or None if it has no streams or has finished none."""
@@ -87,3 +85,5 @@ class Standby:
             torch.accelerator.set_device_index(self._device)
         while not self.closing.wait(_LOOK_S) and (method := self._method()) and not method(self):
             del method
+            while len(self._queued) > 1 and self._queued[1].ended.query():
+                self._queued.popleft()

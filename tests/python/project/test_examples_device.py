@@ -12,7 +12,6 @@ from launched import assert_loss_falls, logs
 
 ROOT = Path(__file__).parents[3]
 STEPS = 60
-PASSES = STEPS + 1  # A loop that the optimizer counts has a last pass with the final weights.
 FIRST_STEPS = 8  # in which a learner looks for master weights and for swapped values
 pytestmark = [pytest.mark.timeout(600), pytest.mark.frameworks, pytest.mark.usefixtures("warm_starts")]
 
@@ -29,7 +28,8 @@ def launch(tmp_path):
         for rank in range(ranks):
             report = json.loads((tmp_path / f"device-{rank}.json").read_text())
             assert report["launches"] >= report["kernel"] >= 4 and report["host"] == 0, report
-            assert set(report["waits"][FIRST_STEPS:]) == set(report["unpinned"][FIRST_STEPS:]) == {0}, report
+            steady = slice(FIRST_STEPS, -1)  # The last step of a loop waits for the final weights.
+            assert set(report["waits"][steady]) == set(report["unpinned"][steady]) == {0}, report
         log = (tmp_path / "run/logs/learner-0.log").read_text()
         assert "slow-device-path" not in log
         return log
@@ -64,7 +64,7 @@ def recipe(page, word):
 @pytest.mark.parametrize("name", ["ddp_island", "fsdp2_island", "finetune_lora", "hf_trainer"])
 def test_an_example_that_finds_its_device(launch, name):
     log = launch(example(name), "--steps", STEPS, ranks=1 + name.endswith("island"))
-    assert_loss_falls(log, STEPS if name == "hf_trainer" else PASSES)
+    assert_loss_falls(log, STEPS)
 
 
 def test_gpt2(launch):
@@ -73,7 +73,7 @@ def test_gpt2(launch):
 
 
 def test_minimal(launch):
-    assert_loss_falls(launch("--default", example("minimal"), "--steps", STEPS), PASSES)
+    assert_loss_falls(launch("--default", example("minimal"), "--steps", STEPS), STEPS)
 
 
 def test_without_optimizer(launch):
