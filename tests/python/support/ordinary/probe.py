@@ -100,4 +100,5 @@ def watch(make):
 
 if WHO != "alone":
     sys.modules["diloco"].DiLoCoOptimizer = watch(sys.modules["diloco"].DiLoCoOptimizer)
-register_optimizer_step_pre_hook(note_step)
+if "FACTS" in os.environ:  # The test imports this module too.
+    register_optimizer_step_pre_hook(note_step)
