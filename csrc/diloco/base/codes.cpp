@@ -115,7 +115,8 @@ std::span<const CodeInfo> codes_table() {
        "train with master weights."},
       {"shares-overlap", kQuality, "The learners' shares of the data may overlap.",
        "Keep `--learners` unchanged, or use [leases](learners.md#fixed-shares-and-leases)."},
-      {"few-files", kQuality, "A leased stream has so few or so unequal files that some ranks begin the next epoch long before others end this one.",
+      {"few-files", kQuality,
+       "A leased stream has so few or so unequal files that some ranks begin the next epoch long before others end this one.",
        "Store the data in [about 20 files for each rank](datasets.md#streams-with-leases) of the run, all of similar sizes."},
       {"refused-data", kOther, "The learner's dataset is not the one that the run leases under that name, or it has no fixed order.",
        "Give all sites the same files, tokenizer and seed, unless they have [other data by "

@@ -173,7 +173,7 @@ class TensorsOnDevice {
   const at::Device device_;
   const bool captured_;
   std::optional<c10::Stream> stream_;  // It is not the stream of a learner in this process.
-  Workers thread_{1};  // Each thread that multiplies matrices would get a workspace of cuBLAS from the GPU's memory.
+  Workers thread_{1};                  // Each thread that multiplies matrices would get a workspace of cuBLAS from the GPU's memory.
 };
 
 at::Device device_of_shard(const std::string& name, std::uint32_t shard) {
