@@ -99,7 +99,7 @@ def screen(report: dict[str, Any]) -> str:
     """Formats the report for a terminal."""
     lines = [
         f"{report['parameters']} parameters in {report['num_fragments']} fragments, each synced every "
-        f"{report['sync_every']} steps; {report['machine']['cores']} cores, {report['machine']['cpu']}",
+        f"{report['sync_every']} steps",
         "",
         *HEAD,
     ]

@@ -307,7 +307,7 @@ def _give(found: dict[str, Any], screen: str, json_file: str | None) -> int:
     machine = found["machine"]
     where = (
         f"machine: {machine['cpu']}, {machine['cores']} cores, {size(machine['memory_bytes'])}; "
-        f"commit: {found['commit'] or 'none, an installed package'}"
+        f"commit: {found['commit'][:12] or 'none, an installed package'}"
     )
     typer.echo(f"{screen}\n{where}", err=json_file == "-")
     write_json(found, json_file)
