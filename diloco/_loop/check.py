@@ -169,9 +169,11 @@ def _is_count(node: Node) -> bool:
 
 def _sums(loop: Node) -> set[str]:
     adds = [one for one in below(loop) if isinstance(one, ast.AugAssign) and isinstance(one.op, ast.Add)]
-    again = [one for one in below(loop) if isinstance(one, ast.Assign) and isinstance(one.value, ast.BinOp)]
     sums = {ast.unparse(one.target) for one in adds if not _is_count(one)}
-    return sums | {name for one in again for name in stored([one]) if ast.unparse(one.value).startswith(f"{name} + ")}
+    for one in (one for one in below(loop) if isinstance(one, ast.Assign)):
+        for value in (it for it in getattr(one.value, "elts", [one.value]) if isinstance(it, ast.BinOp)):
+            sums |= {name for name in stored(one.targets) if ast.unparse(value).startswith(f"{name} + ")}
+    return sums
 
 
 def _division(node: Any) -> tuple[Any, Any]:

@@ -61,6 +61,7 @@ def refusal_of(source, tmp_path):
         (f"{BATCHES}  made += 1\n  if made >= 100:\n   break", "`made = optimizer.position + 1`"),
         (f"{STEPS} self.made += 1\n group['lr'] = get_lr(self.made)", "`self.made = optimizer.position + 1`"),
         (f"{BATCHES} print(total / len(loader.dataset))", "optimizer.epoch_samples"),
+        (f"{BATCHES}  a, n = a + loss, n + len(y)\n print(a / len(loader.dataset))", "optimizer.epoch_samples"),
         (f"{BATCHES} total /= sizes[phase]", "in place of `sizes[phase]`"),
         (IN_A_FUNCTION.format("pass", "total / size"), "optimizer.epoch_samples"),
         (f"{STEPS} total += loss\n for _ in optimizer.pause(100):\n  print(total / 100)", "a count that you raise"),
