@@ -31,7 +31,7 @@ class Site:
 
     def alone(self):
         self._facts = self.folder / "facts"
-        output_of(sys.executable, "train.py", cwd=self.folder)
+        output_of(sys.executable, "train.py", cwd=self.folder, env={"FACTS": str(self._facts)})
         return self
 
     def launch(self, options, **variables):
