@@ -11,9 +11,11 @@ TEST(Offload, AFailingDeviceCostsNoRoundAndEachReasonIsSaidOnce) {
   test::JobBuilder builder({{test::tensor("w", {2})}}, {0, 0});
   builder.add({1, 1}, 1.0);
   int calls = 0;
-  const auto device = [&](const MergeJob&, std::size_t, auto, float* merged) {
+  test::Floats merged;
+  const auto device = [&](const MergeJob&, std::size_t, auto, const Parallel&) -> MergedTensor {
     if (++calls <= 2) throw std::runtime_error("out of memory, " + std::to_string(calls) + " MiB free\nand a backtrace");
-    std::fill_n(merged, 2, calls == 3 ? NAN : 1.0F);
+    merged.assign(2, calls == 3 ? NAN : 1.0F);
+    return [&] { return merged.data(); };
   };
   std::vector<std::string> said;
   Offload offload({"cuda:1", device}, [&](const std::string& text) { said.push_back(text); });
@@ -30,9 +32,10 @@ TEST(Offload, AFailingDeviceCostsNoRoundAndEachReasonIsSaidOnce) {
 bool needs_restart_after(std::string_view rounds) {
   test::JobBuilder builder({{test::tensor("w", {2})}}, {0, 0});
   builder.add({1, 1}, 1.0);
-  const auto device = [&](const MergeJob&, std::size_t, auto, float* merged) {
+  const test::Floats merged{1, 1};
+  const auto device = [&](const MergeJob&, std::size_t, auto, const Parallel&) -> MergedTensor {
     if (rounds.front() < 'a') throw std::runtime_error("launch failure");
-    std::fill_n(merged, 2, 1.0F);
+    return [&] { return merged.data(); };
   };
   Offload offload({"cuda:0", device}, [](const std::string&) {});
   BufferPool pool;
