@@ -69,6 +69,7 @@ constexpr double kFullWidth = 64.0;       // Narrower matrices have such updates
 constexpr double kWarmUpSteps = 32.0;     // The factor's trust region grows over so many steps, and there is no momentum before.
 constexpr double kMomentumSteps = 24.0;   // The momentum remembers about so many inner steps.
 constexpr double kMostMomentum = 0.75;    // In short rounds, a higher one would swing, because the answers arrive late.
+constexpr double kLittleMomentum = 0.5;   // A script with no more than this, such as a GAN, gets no outer momentum either.
 constexpr double kOutageSteps = 72.0;     // A round of over twice so many steps, and twice the usual ones, is shortened.
 
 // The feedback

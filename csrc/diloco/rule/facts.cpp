@@ -49,11 +49,12 @@ double width_of(const Layout& layout, const Settings& settings) {
 RunFacts with_learners(RunFacts run, std::span<const SeenLearner> learners) {
   std::size_t orthogonal = 0;
   for (const SeenLearner& learner : learners) {
-    if (!learner.has_stepped && !learner.has_optimizer) continue;
+    if (!learner.has_stepped && !learner.momentum) continue;
     ++run.learners;
     run.idle += (!learner.has_stepped && run.clock > 1) || learner.lags;  // All may be about to make the run's first step.
     orthogonal += learner.orthogonal;
-    run.has_optimizer = run.has_optimizer || learner.has_optimizer;
+    run.has_optimizer = run.has_optimizer || learner.momentum.has_value();
+    run.shuns_momentum = run.shuns_momentum || learner.momentum.value_or(1.0) <= kLittleMomentum;
     run.stride = std::max(run.stride, std::min(learner.stride, 1.0));
     run.announced_stride = std::max(run.announced_stride, std::min(learner.peak_stride, 1.0));
   }

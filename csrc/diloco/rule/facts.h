@@ -19,7 +19,8 @@ double width_of(const Layout& layout, const Settings& settings);
 struct SeenLearner {
   bool has_stepped = false;
   bool lags = false;  // Its links are too slow for its work to count.
-  bool has_optimizer = false, orthogonal = false;
+  std::optional<double> momentum;  // It is missing if the learner has found no optimizer.
+  bool orthogonal = false;
   double stride = 0.0, peak_stride = 0.0;
 };
 // Fills in what `run` says of the learners and their optimizers.

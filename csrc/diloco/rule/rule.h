@@ -26,6 +26,7 @@ struct RunFacts {
   std::size_t idle = 0;           // of those, the ones that have made no step yet, or whose links are too slow for their work to count
   bool has_optimizer = false;     // Some learner has found a torch optimizer.
   bool orthogonal = false;        // At least half of the learners use Muon or a relative.
+  bool shuns_momentum = false;    // Some learner's script has chosen little momentum or none.
   double stride = 0.0;            // the longest of any learner at present
   double announced_stride = 0.0;  // at the top of the schedule, as a scheduler announces it
   double speed = 0.0;             // how far the weights have really moved per step, as a root mean square

@@ -52,7 +52,9 @@ StepNumbers adapted_step(const Settings& settings, const RunFacts& run, const Ru
   const double leading = kLeadingGain * std::max(1.0, factor);
   const double vectors = std::max({1.0, leading, lowered(std::min(kVectorGain, learners / round.rate_scale) * std::min(1.0, factor))});
   StepNumbers step;
-  step.momentum = is_young(run, state) ? 0.0 : std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps));
+  if (!is_young(run, state) && !run.shuns_momentum) {
+    step.momentum = std::min(kMostMomentum, kMomentumSteps / (kMomentumSteps + state.round_steps));
+  }
   step.lr = vectors * (1.0 - step.momentum);
   step.gain = std::max(leading, lowered(factor * matrix_gain_for(learners, run, state))) / vectors;
   step.floor = leading / vectors;

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "diloco/rule/agreement.h"
+#include "diloco/rule/facts.h"
 
 namespace diloco::rule {
 namespace {
@@ -227,6 +228,21 @@ TEST(RuleStep, TheMomentumWaitsForEightSyncsOnSlowLinks) {
   };
   EXPECT_LT(std::max(momentum(31, 0.0), momentum(191, 24.0)), 1e-3);
   EXPECT_EQ((std::vector{momentum(32, 0.0), momentum(193, 24.0)}), (std::vector{0.75, 0.5}));
+}
+
+TEST(RuleStep, AScriptWithLittleMomentumGetsTheSameGainsWithoutOuterMomentum) {
+  const auto step_with = [](double momentum) {
+    const std::vector<SeenLearner> learners{{.has_stepped = true, .momentum = 0.9}, {.has_stepped = true, .momentum = momentum}};
+    RuleState state;
+    return settled(with_learners(learners_with_room(2, 1.0, 999), learners), state, 0.0);
+  };
+  const StepNumbers usual = step_with(0.8);
+  ASSERT_GT(usual.momentum, 0.5);
+  for (const double momentum : {0.0, 0.5}) {
+    const StepNumbers outer = step_with(momentum);
+    EXPECT_EQ(outer.momentum, 0.0);
+    EXPECT_DOUBLE_EQ(outer.lr * outer.gain, usual.lr * usual.gain / (1.0 - usual.momentum));
+  }
 }
 
 TEST(RuleStep, NoiseLeadsBackToTheUsualStepButDoesNotUndoADamping) {

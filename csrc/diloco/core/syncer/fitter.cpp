@@ -167,7 +167,7 @@ rule::RunFacts Fitter::measure_run(Clock clock) {
     }
     learners.push_back({.has_stepped = session.pace.steps() > 0,
                         .lags = pacer_.lags(session),
-                        .has_optimizer = account.momentum.has_value(),
+                        .momentum = account.momentum,
                         .orthogonal = account.orthogonal,
                         .stride = account.stride,
                         .peak_stride = account.peak_stride});
