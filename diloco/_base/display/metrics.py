@@ -30,10 +30,10 @@ def nearest_text(status: Mapping[str, Any], tokens: int) -> str:
     return metrics_text(nearest)
 
 
-def snapshot_texts(run: Path, folders: list[Path]) -> list[str]:
+def snapshot_texts(run: Path, history: Path, folders: list[Path]) -> list[str]:
     """Returns each path, with the nearest metrics that the run's history has for it."""
     known: dict[Path, str] = {}
     with suppress(OSError, ValueError, KeyError, TypeError):  # The syncer warns of a damaged history.
-        rows = json.loads((run / "history.json").read_bytes())["curves"]["snapshots"]
+        rows = json.loads(history.read_bytes())["curves"]["snapshots"]
         known = {run / row["path"]: metrics_text(row["figures"]) for row in rows}
     return [f"{folder} ({known[folder]})" if known.get(folder) else str(folder) for folder in folders]

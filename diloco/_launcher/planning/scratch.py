@@ -8,25 +8,23 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
 import struct
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
 _MOST_LINKS = 5000  # Folders beyond so many entries are linked as a whole.
-_CACHES = ("~/.cache", "~/.triton", "~/.nv")
-_CACHE_VARIABLES = (
-    *("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE"),
-    *("TORCH_HOME", "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"),
-)
+_OF_COMPILERS = ("CUDA_CACHE_PATH", "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
+_OF_THE_HUB = re.compile(r"(models|datasets|spaces)--.+|\.locks|version\w*\.txt|CACHEDIR\.TAG")
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF, _NO_NEW_PRIVS = 444, 445, 446, 38  # the same on every architecture
 _ALL_CHANGES, _TRUNCATE = 0b11_1111_1111_0010, 1 << 14
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def mirror(folder: Path, scratch: Path) -> Path:
+def mirror(folder: Path, scratch: Path, name: str = "root") -> Path:
     """Returns a folder in `scratch` that shows this one and its parents, by links to their files."""
-    root = scratch / "root"
+    root = scratch / name
     (own := root / folder.relative_to("/")).mkdir(parents=True)
     pending, links = deque([*folder.parents, folder]), 0
     while pending:
@@ -52,11 +50,25 @@ def _is_worth_entering(entry: os.DirEntry[str], links_left: int) -> bool:
     return False
 
 
+def caches_in(scratch: Path) -> dict[str, str]:
+    """Returns the variables that move the libraries' caches there. Those with downloads show the real one's files."""
+    caches = {name: scratch / name for name in (*_OF_COMPILERS, "HF_XET_CACHE")}
+    for kind in ("hub", "datasets", "modules"):
+        if (real := _of_hugging_face(kind)) not in writable_places(scratch):
+            caches[f"HF_{kind.upper()}_CACHE"] = mirror(real, scratch, kind)
+    return {name: str(folder) for name, folder in caches.items()}
+
+
 def writable_places(scratch: Path) -> list[Path]:
-    """Returns where the script really writes. Downloads stay in the libraries' caches, for the launch to use."""
-    named = [*_CACHES, *filter(None, map(os.environ.get, _CACHE_VARIABLES)), "/dev", "/proc"]
-    places = (Path(one).expanduser().resolve() for one in named)
-    return [scratch, *(one for one in places if not Path.cwd().is_relative_to(one))]
+    """Returns where the script really writes. The hub's cache keeps downloads for the launch, if it has only those."""
+    hub = _of_hugging_face("hub")
+    is_only_a_cache = all(_OF_THE_HUB.fullmatch(one.name) for one in hub.glob("*")) and hub not in Path.cwd().parents
+    return [scratch, Path("/dev"), Path("/proc"), *[hub] * is_only_a_cache]
+
+
+def _of_hugging_face(kind: str) -> Path:
+    home = os.environ.get("HF_HOME") or f"{os.environ.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
+    return Path(os.environ.get(f"HF_{kind.upper()}_CACHE") or f"{home}/{kind}").expanduser().resolve()
 
 
 def can_confine() -> bool:

@@ -88,7 +88,7 @@ def _start_syncer(options: LaunchOptions) -> tuple[Child, str]:
 
 def _placement(options: LaunchOptions, folder: Path) -> Placement:
     (folder / "tmp").mkdir()
-    quiet = _NO_TRACKERS | {"TMPDIR": str(folder / "tmp"), "PYTHONDONTWRITEBYTECODE": "1"}
+    quiet = _NO_TRACKERS | scratch.caches_in(folder) | {"TMPDIR": str(folder / "tmp"), "PYTHONDONTWRITEBYTECODE": "1"}
     placed = local.placement(options)
     prefix = [*module_command(), "diloco._launcher.planning.confined", str(folder)] if scratch.can_confine() else []
     return replace(placed, seats=[Seat(prefix=prefix, variables=seat.variables | quiet) for seat in placed.seats])

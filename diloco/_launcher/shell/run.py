@@ -40,7 +40,7 @@ from diloco._launcher.sites.client import SyncerClient
 from diloco._launcher.sites.follower import FollowingClient
 from diloco._launcher.sites.private import secrets_of
 from diloco._launcher.state import presence, results, room, site_copy
-from diloco._launcher.state.earlier import EarlierModels, keep_foreign_records
+from diloco._launcher.state.earlier import EarlierModels, keep_foreign_result, publish_page, withdraw_page
 from diloco._launcher.state.file_system import check_file_system
 from diloco._launcher.state.model_folder import write_folder
 from diloco._launcher.state.roles import check_role, step_down, survey
@@ -66,7 +66,9 @@ def run(options: LaunchOptions, placement: Placement) -> int:
         if warning := missing_kernels(options, placement):
             display.say(warning)
         check_role(options)
-        keep_foreign_records(options.directory.path, display.say)
+        keep_foreign_result(options.directory, display.say)
+        withdraw_page(options.directory)
+        stack.callback(publish_page, options.directory)
         found = survey(options)
         syncer = (
             None
@@ -361,6 +363,7 @@ class _Shell:
         options, status, say = self._options, self._feed.status, self._display.say
         self._waits.close()
         self._display.close()
+        publish_page(options.directory)
         is_repeat = not end.status and self._first_tokens == self._view.tokens
         best = results.best_model(options.directory, is_repeat=is_repeat and options.trainer)
         how_to_load = self._how_to_load if options.model.exists() else ""
@@ -379,7 +382,7 @@ class _Shell:
             lines.append(summary.without_model(options, without, may_train=bool(end.status) and not end.is_over))
         has_failed_later = any(failure.code == "failed-after-training" for failure in end.failures)
         self._models.conclude(is_finished=has_trained_all or has_failed_later)
-        keep_foreign_records(options.directory.path, say)
+        keep_foreign_result(options.directory, say)
         presence.write_record(
             options.directory.result_file,
             status=end.status,
@@ -421,7 +424,7 @@ class _Shell:
         failures = [failure.text for failure in end.failures]
         opening = [*failures, found.work, *attention, *found.details, *models]
         if self._syncer and (report := results.open_report(options.directory, title, picture, opening)):
-            return [*lines, f"{Path(options.out, report.name)} shows how the run went."]
+            return [*lines, f"{Path(options.out, report.relative_to(options.directory.path))} shows how the run went."]
         return [*lines, *found.details]
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import filecmp
 import hashlib
-import json
 import os
 import shutil
 from collections.abc import Callable
@@ -13,13 +12,19 @@ from itertools import count
 from pathlib import Path
 
 from diloco._checkpoint.atomic import move
+from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.model_folder import folders_in
 from diloco._launcher.state.ownership import digest_of
 from diloco._launcher.state.presence import read_record, write_record
 
 _SAMPLE_BYTES = 1 << 20
-_KEYS_OF_RECORDS = {"result.json": {"status", "codes"}, "history.json": {"budget", "history"}}
+_OF_THE_PAGE = ("history.json", "report.html")
+_MARKS = {
+    "result.json": (b'"status":', b'"codes":'),
+    "history.json": (b'{"budget":', b'"history":['),
+    "report.html": (b"<title>diloco",),
+}
 
 
 class EarlierModels:
@@ -75,20 +80,33 @@ class EarlierModels:
             write_record(options.directory.interim_file, model=self._replaceable, command=self._command)
 
 
-def keep_foreign_records(out: Path, say: Callable[[str], None]) -> None:
-    """Renames files that the user or a script has saved under the names of a launch's records."""
-    for file in filter(_is_foreign, (out / name for name in (*_KEYS_OF_RECORDS, "report.html"))):
+def keep_foreign_result(run: RunDirectory, say: Callable[[str], None]) -> None:
+    """Renames a file that the user or a script has saved under the name of a launch's result."""
+    if (file := run.result_file).is_file() and not _is_ours(file):
         say(f"{file} is not a launch's, so it is now {file.rename(_unused_name(file))}.")
 
 
-def _is_foreign(file: Path) -> bool:
-    """Whether the file is intact, and not what a launch writes under that name."""
-    with suppress(OSError, ValueError, RecursionError):
+def withdraw_page(run: RunDirectory) -> None:
+    """Moves the files of the last launch's page to where the syncer continues them."""
+    with suppress(OSError):
+        run.page.mkdir(exist_ok=True)
+        for file in filter(_is_ours, (run.path / name for name in _OF_THE_PAGE)):
+            move(file, run.page / file.name)
+
+
+def publish_page(run: RunDirectory) -> None:
+    """Moves them back, unless the script has a file of that name."""
+    for name in _OF_THE_PAGE:
+        with suppress(OSError):
+            if not os.path.lexists(run.path / name):
+                move(run.page / name, run.path / name)
+
+
+def _is_ours(file: Path) -> bool:
+    """Whether the file has what a launch writes under that name, or only the zeros that a power cut can leave."""
+    with suppress(OSError):
         content = file.read_bytes()
-        if file.name not in _KEYS_OF_RECORDS:
-            return b"<title>diloco" not in content and bool(content.strip(b"\0"))
-        record = json.loads(content)
-        return not (isinstance(record, dict) and record.keys() >= _KEYS_OF_RECORDS[file.name])
+        return all(mark in content for mark in _MARKS[file.name]) or not content.strip(b"\0")
     return False
 
 

@@ -48,12 +48,12 @@ def task_of(program: list[str], view: View) -> str:
     digest = hashlib.sha256(json.dumps([program, view.budget, view.timeline]).encode())
     with suppress(OSError):
         digest.update(Path(program[0]).read_bytes())
-    configuration = b""
+    files = []
     for name in (word.rpartition("=")[2].removeprefix("@") for word in program[1:]):
         if name.endswith(_CONFIGURATIONS) and os.path.isfile(name):
             with suppress(OSError), open(name, "rb") as file:
-                configuration += file.read(_HASHED_BYTES)
-    return digest.hexdigest() + (hashlib.sha256(configuration).hexdigest()[:16] if configuration else "")
+                files.append(file.read(_HASHED_BYTES))
+    return digest.hexdigest() + (hashlib.sha256(b"".join(files)).hexdigest()[:16] if any(files) else "")
 
 
 class Reports:

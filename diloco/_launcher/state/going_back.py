@@ -47,7 +47,7 @@ def wanted_snapshot(options: LaunchOptions) -> Origin | None:
     try:
         wanted = Origin(read_index(folder)["id"], folder)
     except ValueError as error:
-        choices = ", ".join(snapshot_texts(directory.path, known)) or "none"
+        choices = ", ".join(snapshot_texts(directory.path, directory.of_page("history.json"), known)) or "none"
         raise CommandError(f"--from-snapshot: {error}. Snapshots of this run: {choices}") from None
     return None if origin and origin.id == wanted.id else wanted
 

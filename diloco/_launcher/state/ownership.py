@@ -6,6 +6,7 @@ import ast
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from diloco._base.display.command import CommandError
@@ -18,9 +19,8 @@ from diloco._launcher.state.timeline_files import has_state
 
 _OF_A_RUN = (".lock", "keys*/syncer.public", "state/manifest*.json", "state/shard-*-of-*", "timeline-*/run.json")
 _REPLACED = (
-    *("model.safetensors", "outdated.safetensors", "result.json", "report.html", "history.json", "launch.json"),
-    *("events.jsonl", "events-[0-9]*.jsonl", "address", "job.sh", "kubernetes.json", "reader.json", "rescued"),
-    *("state/*", "keys/*", "endings/*", "hosted/*"),
+    *("model.safetensors", "outdated.safetensors", "result.json", "launch.json", "events.jsonl", "events-[0-9]*.jsonl"),
+    *("address", "job.sh", "kubernetes.json", "reader.json", "rescued", "state/*", "keys/*", "endings/*", "hosted/*"),
 )
 
 
@@ -64,26 +64,33 @@ def digest_of(options: LaunchOptions) -> str:
 
     The arguments may hold a secret.
     """
-    script = Path(options.program[0])
-    return task_of([*options.program, *map(str, _modules_beside(script))], View())
+    return task_of([*options.program, *_modules_beside(str(Path(options.program[0])))], View())
 
 
-def _modules_beside(script: Path) -> list[Path]:
-    """Returns the files below the script's folder that it imports, directly or not."""
-    files = [script]
+def _modules_beside(script: str) -> list[str]:
+    """Returns the files below the script's folder that it imports, directly or not, once for each imported name."""
+    files, found, is_file = [script], list[str](), cache(os.path.isfile)
     for file in files:  # It grows.
         with suppress(OSError, SyntaxError, ValueError):
-            for node in ast.walk(ast.parse(file.read_bytes())):
-                files += [one for one in _imported_by(node, file, script.parent) if one.is_file() and one not in files]
-    return files[1:]
+            for node in _imports_in(Path(file).read_bytes()):
+                new = [one for one in _imported_by(node, file, script) if is_file(one) and one not in files]
+                found += new
+                files += dict.fromkeys(new)
+    return found
 
 
-def _imported_by(node: ast.AST, file: Path, top: Path) -> Iterator[Path]:
-    if not isinstance(node, ast.Import | ast.ImportFrom):
-        return
+@cache
+def _imports_in(source: bytes) -> list[ast.Import | ast.ImportFrom]:
+    nodes: list[ast.AST] = [ast.parse(source)]
+    for node in nodes:  # Expressions, which are most of a tree, hold no statement.
+        nodes += (one for one in ast.iter_child_nodes(node) if not isinstance(one, ast.expr))
+    return [one for one in nodes if isinstance(one, ast.Import | ast.ImportFrom)]
+
+
+def _imported_by(node: ast.Import | ast.ImportFrom, file: str, script: str) -> Iterator[str]:
     package, level = getattr(node, "module", None) or "", getattr(node, "level", 0)
     for alias in node.names:
-        path = file.parent.joinpath(*[".."] * (level - 1)) if level else top
+        path = os.path.join(os.path.dirname(file if level else script), *[".."] * (level - 1))
         for part in filter(None, f"{package}.{alias.name}".split(".")):
-            path = Path(os.path.normpath(path / part))
-            yield from (path.with_suffix(".py"), path / "__init__.py")
+            path = os.path.normpath(os.path.join(path, part))
+            yield from (f"{path}.py", f"{path}/__init__.py")

@@ -33,7 +33,7 @@ from diloco._launcher.state.model_folder import folders_in
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
 from diloco._launcher.state.timeline_files import has_state
 
-_OF_A_FIRST_SITE = ("events*", "history.json", "report.html", "*.safetensors", "rescued", "moved-*", "inherited.json")
+_OF_A_FIRST_SITE = ("events*", ".page/*", "*.safetensors", "rescued", "moved-*", "inherited.json")
 
 
 def check_role(options: LaunchOptions) -> None:

@@ -1,11 +1,13 @@
 """A launch replaces no file of the user's and no finished model, and a pod keeps what its script saves."""
 
+import ast
 import json
 import os
 import shutil
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from launch import run_diloco
@@ -13,7 +15,7 @@ from safetensors.torch import load_file
 
 from diloco._launcher.node.working_files import mirrored_in
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state.earlier import EarlierModels, keep_foreign_records
+from diloco._launcher.state.earlier import EarlierModels, keep_foreign_result, publish_page, withdraw_page
 from diloco._launcher.state.ownership import check_command, check_files, digest_of
 
 RELEASED = Path(__file__).parents[2] / "released"
@@ -45,7 +47,7 @@ def files(folder="run"):
     return {str(one.relative_to(folder)): one.read_text() for one in found}
 
 
-@pytest.mark.parametrize("name", ["model.safetensors", "report.html", "events-1.jsonl", "state/timeline.csv", "job.sh"])
+@pytest.mark.parametrize("name", ["model.safetensors", "result.json", "events-1.jsonl", "state/timeline.csv", "job.sh"])
 def test_a_directory_with_files_of_the_user_is_refused(name):
     write(f"run/{name}", "mine")
     done = run_diloco("launch", "--out", "run", "-m", "train")
@@ -57,8 +59,20 @@ def test_a_directory_with_files_of_the_user_is_refused(name):
 def test_the_files_of_every_release_count_as_a_runs(name):
     before = sorted(shutil.copytree(RELEASED / name, Path("run")).iterdir())
     check_files(OPTIONS)
-    keep_foreign_records(Path("run"), pytest.fail)
-    assert sorted(Path("run").iterdir()) == before
+    keep_foreign_result(OPTIONS.directory, pytest.fail)
+    withdraw_page(OPTIONS.directory)
+    assert not (Path("run/history.json").exists() or Path("run/report.html").exists())
+    publish_page(OPTIONS.directory)
+    assert sorted(Path("run").iterdir()) == sorted([*before, Path("run/.page")])
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_a_script_keeps_the_names_of_the_page_if_it_uses_them():
+    write("train.py", ADDS + "for name in 'history.json', 'report.html':\n    open(f'diloco-run/{name}', 'a').write('x')")
+    for launches in 1, 2:
+        done = run_diloco("launch", "--learners", 1, "--out", "diloco-run", "train.py", launches)
+        assert "diloco-run/.page/report.html shows how the run went" in done.stdout, done.stdout + done.stderr
+        assert {Path("diloco-run", name).read_text() for name in ("history.json", "report.html")} == {"x" * launches}
 
 
 @pytest.mark.usefixtures("warm_starts")
@@ -89,6 +103,14 @@ def test_a_change_in_a_module_that_the_script_imports_makes_another_experiment()
         before = digest_of(OPTIONS)
         write(name, "not python, but text")
         assert (digest_of(OPTIONS) != before) == (name in imported), name
+
+
+def test_a_module_is_parsed_once_however_many_names_come_from_it(monkeypatch):
+    write("train.py", "from library import a, b, c, d")
+    write("library.py", "from parts import a, b, c, d")
+    write("parts.py", "a = b = c = d = 'parsed once'")
+    monkeypatch.setattr(ast, "parse", parse := mock.Mock(wraps=ast.parse))
+    assert digest_of(OPTIONS) == digest_of(OPTIONS) and parse.call_count == 3
 
 
 @pytest.mark.parametrize("has_links", [True, False])

@@ -79,10 +79,31 @@ def test_the_ranks_of_a_trial_share_their_anchors(tmp_path):
     assert forecast_of(doctor(tmp_path, start + loop + check, "--ranks", 2))["steps"] == 5000
 
 
-@pytest.mark.parametrize("variable", ["TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR"])
-def test_a_trial_may_fill_the_compilers_caches(tmp_path, monkeypatch, variable):
-    monkeypatch.setenv(variable, str(tmp_path / "cache"))
-    assert tmp_path / "cache" in scratch.writable_places(tmp_path / "scratch")
+CACHING = """
+import os, shutil, subprocess
+shutil.rmtree(os.environ["HF_HOME"] + "/results")
+open(os.path.expanduser("~/.cache/project/best.pt"), "w").write("the script's")
+for name in "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR":
+    subprocess.run(["mkdir", "-p", os.environ[name] + "/models--new"], check=True)
+assert open(os.environ["HF_DATASETS_CACHE"] + "/mine.txt").read() == "mine"
+open(os.environ["HF_DATASETS_CACHE"] + "/mine.txt", "w").write("the script's")
+"""
+
+
+@pytest.mark.parametrize("hub", ["volume/hub", "volume"])
+def test_a_trial_can_fill_caches_and_only_a_download_stays(tmp_path, monkeypatch, hub):
+    user, work = tmp_path / "user", tmp_path / "work"
+    for name in ".cache/project/best.pt", "volume/results/best.pt", "volume/datasets/mine.txt", "../work/notes.txt":
+        (user / name).parent.mkdir(parents=True)
+        (user / name).write_text("mine")
+    folders = {"HOME": "", "HF_HOME": "volume", "HF_HUB_CACHE": hub, "TORCHINDUCTOR_CACHE_DIR": "volume"}
+    for variable, name in folders.items():
+        monkeypatch.setenv(variable, str(user / name))
+    before = contents(user)
+    forecast_of(doctor(work, CACHING + LOOP.format(steps="range(3)")))
+    if hub != "volume":
+        (user / hub / "models--new").rmdir(), (user / hub).rmdir()
+    assert contents(user) == before
 
 
 @pytest.mark.parametrize(

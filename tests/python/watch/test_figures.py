@@ -234,7 +234,8 @@ def test_the_page_follows_a_run_through_a_refusal_a_restart_and_going_back(synce
     check("page", url_of(running))
     assert running.stop() == 0
     check("report", (tmp_path / "report.html").as_uri())
-    assert snapshot_texts(tmp_path, [kept / "bad"])[0].startswith(f"{kept}/bad (eval_loss 9 at 5,000 tokens, ")
+    (text,) = snapshot_texts(tmp_path, tmp_path / "history.json", [kept / "bad"])
+    assert text.startswith(f"{kept}/bad (eval_loss 9 at 5,000 tokens, ")
 
     running = start("third", "--from-snapshot", kept / "bad")  # The second branch says nothing about these weights.
     assert view_at(url_of(running))["curves"]["figures"]["eval_loss"] == [[1000, 4], [2000, 3], [3000, 2.5], [5000, 9]]

@@ -48,7 +48,7 @@ class FileCalls:
         self._hook(os, "open", self._open_descriptor)
         self._hook(os, "stat lstat access readlink", self._read)
         self._hook(os, "listdir scandir", self._list)
-        self._hook(os, "chmod utime truncate", self._edit)
+        self._hook(os, "chmod chown utime truncate", self._edit)
         self._hook(os, "mkdir", self._make_folder)
         self._hook(os, "remove unlink rmdir", self._remove)
         self._hook(os, "rename replace", self._move)
