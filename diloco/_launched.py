@@ -14,6 +14,7 @@ from diloco._base.log_lines import print_lines
 from diloco._base.patience import WHILE_PROGRESSING_S
 from diloco._base.rank_reports import Event, report
 from diloco._learner import exit, loader_workers, lone_rank
+from diloco._learner.trackers import trackers
 from diloco._loop.seeds import seed_at_import
 from diloco.integrations._frameworks.lone import needs_rank
 from diloco.sigterm import DELIVER_S, leave_before_sigkill, sigterm_is_free
@@ -34,6 +35,7 @@ def prepare_process() -> None:
     stretch = max(1.0, grace_s / _DEFAULT_STOP_S)
     loader_workers.shield()
     seed_at_import()
+    trackers.hook()
     if sigterm_is_free():
         leave_before_sigkill(grace_s if grace_s == WHILE_PROGRESSING_S else stretch * DELIVER_S, stretch * _MEET_S)
     faulthandler.register(config.STACKS_SIGNAL, 2)

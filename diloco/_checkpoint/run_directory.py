@@ -99,6 +99,11 @@ class RunDirectory:
         return self.path / "learners"
 
     @property
+    def trackers(self) -> Path:
+        """The folder with what learners other than the owner have logged for W&B or TensorBoard."""
+        return self.path / "trackers"
+
+    @property
     def saved(self) -> Path:
         """The folder with a copy of what each learner's pod has saved below its working directory."""
         return self.path / "saved-by-pods"

@@ -11,12 +11,14 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from diloco._base.config import launched
 from diloco._base.launch import this_launch
 from diloco._C_light import DataOrigin
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner.data.ordered_lease import NO_END
 from diloco._learner.data.spans import Spans
 from diloco._learner.data.stream_traits import files_of, node_of
+from diloco._learner.trackers import trackers
 from diloco._loop.alone import endless
 from diloco._loop.attendance import Attendance
 from diloco._loop.batches import Batches, step_numbers
@@ -119,7 +121,7 @@ class Plan:
 
     def begin(self, learner: LearnerHandle) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
-        self._learner = learner
+        self._learner, trackers.step = learner, (lambda: self.steps_done) if launched() else None
         learner.describe("batches of a step", str(self.accumulated))
         self._first_tokens, self.budget = learner.ranks.of_leader(learner.budget)
         self.name = f"{self.stage} {self.steps} {self.budget}"

@@ -16,6 +16,7 @@ from diloco._learner.parts.first_inputs import FirstInputs
 from diloco._learner.parts.loss import is_loss
 from diloco._learner.template.hints import OUTSIDE, hints_of
 from diloco._learner.template.subject import Subject
+from diloco._learner.trackers import trackers
 from diloco._model.dtensor import is_sharded, like, local, reshard
 from diloco._model.nested_optimizers import tensors_of
 from diloco._model.optim.inner_state import InnerReset, reset_inner_state

@@ -414,7 +414,7 @@ def launch(
         options, line = layout.laid_out(options, accelerate_config, named)
         lines.append(line)
     for line in filter(None, lines):
-        print(line, flush=True)
+        print(MARK + line, flush=True)
     if kubernetes is None:
         options = replace(options, key_dir=os.path.abspath(key_dir) if key_dir else choose_key_dir(options.keys))
     if join:

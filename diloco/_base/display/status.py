@@ -24,6 +24,7 @@ from diloco._base.errors import counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
 
+MARK = "[diloco] "  # before the lines of a launch, which stand among those of its script
 _RATE_WINDOW_S = 60.0
 _LEAST_WINDOW_S = 5.0
 _LINE_EVERY_S = 30.0
@@ -136,8 +137,9 @@ class _Console(LiteralConsole):
 class Display:
     """Shows the run's progress. A terminal that goes away does not keep the run from being saved."""
 
-    def __init__(self, line_every_s: float = _LINE_EVERY_S, *, transient: bool = True) -> None:
-        self.console = _Console()
+    def __init__(self, line_every_s: float = _LINE_EVERY_S, *, transient: bool = True, mark: str = "") -> None:
+        self.console, self._mark = _Console(), mark
+        self._bar = ""  # the script's unfinished line
         self._live = Live(console=self.console, auto_refresh=False, transient=transient)
         self._line_every_s, self._line_due_at = line_every_s, 0.0
         self._state: object = None  # at the last line
@@ -152,7 +154,21 @@ class Display:
 
     def say(self, text: str) -> None:
         with suppress(OSError):
-            self.console.print(_CONTROL.sub("", text), soft_wrap=True)
+            if not self.console.is_interactive and self._bar:
+                self._bar = ""
+                self.console.line()
+            self.console.print(Text.assemble((self._mark, "cyan"), _CONTROL.sub("", text)), soft_wrap=True)
+
+    def pass_on(self, output: str) -> None:
+        """Shows a script's output as it is. On a terminal its progress bar stays above the run's table."""
+        *lines, begun = (self._bar + output).split("\n")
+        self._bar = _last_drawn(begun) and _last_drawn(begun) + "\r"
+        with suppress(OSError, UnicodeError):
+            if self.console.is_interactive:
+                for line in lines:
+                    self.console.print(Text.from_ansi(_last_drawn(line)), soft_wrap=True)
+            elif output and not self.console.quiet:
+                print(output, end="", file=self.console.file, flush=True)
 
     def show(
         self,
@@ -170,9 +186,10 @@ class Display:
         rate, pace = self._tokens.per_second(progress.tokens), self._share.per_second(progress.share)
         first = headline(progress, rows, rate, pace)
         if self.console.is_interactive:
+            bar = [Text.from_ansi(_last_drawn(self._bar))] if self._bar else []
             with suppress(OSError):
                 self._live.start()
-                self._live.update(Group(_picture(first, progress, rows, note), *more), refresh=True)
+                self._live.update(Group(*bar, _picture(first, progress, rows, note), *more), refresh=True)
             return
         lines = [f"{row.name} {row.state}" for row in rows if self._states.get(row.name) != row.state]
         self._states |= {row.name: row.state for row in rows}
@@ -188,6 +205,10 @@ class Display:
         """Ends the redrawing. A later show() begins it again."""
         with suppress(OSError):
             self._live.stop()
+
+
+def _last_drawn(line: str) -> str:
+    return line.rstrip("\r").rpartition("\r")[2]
 
 
 def headline(progress: Progress, rows: Sequence[LearnerRow], rate: float = 0.0, pace: float = 0.0) -> str:

@@ -81,17 +81,18 @@ class Child:
             self._process.kill()
             self._process.wait()
 
-    def new_lines(self) -> list[str]:
-        """Returns the complete lines that it has written since the last call. This also keeps its log bounded."""
+    def new_output(self) -> str:
+        """Returns what it has written since the last call, up to a line end or a carriage return. It bounds the log."""
         with suppress(OSError), self.log.open("rb") as log:
             truncated = os.fstat(log.fileno()).st_size < self._read_to
             log.seek(0 if truncated else self._read_to)
-            *lines, begun = log.read().replace(b"\r", b"\n").split(b"\n")
-            self._read_to = log.tell() - len(begun)
+            output = log.read()
+            complete = output[: max(map(output.rfind, (b"\n", b"\r"))) + 1]
+            self._read_to = log.tell() - len(output) + len(complete)
             if rotate(self.log):
                 self._read_to, self._log_from, self._rotated = 0, 0, True
-            return [line.decode(errors="replace") for line in lines]
-        return []
+            return complete.decode(errors="replace")
+        return ""
 
     def last_output(self) -> str:
         """Returns the end of what it has written since it was last started."""

@@ -14,6 +14,7 @@ from diloco._launcher.core.view import View
 
 # A progress bar may stand before a line.
 _LINE = re.compile(r"\d\d:\d\d:\d\d diloco (?P<level>[A-Z]+) \[[^\]]*\] (?P<text>.*?(?: \[(?P<code>[a-z-]+)\])?)$")
+_ANY_OF_OURS = re.compile(r"(\d\d:\d\d:\d\d diloco [A-Z]+ \[|diloco launch: |--- \S+ \S+ diloco launch starts ).*\n")
 _KINDS = {info.name: info.kind for info in light.codes_table()}
 _OF_AN_ENDING = ("[work-not-delivered]", "[error-at-exit]")
 _OF_A_WAIT = ("long-wait", "state-arriving")
@@ -113,6 +114,11 @@ class Notices:
         self._kept[_gist(text)] = text, sources
         if source not in sources:
             sources.append(source)
+
+
+def of_script(output: str) -> str:
+    """Returns a learner's output without the lines of diloco."""
+    return _ANY_OF_OURS.sub("", output)
 
 
 def _gist(text: str) -> str:

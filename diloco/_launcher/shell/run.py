@@ -9,7 +9,7 @@ from pathlib import Path
 
 from diloco._base.display.command import CommandError
 from diloco._base.display.metrics import nearest_text
-from diloco._base.display.status import Display, progress_of, unit_of
+from diloco._base.display.status import MARK, Display, progress_of, unit_of
 from diloco._base.errors import coded, without_api_advice
 from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement
@@ -29,7 +29,7 @@ from diloco._launcher.shell.display import rows_of
 from diloco._launcher.shell.interval import IntervalNotice
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.kernels import missing_kernels
-from diloco._launcher.shell.notices import Notices
+from diloco._launcher.shell.notices import Notices, of_script
 from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.status_feed import StatusFeed
@@ -62,7 +62,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
         no_process_left(),
         ExitStack() as stack,
     ):
-        display = stack.enter_context(closing(Display()))
+        display = stack.enter_context(closing(Display(mark=MARK)))
         if warning := missing_kernels(options, placement):
             display.say(warning)
         check_role(options)
@@ -334,7 +334,10 @@ class _Shell:
             lines += room.shortages(self._options, view, on_cluster=self._placement.on_cluster)
         for name, child in self._children.items():
             read = notices.of_learner if name in self._options.names else notices.warnings
-            lines += read(name, map(self._with_real_addresses, child.new_lines()), now)
+            output = child.new_output()
+            if name in self._options.names and name == self._machine.learners.owner.name:
+                self._display.pass_on(of_script(output))
+            lines += read(name, map(self._with_real_addresses, output.replace("\r", "\n").split("\n")), now)
             if ending := seen.ended.get(name):
                 has_died = trains and ending.outcome in (Outcome.KILLED, Outcome.FAILED)
                 lines += notices.of_ending(name, now, has_died=has_died)

@@ -37,8 +37,7 @@ def run_shard(options: LaunchOptions, placement: Placement, index: int) -> int:
             time.sleep(_POLL_S)
             if not ends and (ends := bool(signals) or read_record(options.directory.result_file).get("status") == 0):
                 child.terminate()
-            for line in child.new_lines():
-                print(line, flush=True)
+            print(child.new_output(), end="", flush=True)
     return 128 + signals[0] if signals else int(child.returncode != 0 or not ends)
 
 

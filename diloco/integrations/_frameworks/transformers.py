@@ -109,9 +109,3 @@ def make_short_steps(trainer: Any) -> None:
     if TRANSFORMERS.is_before("5.27.1"):
         around(trainer, "get_batch_samples", take)
         around(trainer, "training_step", step)
-
-
-def move_logs(args: Any, folder: str) -> None:
-    """Sends TensorBoard's logs to a folder. From 5.0 on, they follow `output_dir` by themselves."""
-    if getattr(args, "logging_dir", None):
-        args.logging_dir = folder

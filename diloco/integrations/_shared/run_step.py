@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from diloco._base.around import replace
 from diloco._loop.source import is_installed
+from diloco._loop.toolkit import trackers
 from diloco.integrations._shared.step_uses import Use, uses_of
 
 _FRAMEWORKS = ("builtins", "diloco", "lightning", "pytorch_lightning", "torch", "transformers")
@@ -76,7 +77,7 @@ class RunStep:
 
     def follow(self, of_run: Callable[[], int], get: Callable[[], int], set_to: Callable[[int], None]) -> None:
         """Begins to show the step `of_run`. The other two functions read and write `global_step`."""
-        self._of_run, self._get, self._set_to = of_run, get, set_to
+        self._of_run, self._get, self._set_to, trackers.renumbers = of_run, get, set_to, True
 
     def _wrapped(self, function: Any, anneals: bool) -> Callable[..., Any]:
         @functools.wraps(function)

@@ -14,7 +14,6 @@ from diloco.integrations._unchanged.hugging_face_hooks import HuggingFaceHooks
 from diloco.integrations._unchanged.lightning_hooks import LightningHooks
 from diloco.integrations._unchanged.loop.hooks import LoopHooks
 from diloco.integrations._unchanged.script import UnchangedScript
-from diloco.integrations._unchanged.services import group_wandb_runs
 
 
 def run_program(program: list[str]) -> None:
@@ -38,7 +37,6 @@ def _drop_api_advice(record: logging.LogRecord) -> bool:
 
 def main(program: list[str], *, is_first: bool) -> None:
     logger.addFilter(_drop_api_advice)
-    group_wandb_runs()
     script = UnchangedScript(is_first=is_first)
     fit_devices()
     HuggingFaceHooks(script)

@@ -8,12 +8,11 @@ from typing import Any
 from diloco._base.around import around_all
 from diloco._base.launch import this_launch
 from diloco._loop.handle import LearnerHandle
-from diloco._loop.peers import leads_site
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._unchanged.devices import ranks_of_learner
-from diloco.integrations._unchanged.imports import after_import
+from diloco._base.imports import after_import
 from diloco.integrations._unchanged.script import UnchangedScript
-from diloco.integrations._unchanged.services import keep_apart, skip_pushes
+from diloco.integrations._unchanged.services import skip_pushes, turn_pushes_off
 
 
 class HuggingFaceHooks:
@@ -81,9 +80,8 @@ class HuggingFaceHooks:
     def _keep_apart(self, args: Any) -> None:
         if not self._script.is_over:  # Then the learners take turns, so they can write where the script says.
             args.output_dir = self._script.outputs.redirect(args.output_dir)
-        if not leads_site():
-            framework.move_logs(args, str(self._script.folder / "logs"))
-        keep_apart(args, pushes=self._script.is_first)
+        if not self._script.is_first:
+            turn_pushes_off(args)
 
 
 def _refuse_common_server(args: Any) -> None:

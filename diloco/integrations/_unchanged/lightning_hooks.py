@@ -19,7 +19,7 @@ from diloco._loop.peers import leads_site
 from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._lightning.missed_epoch import savers_of
 from diloco.integrations._unchanged.devices import ranks_of_learner
-from diloco.integrations._unchanged.imports import after_import
+from diloco._base.imports import after_import
 from diloco.integrations._unchanged.script import UnchangedScript
 
 

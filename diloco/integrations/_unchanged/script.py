@@ -25,7 +25,7 @@ from diloco._loop.handle import Ranks
 from diloco._loop.peers import leads_site, mark_finished, mark_unfinished, site_directory
 from diloco._loop.seeds import seed_like_the_others, seeds_of_process
 from diloco._loop.toolkit import replace_text
-from diloco.integrations._unchanged.imports import after_import
+from diloco._base.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.turns import Turns
 from diloco.optimizer import in_a_step

@@ -137,7 +137,7 @@ def test_a_log_stays_bounded_and_keeps_its_end(monkeypatch: pytest.MonkeyPatch, 
     for _ in range(3):
         child.start()
         until(lambda: child.take_end() == 0)
-        assert child.new_lines()[-5000:] == [str(number) for number in range(5000)]
+        assert child.new_output().split()[-5000:] == [str(number) for number in range(5000)]
         assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= 2000
         assert child.last_output().endswith("4998\n4999")
 
