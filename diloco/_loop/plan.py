@@ -83,7 +83,7 @@ class Plan:
         self._has_resumed, self._skipped = False, 0.0  # the batches before the checkpoint from which the run has begun
         self.uses_epochs = self.ends_loop = True
         self.waiting: Callable[[], AbstractContextManager[float | None]] = nullcontext
-        self._own = self._stepped = self._last_batches = 0  # the batches of this process, until and in its last step
+        self.taken = self._stepped = self._last_batches = 0  # the batches of this process, until and in its last step
         self._read_at_step = self.progress = 0.0
         self._epoch_of_held: int | None = None  # while a batch is read ahead
         self._endless = self._without_end()
@@ -189,9 +189,9 @@ class Plan:
 
         A restart may find nothing left of its epoch, and the Trainer would take that for the end of the data.
         """
-        before = self._own
+        before = self.taken
         for _ in range(2):
-            if self._own == before and not (self.has_begun and self.is_done):
+            if self.taken == before and not (self.has_begun and self.is_done):
                 for batch in self._batches.rest_of_epoch():
                     self._count_batch(self.loader.epoch)
                     yield batch
@@ -209,7 +209,7 @@ class Plan:
 
     def after_step(self) -> None:
         """Follows the run, and waits if that has no work for this learner. A GradScaler may have skipped the step."""
-        batches, self._stepped = self._own - self._stepped, self._own
+        batches, self._stepped = self.taken - self._stepped, self.taken
         if self.accumulated == 1 < batches == self._last_batches:  # The script accumulates by hand.
             self._learner.describe("batches of a step", str(batches))
         self._last_batches = batches
@@ -281,7 +281,7 @@ class Plan:
     @property
     def read(self) -> float:
         """About how many batches all learners have taken."""
-        return round(self._read_at_step, 6) + self._own - self._stepped
+        return round(self._read_at_step, 6) + self.taken - self._stepped
 
     @property
     def step(self) -> float:
@@ -312,7 +312,7 @@ class Plan:
     def _count_batch(self, epoch: int) -> None:
         if self.has_begun:
             self.attendance.enter(int(self._shared(epoch)))
-        self._own += 1
+        self.taken += 1
 
     def _shared(self, epochs: float) -> float:
         """Converts the loader's epochs to those that all learners' scripts share. A stream has none without a limit."""

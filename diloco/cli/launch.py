@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from diloco._base.display.command import CommandError, exits
+from diloco._base.display.terminal import MARK
 from diloco._base.errors import coded
 
 # The options by purpose, in the order in which the help shows them.

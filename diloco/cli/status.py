@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Annotated, Any
 
 import typer
@@ -32,6 +31,9 @@ def show_status(
     watch: Annotated[
         bool, typer.Option("--watch", help="Show progress, loss, a timeline and what limits the run, until Ctrl-C.")
     ] = False,
+    is_whole: Annotated[
+        bool, typer.Option("--all", help="Also show each fragment, the open rounds and the syncer's own figures.")
+    ] = False,
 ) -> int:
     """Show the learners of a run, and what its rounds wait for."""
     if watch and json_file is not None:
@@ -46,22 +48,21 @@ def show_status(
     status = diloco.status(target.address, timeout_s, key_file=target.key_file, syncer_key_file=target.syncer_key_file)
     write_json(status, json_file, indent=1)
     if json_file != "-":
-        render(target.address, status, LiteralConsole())
+        render(target.address, status, LiteralConsole(), is_whole=is_whole)
     return 0
 
 
-def render(syncer: str, status: dict[str, Any], console: Console) -> None:
-    learners = [LearnerRow.of(row, _details(row)) for row in status["learners"]]
-    for line in [headline(progress_of(status), learners), *headlines(syncer, status)]:
+def render(syncer: str, status: dict[str, Any], console: Console, *, is_whole: bool = False) -> None:
+    learners = [LearnerRow.of(row, _details(row, is_whole)) for row in status["learners"]]
+    lines = [headline(progress_of(status), learners), *headlines(syncer, status)]
+    for line in lines + (_of_syncer(status) if is_whole else []):
         console.print(line, soft_wrap=True)
     tables = {"shards": [shard_row(shard) for shard in status["shards"]]} if "shards" in status else {}
     tables["learners"] = learner_cells(learners, unit_of(status))
-    tables["fragments"] = [fragment_row(fragment, status["settings"]) for fragment in status["fragments"]]
-    tables["open rounds"] = [round_row(round_) for round_ in status["rounds"]]
+    if is_whole:
+        tables["fragments"] = [fragment_row(fragment, status["settings"]) for fragment in status["fragments"]]
+        tables["open rounds"] = [round_row(round_) for round_ in status["rounds"]]
     for title, rows in tables.items():
-        if console.is_terminal and rows and title == "fragments":
-            console.print(f"{title} ({len(rows)}): {_fragments_in_short(status['fragments'])}", soft_wrap=True)
-            continue
         console.print(f"{title} ({len(rows)})")
         if console.is_terminal and rows:
             console.print(table(rows))
@@ -71,28 +72,20 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
 
 
 def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
-    timings, memory, effective = status["timings"], status["memory"], status["effective"]
     lost, unit = written_off(status), unit_of(status)
     restarted = f" since its restart (syncer epoch {status['epoch']})" if status["epoch"] > 1 else ""
     lines = [
         f"syncer {syncer}: {_kind(status['settings'])}, quorum {status['quorum']}, "
         f"up {units.duration(status['uptime_s'])}, {counted(status['rounds_merged'], 'round')} merged{restarted}",
         f"{unit}: {status['run_tokens'] + lost:,} trained{_fate_of_tokens(status)}",
-        f"times: step {units.duration(timings['step_s'])}, quorum wait {units.duration(timings['quorum_s'])}, "
-        f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "
-        f"measured sync_every {effective['sync_every']:.4g}, overlap_steps {effective['overlap_steps']:.3g}",
         f"traffic: {units.size(status['bytes']['in'])} received, {units.size(status['bytes']['out'])} sent",
-        f"memory: the syncer uses {units.size(memory['rss_bytes'])}; pseudo-gradients that await a merge take "
-        f"{units.size(memory['payload_bytes'])} (limit {units.size(memory['payload_limit_bytes'])})",
     ]
     if lost:
         lines.append(f"progress: {status['run_tokens']:,} {unit} count, because the updates of {lost:,} were lost")
     if status["fitted"]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
-    if factor := effective.get("extrapolation"):
-        lines.append(f"extrapolation: the outer step is {factor:.2g} times the mean update, in its leading directions")
     if scale := inner_scale_text(status):
-        lines.append(f"inner step: it uses {scale}")
+        lines.append(f"optimizer: it uses {scale}")
     if figures := status.get("figures"):
         lines.append(f"figures: {metrics_text(figures, len(figures), unit)}")
     if device := status.get("merge_device"):
@@ -112,6 +105,20 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         lines.append(f"stale: {status['stale']}, and was rejected; the syncer's log says what to do")
     if status.get("waiting"):
         lines.append(f"waiting: {status['waiting']}")
+    return lines
+
+
+def _of_syncer(status: dict[str, Any]) -> list[str]:
+    timings, memory, effective = status["timings"], status["memory"], status["effective"]
+    lines = [
+        f"times: step {units.duration(timings['step_s'])}, quorum wait {units.duration(timings['quorum_s'])}, "
+        f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "
+        f"measured sync_every {effective['sync_every']:.4g}, overlap_steps {effective['overlap_steps']:.3g}",
+        f"memory: the syncer uses {units.size(memory['rss_bytes'])}; pseudo-gradients that await a merge take "
+        f"{units.size(memory['payload_bytes'])} (limit {units.size(memory['payload_limit_bytes'])})",
+    ]
+    if factor := effective.get("extrapolation"):
+        lines.append(f"extrapolation: the outer step is {factor:.2g} times the mean update, in its leading directions")
     return lines
 
 
@@ -160,15 +167,16 @@ def shard_row(shard: dict[str, Any]) -> dict[str, object]:
     }
 
 
-def _details(learner: dict[str, Any]) -> dict[str, object]:
-    return {
+def _details(learner: dict[str, Any], is_whole: bool) -> dict[str, object]:
+    usual = {"merged": f"{learner['merged_fraction']:.0%}", "host": learner["host"], "pid": learner["pid"]}
+    rest = {
         "clock": learner["clock"],
         "trained": learner["tokens"],
-        "merged": f"{learner['merged_fraction']:.0%}",
         "contact": f"{units.duration(learner['last_contact_s'])} ago",
         "bad": learner["bad_payloads"],
-        **{key: learner[key] for key in ("lives", "host", "pid")},
+        "lives": learner["lives"],
     }
+    return usual | rest if is_whole else usual
 
 
 def fragment_row(fragment: dict[str, Any], settings: dict[str, str]) -> dict[str, object]:
@@ -180,15 +188,6 @@ def fragment_row(fragment: dict[str, Any], settings: dict[str, str]) -> dict[str
         "due": "-" if settings["trigger"] == "arrival" else fragment["due"],  # then every learner has its own
         "shard": fragment["shard"],
     }
-
-
-def _fragments_in_short(fragments: list[dict[str, Any]]) -> str:
-    def span(values: list[Any], text: Callable[[Any], str]) -> str:
-        return " to ".join(dict.fromkeys([text(min(values)), text(max(values))]))
-
-    sizes = span([one["numel"] for one in fragments], "{:,}".format)
-    versions = span([one["version"] for one in fragments], "{0[0]}.{0[1]}".format)
-    return f"{sizes} parameters each, at version {versions}"
 
 
 def round_row(round_: dict[str, Any]) -> dict[str, object]:

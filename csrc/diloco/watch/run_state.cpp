@@ -22,7 +22,7 @@ constexpr const char* kNoStatus = "an answer is not the status of a diloco synce
 LearnerState state_of(const json& row) {
   if (row.at("state") == "gone") return row.value("finished", false) ? LearnerState::kFinished : LearnerState::kGone;
   if (row.at("step") == 0) return LearnerState::kStarting;
-  if (row.at("state") == "stalled") {
+  if (row.at("state") == "stalled" && !row.value("evaluating", false)) {
     if (row.value("finished", false)) return LearnerState::kFinished;
     return row.at("step") == 1 ? LearnerState::kStarting : LearnerState::kStalled;  // Only the second step shows the pace.
   }
@@ -73,6 +73,19 @@ double merged_share_of_plan(const json& status) {
   double read = 0.0;
   for (std::size_t i = 1; i < edges.size(); i += 2) read += edges[i] - edges[i - 1];
   return read / total;
+}
+
+// Scripts that count no tokens count samples or steps in their place.
+std::string unit_of_rows(const json& learners) {
+  std::set<std::string> told;
+  for (const json& row : learners) {
+    const json script = row.value("script", json::object());
+    if (script.empty()) continue;
+    const std::string unit = script.value("the unit of their counts", "");
+    told.insert(unit == "samples" || (unit == "steps" && row.at("tokens") <= row.at("step")) ? unit : "tokens");
+  }
+  if (told.size() > 1) return "tokens";
+  return told.empty() ? "" : *told.begin();
 }
 
 ShardCounters counters_of(const json& status) {
@@ -133,6 +146,7 @@ RunState run_of(const json& status) {
   }
   for (const json& row : status.at("learners")) run.learners[row.at("id")] = learner_of(row);
   run.data_notes = data_notes(status.value("data", json::array()).dump());
+  run.unit = unit_of_rows(status.at("learners"));
   run.share_of_plan = merged_share_of_plan(status);
   run.began_from = status.value(json::json_pointer("/snapshot/began_from"), "");
   run.figures = recent_figures(status.value("figures", json::object()));
@@ -223,6 +237,8 @@ RunState join_shards(const std::vector<ShardAnswer>& answers) {
 }
 
 std::string joined_status_text(const std::string& answers) { return joined_status(json::parse(answers)).dump(); }
+
+std::string unit_of(const std::string& learners) { return unit_of_rows(json::parse(learners)); }
 
 double share_of_plan(const std::string& status) { return merged_share_of_plan(json::parse(status)); }
 

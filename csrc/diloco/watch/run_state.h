@@ -55,6 +55,7 @@ struct RunState {
   std::uint32_t shard_count = 0;                  // 0 if no shard answered
   std::map<std::uint32_t, ShardCounters> shards;  // those that answered, by index
   std::vector<std::string> errors;                // why answers are missing or left out
+  std::string unit;  // of the counts of tokens, if it is known
   bool lockstep = false, ended = false;
   std::uint64_t tokens = 0, rounds_merged = 0, budget = 0, sync_every = 0;
   double effective_sync_every = 0.0, share_of_plan = 0.0;
@@ -77,5 +78,7 @@ RunState join_shards(const std::vector<ShardAnswer>& answers);
 std::string joined_status_text(const std::string& answers);
 // Returns how much of what the scripts plan to train on is merged, or 0 if they have not told a plan.
 double share_of_plan(const std::string& status);
+// Returns "tokens", "samples" or "steps" for the JSON of a status's learners, or "" if none has described its script yet.
+std::string unit_of(const std::string& learners);
 
 }  // namespace diloco::watch

@@ -11,7 +11,4 @@ def inner_scale_text(status: Status) -> str:
     if set(scale.values()) <= {1}:
         return ""
     times = "" if scale["rate"] == 1 else f"{scale['rate']:.3g} times "
-    return (
-        f"{times}the script's learning rate and a shorter momentum (beta1^{scale['momentum_power']:.3g}). "
-        f"An Adam beta2 below 0.999 is raised (beta2^{scale['variance_power']:.3g})"
-    )
+    return f"{times}the script's learning rate, and any momentum to the power of {scale['momentum_power']:.3g}"

@@ -24,11 +24,10 @@ from diloco._base.errors import counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
 
-MARK = "[diloco] "  # before the lines of a launch, which stand among those of its script
 _RATE_WINDOW_S = 60.0
 _LEAST_WINDOW_S = 5.0
 _LINE_EVERY_S = 30.0
-_AT_WORK = ("training", "stalled", "outlier", "leaving")
+_AT_WORK = ("training", "evaluating", "stalled", "outlier", "leaving")
 _CONTROL = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -54,6 +53,8 @@ def state_of(row: Status) -> str:
         return "starting"
     if row["finished"]:
         return "leaving"
+    if row["state"] == "stalled" and row.get("evaluating"):
+        return "evaluating"
     if row["state"] == "stalled":
         return "training" if row["step"] == 1 else "stalled"  # Only the second step shows how long its steps take.
     return "outlier" if row["suspect"] else "training"
@@ -61,11 +62,7 @@ def state_of(row: Status) -> str:
 
 def unit_of(status: Status) -> str:
     """Returns what the run's counts of tokens stand for, which is samples or steps if its scripts count no tokens."""
-    rows = [row for row in status.get("learners", ()) if row.get("script")]
-    told = {row["script"].get(units.UNIT) for row in rows}
-    if told == {"steps"} and all(row["tokens"] <= row["step"] for row in rows):
-        return "steps"
-    return "samples" if told == {"samples"} else "tokens"
+    return light.unit_of(json.dumps(status.get("learners", []))) or "tokens"
 
 
 class Progress(NamedTuple):
@@ -191,8 +188,9 @@ class Display:
                 self._live.start()
                 self._live.update(Group(*bar, _picture(first, progress, rows, note), *more), refresh=True)
             return
-        lines = [f"{row.name} {row.state}" for row in rows if self._states.get(row.name) != row.state]
-        self._states |= {row.name: row.state for row in rows}
+        states = {row.name: row.state for row in rows if row.state != "evaluating"}
+        lines = [f"{name} {now}" for name, now in states.items() if self._states.get(name) != now]
+        self._states |= states
         state = progress.tokens > 0 and not progress.is_starting, progress.share == 1, state
         if time.monotonic() >= self._line_due_at or state != self._state:
             lines += [progress.metrics * (progress.metrics != self._metrics), "; ".join(filter(None, [first, note]))]

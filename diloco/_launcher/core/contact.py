@@ -23,6 +23,8 @@ _REFUSALS = {
 
 def reason(silence: Silence) -> str:
     """Returns why the syncer is silent, and what to do about it."""
+    if silence.code == "other-run":  # One failed handshake does not show that.
+        return "the handshake has failed, because the connection broke or the syncer has another key"
     if silence.code == "no-answer" and silence.text:
         text = silence.text if silence.text.endswith((".", "?")) else f"{silence.text}."
         return f"{text} Give --syncer HOST:PORT beside --join if the syncer's address has changed"
@@ -45,7 +47,7 @@ class Contact:
         is_refused = silence.code in _REFUSALS or (silence.code == "proxy-refused" and not self._has_answered)
         self._refused_at = min(self._refused_at, now) if is_refused else math.inf
         if is_refused or now - self._silent_at < patience_s:
-            return reason(silence) if now - self._refused_at >= _REFUSED_S else ""
+            return (_REFUSALS.get(silence.code) or reason(silence)) if now - self._refused_at >= _REFUSED_S else ""
         return (
             f"the syncer has not answered for {units.duration(patience_s)}, so the run is over, stopped or out of "
             f"reach: {reason(silence)}. If the run goes on, the same command joins it. If it is over, copy "

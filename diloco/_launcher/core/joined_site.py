@@ -201,7 +201,8 @@ class JoinedSite:
             return
         silence = answer if isinstance(answer, Silence) else Silence("no-answer", "one of its shards is away")
         if self._begun and not was_away:
-            context.do(Say(f"The syncer does not answer, and this site keeps trying: {reason(silence)}", silence.code))
+            code = "no-answer" if silence.code == "other-run" else silence.code
+            context.do(Say(f"The syncer does not answer, and this site keeps trying: {reason(silence)}", code))
         if why := self._contact.verdict(silence, self._patience_s(phase), context.now):
             self._lost = True
             context.fail(silence.code, why)

@@ -69,23 +69,15 @@ class Rental:
             delay_s, has_gpu = site.rtt_ms / 2000, on_gpu and name == FIRST
             yield Site(site.up, site.down, delay_s, site.speed, site.late_s, placed[name], threads, has_gpu)
 
-    @cached_property
-    def alone(self) -> Rental:
-        """The launch on this machine without other sites."""
-        return replace(self, sites=[replace(self.sites[0], speed=1.0)], is_hosted=False)
-
     @property
     def sooner(self) -> float:
-        """How many times sooner the model is saved than on this machine alone."""
-        return self.alone.prediction.time_s / self.prediction.time_s
+        """How many times sooner the model is saved than by the script alone."""
+        return (self.work.start_s + self.work.steps * self.work.step_s) / self.prediction.time_s
 
     @property
     def at_equal_loss(self) -> tuple[float, float] | None:
-        worth, alone = self.prediction.worth, self.alone.prediction.worth
-        if worth is None or alone is None:
-            return None
-        low, high = sorted(self.sooner * one / other for one, other in zip(worth, alone, strict=True))
-        return low, high
+        worth = self.prediction.worth
+        return worth and (self.sooner * worth[0], self.sooner * worth[1])
 
     @property
     def gain(self) -> float:

@@ -33,6 +33,8 @@ class Stopwatch:
     def __init__(self, scratch: Path) -> None:
         self._scratch, self._ends_at = scratch, list[float]()
         self._runtime: Runtime | None = None
+        self._plan: Plan | None = None
+        self._batches = list[int]()  # of the plan, until each step
         self._steps, self._unjoined_since = math.inf, math.inf
         around_all(Plan, "begin", self._begin)
         around_all(Runtime, "step", self._step)
@@ -48,11 +50,12 @@ class Stopwatch:
 
     def _begin(self, begin: Callable[..., None], plan: Plan, /, *given: Any) -> None:
         begin(plan, *given)
-        self._steps = plan.steps - plan.steps_done
+        self._steps, self._plan = plan.steps - plan.steps_done, plan
 
     def _step(self, step: Callable[..., Any], runtime: Runtime, /, *given: Any, **named: Any) -> Any:
         result, self._runtime = step(runtime, *given, **named), runtime
         self._ends_at.append(time.monotonic())
+        self._batches.append(self._plan.taken if self._plan else 0)
         if len(self._ends_at) >= _LEAST_STEPS and self._ends_at[-1] - self._ends_at[0] >= _LEAST_S:
             self._report()
         return result
@@ -75,6 +78,8 @@ class Stopwatch:
         later, replica = self._ends_at[(len(self._ends_at) - 1) // 2 :], self._runtime.replica
         step_s, tensors = (later[-1] - later[0]) / (len(later) - 1), [one.in_model for one in replica.parameters]
         steps = 0 if self._steps == math.inf else int(self._steps)
+        if self._plan and self._plan.accumulated == 1:  # Its steps are batches, which the script may accumulate.
+            steps = round(steps * (len(later) - 1) / max(1, self._batches[-1] - self._batches[-len(later)]))
         orthogonal = Traits(tensors, replica.state.optimizer).orthogonal
         Timed(step_s, later[-1] - len(self._ends_at) * step_s, steps, not tensors[0].is_cpu, orthogonal).write(
             self._scratch

@@ -35,8 +35,10 @@ class Column(NamedTuple):
         rental, found, change = self.rental, self.rental.prediction, self.change
         cells = {
             "The model is saved after": duration(found.time_s),
-            "Speed-up over this machine": f"{rental.sooner:.1f}",
+            "Speed-up over the script alone": f"{rental.sooner:.1f}",
             "Speed-up at equal loss*": _span(rental) or "not studied",
+            "Machine-hours": f"{found.machine_s / 3600:,.1f}",
+            "Traffic between sites": size(found.traffic),
             "Steps between syncs": f"{found.run.steps:,.0f}",
             "What limits the run": rental.limit,
             "Best change, and its speed-up*": f"{change.name}: {_span(change.rental) or f'{change.rental.sooner:.1f}'}"
@@ -57,6 +59,8 @@ class Column(NamedTuple):
             "sites": len(rental.sites),
             "time_s": rental.prediction.time_s,
             "sooner": rental.sooner,
+            "machine_s": rental.prediction.machine_s,
+            "traffic": rental.prediction.traffic,
             "at_equal_loss": rental.at_equal_loss,
             "steps_between_syncs": rental.prediction.run.steps,
             "limit": rental.limit,

@@ -7,7 +7,7 @@ import re
 import signal
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 
 from diloco._base import run_state
 from diloco._base.display.command import CommandError
+from diloco._base.display.units import duration
 from diloco._base.old_python import module_command
 from diloco._launcher.clusters import local
 from diloco._launcher.clusters.placement import Placement, Seat
@@ -63,7 +64,7 @@ def run_trial(options: LaunchOptions) -> Trial:
         learners = Islands(options, _placement(options, folder)).children(address, options.settings).values()
         for learner in learners:
             learner.start()
-        timed = _wait_for(lambda: read_timed(folder), [syncer, *learners])
+        timed = _wait_for(lambda: read_timed(folder), [syncer, *learners], options.hang_s)
         keys = str(options.keys / "operator.secret"), str(options.keys / "syncer.public")
         first = run_state.ask(address, _ASK_S, keys, need_all=True).learners[options.names[0]]
         # This process stands for those that a launch starts to fetch the model or to take a snapshot.
@@ -94,8 +95,18 @@ def _placement(options: LaunchOptions, folder: Path) -> Placement:
     return replace(placed, seats=[Seat(prefix=prefix, variables=seat.variables | quiet) for seat in placed.seats])
 
 
-def _wait_for(look: Callable[[], T | None], children: Iterable[Child]) -> T:
+def _wait_for(look: Callable[[], T | None], children: Sequence[Child], silence_s: float = 0.0) -> T:
+    """Gives up once no child after the first has written anything for `silence_s`, unless that is 0."""
+    heard_at = time.monotonic()
     while (found := look()) is None:
+        if "".join(child.new_output() for child in children[1:]):
+            heard_at = time.monotonic()
+        elif silence_s and time.monotonic() > heard_at + silence_s:
+            raise CommandError(
+                f"the script has neither made its first steps nor printed anything for {duration(silence_s)}. If it "
+                f"needs so long, give --model and --step-s. The end of its output:\n{children[1].last_output()}",
+                1,
+            )
         for child in children:
             if child.returncode:
                 output = child.last_output()

@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 
 from diloco._base.display.inner_scale import inner_scale_text
+from diloco._base.display.units import UNIT
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
@@ -35,7 +36,7 @@ class Notices:
         """Reports the site's whole batch once, when the first of its scripts has told its own."""
         for script in (row["script"] for row in status["learners"] if row["id"] in names and row["state"] != "gone"):
             size = re.fullmatch(r"([0-9,]+)( samples)?", script.get("batch") or script.get("tokens per step", ""))
-            if size and not self._has_stated_batch:
+            if size and not self._has_stated_batch and script.get(UNIT) != "steps":
                 self._has_stated_batch, accumulated = True, script.get("batches of a step", "")
                 each = int(size[1].replace(",", "")) * int(accumulated or 1)
                 rest = ", before any gradient accumulation" if size[2] and not accumulated else ""
@@ -48,7 +49,7 @@ class Notices:
         if own and len(scaled) == len(own) and not self._has_stated_scale and (scale := inner_scale_text(status)):
             self._has_stated_scale = True
             yield coded(
-                "inner-scale", f"The inner step uses {scale}. The first site's setting scale_inner controls that."
+                "inner-scale", f"The optimizer uses {scale}. The first site's setting scale_inner controls that."
             )
 
     def storage(self, view: View, now: float) -> Iterator[str]:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from diloco._base.display.command import CommandError
 from diloco._base.display.metrics import nearest_text
-from diloco._base.display.status import MARK, Display, progress_of, unit_of
+from diloco._base.display.status import Display, progress_of, unit_of
+from diloco._base.display.terminal import MARK
 from diloco._base.errors import coded, without_api_advice
 from diloco._base.shard_status import Status
 from diloco._launcher.clusters.placement import Placement
@@ -299,7 +300,7 @@ class _Shell:
         address, settings = (syncer.shards.address, syncer.settings) if syncer else (options.join, options.settings)
         self._children |= self._islands.children(address, settings)
         self._first_tokens = self._view.tokens
-        lines = syncer.begin(self._view, trains) if syncer else [texts.joining(options, self._view.tokens, trains)]
+        lines = syncer.begin(self._view, trains) if syncer else [texts.joining(options, trains)]
         if trains and options.learners:
             lines.append(texts.use_of_gpus(options, self._placement))
         with suppress(OSError):

@@ -27,7 +27,7 @@ def opening(
             "--max-tokens trains it further, and another --out begins a new run."
         )
         return
-    verb = f"Continuing the run after {tokens:,} tokens" if tokens else "Starting a run"
+    verb = "Continuing the run" if tokens else "Starting a run"
     ranks = f" of {options.ranks * options.nodes} ranks" if options.ranks * options.nodes > 1 else ""
     yield (
         f"{verb} with {counted(options.learners, 'learner')}{ranks}. The syncer is at {shards.public_address}, and the "
@@ -40,11 +40,11 @@ def opening(
         yield f"`diloco invite {shlex.quote(options.out)} SITE` lets another site join."
 
 
-def joining(options: LaunchOptions, tokens: int, trains: bool) -> str:
+def joining(options: LaunchOptions, trains: bool) -> str:
     if not trains:
         return "The run is over or stopping, so the script is not started."
     return (
-        f"Joining the run at {options.join} after {tokens:,} tokens, as the site {options.site} with "
+        f"Joining the run at {options.join} as the site {options.site} with "
         f"{counted(options.learners, 'learner')}. The logs are in {options.log('').parent}."
     )
 

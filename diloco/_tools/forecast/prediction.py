@@ -18,6 +18,7 @@ _LAUNCHER_S = 1.0  # before it starts the learners, and again after they have fi
 _SNAPSHOT_EVERY_S = 3600.0
 _LAUNCHER_BYTES, _SHARD_BYTES = 120 << 20, 40 << 20  # of memory, whatever the model
 _LOG_BYTES = 4 << 20  # on the disk, for each learner's ledger and logs
+_STEPS_WITH_FIRST_WEIGHTS = 16  # A site that starts within these needs no download.
 _STEPS_FOR_BF16 = 16 / 1.5  # times the interval of a run that a link stretches
 
 
@@ -71,6 +72,20 @@ class Prediction:
         """From the first site's launch until it has saved the model."""
         written = self._footprint(0).version + WEIGHTS * self.work.parameters
         return self.run.outcome.end_s + _LAUNCHER_S + written * self.work.write_s_per_byte
+
+    @property
+    def machine_s(self) -> float:
+        """The time of all sites together, each from its own launch."""
+        return sum(max(0.0, self.time_s - site.late_s) for site in self.sites)
+
+    @property
+    def traffic(self) -> float:
+        """The bytes that all sites send to other sites, with the model for each that joins late."""
+        outcome, work = self.run.outcome, self.work
+        spans = [outcome.end_s - site.first_step_s for site in outcome.sites[1:] if site.first_step_s is not None]
+        syncs = sum(site.up_bytes_per_s for site in outcome.sites) * statistics.fmean(spans or [0.0])
+        late = sum(site.late_s > _STEPS_WITH_FIRST_WEIGHTS * work.step_s for site in self.sites[1:])
+        return (syncs + late * WEIGHTS * work.parameters / (1 + work.in_bf16)) / _PAYLOAD
 
     @property
     def waits_s(self) -> list[float]:

@@ -102,17 +102,17 @@ def test_status_on_a_terminal_is_a_table(running: diloco.Syncer) -> None:
     assert re.search(r"\nlearner-a +training +1 ", text)
 
 
-def test_status_on_a_terminal_has_one_line_for_all_fragments(running: diloco.Syncer) -> None:
-    console, status = Console(force_terminal=True, record=True, file=io.StringIO()), running.status()
-    fragments = [status["fragments"][0] | {"numel": 2000, "version": [1, merges]} for merges in (10, 9)]
-    render("a:1", status | {"fragments": fragments}, console)
-    assert "\nfragments (2): 2,000 parameters each, at version 1.9 to 1.10\nopen rounds" in console.export_text()
+def test_status_fits_a_screen_and_has_the_fragments_behind_a_flag(running: diloco.Syncer) -> None:
+    console = Console(force_terminal=True, record=True, width=80, file=io.StringIO())
+    render("a:1", (status := running.status()) | {"learners": 8 * status["learners"]}, console)
+    assert len((text := console.export_text()).splitlines()) < 24 and "fragment" not in text
+    assert "fragment=0 version=" in run("status", running.endpoint, "--all").stdout
 
 
 def test_status_shows_an_open_round(running: diloco.Syncer, capsys) -> None:
     one = {"round": 3, "fragment": 1, "clock": 8, "age_s": 2, "text": "waits"}
     one |= {"complete": 1, "pulled": ["a", "b"], "waiting_for": ["b"]}
-    render("a:1", running.status() | {"rounds": [one]}, Console(force_terminal=False))
+    render("a:1", running.status() | {"rounds": [one]}, Console(force_terminal=False), is_whole=True)
     assert "round=3 fragment=1 clock=8 age=2.0 s complete=1 pulled=2 waiting for=b" in capsys.readouterr().out
 
 

@@ -77,7 +77,8 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     (tmp_path / "hurry").touch()  # only now, or one learner may spend the budget while the other starts
     assert second.wait() == 0, second.tail() + logs(out)
     said = "\n".join(second.stdout_lines)
-    assert f"Continuing the run after {tokens} tokens" in said
+    total, added = (int(one.replace(",", "")) for one in re.search(r"on ([\d,]+) .* added ([\d,]+)", said).groups())
+    assert "Continuing the run" in said and f"{total - added:,}" == tokens
     assert "changes the settings" not in said and "--learners is" not in said
     assert "of 20,000,000 tokens (100.0%)" in said and ", 0 learners" not in said
     assert re.findall(r"learner-0 (finished|done)", said) == ["finished"]

@@ -56,7 +56,7 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
     cluster.ask("scontrol", "requeue", job)
     stays, lost = (training(out, name, life=2) for name in ("learner-0", "learner-1"))
     progress = out / "logs/launch.log"
-    for text in ("The launch was stopped.", "load it with", "Continuing the run after"):
+    for text in ("The launch was stopped.", "load it with", "Continuing the run with"):
         assert text in progress.read_text(), logs(out)
     assert "% of the new " not in progress.read_text()  # It is said only if some are not merged.
 

@@ -83,7 +83,7 @@ def test_the_line_counts_the_learners_that_the_scale_is_for():
 def test_an_unchanged_rate_is_not_called_a_multiple():
     scale = {"rate": 1, "momentum_power": 2, "variance_power": 0.5}
     text = inner_scale_text({"effective": {"inner_scale": scale}})
-    assert text.startswith("the script's learning rate and a shorter momentum (beta1^2).")
+    assert text == "the script's learning rate, and any momentum to the power of 2"
 
 
 @pytest.mark.parametrize("settings", [{"scale_inner": False}, {"preset": "finetune"}])
@@ -142,7 +142,7 @@ def test_the_ranks_of_an_island_change_their_scale_at_the_same_step(ranks, how):
             return scale != NEUTRAL._asdict() and applied == [scale] * 4
 
         until(all_apply_the_scale)
-        assert any(line.startswith("inner step: ") for line in headlines("", syncer.status()))
+        assert any(line.startswith("optimizer: ") for line in headlines("", syncer.status()))
         island.tell("finish")
         first, second = island.finish()
         for optimizer in others:

@@ -274,7 +274,7 @@ def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):
             return syncer.status()["effective"]["extrapolation"] > 1.2 and '"outer_momentum":0.75' in log.read_text()
 
         until(step)
-        assert "extrapolation: the outer step is " in run_diloco("status", syncer.endpoint).stdout
+        assert "extrapolation: the outer step is " in run_diloco("status", syncer.endpoint, "--all").stdout
         for optimizer in optimizers:
             optimizer.close()
     assert run_diloco("replay", log, "--capture", capture).returncode == 0

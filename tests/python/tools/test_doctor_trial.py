@@ -2,11 +2,12 @@
 
 import json
 import os
+import sys
 import textwrap
 from pathlib import Path
 
 import pytest
-from launch import run_diloco
+from launch import run_diloco, run_program
 
 from diloco._launcher.planning import scratch
 
@@ -123,6 +124,26 @@ def test_a_loop_without_a_plan_has_the_length_of_its_budget_or_its_end(tmp_path,
 def test_a_script_that_fails_or_never_trains_ends_the_doctor_with_its_output(tmp_path, script, words):
     done = doctor(tmp_path, script)
     assert done.returncode == 1 and words in done.stderr
+
+
+def test_a_loop_that_accumulates_has_the_steps_of_its_optimizer(tmp_path):
+    script = LOOP.format(steps="optimizer.steps(8000)").replace("    optimizer.step()\n    time.sleep(0.2)", "")
+    script += "    time.sleep(0.02)\n    if step % 8 == 7:\n        optimizer.step()\n"
+    found = forecast_of(doctor(tmp_path, script))
+    assert found["steps"] == 1000 and found["step_s"] >= 0.16
+
+
+def test_a_trial_gives_a_silent_script_up(tmp_path):
+    (tmp_path / "train.py").write_text("import time; time.sleep(1000)")
+    done = run_program(sys.executable, "-c", SILENT_TRIAL, cwd=tmp_path)
+    assert "neither made its first steps nor printed anything for 2.0 s" in done.stderr
+
+
+SILENT_TRIAL = """
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.planning.trial import run_trial
+run_trial(LaunchOptions(["train.py"], "", 1, 1, 1, 0, None, 60, hang_s=2))
+"""
 
 
 @pytest.mark.frameworks

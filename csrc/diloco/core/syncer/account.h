@@ -67,6 +67,7 @@ struct Account : Life {
   double rate_scale = 1.0;                           // likewise; the strides do not contain it
   std::map<std::string, std::string> script;         // as in the last heartbeat that had it
   TimeSpent spent;                                   // likewise
+  bool evaluates = false;                            // Its last heartbeat has added to the time in evaluations.
   std::vector<Version> adopted;                      // last known
   unsigned unheard = 0;                              // its sessions that timed out without any message after the WELCOME
   bool resumed = false;                              // has made a step after a FINISH

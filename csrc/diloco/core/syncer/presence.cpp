@@ -52,7 +52,10 @@ bool Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->momentum = heartbeat.momentum;
   session.account->scalable = heartbeat.scalable;
   session.account->rate_scale = heartbeat.rate_scale;
-  if (heartbeat.spent != TimeSpent{}) session.account->spent = heartbeat.spent;
+  if (heartbeat.spent != TimeSpent{}) {
+    session.account->evaluates = heartbeat.spent.evaluating_s > session.account->spent.evaluating_s;
+    session.account->spent = heartbeat.spent;
+  }
   if (!heartbeat.script.empty()) {
     session.account->script = heartbeat.script;
     if (refuses_constants(session)) return false;

@@ -226,9 +226,9 @@ void Status::say_inner_scale() {
   if (scale == InnerScale{}) return log(LogLevel::kInfo, "inner-scale", "the inner step has the script's own settings again");
   const std::string times = scale.rate == 1.0 ? "" : fmt::format("{:.3g} times ", scale.rate);
   log(LogLevel::kInfo, "inner-scale",
-      fmt::format("for {}, the inner step uses {}the script's learning rate and a shorter momentum (beta1^{:.3g}). An Adam beta2 below "
-                  "0.999 is raised (beta2^{:.3g}). --setting scale_inner=false turns all that off",
-                  count_text(fitter_.learners(), "learner"), times, scale.momentum_power, scale.variance_power));
+      fmt::format("for {}, the optimizer uses {}the script's learning rate, and any momentum to the power of {:.3g}. "
+                  "--setting scale_inner=false turns that off",
+                  count_text(fitter_.learners(), "learner"), times, scale.momentum_power));
 }
 
 void Status::say_left_alone() {
@@ -256,6 +256,10 @@ std::string Status::waiting_text() const {
                        settings().mode == Mode::kLockstep ? "in lockstep they wait" : "learners keep training locally");
   }
   if (!sessions_.clock_now()) {
+    const auto is_well = [this](const Session& one) {
+      return one.finish.announced() || one.account->evaluates || sessions_.makes_steps(one);
+    };
+    if (std::ranges::all_of(sessions_.live(), is_well)) return {};
     return fmt::format("too few learners are making steps (min_quorum = {}); they are starting or stalled", settings().min_quorum);
   }
   // Rounds that follow each other as fast as the links allow are not stuck; say_pace() reports them.
@@ -299,6 +303,7 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"host", account.host},
                         {"pid", account.pid},
                         {"state", session ? (sessions_.stalled(*session) ? "stalled" : "live") : "gone"},
+                        {"evaluating", session != nullptr && account.evaluates},
                         {"step", account.steps},
                         {"clock", account.clock},
                         {"tokens", account.tokens},

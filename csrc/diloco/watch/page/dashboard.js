@@ -6,6 +6,7 @@ const PATIENCE_MS = 10000;
 const WIDTH = 1000; // of every drawing, in its own units
 const HEIGHT = 100;
 
+let unit = "tokens"; // what the run's counts stand for
 const byId = (id) => document.getElementById(id);
 
 function filled(node, attributes, children) {
@@ -95,7 +96,7 @@ function charts(view, now) {
     lines: { loss_min: "faint", loss_max: "faint", loss: "" }, format: precise, including: [], skipsRepeats: true };
   return [
     ...(isRecord() && lossPoints(view.history).length >= 2 ? [] : [loss]),
-    { title: "Tokens per second", value: count(now.tokens_per_s), note: `of all learners${span}`,
+    { title: `${unit[0].toUpperCase()}${unit.slice(1)} per second`, value: count(now.tokens_per_s), note: `of all learners${span}`,
       lines: { tokens_per_s: "" }, format: count, including: [0] },
     { title: "Completeness of rounds", value: percent(now.completeness), note: `of the expected contributions were in their round${span}`,
       lines: { completeness: "" }, format: percent, including: [0, 1] },
@@ -158,7 +159,7 @@ function lossCurve(view) {
   const highest = Math.max(...points.slice(Math.floor(points.length / 25)).map((point) => point.loss));
   const shown = points.slice(points.findLastIndex((point) => point.loss > highest) + 1);
   const cut = shown.length < points.length ? `. The plot begins at ${precise(shown[0].loss)}.` : "";
-  const title = `Training loss against tokens: from ${precise(points[0].loss)} to ${precise(points.at(-1).loss)}${cut}`;
+  const title = `Training loss against ${unit}: from ${precise(points[0].loss)} to ${precise(points.at(-1).loss)}${cut}`;
   return [html("h2", {}, title), plot(view, shown.map((point) => [point.tokens, point.loss]), { scale: shown.map((point) => point.loss) })];
 }
 
@@ -173,7 +174,7 @@ function figurePlots(view) {
   const names = lossesFirst(Object.keys(figures));
   const title = (name) => {
     const [tokens, value] = figures[name].at(-1);
-    return html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), " ", html("span", {}, `at ${count(tokens)} tokens`));
+    return html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), " ", html("span", {}, `at ${count(tokens)} ${unit}`));
   };
   const plots = names.filter((name) => figures[name].length > 1).map((name, index) => {
     const points = figures[name];
@@ -185,9 +186,9 @@ function figurePlots(view) {
 }
 
 function markText({ kind, tokens, until, learner, cause }) {
-  if (kind === "restart") return `The run restarted at ${count(tokens)} tokens.`;
-  if (kind === "back") return `The run went back to ${count(tokens)} tokens, from ${count(until)}.`;
-  return `Work of '${learner}' was refused (${cause}) ${until > tokens ? `from ${count(tokens)} to` : "at"} ${count(until)} tokens.`;
+  if (kind === "restart") return `The run restarted at ${count(tokens)} ${unit}.`;
+  if (kind === "back") return `The run went back to ${count(tokens)} ${unit}, from ${count(until)}.`;
+  return `Work of '${learner}' was refused (${cause}) ${until > tokens ? `from ${count(tokens)} to` : "at"} ${count(until)} ${unit}.`;
 }
 
 const markLines = (marks) =>
@@ -202,8 +203,8 @@ function snapshotTable(snapshots) {
       html("td", {}, forked_at === null ? path : `${path} (abandoned)`),
       html("td", {}, count(tokens)),
       ...names.map((name) => cell(Object.hasOwn(figures, name) && figures[name]))));
-  const head = html("tr", {}, ...["snapshot", "tokens", ...names].map((text) => html("th", {}, text)));
-  const title = names.length ? "Snapshots, with the nearest figures and the tokens at which those were measured" : "Snapshots";
+  const head = html("tr", {}, ...["snapshot", unit, ...names].map((text) => html("th", {}, text)));
+  const title = names.length ? `Snapshots, with the nearest figures and the ${unit} at which those were measured` : "Snapshots";
   return [html("h2", {}, html("span", { class: "snapshot" }, "△ "), title), html("table", {}, head, ...rows)];
 }
 
@@ -262,7 +263,7 @@ const shareDone = (view) => Math.min(1, view.budget ? view.tokens / view.budget 
 function progressText(view) {
   const share = hasEnd(view) ? ` (${Math.floor(1000 * shareDone(view)) / 10}%)` : "";
   const left = view.left_s === null || isRecord() ? "" : `, ${duration(view.left_s)} left`;
-  return `${count(view.tokens)}${view.budget ? ` of ${count(view.budget)}` : ""} tokens${share}${left}`;
+  return `${count(view.tokens)}${view.budget ? ` of ${count(view.budget)}` : ""} ${unit}${share}${left}`;
 }
 
 function show(id, children) {
@@ -271,6 +272,8 @@ function show(id, children) {
 }
 
 function draw(view) {
+  unit = view.unit ?? "tokens";
+  if (!isRecord()) byId("speed").textContent = `${unit}/s`;
   const now = view.history.at(-1);
   document.title = `diloco ${view.run_id}`;
   byId("run").textContent = view.run_id;
