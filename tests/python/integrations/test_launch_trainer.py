@@ -17,6 +17,7 @@ from safetensors.torch import load, load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 from unchanged_script import SAMPLES, make
+from wandb_files import wandb_rows
 from warm_starts import relayed_to
 
 from diloco._base.errors import THREE_LINES
@@ -245,7 +246,7 @@ def test_grpo_keeps_the_copies_of_a_prompt_in_one_island(run, streams):
 
 
 @pytest.mark.parametrize("preloaded", [[]])
-def test_two_sites_share_an_epoch_and_a_wandb_group_and_only_one_pushes(run, monkeypatch, cleanup):
+def test_two_sites_share_an_epoch_and_a_wandb_run_and_only_one_pushes(run, monkeypatch, cleanup):
     """These scripts import transformers themselves, after the launcher has prepared them."""
     hub = cleanup.enter_context(mock_hub())
     variables = {"HF_HUB_DISABLE_XET": "1", "HF_HOME": str(run.folder)}
@@ -269,18 +270,17 @@ def test_two_sites_share_an_epoch_and_a_wandb_group_and_only_one_pushes(run, mon
     assert "The final weights are" in "".join(lyon.stdout_lines)
     assert [name for name, _ in hub.commits] == ["tuned", "tuned", "model", "tokenizer"]
     run.assert_global(load(dict(hub.commits)["tuned"]["adapter_model.safetensors"]))
-    first, second = (json.loads((run.folder / f"wandb-{name}").read_text()) for name in names)
-    assert first[0] == second[0] != "" and (first[1], second[1]) == ("try-learner-0", "try-lyon.learner-0")
+    (file,) = run.folder.glob("wandb/offline-run-*/*.wandb")
+    assert run.seen(names[0]).total() < SAMPLES and wandb_rows(file)[-1]["train/global_step"] == SAMPLES // 4
 
 
 ONLINE = """
-import json, os, pathlib, runpy
+import os, runpy
 os.environ["HF_HUB_OFFLINE"] = "0"
 from huggingface_hub.constants import ENDPOINT
 assert ENDPOINT.startswith("http://127.0.0.1:")
 import wandb, watched_trainers
 runpy.run_module("unchanged_script", run_name="__main__")
-pathlib.Path("wandb-" + os.environ["DILOCO_LEARNER_ID"]).write_text(json.dumps([wandb.run.group, wandb.run.name]))
 """
 
 

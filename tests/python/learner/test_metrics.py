@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 from toys import LOCKSTEP, QUICK, Pair, alone, small_model, train_step, train_together
+from wandb_files import wandb_records
 
 import diloco
 from diloco import metrics
@@ -73,20 +74,6 @@ def test_tensorboard_gets_every_metric(nobody: str, tmp_path: Path) -> None:
     assert (loss.step, loss.value) == (7, 2.5)
 
 
-def wandb_records(file: Path) -> bytes:
-    """What is in a .wandb file: a LevelDB log, cut into blocks of 32 KiB; each piece has a header of 7 bytes."""
-    data, at, out = file.read_bytes(), 7, b""
-    while at + 7 <= len(data):
-        left = 32768 - at % 32768
-        if left < 7:
-            at += left
-            continue
-        length = int.from_bytes(data[at + 4 : at + 6], "little")
-        out += data[at + 7 : at + 7 + length]
-        at += 7 + length
-    return out
-
-
 def test_wandb_gets_every_metric(
     nobody: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
@@ -100,7 +87,7 @@ def test_wandb_gets_every_metric(
         metrics.to_wandb(run, values, step=7)
     (file,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
     deadline = time.monotonic() + 30  # the file is another process's, which may still write when the run has ended
-    while missing := [name for name in values if name.encode() not in wandb_records(file)]:
+    while missing := [name for name in values if name.encode() not in b"".join(wandb_records(file))]:
         assert time.monotonic() < deadline, missing
         time.sleep(0.01)
 
