@@ -71,7 +71,9 @@ class Trackers:
         self._has_axis |= len(arguments) > 2 or "step_metric" in options
         return define(*arguments, **options)
 
-    def _log(self, log: Callable[..., None], run: Any, /, data: Any, step: Any = None, *more: Any, **named: Any) -> None:
+    def _log(
+        self, log: Callable[..., None], run: Any, /, data: Any, step: Any = None, *more: Any, **named: Any
+    ) -> None:
         """W&B would otherwise plot over the number of calls, of which one learner makes only a part."""
         if self.step and self.renumbers:
             data = {key: self.step() if str(key).endswith("/global_step") else one for key, one in data.items()}

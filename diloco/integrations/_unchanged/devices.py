@@ -13,8 +13,8 @@ from diloco._base import own_gpus
 from diloco._base.around import around_all
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
-from diloco._base.old_python import add_note
 from diloco._base.imports import after_import
+from diloco._base.old_python import add_note
 
 _OF_ONE_PROCESS = ("auto", "balanced", "balanced_low_0", "sequential", "cuda:0", 0, {"": 0}, {"": "cuda:0"})
 

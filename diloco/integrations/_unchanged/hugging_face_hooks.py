@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 from diloco._base.around import around_all
+from diloco._base.imports import after_import
 from diloco._base.launch import this_launch
 from diloco._loop.handle import LearnerHandle
 from diloco.integrations._frameworks import transformers as framework
 from diloco.integrations._unchanged.devices import ranks_of_learner
-from diloco._base.imports import after_import
 from diloco.integrations._unchanged.script import UnchangedScript
 from diloco.integrations._unchanged.services import skip_pushes, turn_pushes_off
 

@@ -14,12 +14,12 @@ from typing import Any
 from diloco._base.around import around, around_all
 from diloco._base.config import variable
 from diloco._base.errors import log_warning
+from diloco._base.imports import after_import
 from diloco._loop.handle import LearnerHandle
 from diloco._loop.peers import leads_site
 from diloco.integrations._frameworks import lightning as framework
 from diloco.integrations._lightning.missed_epoch import savers_of
 from diloco.integrations._unchanged.devices import ranks_of_learner
-from diloco._base.imports import after_import
 from diloco.integrations._unchanged.script import UnchangedScript
 
 

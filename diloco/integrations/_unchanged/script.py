@@ -20,12 +20,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from diloco._base.around import around_all, undo_with
 from diloco._base.config import variable
 from diloco._base.errors import THREE_LINES, log_warning, refused
+from diloco._base.imports import after_import
 from diloco._base.launch import this_launch
 from diloco._loop.handle import Ranks
 from diloco._loop.peers import leads_site, mark_finished, mark_unfinished, site_directory
 from diloco._loop.seeds import seed_like_the_others, seeds_of_process
 from diloco._loop.toolkit import replace_text
-from diloco._base.imports import after_import
 from diloco.integrations._unchanged.outputs import Outputs
 from diloco.integrations._unchanged.turns import Turns
 from diloco.optimizer import in_a_step

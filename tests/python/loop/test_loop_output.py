@@ -44,7 +44,8 @@ def test_the_owners_output_stands_between_marked_lines_that_are_true(program, tm
     assert own == ["begins learner-0 0", *(f"learner-0 0 at {step}" for step in steps), "ends learner-0 0"]
     assert "trained on 120 steps" in said and not re.search("stalled|token|sample|beta|waiting:", said), said
     view = json.loads((site.out / "history.json").read_text())
-    assert view["unit"] == "steps" and not view["data"] and "too few" not in view["limit"]["sentence"]
+    assert (view["unit"], view["data"]) == ("steps", ["The run has made 120 steps."])
+    assert "too few" not in view["limit"]["sentence"]
 
 
 def test_a_terminal_keeps_a_progress_bar_above_the_table(monkeypatch):

@@ -10,9 +10,9 @@ import torch
 
 from diloco._base.around import around_all
 from diloco._base.config import variable
+from diloco._base.imports import after_import
 from diloco._loop.peers import leads_site
 from diloco.integrations._hugging_face.trainer import unwrapped
-from diloco._base.imports import after_import
 from diloco.integrations._unchanged.loop.driver import LoopDriver
 from diloco.integrations._unchanged.loop.file_calls import FileCalls
 from diloco.integrations._unchanged.loop.files import Files, bypass
