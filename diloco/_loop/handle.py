@@ -150,12 +150,14 @@ class LearnerHandle:
         self._runtime.starting_over.dismiss()
         self._runtime.expects_steps, self._state.donors_will_step = False, True
 
-    def resume_at(self, step: int, shared: Mapping[str, Stateful] | None = None) -> None:
+    def resume_at(self, step: int, shared: Mapping[str, Stateful] | None = None, *, of_run: bool = False) -> None:
         """Notes that the framework has loaded the optimizer's state from its own checkpoint of that step.
 
-        If it has loaded the `shared` objects too, the learner offers them to others.
+        If it has loaded the `shared` objects too, the learner offers them to others. A step `of_run` cannot be compared
+        with those of the learner's stored states, so it outdates none.
         """
         self._runtime.resumed(step)
+        self._state.counts_all_learners = of_run
         if shared is not None:
             self._state.shared = shared
 

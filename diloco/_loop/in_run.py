@@ -42,7 +42,6 @@ from diloco._loop.tokens import tokens_or_samples
 from diloco.data import ShareLoader, in_order
 
 _T = TypeVar("_T")
-_NUMBERS = "kept numbers"
 
 
 class LoopInRun(Loop):
@@ -99,16 +98,18 @@ class LoopInRun(Loop):
 
         def of_epoch(plain: Iterator[Any]) -> Iterator[Any]:
             yield from self._real_iterations(samples_of, (epoch + 1) * length)
-            if numbers.next is None and epoch == count - 1:
+            if numbers.next is None and (epoch == count - 1 or stop.is_due):
                 yield from self._idle_iteration(lambda: next(plain))
+            for schedule in self._schedules if not stop.is_due else ():  # A checkpoint then has it as alone.
+                schedule.go_by_batches(self.iterations, max(self._highest + 1, (epoch + 1) * length))
 
         def epochs() -> Iterator[int]:
             nonlocal epoch
             with taken_over(loader, of_epoch, lambda: self.position) as self._taken:
-                while epoch < count - 1 and not stop.is_due:
+                while epoch < count - 1 and not (stop.is_due and epoch >= 0):
                     if numbers.next is None:
                         self._end()
-                    before, epoch = epoch, (count * length - 1 if numbers.next is None else self._front()) // length
+                    before, epoch = epoch, (self._final() if numbers.next is None else self._front()) // length
                     self._missed_epochs, numbers.epoch = max(0, epoch - numbers.epoch), epoch
                     self._share_decisions()
                     for schedule in self._schedules:
@@ -170,13 +171,14 @@ class LoopInRun(Loop):
         report(Event.LOOPS)
         learner.follow_run()
         if start:
-            learner.resume_at(start)
+            learner.resume_at(start, of_run=True)
         found, first = [one for one in schedulers_of(optimizer) if not follows_run(one)], FirstValues(optimizer)
         self._schedules = [LoopSchedule(one, first, 0, self._counts) for one in found if not follows_metric(one)]
         self._decrees = Decrees(optimizer, found, self._schedules, lambda: self._version(None))
         paces = {f"schedule {at}": one for at, one in enumerate(self._schedules)}
         shared = paces | {f"plateau {at}": one for at, one in enumerate(filter(follows_metric, found))}
-        optimizer.learner.recover(data=[*data, plan.loader], shared=shared, own={**paces, **self._own_objects()})
+        self._own = {**paces, **self._keep, "kept numbers": numbers}
+        optimizer.learner.recover(data=[*data, plan.loader], shared=shared, own=self._own)
         if self._schedules:  # The recovered rates may be those of another stage.
             first.restore_once()
         if self.lacks_start and not learner.ranks.of_leader(learner.budget)[0]:
@@ -191,9 +193,6 @@ class LoopInRun(Loop):
             schedule.begin_with(start, numbers.origin, length or count)
         self._others, self._highest = (), numbers.served
         self._averages.first = numbers.served + 1 if numbers.is_recovered else min(start, numbers.first)
-
-    def _own_objects(self) -> dict[str, Any]:
-        return {**self._keep, _NUMBERS: self._numbers}
 
     # ---- the iterations ----
 
@@ -229,6 +228,10 @@ class LoopInRun(Loop):
         """Returns the next number, or a higher one that the run is known to have reached."""
         return max(self._numbers.next or 0, self._highest, self._numbers.first)
 
+    def _final(self) -> int:
+        """Returns the number with which training has ended."""
+        return max(self._highest, self._numbers.first - 1, 0) if self._plan.early_stop.is_due else int(self._last)
+
     def _check_schedules(self, *, is_first: bool) -> None:
         for one in self._schedules:
             before, self._calls[one] = self._calls.get(one, 0), one.calls
@@ -247,9 +250,10 @@ class LoopInRun(Loop):
         return (self.iterations, self._highest + 1) if self._is_in_iteration and not self._is_pausing else None
 
     def _idle_iteration(self, batch: Callable[[], Any]) -> Iterator[Any]:
-        if self._plan.early_stop.is_due or (self.iterations and self.position == self._last):
+        """The code after the loop may need what an iteration sets, so even an early stop leaves the owner one."""
+        if self.iterations and (self._plan.early_stop.is_due or self.position == self._last):
             return
-        self._begin_iteration(int(self._last), int(self._last))
+        self._begin_iteration(self._final(), self._final())
         self._is_in_iteration, self._restore_buffers = True, self._learner.keep_final_buffers()
         self._averages.watch()
         try:
@@ -294,7 +298,7 @@ class LoopInRun(Loop):
         self._present = self._present and options_of(self._optimizer)
         if self._learner.ranks.size == 1:  # Otherwise only this rank may be here.
             self._owes_save = False
-            self._learner.save_own(self._own_objects())
+            self._learner.save_own(self._own)
 
     def _share_decisions(self) -> None:
         """Adopts a new decree on all ranks. They also store what a pause has noted, such as its best loss."""
@@ -304,7 +308,7 @@ class LoopInRun(Loop):
             self._decrees.adopt(newest)
             self._shared_decree = newest
         if any(owes_save for owes_save, _ in news):
-            learner.save_own(self._own_objects())
+            learner.save_own(self._own)
         self._owes_save = False
 
     def _look_for_stop(self) -> None:

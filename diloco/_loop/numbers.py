@@ -43,10 +43,10 @@ class Numbers(FrameworkState):
         self._hold_last_step_back()
 
     def capture(self) -> Any:
-        return self.served, self.epoch, self._extent.unit, self._extent.phase
+        return self.served, self.epoch, self._extent.unit, self._extent.phase, self._is_known
 
     def restore(self, saved: Any, /) -> None:
-        self.served, self.epoch, self._extent.unit, self._extent.phase = saved
+        self.served, self.epoch, self._extent.unit, self._extent.phase, self._is_known = saved
         self._hold_last_step_back()
 
     def begin(self, learner: LearnerHandle) -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import copy
 import inspect
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from typing import Any
 
 from torch import Tensor
@@ -141,16 +143,21 @@ class LoopSchedule(Schedule):
         self._epoch_calls = self._new_epoch_calls = 0  # between epochs: all of them, and those since the last one
         self._first_call: tuple[int, int] | None = None  # the calls and this learner's batches, after the first call
         self._per_batch: float | None = None  # A learner that recovers knows it before its first step.
-        self._first_batch = self._first_epoch = self._calls_before = 0  # See begin_with().
+        self._origin, self._first_epoch = (0, 0), 0  # a batch with the calls before it. See begin_with().
+        self._origin_of_run: tuple[int, int] | None = None
+        self._given = deque[tuple[float, float]](maxlen=3)  # the batches and the argument of the last calls with one
+        self._followed = 0.0  # the run's batches before the present one
         self._offset, self._is_off = 0.0, False  # It makes up for the calls of irregular steps.
         # the last epoch that was entered, `_epoch_calls` at that time, and the calls that an epoch adds
         self._epoch, self._at_entry, self._per_epoch = 0, 0, 1
 
     def state_dict(self) -> dict[str, Any]:
-        return {"calls for each batch": self._per_batch, "epoch": (self._epoch, self._at_entry, self._per_epoch)}
+        entered = self._epoch, self._at_entry, self._per_epoch
+        return {"calls for each batch": self._per_batch, "epoch": entered, "origin": self._origin_of_run}
 
     def load_state_dict(self, state: dict[str, Any], /) -> None:
         self._per_batch = state["calls for each batch"] or self._per_batch
+        self._origin_of_run = state.get("origin") or self._origin_of_run
         if (entered := state.get("epoch", (0,)))[0] > self._epoch:
             self._epoch, self._epoch_calls, self._per_epoch = entered
             self._at_entry = self._epoch_calls
@@ -159,10 +166,13 @@ class LoopSchedule(Schedule):
         """Counts from the script's `start` if it has loaded the scheduler, and else from the run's, which is `origin`.
 
         Both are batches, of which an epoch has `length`. So a loop may count from 1, or resume with a new scheduler.
+        A checkpoint that a learner has saved may be a few steps off, so a run that goes on keeps its own count.
         """
         if start or not self._loaded:
-            self._first_batch, self._calls_before = start if self._loaded else origin, self._loaded
-            self._first_epoch = self._first_batch // length - self._loaded
+            self._origin = (start, self._loaded) if self._loaded else (origin, 0)
+            self._first_epoch = self._origin[0] // length - self._loaded
+            self._origin = (self._loaded and self._origin_of_run) or self._origin
+        self._origin_of_run = self._origin
 
     def enter_epoch(self, number: int, *, after_another: bool) -> None:
         """Makes up for the calls after the epochs that this learner has missed, and whose loop it does not run."""
@@ -189,7 +199,8 @@ class LoopSchedule(Schedule):
 
         It measures only over regular steps, which have the script's usual number of batches.
         """
-        of_run -= self._first_batch
+        self._continue_arguments(of_run)
+        ours = of_run - self._origin[0]
         has_stepped, self._counted, self._new_epoch_calls = self.calls > self._counted, self.calls, 0
         if self.is_idle or not (has_stepped or (self._per_batch and not own)):
             return
@@ -198,24 +209,40 @@ class LoopSchedule(Schedule):
         elif has_stepped:
             self._first_call = self.calls, own
         if self._per_batch and has_stepped and (self._is_off or not is_regular):
-            self._offset = math.ceil(round(of_run * self._per_batch, 6)) - self.calls - (of_run - own) * self._per_batch
+            self._offset = math.ceil(round(ours * self._per_batch, 6)) - self.calls - (ours - own) * self._per_batch
         self._is_off = not is_regular
         self._go_by_batches(own, of_run)
+
+    def go_by_batches(self, own: int, of_run: float) -> None:
+        """Moves a scheduler that the script steps after its batches."""
+        if self._per_batch and not self.is_idle:
+            self._go_by_batches(own, of_run)
+
+    def _continue_arguments(self, of_run: float) -> None:
+        """Makes a call such as `step(epoch + i / len(loader))` for the last batch, which was another learner's."""
+        if len(self._given) == 3 and len({batches for batches, _ in self._given}) == 3 and not self.is_idle:
+            before, slope = ((b[1] - a[1]) / (b[0] - a[0]) for a, b in pairwise(self._given))
+            if slope > 0 and math.isclose(slope, before) and self._given[-1][0] == self._followed + 1 < of_run:
+                self.moved.step(self._given[-1][1] + slope * (of_run - self._given[-1][0]))
+        self._followed = of_run
 
     def _on_call(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         if arguments or options:
             if not (self.is_idle and follows_metric(self.moved)):
                 step(self.moved, *arguments, **options)
+            if (batches := self._batches()) and len(arguments) == 1 and isinstance(arguments[0], int | float):
+                self._given.append((batches[1], arguments[0]))
         elif (batches := self._batches()) or self.calls or self._per_batch:  # Some step on an epoch's last gradients.
             if not self.is_idle:
                 self.calls += 1
-                self._go_by_batches(*((batches[0], batches[1] - self._first_batch) if batches else self._last))
+                self._go_by_batches(*(batches or self._last))
         else:
             self._epoch_calls, self._new_epoch_calls = self._epoch_calls + 1, self._new_epoch_calls + 1
             self.go_to(self._epoch_calls + self._skipped * self._new_epoch_calls)
 
     def _go_by_batches(self, own: int, of_run: float) -> None:
         self._last = own, of_run
-        ahead = self._loaded if self._per_batch is None else (of_run - own) * self._per_batch + self._offset
-        ahead += self._calls_before if self._per_batch else 0
+        ahead: float = self._loaded
+        if self._per_batch is not None:
+            ahead = self._origin[1] + (of_run - self._origin[0] - own) * self._per_batch + self._offset
         self.go_to(round(self.calls + ahead, 6))

@@ -79,7 +79,7 @@ def recover(learner: LearnerContext, named: Path | None, given_s: float | None) 
         session.learner_id,
         stored,
         run_is_new=ranks.of_leader(session.run_is_new),
-        resumed_at=state.resumed_at,
+        resumed_at=0 if state.counts_all_learners else state.resumed_at,
         loaded_at=state.loaded_at,
         donors_are_far=bool(stored) and ranks.of_leader(lambda: all_are_far(session, patience_s)),
     )

@@ -91,6 +91,7 @@ class State:
     foreign: frozenset[str] = frozenset()  # names of the parameters of other pipeline stages
     step_offset: int | None = None  # the script's step minus the steps that the run counts for this learner's id
     resumed_at: int = 0  # the step of a framework's checkpoint that the optimizer has loaded
+    counts_all_learners: bool = False  # whether that is the run's step, which tells nothing of this learner's
     loaded_at: int = 0  # the step of the `state_dict()` that the script has loaded
     donors_will_step: bool = False  # It is certain that no other learner waits for this one before its first step.
     economises: bool = False  # on the copies that it makes while it trains

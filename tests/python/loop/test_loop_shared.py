@@ -37,6 +37,77 @@ fact(ended=True)
     torch.testing.assert_close(dict(torch.load(run.folder / "last.pt")), exported, rtol=0, atol=0)
 
 
+def test_a_script_that_resumes_by_itself_keeps_its_objects_and_the_exact_rates_after_a_stop(site):
+    run = site("""
+optimizer, loader, notes, start = wrapped(), DataLoader(table(50 * 16, 0), 16), {"epochs": []}, 0
+scheduler = lr_scheduler.LinearLR(optimizer, 1, 0, 300)
+if os.path.exists("last.pt"):
+    start, *states = torch.load("last.pt")
+    optimizer.load_state_dict(states[0]), scheduler.load_state_dict(states[1])
+for epoch in optimizer.epochs(6, loader, start=start, keep=notes):
+    for batch in loader:
+        fact(number=optimizer.position, rate=scheduler.get_last_lr()[0], start=start)
+        train(batch)
+        scheduler.step()
+    for _ in optimizer.pause():
+        notes["epochs"].append(epoch)
+        torch.save((epoch + 1, optimizer.state_dict(), scheduler.state_dict()), "last.pt")
+        fact(saved=epoch)
+fact(epochs=notes["epochs"])
+""").launch("--learners 2", MEET=2, PACE=0.05)
+    run.wait_for("saved", 2)
+    run.stop(), run.end()
+    run.launch("--learners 2", PACE=0.02).end()
+    assert run.facts("epochs")[0]["epochs"][:2] == [0, 1]
+    later = [one for one in run.facts("rate") if one["start"] and one["number"] >= 200]
+    assert later and all(one["rate"] == pytest.approx(2e-3 * (1 - one["number"] / 300)) for one in later)
+
+
+def test_a_scheduler_that_is_given_its_position_has_the_rate_of_each_step(site):
+    run = site("""
+optimizer = wrapped()
+scheduler = lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 5)
+for step in optimizer.steps(100):
+    fact(step=step, rate=optimizer.param_groups[0]["lr"])
+    train()
+    scheduler.step((step + 1) / 20)
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.end()
+    later = [one for one in run.facts("rate") if one["step"] >= 40]
+    assert later and all(
+        one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["step"] / 100))) for one in later
+    )
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for step in optimizer.steps(500):",
+        "for epoch in optimizer.epochs(1, loader):\n for step, _ in optimizer.enumerate(loader):",
+    ],
+    ids=["steps", "epochs"],
+)
+def test_an_owner_that_returns_after_an_early_stop_still_has_one_iteration(site, loop):
+    leaving = "\n if step >= 60:\n  break" * ("epochs" in loop)
+    run = site(f"""
+optimizer, loader = wrapped(), DataLoader(table(500 * 16, 0), 16)
+if os.path.exists("killed") and os.environ["DILOCO_SHARE"] == "0/2":
+    while not os.path.exists("left"):
+        pace()
+{loop}
+  train()
+  if step > 20 and os.environ["DILOCO_SHARE"] == "0/2" and not os.path.exists("killed"):
+    open("killed", "w").close()
+    os.kill(os.getpid(), 9)
+  if step >= 60:
+    open("left", "w").close()
+    break{leaving}
+fact(ended=step)
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.end()
+    assert [(one["who"], 20 < one["ended"] < 100) for one in run.facts("ended")] == [("learner-0 0", True)]
+
+
 def test_learners_take_turns_with_the_numbers_while_the_syncer_stands_still(site):
     run = site("optimizer = wrapped()\nfor step in optimizer.steps(500):\n fact(step=step)\n train()")
     run.launch("--learners 2", MEET=2, PACE=0.03).wait_for("step", 60)

@@ -57,15 +57,16 @@ def of_samples(traits, ours, theirs, stops_early):
 
 def of_steps(ours, theirs):
     rates, size = {number: step["rate"] for step in theirs for number, _ in step["batches"]}, len(theirs[0]["batches"])
-    front, made, inexact, apart = 0, Counter(), 0, 0
+    front, made, highest, inexact, apart = 0, Counter(), Counter(), 0, 0
     for step in ours:
         numbers = [number for number, _ in step["batches"]] or [front]
         front, number = max(front, *numbers), numbers[-1]
         made[step["pid"]] += 1
+        highest[step["pid"]] = max(highest[step["pid"]], number)
         apart += numbers != list(range(number - size + 1, number + 1))
         if number not in rates or math.isclose(step["rate"], rates[number], rel_tol=1e-4):
             continue
-        inexact += 1
+        inexact += number == highest[step["pid"]]  # Work that is made up for must have a later rate than alone.
         near = [rates[at] for at in range(min(number, front) - NEAR, front + NEAR) if at in rates]
         if not 0.98 * min(near) <= step["rate"] <= 1.02 * max(near) and front + NEAR in rates:
             yield f"step {made[step['pid']]} of {step['who']}, number {number}, had {step['rate']} for {rates[number]}"
