@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -104,7 +104,8 @@ class Runtime:
                 self.closing.keeper = SiteCopyKeeper(session, replica, donor, run)
             elif this_launch().site and "," in session.syncer:  # Other sites may come to host shards.
                 self.closing.keeper = LastCopyKeeper(session, replica, run)
-        self.completed_sync = self.is_mid_step = self.may_lack_weights = False
+        self.completed_sync = self.is_mid_step = self.may_lack_weights = self.loop_raises_drained = False
+        self.drained: Drained | None = None
         self.starting_over, self.expects_steps = StartingOver(session, replica.state), True
         self._script, self._constants = ScriptReporter(session, replica.state), constants
         self._pinned = None
@@ -208,14 +209,16 @@ class Runtime:
             self._pinned.after_step(adopted=adopted > 0, completed_sync=self.completed_sync)
         self.inner_step.prepare()
         if leave_within_s > 0.0:
-            self._leave_on_request(leave_within_s)
+            self.drained = self._leave_on_request(leave_within_s)
+            if not self.loop_raises_drained:
+                raise self.drained
         self._end_step()
         return StepResult(adopted, self._to_reset(reset))
 
     def deliver(self, within_s: float) -> bool:
         """Follows a request to leave, or else waits until this learner's updates are merged."""
         if leave_within_s := self.session.native.asked_to_finish():
-            self._leave_on_request(leave_within_s)
+            raise self._leave_on_request(leave_within_s)
         if self._pinned:
             self._pinned.skip_comparison()
         return self.closing.deliver(within_s)
@@ -358,14 +361,14 @@ class Runtime:
         if not frozen.has_met_run and session.ranks.rank == 0 and (of_run := session.fixed_of_run()) is not None:
             frozen.meet_run(of_run, may_write=session.ranks.size == 1)
 
-    def _leave_on_request(self, within_s: float) -> NoReturn:
+    def _leave_on_request(self, within_s: float) -> Drained:
         if not self.closing.budget_is_spent():
             report(Event.STOPPED, self.session)
         self.closing.leave(within_s)
         who = "diloco launch or `diloco ctl drain`" if launched() else "`diloco ctl drain`"
         who += " or SIGTERM to another rank" if self.session.ranks.size > 1 else ""
         self.session.warn("left-on-request", f"has left the run, as {who} asked")
-        raise Drained(self.session.learner_id)
+        return Drained(self.session.learner_id)
 
     def _to_reset(self, refused: list[int]) -> list[Tensor]:
         """Returns the parameters whose optimizer state is stale. `refused` has their native indices."""

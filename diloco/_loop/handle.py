@@ -70,6 +70,14 @@ class LearnerHandle:
             reshard(model)
         return self._runtime.deliver(within_s or WHILE_PROGRESSING_S)
 
+    def defer_drained(self) -> None:
+        """Lets step() return although the learner has left on request. The caller must raise `drained` later."""
+        self._runtime.loop_raises_drained = True
+
+    @property
+    def drained(self) -> SystemExit | None:
+        return self._runtime.drained
+
     @property
     def has_trained_before(self) -> bool:
         """Whether recovery has found that an earlier process has trained under this learner's id."""

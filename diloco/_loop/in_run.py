@@ -116,6 +116,7 @@ class LoopInRun(Loop):
                         schedule.enter_epoch(epoch, after_another=before >= 0)
                     self._taken.begin_epoch()
                     yield epoch
+                    self._leave_if_drained()
                     numbers.epoch = epoch + 1
                     self._look_for_stop()
                     if not (self._taken.is_read or stop.is_due):
@@ -136,7 +137,9 @@ class LoopInRun(Loop):
 
     def after_step(self) -> None:
         """The last step ends with the final weights. A script updates its averages from here on."""
-        if self._is_in_iteration and self.position == self._last:
+        if self._learner.drained:
+            self.is_idle = True
+        elif self._is_in_iteration and self.position == self._last:
             self._learner.deliver()
         self._averages.watch()
 
@@ -170,6 +173,7 @@ class LoopInRun(Loop):
             mark_unfinished()
         report(Event.LOOPS)
         learner.follow_run()
+        learner.defer_drained()  # The step counts, so the rest of its iteration must run too.
         if start:
             learner.resume_at(start, of_run=True)
         found, first = [one for one in schedulers_of(optimizer) if not follows_run(one)], FirstValues(optimizer)
@@ -212,6 +216,7 @@ class LoopInRun(Loop):
             self._begin_iteration(numbers.next, front)
             self._tokens, self._is_in_iteration = self._tokens + tokens_of(batch), True
             yield batch
+            self._leave_if_drained()
             self.before_step()
             self._averages.catch_up()
             self._is_in_iteration, numbers.served, self._present = False, self._highest, []
@@ -267,7 +272,7 @@ class LoopInRun(Loop):
     # ---- pauses ----
 
     def _pauses(self) -> bool:
-        return leads_site()
+        return leads_site() and not self._learner.drained
 
     def _version(self, every: int | None) -> int:
         """Returns a number for the present moment in the script, which is the same at all sites."""
@@ -329,6 +334,10 @@ class LoopInRun(Loop):
             raise
         self._leave(early=False)
 
+    def _leave_if_drained(self) -> None:
+        if self._learner.drained:
+            raise self._learner.drained
+
     def _refuse_to_go_on(self) -> None:
         if self._learner.closed and not (self._has_ended and leads_site()):
             raise SystemExit  # The script has caught the one with which it was stopped.
@@ -341,6 +350,7 @@ class LoopInRun(Loop):
 
     def _end(self, *, early: bool = False) -> None:
         """Waits for the final weights. Raises SystemExit if another learner of the site runs the rest of the script."""
+        self._leave_if_drained()
         if not self._learner.closed:
             prepare_end(self._plan, self._learner, early=early or self._plan.early_stop.is_due, waits=leads_run())
             finish(self._optimizer, self._model, None)

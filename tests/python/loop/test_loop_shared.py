@@ -63,6 +63,21 @@ fact(epochs=notes["epochs"])
     assert later and all(one["rate"] == pytest.approx(2e-3 * (1 - one["number"] / 300)) for one in later)
 
 
+def test_a_stop_lets_the_iteration_of_the_last_step_end(site):
+    run = site("""
+optimizer = wrapped()
+for step in optimizer.steps(10**6):
+    fact(began=step)
+    train()
+    optimizer.report("twice", 2 * step)
+    fact(finished=step)
+fact(ended=True)
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.wait_for("began", 20)
+    run.stop(), run.end()
+    assert len(run.facts("began")) == len(run.facts("finished")) and not run.facts("ended")
+
+
 def test_a_scheduler_that_is_given_its_position_has_the_rate_of_each_step(site):
     run = site("""
 optimizer = wrapped()

@@ -56,7 +56,7 @@ def of_samples(traits, ours, theirs, stops_early):
 
 
 def of_steps(ours, theirs):
-    rates, size = {number: step["rate"] for step in theirs for number, _ in step["batches"]}, len(theirs[0]["batches"])
+    rates, size = {number: step["rate"] for step in theirs for number, _ in step["batches"]}, len(theirs[1]["batches"])
     front, made, highest, inexact, apart = 0, Counter(), Counter(), 0, 0
     for step in ours:
         numbers = [number for number, _ in step["batches"]] or [front]
