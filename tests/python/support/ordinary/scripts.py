@@ -274,5 +274,7 @@ def script_of(seed):
     writer = Writer(seed)
     template = writer.write()
     rules = sorted({found[1] for found in CHANGE.finditer(template)} & set(MAY_BE_OVERLOOKED))
+    if writer.first:  # Without its `start` it would be another script alone too.
+        rules = [rule for rule in rules if rule != "start"]
     overlooked = writer.random.choice(rules) if rules and writer.random.random() < 0.08 else ""
     return Script(seed, writer.traits, template, overlooked)
