@@ -3,6 +3,7 @@
 
 #include "bindings.h"
 #include "diloco/merge/iso.h"
+#include "diloco/sim/emulated_product.h"
 #include "workloads.h"
 
 namespace diloco::bindings {
@@ -23,16 +24,16 @@ class BenchWorkloads : public Workloads {
 };
 
 // Returns what the syncer's isotropic merge makes of a mean.
-at::Tensor isotropic(const at::Tensor& mean, float gain) {
+at::Tensor isotropic(const at::Tensor& mean, float gain, bool bf16) {
   const at::Tensor merged = mean.clone(at::MemoryFormat::Contiguous);
-  Isotropic(serially).apply(merged.data_ptr<float>(), MatrixStack::of(merged.sizes().vec(), IsoVersion::kCurrent), {.gain = gain});
+  Isotropic(serially, IsoVersion::kCurrent, bf16 ? &sim::emulated_product() : nullptr).apply(merged.data_ptr<float>(), MatrixStack::of(merged.sizes().vec(), IsoVersion::kCurrent), {.gain = gain});
   return merged;
 }
 
 }  // namespace
 
 void bind_bench(py::module_& m) {
-  m.def("isotropic", &isotropic, py::arg("mean"), py::arg("gain") = 1.0F);
+  m.def("isotropic", &isotropic, py::arg("mean"), py::arg("gain") = 1.0F, py::arg("bf16") = false);
   py::class_<BenchWorkloads, Workloads>(m, "BenchWorkloads")
       .def(py::init<unsigned>(), py::arg("threads"))
       .def("add_memory", &BenchWorkloads::add_memory, py::arg("megabytes"), GilFree())

@@ -127,7 +127,7 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
                                         const std::vector<PyLearnerSpec>& learners, std::uint64_t seed, double delay_s,
                                         double bytes_per_s, double merge_s, std::uint64_t payload_memory_bytes,
                                         double learning_rate, bool with_training, bool keeps_state, bool framing,
-                                        std::uint32_t shards) {
+                                        std::uint32_t shards, bool bf16_products) {
   sim::ClusterOptions options;
   options.settings = settings_of_run(Settings::from_map(settings));
   options.settings.validate();
@@ -144,6 +144,7 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
   options.keeps_state = keeps_state;
   options.framing = framing;
   options.shards = shards;
+  options.bf16_products = bf16_products;
   options.delay_s = delay_s;
   options.bytes_per_s = bytes_per_s;
   options.merge_s = merge_s;
@@ -205,7 +206,7 @@ void bind_cluster(py::module_& m) {
       .def(py::init(&make_cluster), py::arg("settings"), py::arg("layout"), py::arg("learners"), py::arg("seed"),
            py::arg("delay_s"), py::arg("bytes_per_s"), py::arg("merge_s"), py::arg("payload_memory_bytes"),
            py::arg("learning_rate"), py::arg("with_training"), py::arg("keeps_state"), py::arg("framing"),
-           py::arg("shards") = 1)
+           py::arg("shards") = 1, py::arg("bf16_products") = false)
       .def("run_until", &PyCluster::run_until, py::arg("t"), py::arg("begin"), py::arg("step"))
       .def("now", [](PyCluster& self) { return self.get().now(); })
       .def("kill_learner", on_learner(&Cluster::kill_learner), py::arg("learner"))

@@ -369,6 +369,9 @@ std::span<const CodeInfo> codes_table() {
        "Do what the message says."},
       {"merge-on-host", kOther, "A round was merged on the CPU, because the merge device failed.",
        "If it recurs, check the device and its free memory, or launch with `--merge-device cpu`."},
+      {"slow-product", kOther, "The syncer merges with its own matrix product, because it cannot use that of torch.",
+       "The results are as good. For [faster merges](../guides/sizing.md#the-matrix-product), install torch beside diloco, or set "
+       "`DILOCO_TORCH_LIBRARY` to the path of `libtorch_cpu.so`."},
       {"gpu-returned", kOther, "The syncer has given back a GPU that it had borrowed, and merges on the CPU for the rest of this launch.",
        "If the CPU cannot keep up, give the syncer more `--merge-threads`, or a GPU of its own with `--merge-device cuda`."},
       {"site-idle", kOther, "For several syncs, less than a quarter of a site's time has gone into work that was merged.",

@@ -5,6 +5,7 @@
 #include <stdexcept>
 
 #include "diloco/codec/codec.h"
+#include "diloco/merge/host_merge.h"
 #include "diloco/merge/merge_job.h"
 
 namespace diloco::bench {
@@ -41,9 +42,10 @@ Workload sync_workload(const Layout& layout, const Settings& settings, unsigned 
     jobs.push_back(round_of_noise(settings, fragment_format(layout, plan, p, settings), members, parallel));
     pool.keep_at_least(state_bytes(jobs.back()));
   }
+  const auto host = std::make_shared<HostMerge>(settings.mode == Mode::kLockstep ? nullptr : &kernels::torch_product);
   return {"sync", 0, [=, jobs = std::move(jobs)]() mutable {
             for (MergeJob& job : jobs) {
-              MergeResult result = run_merge(job, pool, parallel, device);
+              MergeResult result = device ? run_merge(job, pool, parallel, device) : host->merge(job, pool, parallel);
               if (!result.ok) throw std::logic_error("the merge of the benchmark is not finite");
               job.previous = std::move(result.next);
               if (job.shadow) job.shadow = result.image.bytes;

@@ -1,7 +1,10 @@
 set(kernel_sources cpu/bf16.cpp cpu/quantise.cpp cpu/fragment_diff.cpp cpu/adopt.cpp cpu/merge.cpp
-  cpu/matmul.cpp cpu/inverse.cpp cpu/merge_step.cpp cpu/norm.cpp cpu/stream.cpp cpu/int4_blocks.cpp)
+  cpu/matmul.cpp cpu/torch_tiles.cpp cpu/inverse.cpp cpu/merge_step.cpp cpu/norm.cpp cpu/stream.cpp cpu/int4_blocks.cpp)
 
-diloco_layer(kernels SOURCES ${kernel_sources} cuda/passes.cpp DEPENDS base)
+diloco_layer(kernels SOURCES ${kernel_sources} cpu/torch_product.cpp cuda/passes.cpp DEPENDS base LIBS ${CMAKE_DL_LIBS})
+if(TORCH_ROOT)
+  set_source_files_properties(cpu/torch_product.cpp PROPERTIES COMPILE_DEFINITIONS DILOCO_TORCH_ROOT="${TORCH_ROOT}")
+endif()
 
 # -O3 whatever the build type: g++ 12 does not vectorise at -O2. Contraction to FMA would make the clones disagree.
 # Vectors wider than a machine has are warned of where functions take them; these are all inlined.

@@ -1,7 +1,7 @@
-// The product of two f32 matrices, with the same bits on every instruction set and for any number of threads.
+// The product of two f32 matrices, with the same bits for any number of threads. Its tiles are its own or torch's.
 //
-// Replay and the ranks of collective mode depend on that, and no BLAS promises it. Every element is one chain of fused
-// multiply-adds in the order of k, so neither the tiles nor the width of the vectors can change a rounding.
+// Its own also have the same bits on every instruction set, which replay and collective mode need and no BLAS promises. Every element
+// is one chain of fused multiply-adds in the order of k, so neither the tiles nor the width of the vectors can change a rounding.
 #pragma once
 
 #include <cstddef>
@@ -11,7 +11,9 @@
 
 namespace diloco::kernels {
 
-// Element (i, j) is values[i * row_stride + j * column_stride].
+struct TorchProduct;
+
+// Element (i, j) is values[i * row_stride + j * column_stride]. One of the strides is 1.
 struct MatrixView {
   const float* values = nullptr;
   std::size_t rows = 0, columns = 0;
@@ -30,6 +32,8 @@ class Matmul {
  public:
   explicit Matmul(Tile tile = fastest_tile()) : tile_(tile) {}
 
+  // The following products take torch's tiles, which round the operands to bf16 and need them finite. Null means its own in f32.
+  void use(const TorchProduct* torch) { torch_ = torch; }
   // Allocates all that results of up to `size` rows and columns need, from operands of that depth.
   void reserve(std::size_t size, std::size_t depth);
   // out <- a * b. It may overwrite a row-major operand of its own shape.
@@ -39,14 +43,16 @@ class Matmul {
   // out <- out + a * transpose(a) in the lower triangle. What lies above the diagonal means nothing afterwards.
   void add_lower_gram(const MatrixView& a, float* out, const Parallel& parallel);
 
- private:
   struct Form {
     bool lower_only = false, adds = false;
     bool packs_left = true, packs_right = true;  // otherwise it is the operand of the last call
   };
+
+ private:
   void multiply(const MatrixView& a, const MatrixView& b, Form form, float* out, std::size_t stride, const Parallel& parallel);
 
   Tile tile_;
+  const TorchProduct* torch_ = nullptr;
   ScratchFloats left_, right_;
 };
 

@@ -41,6 +41,17 @@ DILOCO_INLINE Vector shuffled(Vector first, Vector second) {
 #endif
 }
 
+DILOCO_INLINE void transpose_4x4(const float* in, std::size_t in_stride, float* out, std::size_t out_stride) {
+  using Four = float __attribute__((vector_size(16)));
+  const auto low = [](Four x, Four y) { return shuffled<0, 4, 1, 5>(x, y); };
+  const auto high = [](Four x, Four y) { return shuffled<2, 6, 3, 7>(x, y); };
+  const Four a = load<Four>(in), b = load<Four>(in + in_stride), c = load<Four>(in + 2 * in_stride), d = load<Four>(in + 3 * in_stride);
+  store(low(low(a, c), low(b, d)), out);
+  store(high(low(a, c), low(b, d)), out + out_stride);
+  store(low(high(a, c), high(b, d)), out + 2 * out_stride);
+  store(high(high(a, c), high(b, d)), out + 3 * out_stride);
+}
+
 DILOCO_INLINE Magnitudes magnitudes(Words bits) { return reinterpret_cast<Magnitudes>(bits & kMagnitude); }
 DILOCO_INLINE Magnitudes larger(Magnitudes a, Magnitudes b) { return a > b ? a : b; }
 DILOCO_INLINE std::uint32_t largest_of(Magnitudes lanes) {

@@ -18,6 +18,11 @@ struct Pole {
 constexpr std::array<Pole, 2> kPoles = {{{9.21883e-3, 1.89608e-5}, {1.85278e-1, 9.18606e-3}}};
 constexpr float kConstant = 0.96194F;
 
+// Rounding to bf16 changes a matrix by a thousandth of its norm, and the rule amplifies small singular values 500 times. So the error
+// of F is up to about one of its singular values, which is little only if F has many. Others are done again in f32. The inverses, whose
+// condition reaches 50,000, are always in f32.
+constexpr std::size_t kLeastRankForBf16 = 128;
+
 constexpr std::size_t kIsoPiece = 1 << 16;  // elements that a thread takes at a time
 
 void in_iso_pieces(const Parallel& parallel, std::size_t size, const std::function<void(std::size_t at, std::size_t count)>& body) {
@@ -85,6 +90,25 @@ void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t column
     gain *= std::sqrt(std::exchange(squares, 1.0));
   }
 
+  const bool bf16 = product_ != nullptr && side > kLeastRankForBf16;
+  Flat found = flatten(values, rows, columns, squares, bf16);
+  if (bf16 && !(found.projection.squares >= kLeastRankForBf16 * squares)) found = flatten(values, rows, columns, squares, false);
+  const Dots& projection = found.projection;
+  float* const flat = flat_.at_least(size);
+  const double level = projection.products / projection.squares;
+  const double least = level / found.largest, wanted = factors.floor / factors.gain;  // factors on the largest direction
+  if (wanted == 0.0 || least >= wanted) return scale(flat, gain * projection.products / projection.squares, values, size);
+  const auto plain = static_cast<float>((wanted - least) / (1.0 - least));
+  in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
+    kernels::scale(flat + at, static_cast<float>((1.0 - plain) * level), flat + at, count);
+    kernels::add_scaled(values + at, plain, flat + at, count);
+    scale_piece(flat + at, gain, values + at, count);
+  });
+}
+
+Isotropic::Flat Isotropic::flatten(const float* values, std::size_t rows, std::size_t columns, double squares, bool bf16) {
+  matmul_.use(bf16 ? product_ : nullptr);
+  const std::size_t size = rows * columns, side = std::min(rows, columns);
   // The Gram matrix is that of the shorter side, so a tall matrix is multiplied from the right.
   const bool wide = rows <= columns;
   const auto matrix = kernels::MatrixView::row_major(values, rows, columns);
@@ -97,15 +121,7 @@ void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t column
   const Dots projection = dots(flat, values, size, [&](std::size_t at, std::size_t count) {
     if (version_ >= IsoVersion::kMasked) copy_zeros(values + at, flat + at, count);
   });
-  const double level = projection.products / projection.squares;
-  const double least = level / found.largest, wanted = factors.floor / factors.gain;  // factors on the largest direction
-  if (wanted == 0.0 || least >= wanted) return scale(flat, gain * projection.products / projection.squares, values, size);
-  const auto plain = static_cast<float>((wanted - least) / (1.0 - least));
-  in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
-    kernels::scale(flat + at, static_cast<float>((1.0 - plain) * level), flat + at, count);
-    kernels::add_scaled(values + at, plain, flat + at, count);
-    scale_piece(flat + at, gain, values + at, count);
-  });
+  return {projection, found.largest};
 }
 
 // About the inverse square root of the Gram matrix over its trace, `squares`. It is null if rounding has made a negative eigenvalue of the

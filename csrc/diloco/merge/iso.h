@@ -24,9 +24,10 @@ double iso_operations(const MatrixStack& stack);
 // Owns the working memory, which is about five times the largest matrix at most.
 class Isotropic {
  public:
-  explicit Isotropic(Parallel parallel, IsoVersion version = IsoVersion::kCurrent) : parallel_(std::move(parallel)), version_(version) {}
+  explicit Isotropic(Parallel parallel, IsoVersion version = IsoVersion::kCurrent, const kernels::TorchProduct* product = nullptr)
+      : parallel_(std::move(parallel)), version_(version), product_(product) {}
 
-  // Merges in place, matrix by matrix. The bits depend neither on the instruction set nor on the threads.
+  // Merges in place, matrix by matrix. The bits do not depend on the threads, nor without torch's product on the instruction set.
   // A matrix that is not finite stays so.
   void apply(float* values, const MatrixStack& stack, IsoFactors factors);
 
@@ -39,6 +40,12 @@ class Isotropic {
     double largest = 1.0;  // the 4-norm of the singular values over their 2-norm, which bounds the largest one
   };
   void apply_to_one(float* values, std::size_t rows, std::size_t columns, IsoFactors factors);
+  struct Flat {
+    Dots projection;  // of F and the matrix
+    double largest = 1.0;
+  };
+  // Leaves F in flat_.
+  Flat flatten(const float* values, std::size_t rows, std::size_t columns, double squares, bool bf16);
   std::vector<double> row_squares(const float* values, std::size_t rows, std::size_t columns) const;
   Root inverse_root(const kernels::MatrixView& wide, double squares, double damping);
   using PieceBody = std::function<void(std::size_t at, std::size_t count)>;
@@ -48,6 +55,7 @@ class Isotropic {
 
   Parallel parallel_;
   IsoVersion version_;
+  const kernels::TorchProduct* product_;
   kernels::Matmul matmul_;
   std::array<kernels::Inverse, 2> inverses_;
   kernels::ScratchFloats root_, flat_;

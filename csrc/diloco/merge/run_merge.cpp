@@ -247,7 +247,7 @@ void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::
     }
   });
   merge_directions(next, job, large, from, tensors, parallel);
-  Isotropic isotropic(parallel, job.iso.version);
+  Isotropic isotropic(parallel, job.iso.version, job.iso.product);
   for (const IsoPlan::Tensor& tensor : job.iso.tensors) {
     if (tensor.segment < from || tensor.segment >= from + tensors.size()) continue;
     merge_isotropically(next, job, tensor, tensors[tensor.segment - from], isotropic, parallel);

@@ -5,6 +5,7 @@ diloco_layer(sim
     cluster_leases.cpp
     cluster_network.cpp
     cluster_syncer.cpp
+    emulated_product.cpp
     invariants.cpp
     invariants_buffers.cpp
     invariants_fit.cpp

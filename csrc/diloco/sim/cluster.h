@@ -97,6 +97,7 @@ struct ClusterOptions {
   Seconds merge_s = 0.01;
   Seconds persist_s = 0.0;
   bool keeps_state = false;         // every shard stores its versions, and is started again with them
+  bool bf16_products = false;       // The isotropic merge rounds as on a processor with matrix units.
   std::uint64_t seed = 1;
   std::uint64_t payload_memory_bytes = 1ull << 30;  // of each shard
   std::uint64_t leased_samples = 0;  // the length of a dataset that the learners lease; 0 = none

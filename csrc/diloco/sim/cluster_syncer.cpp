@@ -5,6 +5,7 @@
 #include <nlohmann/json.hpp>
 
 #include "diloco/sim/cluster_impl.h"
+#include "diloco/sim/emulated_product.h"
 
 namespace diloco::sim {
 
@@ -114,6 +115,7 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
     watch.runs_init(init->init, done.result);
     run_later(shard, kScreenS, EventKind::kInit, std::move(done));
   } else if (auto* merge = std::get_if<RunMerge>(&action)) {
+    if (options.bf16_products) merge->merge.iso.product = &emulated_product();
     MergeDone done{merge->job, run_merge(merge->merge)};
     if (options.check_values && done.result.ok) add_checksums(&done.result.image, serially);
     watch.runs_merge(*merge, done.result, *syncers[shard].core);

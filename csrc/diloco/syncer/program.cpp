@@ -45,7 +45,7 @@ constexpr int kNoSignal = 0;
 const std::vector<std::string> kOtherVariables = {
     "DILOCO_BUILD_DIR", "DILOCO_KEY_FILE", "DILOCO_LEARNER_ID", "DILOCO_LEDGER_DIR", "DILOCO_LOG_LEVEL",
     "DILOCO_SANITIZE",  "DILOCO_SOAK",     "DILOCO_SYNCER",     "DILOCO_SYNCER_KEY_FILE", "DILOCO_LEARNER_DIR",
-    "DILOCO_LAUNCH",    "DILOCO_SHARE",    "DILOCO_AWAIT_WEIGHTS", "DILOCO_PROXY_PASSWORD"};
+    "DILOCO_LAUNCH",    "DILOCO_SHARE",    "DILOCO_AWAIT_WEIGHTS", "DILOCO_PROXY_PASSWORD", "DILOCO_TORCH_LIBRARY"};
 const std::vector<std::string> kLevels = {"debug", "info", "warning", "error"};
 
 struct Arguments {

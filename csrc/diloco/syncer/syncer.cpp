@@ -79,6 +79,9 @@ CaptureOptions checked_capture(const SyncerOptions& options) {
   throw ConfigError("capture: payloads are of use only with the event log that names them; give --event-log FILE (event_log=) too");
 }
 
+// A capture is replayed on any machine, and a lockstep run promises the bits of collective mode.
+bool bits_must_repeat(const SyncerOptions& options) { return !options.capture.folder.empty() || options.settings.mode == Mode::kLockstep; }
+
 // It changes the buffers in place.
 void clear_momentum(const SavedRun& run, OuterOptions outer) {
   outer.momentum = 0.0F;
@@ -105,8 +108,13 @@ struct Syncer::Impl {
         gate(options.hosting, link_target(options.key_file)),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
-        offload(options.merge_device,
-                [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, "merge-on-host", text); }); }),
+        host_merge(
+            bits_must_repeat(options) ? nullptr : &kernels::torch_product,
+            [this](const std::string& text) { post([this, text] { log(LogLevel::kInfo, text); }); },
+            [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, "slow-product", text); }); }),
+        offload(
+            options.merge_device,
+            [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, "merge-on-host", text); }); }, host_merge),
         workers(options.merge_threads > 0 ? options.merge_threads : usable_cores()) {
     const Settings& settings = options.settings;
     const std::string bind = checked_bind(options);
@@ -537,6 +545,7 @@ struct Syncer::Impl {
   Disk disk;
   std::unique_ptr<Keeper> keeper;              // null without a state directory
   Capture capture;
+  HostMerge host_merge;
   Offload offload;
   std::unique_ptr<ServerTransport> transport;  // I/O thread, but for wake(), until `ended`
   std::unique_ptr<SyncerCore> core;            // I/O thread until `ended`, then whoever holds `mutex`

@@ -38,6 +38,7 @@ class VirtualCluster:
     step, or when `run_until` returns.
 
     Without `framing`, headers and control messages take no time on a link, as they hardly do beside a large model.
+    With `bf16_products`, the isotropic merge rounds as that of a real syncer does on a CPU with matrix units.
 
     Callbacks may read the cluster but not run it. If one raises, the exception propagates, and the cluster is unusable
     afterwards.
@@ -60,6 +61,7 @@ class VirtualCluster:
         learning_rate: float = 0.05,
         keeps_state: bool = False,
         framing: bool = True,
+        bf16_products: bool = False,
         **more_settings: SettingValue,
     ) -> None:
         if (model is None) == (layout is None):
@@ -107,6 +109,7 @@ class VirtualCluster:
             step is not None,
             keeps_state,
             framing,
+            bf16_products=bf16_products,
         )
 
     # ---- time and faults ----

@@ -18,7 +18,8 @@ TEST(Offload, AFailingDeviceCostsNoRoundAndEachReasonIsSaidOnce) {
     return [&] { return merged.data(); };
   };
   std::vector<std::string> said;
-  Offload offload({"cuda:1", device}, [&](const std::string& text) { said.push_back(text); });
+  HostMerge host;
+  Offload offload({"cuda:1", device}, [&](const std::string& text) { said.push_back(text); }, host);
   BufferPool pool;
   for (int i = 0; i < 4; ++i)
     EXPECT_EQ(test::floats_of(*offload.merge(0, builder.job, pool, serially).next->theta), (test::Floats{-1, -1}));
@@ -37,7 +38,8 @@ bool needs_restart_after(std::string_view rounds) {
     if (rounds.front() < 'a') throw std::runtime_error("launch failure");
     return [&] { return merged.data(); };
   };
-  Offload offload({"cuda:0", device}, [](const std::string&) {});
+  HostMerge host;
+  Offload offload({"cuda:0", device}, [](const std::string&) {}, host);
   BufferPool pool;
   for (; !rounds.empty(); rounds.remove_prefix(1)) offload.merge(std::tolower(rounds.front()), builder.job, pool, serially);
   return offload.needs_restart();

@@ -6,6 +6,7 @@
 #include <numeric>
 
 #include "diloco/kernels/clones.h"
+#include "diloco/kernels/cpu/torch_tiles.h"
 #include "diloco/kernels/vectors.h"
 
 namespace diloco::kernels {
@@ -25,17 +26,6 @@ constexpr std::size_t kColumnsAtATime = 8;
 constexpr std::size_t pieces(std::size_t size, std::size_t piece) { return (size + piece - 1) / piece; }
 
 DILOCO_INLINE void fetch_to_second_cache(const float* line) { __builtin_prefetch(line, 0, 2); }
-
-DILOCO_INLINE void transpose_4x4(const float* in, std::size_t in_stride, float* out, std::size_t out_stride) {
-  using Four = float __attribute__((vector_size(16)));
-  const auto low = [](Four x, Four y) { return shuffled<0, 4, 1, 5>(x, y); };
-  const auto high = [](Four x, Four y) { return shuffled<2, 6, 3, 7>(x, y); };
-  const Four a = load<Four>(in), b = load<Four>(in + in_stride), c = load<Four>(in + 2 * in_stride), d = load<Four>(in + 3 * in_stride);
-  store(low(low(a, c), low(b, d)), out);
-  store(high(low(a, c), low(b, d)), out + out_stride);
-  store(low(high(a, c), high(b, d)), out + 2 * out_stride);
-  store(high(high(a, c), high(b, d)), out + 3 * out_stride);
-}
 
 // Columns [begin, end) of the panel that starts at row `first`. Zeros fill the last panel.
 template <std::size_t kPanel>
@@ -213,6 +203,7 @@ void Matmul::reserve(std::size_t size, std::size_t depth) {
 }
 
 void Matmul::multiply(const MatrixView& a, const MatrixView& b, Form form, float* out, std::size_t stride, const Parallel& parallel) {
+  if (torch_ != nullptr) return TorchTiles{*torch_, left_, right_}.multiply(a, b, form, out, stride, parallel);
   const Result result{out, a.rows, b.columns, a.columns, stride, form.lower_only, form.adds};
   if (tile_ == Tile::k6x16)
     return Product<6, 16>{result, {a, left_}, {b.transposed(), right_}}.run(form.packs_left, form.packs_right, parallel);
