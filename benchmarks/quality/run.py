@@ -82,7 +82,7 @@ def torchft(run: Run) -> Outcome:
     return Outcome(loss, steps_between_syncs=settings.sync_every, less_traffic=settings.sync_every / 2)
 
 
-def decoupled(run: Run) -> Outcome:
+def decoupled(run: Run, bf16_products: bool = False) -> Outcome:
     workload = WORKLOADS[run.task]
     model = workload.model(run.seed)
     specs = [LearnerSpec(f"l{i}", tokens_per_step=TOKENS, jitter=STEP_JITTER) for i in range(run.learners)]
@@ -95,6 +95,7 @@ def decoupled(run: Run) -> Outcome:
         step=lambda i, _: trainers[i].step(batches[i](), cluster.now / run.steps),
         settings=run.settings(),
         seed=run.seed + 1,
+        bf16_products=bf16_products,
         **link(model, run.model_steps),
     )
 

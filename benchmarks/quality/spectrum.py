@@ -56,7 +56,7 @@ def main() -> None:
     for mean in pseudo_gradients():
         u, values, v = torch.linalg.svd(mean, full_matrices=False)
         exact = values.mean() * u @ v
-        rules = {"mean": mean, "rational": isotropic(mean)}
+        rules = {"mean": mean, "rational": isotropic(mean), "rational in bf16": isotropic(mean, bf16=True)}
         for name, merged in (rules | {"Newton-Schulz": u * newton_schulz(values) @ v}).items():
             cosine = (merged * exact).sum() / merged.norm() / exact.norm()
             found.setdefault(name, []).append((cosine, merged.norm() / exact.norm()))

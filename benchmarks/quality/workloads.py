@@ -71,6 +71,7 @@ def _small() -> Workload:
 
 WORKLOADS = {
     "gpt": _language(BYTES),
+    "gpt-wide": _language(replace(BYTES, width=256, depth=2)),
     "gpt2-2k": from_scratch("gpt2", 2048),
     "llama-4k": from_scratch("llama", 4096, task.python_sources, tied=False),
     "llama-1k": replace(from_scratch("llama", 1024, perl_manual, width=64, tied=False, batch=2), held_out_rows=96),

@@ -2,6 +2,7 @@
 #include <torch/csrc/utils/pybind.h>
 
 #include "bindings.h"
+#include "diloco/merge/host_merge.h"
 #include "diloco/merge/iso.h"
 #include "diloco/sim/emulated_product.h"
 #include "workloads.h"
@@ -34,6 +35,8 @@ at::Tensor isotropic(const at::Tensor& mean, float gain, bool bf16) {
 
 void bind_bench(py::module_& m) {
   m.def("isotropic", &isotropic, py::arg("mean"), py::arg("gain") = 1.0F, py::arg("bf16") = false);
+  m.def("has_torch_product", [] { return kernels::torch_product() != nullptr; });
+  m.attr("LEAST_SIDE_FOR_TORCH") = HostMerge::kLeastSide;
   py::class_<BenchWorkloads, Workloads>(m, "BenchWorkloads")
       .def(py::init<unsigned>(), py::arg("threads"))
       .def("add_memory", &BenchWorkloads::add_memory, py::arg("megabytes"), GilFree())

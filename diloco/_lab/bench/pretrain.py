@@ -62,16 +62,17 @@ def _eager_merge(shapes: Shapes) -> Callable[[], float]:
     return run
 
 
-def _our_merge(shapes: Shapes, threads: int) -> Callable[[], float]:
+def _our_merge(shapes: Shapes, threads: int, mode: str = "decoupled") -> Callable[[], float]:
+    """In lockstep mode, the products are in f32 on every processor."""
     native = _C_lab.BenchWorkloads(threads)
-    settings = {"preset": "auto", "num_fragments": "1"}
+    settings = {"preset": "auto", "num_fragments": "1", "mode": mode}
     native.add_sync([(f"w{i}", list(shape), "float32", []) for i, shape in enumerate(shapes)], settings, MEMBERS, "")
     return partial(native.run, "sync")
 
 
-def _product_seconds(count: int, repeats: int) -> float:
+def _product_seconds(count: int, repeats: int, dtype: torch.dtype = torch.float32) -> float:
     """Measures the CPU time of so many operations in torch's matrix product."""
-    square, out = torch.randn(_SQUARE, _SQUARE), torch.zeros(_SQUARE, _SQUARE)
+    square, out = torch.randn(_SQUARE, _SQUARE, dtype=dtype), torch.zeros(_SQUARE, _SQUARE, dtype=dtype)
     began = time.thread_time()
     for _ in range(repeats):
         torch.mm(square, square, out=out)
@@ -81,14 +82,22 @@ def _product_seconds(count: int, repeats: int) -> float:
 def merge_rows(model: str, shapes: Shapes, turns: int, suffix: str = "") -> Iterator[Row]:
     count = operations(shapes)
     product = partial(_product_seconds, count, 1 + count // (8 * _SQUARE**3))
-    ours_by = {"two": _our_merge(shapes, 2), "one": _our_merge(shapes, 1)}
-    took = in_turn({**ours_by, "product": product, "eager": _eager_merge(shapes)}, turns)
-    text = f"pretrain: merge of a layer of {model}"
-    for name, ours, theirs, threads, beside, goal in (
+    work = {"two": _our_merge(shapes, 2, "lockstep"), "one": _our_merge(shapes, 1, "lockstep")}
+    work |= {"product": product, "eager": _eager_merge(shapes)}
+    rows = [
         ("torch", "one", "eager", "one thread", "eager torch without codecs", 1.0),
         ("rate", "one", "product", "one thread", "its operations in torch's matrix product", 0.9),
         ("threads", "two", "one", "two threads", "one thread", 1.8),
-    ):
+    ]
+    if max(map(min, shapes)) >= _C_lab.LEAST_SIDE_FOR_TORCH and _C_lab.has_torch_product():
+        work |= {"bf16": _our_merge(shapes, 1), "bf16 product": partial(product, torch.bfloat16)}
+        rows += [
+            ("bf16", "bf16", "one", "one thread, bf16", "the merge in f32", 2.0),
+            ("bf16_rate", "bf16", "bf16 product", "one thread, bf16", "its operations in torch's product in bf16", 0.9),
+        ]
+    took = in_turn(work, turns)
+    text = f"pretrain: merge of a layer of {model}"
+    for name, ours, theirs, threads, beside, goal in rows:
         name = f"pretrain_merge_{name}{suffix}"
         yield time_row(name, f"{text}, {threads}", took[ours], took[theirs], beside, ">=", goal)
 

@@ -1,6 +1,7 @@
 target_sources(diloco_core_tests PRIVATE
   anchor_test.cpp
   arrival_test.cpp
+  bf16_merge_test.cpp
   catch_up_test.cpp
   changes_test.cpp
   ctl_test.cpp
