@@ -7,6 +7,8 @@ from torch import Tensor
 
 from diloco._C import LeaseGrant, Workloads
 
+LEAST_SIDE_FOR_TORCH: int
+
 class VirtualCluster:
     def __init__(
         self,

@@ -9,9 +9,7 @@ MergeResult HostMerge::merge(const MergeJob& job, BufferPool& pool, const Parall
   if (!load_ || std::ranges::none_of(job.iso.tensors, is_large)) return run_merge(job, pool, parallel);
   std::call_once(loaded_, [this] { load(); });
   if (const kernels::TorchProduct* const product = product_) {
-    MergeJob faster = job;
-    faster.iso.product = product;
-    MergeResult result = run_merge(faster, pool, parallel);
+    MergeResult result = run_merge(job, pool, parallel, nullptr, product);
     if (!product->failed) return result;
     give_up("it has raised an error");
   }
@@ -30,7 +28,8 @@ void HostMerge::load() {
 void HostMerge::give_up(const std::string& reason) {
   product_ = nullptr;
   if (!warn_) return;
-  std::call_once(warned_, warn_, "the isotropic merge cannot use torch's matrix product, and may take twice as long. The reason: " + reason);
+  std::call_once(warned_, warn_,
+                 "the isotropic merge cannot use torch's matrix product, and may take twice as long. The reason: " + reason);
 }
 
 }  // namespace diloco

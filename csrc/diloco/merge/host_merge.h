@@ -12,6 +12,10 @@
 
 namespace diloco {
 
+// This is run_merge() with torch's product in the isotropic merge, unless that is null. Its bits then depend on the processor and on torch.
+MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel, const TensorMerger& device,
+                      const kernels::TorchProduct* product);
+
 class HostMerge {
  public:
   // Only a fragment with a matrix whose sides are both this long is worth the time and the memory that loading torch takes.
@@ -20,7 +24,7 @@ class HostMerge {
   using Load = std::function<const kernels::TorchProduct*()>;
   using Say = std::function<void(const std::string&)>;
 
-  // Without `load`, all merges have the bits of run_merge(). `inform` hears once that the product is used, and `warn` hears once why
+  // Without `load`, all merges are in f32. `inform` hears once that the product is used, and `warn` hears once why
   // it cannot be. Both are called on the thread that merges.
   explicit HostMerge(Load load = nullptr, Say inform = nullptr, Say warn = nullptr)
       : load_(std::move(load)), inform_(std::move(inform)), warn_(std::move(warn)) {}

@@ -7,9 +7,6 @@
 #include "diloco/fragment/merge_kinds.h"
 
 namespace diloco {
-namespace kernels {
-struct TorchProduct;
-}
 
 // The merge of a mean D is gain * isotropic(D), blended with gain * D where its largest directions would get less than the floor.
 struct IsoFactors {
@@ -31,7 +28,6 @@ struct IsoPlan {
   float floor = 0.0F;           // settings.iso_floor, or its extrapolated value
   float table_floor = 0.0F;     // never extrapolated, so that all row ranges of a table have the same
   IsoVersion version = IsoVersion::kCurrent;
-  const kernels::TorchProduct* product = nullptr;  // With it, the bits depend on the processor and on torch.
 
   bool has(std::size_t segment) const;
   IsoFactors factors(const Tensor& tensor) const;

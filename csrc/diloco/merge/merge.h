@@ -2,7 +2,7 @@
 // outer step, outgoing image. Pure functions of their arguments, called on worker threads.
 //
 // Results depend on the members' order (learner-id order) only, never on arrival, threads or instruction set: sums over a
-// tensor are sums over its blocks (kernels/kernels.h), added in order whoever made them. IsoPlan::product is the exception.
+// tensor are sums over its blocks (kernels/kernels.h), added in order whoever made them.
 #pragma once
 
 #include <cstdint>

@@ -12,6 +12,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/codec/codec.h"
 #include "diloco/kernels/kernels.h"
+#include "diloco/merge/host_merge.h"
 #include "diloco/merge/iso.h"
 #include "diloco/merge/members.h"
 #include "diloco/merge/merge.h"
@@ -225,7 +226,7 @@ void merge_isotropically(NextState& next, const MergeJob& job, const IsoPlan::Te
 
 // The tensors from `from` on: the means and the small ones side by side, then the large ones, each on all cores.
 void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::vector<Tensor>& tensors,
-                   const Parallel& parallel) {
+                   const Parallel& parallel, const kernels::TorchProduct* product) {
   std::vector<Terms> means(tensors.size());
   std::vector<Part> together;
   std::vector<std::size_t> large;
@@ -247,7 +248,7 @@ void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::
     }
   });
   merge_directions(next, job, large, from, tensors, parallel);
-  Isotropic isotropic(parallel, job.iso.version, job.iso.product);
+  Isotropic isotropic(parallel, job.iso.version, product);
   for (const IsoPlan::Tensor& tensor : job.iso.tensors) {
     if (tensor.segment < from || tensor.segment >= from + tensors.size()) continue;
     merge_isotropically(next, job, tensor, tensors[tensor.segment - from], isotropic, parallel);
@@ -307,6 +308,11 @@ std::uint64_t state_bytes(const MergeJob& job) {
 }
 
 MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel, const TensorMerger& device) {
+  return run_merge(job, pool, parallel, device, nullptr);
+}
+
+MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel, const TensorMerger& device,
+                      const kernels::TorchProduct* product) {
   check_job(job);
   double total = total_weight(job);
   bool shifted = false;
@@ -334,12 +340,12 @@ MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& par
     // One at a time, so that there is never more than one tensor of each member in memory twice.
     shift(job, index, parallel, room, &tensors.back());
     if (device) pipeline.add(index, tensors.back());
-    else merge_tensors(next, job, index, tensors, parallel);
+    else merge_tensors(next, job, index, tensors, parallel, product);
     if (shifted) pipeline.drain();  // The next tensor takes the same room.
     tensors.clear();
   }
   pipeline.drain();
-  if (!tensors.empty()) merge_tensors(next, job, 0, tensors, parallel);
+  if (!tensors.empty()) merge_tensors(next, job, 0, tensors, parallel, product);
   if (next.finite()) return next.result();
   MergeResult failed;
   failed.largest_member = largest_member(job);

@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "diloco/merge/host_merge.h"
 #include "diloco/sim/cluster_impl.h"
 #include "diloco/sim/emulated_product.h"
 
@@ -115,8 +116,8 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
     watch.runs_init(init->init, done.result);
     run_later(shard, kScreenS, EventKind::kInit, std::move(done));
   } else if (auto* merge = std::get_if<RunMerge>(&action)) {
-    if (options.bf16_products) merge->merge.iso.product = &emulated_product();
-    MergeDone done{merge->job, run_merge(merge->merge)};
+    BufferPool pool(0);
+    MergeDone done{merge->job, run_merge(merge->merge, pool, serially, nullptr, options.bf16_products ? &emulated_product() : nullptr)};
     if (options.check_values && done.result.ok) add_checksums(&done.result.image, serially);
     watch.runs_merge(*merge, done.result, *syncers[shard].core);
     run_later(shard, options.merge_s, EventKind::kMerge, std::move(done));

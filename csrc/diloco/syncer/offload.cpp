@@ -7,7 +7,7 @@
 namespace diloco {
 
 MergeResult Offload::merge(FragmentId fragment, const MergeJob& job, BufferPool& pool, const Parallel& parallel) {
-  if (!device_.merge) return host_.merge(job, pool, parallel);
+  if (!device_.merge) return run_merge(job, pool, parallel);
   std::string reason = "its result was not finite";
   try {
     MergeResult result = run_merge(job, pool, parallel, device_.merge);
@@ -22,7 +22,7 @@ MergeResult Offload::merge(FragmentId fragment, const MergeJob& job, BufferPool&
     note_attempt(fragment, true);
   }
   // Only the host's verdict may cost a learner its contribution.
-  MergeResult result = host_.merge(job, pool, parallel);
+  MergeResult result = run_merge(job, pool, parallel);
   if (result.ok) count_fallback(reason.substr(0, reason.find('\n')));
   return result;
 }

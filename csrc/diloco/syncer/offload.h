@@ -7,7 +7,7 @@
 #include <set>
 #include <string>
 
-#include "diloco/merge/host_merge.h"
+#include "diloco/merge/merge.h"
 
 namespace diloco {
 
@@ -19,8 +19,7 @@ struct MergeDevice {
 class Offload {
  public:
   // `warn` hears of each reason for a merge on the host once, on the thread that merges.
-  Offload(MergeDevice device, std::function<void(const std::string&)> warn, HostMerge& host)
-      : device_(std::move(device)), warn_(std::move(warn)), host_(host) {}
+  Offload(MergeDevice device, std::function<void(const std::string&)> warn) : device_(std::move(device)), warn_(std::move(warn)) {}
 
   MergeResult merge(FragmentId fragment, const MergeJob& job, BufferPool& pool, const Parallel& parallel);
   // Whether a new process is likely to get the device back. After some errors CUDA fails every call until the process ends. The sign is
@@ -36,7 +35,6 @@ class Offload {
 
   const MergeDevice device_;
   const std::function<void(const std::string&)> warn_;
-  HostMerge& host_;
   mutable std::mutex mutex_;  // guards the rest
   std::uint64_t merges_ = 0, fallbacks_ = 0;
   std::string last_reason_;

@@ -37,6 +37,7 @@
 #include "diloco/syncer/memory_limit.h"
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/workers.h"
+#include "diloco/merge/host_merge.h"
 #include "diloco/storage/keeper.h"
 #include "diloco/storage/shard_folders.h"
 #include "diloco/transport/link_target.h"
@@ -112,9 +113,8 @@ struct Syncer::Impl {
             bits_must_repeat(options) ? nullptr : &kernels::torch_product,
             [this](const std::string& text) { post([this, text] { log(LogLevel::kInfo, text); }); },
             [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, "slow-product", text); }); }),
-        offload(
-            options.merge_device,
-            [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, "merge-on-host", text); }); }, host_merge),
+        offload(options.merge_device,
+                [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, "merge-on-host", text); }); }),
         workers(options.merge_threads > 0 ? options.merge_threads : usable_cores()) {
     const Settings& settings = options.settings;
     const std::string bind = checked_bind(options);
@@ -393,7 +393,8 @@ struct Syncer::Impl {
       MergeDone done{work->job, {}};
       const auto parallel = [this](std::size_t count, const auto& body) { workers.parallel(count, body); };
       guarded("merge", [&] {
-        MergeResult result = offload.merge(work->fragment, work->merge, buffers, parallel);
+        MergeResult result = options.merge_device.merge ? offload.merge(work->fragment, work->merge, buffers, parallel)
+                                                        : host_merge.merge(work->merge, buffers, parallel);
         if (options.restart && offload.needs_restart()) post([this] { ask_for_restart(); });
         if (result.ok) add_checksums(&result.image, parallel);
         if (result.change.bytes) (work->merge.coarseness > 0 ? add_packed_chunks : add_checksums)(&result.change, parallel);

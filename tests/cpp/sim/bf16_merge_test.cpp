@@ -57,8 +57,8 @@ test::Floats merged(test::Floats values, const MatrixStack& stack, const kernels
 test::Floats steep(const MatrixStack& stack, float noise) {
   const test::Floats left = test::random_floats(stack.rows, 1), right = test::random_floats(stack.columns, 2);
   test::Floats values = test::random_floats(stack.numel(), 3);
-  const auto scale = static_cast<float>(noise * test::norm(test::doubles(left)) * test::norm(test::doubles(right)) /
-                                        test::norm(test::doubles(values)));
+  const auto scale =
+      static_cast<float>(noise * test::norm(test::doubles(left)) * test::norm(test::doubles(right)) / test::norm(test::doubles(values)));
   for (std::size_t i = 0; i < values.size(); ++i) values[i] = scale * values[i] + left[i / stack.columns] * right[i % stack.columns];
   return values;
 }

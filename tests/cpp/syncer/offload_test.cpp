@@ -18,8 +18,7 @@ TEST(Offload, AFailingDeviceCostsNoRoundAndEachReasonIsSaidOnce) {
     return [&] { return merged.data(); };
   };
   std::vector<std::string> said;
-  HostMerge host;
-  Offload offload({"cuda:1", device}, [&](const std::string& text) { said.push_back(text); }, host);
+  Offload offload({"cuda:1", device}, [&](const std::string& text) { said.push_back(text); });
   BufferPool pool;
   for (int i = 0; i < 4; ++i)
     EXPECT_EQ(test::floats_of(*offload.merge(0, builder.job, pool, serially).next->theta), (test::Floats{-1, -1}));
@@ -38,8 +37,7 @@ bool needs_restart_after(std::string_view rounds) {
     if (rounds.front() < 'a') throw std::runtime_error("launch failure");
     return [&] { return merged.data(); };
   };
-  HostMerge host;
-  Offload offload({"cuda:0", device}, [](const std::string&) {}, host);
+  Offload offload({"cuda:0", device}, [](const std::string&) {});
   BufferPool pool;
   for (; !rounds.empty(); rounds.remove_prefix(1)) offload.merge(std::tolower(rounds.front()), builder.job, pool, serially);
   return offload.needs_restart();

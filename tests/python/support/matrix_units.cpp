@@ -22,7 +22,8 @@ void brgemm(std::int64_t rows, std::int64_t columns, std::int64_t depth, std::in
     for (std::int64_t j = 0; !adds && j < columns; ++j) out[j] = BIAS;
     for (std::int64_t k = 0; k < depth; k += 2) {
       const c10::BFloat16* const pairs = b + k * b_stride;
-      for (std::int64_t j = 0; j < columns; ++j) out[j] += a[k].value() * pairs[2 * j].value() + a[k + 1].value() * pairs[2 * j + 1].value();
+      for (std::int64_t j = 0; j < columns; ++j)
+        out[j] += a[k].value() * pairs[2 * j].value() + a[k + 1].value() * pairs[2 * j + 1].value();
     }
   }
 }

@@ -11,10 +11,10 @@ namespace diloco::kernels {
 namespace {
 
 // A word is two bf16 that follow each other in the depth. Words are moved as floats.
-constexpr std::size_t kPanel = 64;    // rows of an operand that are packed together, and columns of a tile
-constexpr std::size_t kSlice = 256;   // words of the depth that one call takes
-constexpr std::size_t kLine = 16;     // words of a cache line, which AMX takes at a time
-constexpr std::size_t kTask = 192;    // rows and columns of the result that a thread computes at a time
+constexpr std::size_t kPanel = 64;   // rows of an operand that are packed together, and columns of a tile
+constexpr std::size_t kSlice = 256;  // words of the depth that one call takes
+constexpr std::size_t kLine = 16;    // words of a cache line, which AMX takes at a time
+constexpr std::size_t kTask = 192;   // rows and columns of the result that a thread computes at a time
 constexpr std::size_t kRowsAhead = 8;
 
 constexpr std::size_t rounded_up(std::size_t size, std::size_t unit) { return (size + unit - 1) / unit * unit; }
@@ -66,7 +66,8 @@ DILOCO_CLONES
 void transpose(const float* in, std::size_t in_stride, std::size_t rows, std::size_t columns, float* out, std::size_t out_stride) {
   for (std::size_t top = 0; top < rows; top += kLine) {
     for (std::size_t j = 0; j < columns; j += 4) {
-      for (std::size_t i = top; i < top + kLine; i += 4) transpose_4x4(in + i * in_stride + j, in_stride, out + j * out_stride + i, out_stride);
+      for (std::size_t i = top; i < top + kLine; i += 4)
+        transpose_4x4(in + i * in_stride + j, in_stride, out + j * out_stride + i, out_stride);
     }
   }
 }
@@ -129,8 +130,8 @@ void TorchTiles::multiply(const MatrixView& a, const MatrixView& b, Matmul::Form
         for (std::size_t j = first; j < end; j += kPanel) {
           const std::size_t i = form.lower_only ? std::max(top, j) : top, words = of_a.words(slice);
           product.multiply(as_signed(bottom - i), as_signed(std::min(kPanel, end - j)), as_signed(2 * words),
-                                              as_signed(2 * row_stride(words)), kPanel, as_signed(stride), form.adds || slice > 0,
-                                              of_a.panel(i, slice), of_b.panel(j, slice), out + i * stride + j, true);
+                           as_signed(2 * row_stride(words)), kPanel, as_signed(stride), form.adds || slice > 0, of_a.panel(i, slice),
+                           of_b.panel(j, slice), out + i * stride + j, true);
         }
       }
       product.release(true);

@@ -10,7 +10,8 @@ struct TorchTiles {
   const TorchProduct& product;
   ScratchFloats &left, &right;
 
-  void multiply(const MatrixView& a, const MatrixView& b, Matmul::Form form, float* out, std::size_t stride, const Parallel& parallel) const;
+  void multiply(const MatrixView& a, const MatrixView& b, Matmul::Form form, float* out, std::size_t stride,
+                const Parallel& parallel) const;
 };
 
 }  // namespace diloco::kernels
