@@ -63,9 +63,10 @@ test::Floats steep(const MatrixStack& stack, float noise) {
   return values;
 }
 
-TEST(Bf16Merge, EvenASteepMatrixStaysCloseToItsMergeInF32) {
+TEST(Bf16Merge, EvenASteepMatrixIsOffByLessThanOneSingularValue) {
+  const double one_singular_value = 1 / std::sqrt(200.0);  // It is a share of the norm.
   for (const MatrixStack& stack : {MatrixStack{1, 200, 500}, MatrixStack{1, 500, 200}}) {
-    for (const auto& [noise, most] : {std::pair{10.0F, 0.005}, std::pair{0.05F, 0.05}}) {
+    for (const auto& [noise, most] : {std::pair{10.0F, 0.005}, std::pair{0.05F, one_singular_value}}) {
       const test::Floats values = steep(stack, noise);
       const double distance = relative_distance(merged(values, stack, &sim::emulated_product()), merged(values, stack, nullptr));
       EXPECT_GT(distance, 1e-4) << noise;
