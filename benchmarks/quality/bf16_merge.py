@@ -20,7 +20,7 @@ def main() -> None:
     torch.set_num_threads(1)
     changes = []
     for seed in range(SEEDS):
-        run = Run("preset=auto", "gpt-wide", lr=2e-3, seed=seed, steps=300)
+        run = Run("preset=auto", "gpt-wide", learners=2, lr=2e-3, seed=seed, steps=200)
         f32, bf16 = (decoupled(run, bf16_products).loss for bf16_products in (False, True))
         changes.append(bf16 / f32 - 1)
         print(f"seed {seed}: held-out loss {f32:.4f} in f32 and {bf16:.4f} in bf16, {changes[-1]:+.2%}", flush=True)

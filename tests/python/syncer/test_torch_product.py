@@ -18,7 +18,9 @@ USED, SIDE = "uses torch's matrix product in bf16", 512
 
 def stand_in(folder, bias=0):
     library = folder / "matrix_units.so"
-    subprocess.run(["g++", "-std=c++20", "-O3", "-shared", "-fPIC", f"-DBIAS={bias}", SOURCE, "-o", library], check=True)
+    subprocess.run(
+        ["g++", "-std=c++20", "-O3", "-shared", "-fPIC", f"-DBIAS={bias}", SOURCE, "-o", library], check=True
+    )
     return library
 
 
