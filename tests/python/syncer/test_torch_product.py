@@ -1,6 +1,7 @@
 """A native syncer loads torch's matrix product, says so, and does without it where it must."""
 
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -32,11 +33,12 @@ def one_merge(syncer, library, **settings):
     noise = torch.randn(SIDE, SIDE, generator=torch.Generator().manual_seed(0))
     with diloco.Learner({"w": weight}, running.endpoint) as learner, torch.no_grad():
         weight += noise
-        learner.step(1)
-    running.wait_for("merge")
+        while not (merged := learner.anchor_state_dict()["w"]).any():  # Later rounds have nothing to add.
+            learner.step(1)
+            time.sleep(0.05)
     running.terminate()
     running.wait_success()
-    return weight.detach(), running.tail(100)
+    return merged, running.tail(100)
 
 
 def test_a_syncer_merges_in_bf16_where_the_library_has_matrix_units(syncer, tmp_path):
