@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -41,7 +41,8 @@ from diloco._model.nested_optimizers import (
     to_train_mode,
 )
 from diloco._model.optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
-from diloco._model.optim.inner_state import InnerReset, is_initialising_call
+from diloco._model.optim.inner_state import InnerReset, has_skipped, is_initialising_call
+from diloco._model.optim.kinds import declare_kind
 from diloco._model.optim.scaler import caller, refuse_second_division
 from diloco._model.parameters import Named, added, named_tensors, of_optimizer, repeatable
 from diloco._model.state.schedules import has_stepped, plain
@@ -66,10 +67,9 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
     All wrappers that exist when a loop begins are one learner, as the two of a GAN are. Each `step()` steps only its
     own inner optimizer.
 
-    Schedulers, GradScaler, closures, hooks and checkpoints work on the wrapper. `param_groups`, `state` and `defaults`
-    are the inner optimizer's own, and its other public methods, such as `train()` and `eval()`, are forwarded. Global
-    step hooks run once per step. A copy or an unpickled wrapper is disconnected: it steps, but takes no part in the
-    run.
+    Schedulers, GradScaler, closures, hooks and checkpoints work on the wrapper. It passes for the inner optimizer in
+    `isinstance()`, and has all its public attributes and methods, such as `param_groups` and `eval()`. Global step
+    hooks run once per step. A copy or an unpickled wrapper is disconnected: it steps, but takes no part in the run.
 
     Args:
         optimizer: The inner optimizer, over parameters of `model`. A list of optimizers over different parameters steps
@@ -79,6 +79,9 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         tokens: A function that returns the number of tokens of the current step. The alternative is to call
             `add_tokens()` for every micro-batch. Without either, a loop over a loader counts its samples, and any
             other its steps.
+        scale_like: How the preset scales the step of an optimizer that it does not know. "rate" scales only the
+            learning rate. "adam" also shortens the first of the `betas`, "muon" a momentum that is a mean of the
+            gradients or is normalised, and "sgd" one that is their sum.
         **options: The keyword arguments of `Learner`. Float32 master weights of a 16-bit model are usually found
             without `masters=` (docs/reference/optimizers.md).
     """
@@ -104,8 +107,11 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         syncer: str | None = None,
         *,
         tokens: Callable[[], int] | None = None,
+        scale_like: Literal["adam", "muon", "sgd", "rate"] | None = None,
         **options: Any,
     ) -> None:
+        if scale_like is not None:
+            declare_kind(_checked_inner(optimizer), scale_like)
         given = LearnerOptions.of(syncer, options)
         setting_texts(given.settings, "a learner", OPTIONS)
         has_address = syncer is not None or bool(this_launch().syncer)
@@ -292,12 +298,28 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         return self._inner
 
     def __getattr__(self, name: str) -> Any:
-        """Forwards only methods, since frameworks take attributes like `optimizer` as a sign of their own wrappers."""
-        inner = None if name.startswith("_") else self.__dict__.get("_inner")
-        method = getattr(inner, name, None) if inner is not None else None
-        if not callable(method):
+        if not self._forwards(name):
             raise AttributeError(f"'{type(self).__name__}' object has no attribute '{name}'")
-        return method
+        return getattr(self._inner, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name[0] != "_" and not hasattr(type(self), name) and self._forwards(name):
+            setattr(self._inner, name, value)
+        else:
+            object.__setattr__(self, name, value)
+
+    def _forwards(self, name: str) -> bool:
+        """A framework takes the attribute `optimizer` as a sign of its own wrapper, and would step what is in it."""
+        return name[0] != "_" and name != "optimizer" and hasattr(self.__dict__.get("_inner"), name)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:  # type: ignore[override]
+        """isinstance() looks here too. See _forwards() for why it does not pass for a framework's wrapper."""
+        inner = self.__dict__.get("_inner")
+        return type(self if inner is None or isinstance(inner, Several) or hasattr(inner, "optimizer") else inner)
+
+    def _patch_step_function(self) -> None:
+        """Does nothing, since torch would add its hooks to the step() of `__class__`."""
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         clear_gradients(self._inner, set_to_none)
@@ -336,8 +358,11 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
 
     # ---- stepping ----
 
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Runs the inner step, then stages due pseudo-gradients and adopts new weights. Returns the closure's loss."""
+    def step(self, closure: Callable[[], Any] | None = None, **options: Any) -> Any:
+        """Runs the inner step, then stages due pseudo-gradients and adopts new weights. Returns the closure's loss.
+
+        Further keyword arguments go to the inner optimizer.
+        """
         # This code runs right after a training step, with cold CPU caches, so every line is about ten times as slow as
         # in a microbenchmark.
         call = eager()
@@ -346,11 +371,11 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         closure, initialising = call(self._begin_step, closure)
         try:
             # Called with as few arguments as possible: not every optimizer outside torch takes a closure.
-            loss = self._inner.step() if closure is None else self._inner.step(closure)
+            loss = self._inner.step(**options) if closure is None else self._inner.step(closure, **options)
         except BaseException:
             self._stepping = False
             raise
-        if initialising or self._learner is None:
+        if initialising or self._learner is None or has_skipped(self._inner):
             self._stepping = False
         else:
             call(self._boundary if self._whole is None else self._take_turn)
@@ -673,6 +698,9 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             "the state_dict that was loaded has no 'diloco' entry: training continues without the checkpoint's "
             "unmerged updates",
         )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return object.__new__, (type(self),), self.__getstate__()  # pickle's own way expects `__class__` to be the type
 
     def __getstate__(self) -> dict[str, Any]:
         stats = self.stats()

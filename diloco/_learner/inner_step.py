@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from torch import Tensor
 from torch.optim import Optimizer
 
+from diloco._base.errors import Advised, log_warning
 from diloco._model.optim.kinds import scalable
 from diloco._model.optim.scaling import NEUTRAL, Scale, Scaler, Update
 from diloco._model.optim.traits import Traits
@@ -32,7 +33,7 @@ class InnerStep:
         self._traits: Traits | None = None
         self._scalable: list[weakref.ref[Optimizer]] = []
         self._excess: dict[int, float] = {}
-        self._is_hooked = False
+        self._is_hooked = self._has_warned = False
         self._steps = self._idle_steps = 0
 
     def find(self, tensors: Sequence[Tensor], optimizer: Optimizer | None = None) -> bool:
@@ -60,6 +61,18 @@ class InnerStep:
             for reference in self._scalable:
                 if (optimizer := reference()) is not None:
                     Scaler.of(optimizer).source = weakref.WeakMethod(self._next_update)
+        elif self._steps and not (self._scalable or self._has_warned) and self._hear() != NEUTRAL:
+            self._warn_of_unscaled_step()
+
+    def _warn_of_unscaled_step(self) -> None:
+        if self._traits and (found := self._traits.optimizers()):
+            self._has_warned, text = True, Advised(
+                "the preset cannot scale the step of %s, which can cost half of the speed-up",
+                ". If the step is proportional to its lr, give DiLoCoOptimizer scale_like='adam', 'muon', 'sgd' or "
+                "'rate'",
+                ". Adam, SGD, Muon and their relatives are scaled",
+            )
+            log_warning("inner-scale", text, type(found[-1]).__name__)
 
     def count(self) -> bool:
         """Counts a step, and returns whether the syncer must be told of it at once."""

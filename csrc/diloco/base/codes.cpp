@@ -30,7 +30,7 @@ std::span<const CodeInfo> codes_table() {
       {"preset-choice", kOther, "The preset has fitted a setting to the run.",
        "No action is needed. `--setting fit=false` keeps the preset's fixed values."},
       {"inner-scale", kOther, "The preset scales the inner optimizer's step, or has to leave an optimizer alone.",
-       "No action is needed. See [the scaled inner step](optimizers.md#the-scaled-inner-step)."},
+       "If it leaves yours alone, pass `scale_like=`. See [the scaled inner step](optimizers.md#the-scaled-inner-step)."},
       {"syncer-waits", kRoutine, "Something keeps the syncer from making outer steps.", "See [Nothing is merged](#nothing-is-merged)."},
       {"slow-merge", kOther, "Merging takes longer than the sync interval.",
        "Give the syncer [more cores or a GPU](../guides/sizing.md#cores-or-gpus-for-the-merge), or raise `sync_every`. `--setting "

@@ -41,6 +41,12 @@ def is_initialising_call(groups: list[dict[str, Any]], island: Island | None) ->
     return all(island.gather(zeros)) if island is not None and any(map(is_sharded, tensors)) else zeros
 
 
+def has_skipped(optimizer: Any) -> bool:
+    """Returns whether a prepared optimizer of accelerate has left its step out, as it does while it accumulates."""
+    accumulation = optimizer.__dict__.get("gradient_state")
+    return accumulation is not None and (not accumulation.sync_gradients or optimizer.step_was_skipped)
+
+
 def _has_nonzero(grad: Tensor) -> bool:
     values = grad.coalesce().values() if grad.is_sparse else grad
     return bool(torch.count_nonzero(values))

@@ -6,7 +6,9 @@ import re
 from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._base.light import light
@@ -17,7 +19,8 @@ class OptimizerKind(NamedTuple):
     """What the settings of a parameter group mean.
 
     Attributes:
-        momentum: The setting that decides how long the momentum remembers: "momentum", "beta1", "beta2" or None.
+        momentum: The setting that decides how long the momentum remembers: "beta1", "beta2", None, or "momentum"
+            for the one that `momentum_key()` names.
         corrects: The moments that it divides by `1 - beta ** step`, where 0 is the mean and 1 the variance. A variance
             without that correction is not lengthened, because the first steps would grow with its length.
         sums: Whether the momentum is a sum, so that the speed is the rate over `1 - momentum`.
@@ -49,6 +52,14 @@ _ORTHOGONAL = re.compile(light.ORTHOGONAL_NAMES, re.IGNORECASE)
 _NORMALISED = re.compile(light.NORMALISED_NAMES, re.IGNORECASE)
 _NAMED_MUON, _NAMED_LION = re.compile("muon", re.IGNORECASE), re.compile("lion", re.IGNORECASE)
 _KEYS_OF_MUON = ("use_muon", "ns_steps")
+_KEYS_OF_MOMENTUM = ("momentum", "mu", "beta1", "beta")
+_LIKE = {"adam": OptimizerKind(), "muon": _MUON, "sgd": _SGD, "rate": _RATE_ONLY}  # the values of `scale_like`
+_declared: WeakKeyDictionary[Optimizer, OptimizerKind] = WeakKeyDictionary()
+
+
+def momentum_key(group: Mapping[str, Any]) -> str:
+    """Returns the name of a group's single momentum, or "" if it has none."""
+    return next((key for key in _KEYS_OF_MOMENTUM if isinstance(group.get(key), int | float | Tensor)), "")
 
 
 def orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
@@ -57,7 +68,8 @@ def orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
 
 def normalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
     """Returns whether a step moves a weight by at most about the rate, as Adam's does."""
-    return _is_named(type(optimizer).__mro__, _NORMALISED) and not group.get("use_muon")
+    is_beside_adam = "betas" not in group and any("betas" in other for other in optimizer.param_groups)
+    return _is_named(type(optimizer).__mro__, _NORMALISED) and not group.get("use_muon", is_beside_adam)
 
 
 def kind_of(optimizer: Optimizer, group: Mapping[str, Any]) -> OptimizerKind | None:
@@ -67,16 +79,28 @@ def kind_of(optimizer: Optimizer, group: Mapping[str, Any]) -> OptimizerKind | N
     if group.get("lr") is None or ("d" in group and not known):  # That is the estimate of D-Adaptation and Prodigy.
         return None
     is_muon = _is_named(classes, _NAMED_MUON) or any(key in group for key in _KEYS_OF_MUON)
-    if is_muon and "momentum" in group and group.get("use_muon", True):
+    if is_muon and momentum_key(group) and group.get("use_muon", True):
         return _MUON
     if known:
         return known
     if "betas" not in group or not (is_muon or normalises(optimizer, group)):
-        return None
+        return _declared.get(optimizer)
     if _is_named(classes, _NAMED_LION):
         return _LION
     is_of_bitsandbytes = getattr(optimizer, "optimizer_name", None) == "adam"
     return ADAM if is_of_bitsandbytes else OptimizerKind()
+
+
+def declare_kind(optimizer: Optimizer, like: str) -> None:
+    """Says how to scale the groups of which nothing is known. Raises ValueError if one lacks the momentum for that."""
+    if like not in _LIKE:
+        raise ValueError(f"scale_like: expected one of {', '.join(map(repr, _LIKE))}, got {like!r}")
+    for one in (one for _, one in all_optimizers(optimizer) if len(all_optimizers(one)) == 1):
+        for group in (group for group in one.param_groups if like != "rate" and not kind_of(one, group)):
+            if not ("betas" in group if like == "adam" else momentum_key(group)):
+                needed = "betas" if like == "adam" else " or ".join(_KEYS_OF_MOMENTUM)
+                raise ValueError(f"scale_like={like!r}: expected {needed} in a group, got {[*group]}. Pass 'rate'")
+        _declared[one] = _LIKE[like]
 
 
 def scalable(optimizers: Iterable[Optimizer]) -> list[Optimizer]:

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from diloco._base.light import light
 from diloco._model.dtensor import local
-from diloco._model.optim.kinds import kind_of
+from diloco._model.optim.kinds import kind_of, momentum_key
 
 
 class Scale(NamedTuple):
@@ -195,9 +195,10 @@ class Scaler:
             first, second, *rest = group["betas"]
             second = _scaled_beta2(second, scale.variance_power) if _follows(optimizer, group, 1) else second
             return {"lr": rate, "betas": (first**scale.momentum_power, second, *rest)}
+        momentum = group[key := momentum_key(group)]
         if kind.sums:
-            rate = rate * _shortening(group["momentum"], scale.momentum_power)
-        return {"lr": rate, "momentum": group["momentum"] ** scale.momentum_power}
+            rate = rate * _shortening(momentum, scale.momentum_power)
+        return {"lr": rate, key: momentum**scale.momentum_power}
 
     def _next_update(self, optimizer: Optimizer) -> Update:
         """Describes this update, and makes the state fit its scale."""
@@ -221,7 +222,8 @@ class Scaler:
         for group in optimizer.param_groups:
             if not ((kind := kind_of(optimizer, group)) and kind.sums):
                 continue
-            factor = _shortening(group["momentum"], self._powers[0]) / _shortening(group["momentum"], power)
+            momentum = group[momentum_key(group)]
+            factor = _shortening(momentum, self._powers[0]) / _shortening(momentum, power)
             for parameter in group["params"]:
                 if (values := optimizer.state.get(parameter, {}).get("momentum_buffer")) is not None:
                     values.mul_(factor)

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from diloco._base.light import light
 from diloco._model.nested_optimizers import all_optimizers, tensors_of
-from diloco._model.optim.kinds import normalises, orthogonalises
+from diloco._model.optim.kinds import momentum_key, normalises, orthogonalises
 from diloco._model.optim.scaling import StandIn
 
 
@@ -103,7 +103,7 @@ def _classes_from(base: type[object]) -> list[type]:
 
 def _momentum_of(group: Mapping[str, Any]) -> float:
     betas = group.get("betas")
-    momentum = betas[0] if isinstance(betas, Sequence) and betas else group.get("momentum", group.get("beta1"))
+    momentum = betas[0] if isinstance(betas, Sequence) and betas else group.get(momentum_key(group))
     if isinstance(momentum, Tensor) and momentum.is_cpu:
         momentum = float(momentum)
     # A schedule-free optimizer has betas, but its weights follow each gradient at once.

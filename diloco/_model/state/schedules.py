@@ -18,7 +18,7 @@ from diloco._model.state.placing import placed_like
 
 Group = dict[str, Any]
 
-SCHEDULED = ("lr", "initial_lr", "momentum", "betas", "weight_decay")  # what schedulers write into param_groups
+SCHEDULED = ("lr", "initial_lr", "momentum", "mu", "betas", "weight_decay")  # what schedulers write into param_groups
 _UNKNOWN = "#unknown"
 
 

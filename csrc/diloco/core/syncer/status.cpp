@@ -214,7 +214,6 @@ void Status::say_inner_scale() {
   constexpr Clock kSteps = 3;
   constexpr Seconds kFirstS = 0.5, kLaterS = 10.0;
   if (!settings().scale_inner || options().shard != 0) return;
-  say_left_alone();
   const InnerScale& scale = context().inner_scale();
   const Clock clock = context().progress().clock;
   if (differ_clearly(scale, lasting_.scale)) lasting_ = {scale, clock, now()};
@@ -229,18 +228,6 @@ void Status::say_inner_scale() {
       fmt::format("for {}, the inner step uses {}the script's learning rate and a shorter momentum (beta1^{:.3g}). An Adam beta2 below "
                   "0.999 is raised (beta2^{:.3g}). --setting scale_inner=false turns all that off",
                   count_text(fitter_.learners(), "learner"), times, scale.momentum_power, scale.variance_power));
-}
-
-void Status::say_left_alone() {
-  if (said_left_alone_ || sessions_.live_count() < 2) return;
-  for (const Session& session : sessions_.live()) {
-    const Account& account = *session.account;
-    if (account.scalable || !account.momentum || account.steps == 0) continue;
-    said_left_alone_ = true;
-    return log(LogLevel::kInfo, "inner-scale",
-               fmt::format("the preset cannot scale the optimizer of learner '{}', so its inner step keeps the script's own settings",
-                           account.learner));
-  }
 }
 
 std::string Status::waiting_text() const {

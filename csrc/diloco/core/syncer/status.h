@@ -44,7 +44,6 @@ class Status : Component {
   TimePoint next_reminder() const { return stuck_.next(); }
 
  private:
-  void say_left_alone();
   std::string waiting_text() const;
   control::LearnerState learner_state(const Account& account, const Session* session) const;
   control::ShardDetails details() const;
@@ -76,7 +75,6 @@ class Status : Component {
     TimePoint since = 0.0;
   } lasting_;  // The scale has stayed near this one.
   std::optional<InnerScale> said_scale_;
-  bool said_left_alone_ = false;
 };
 
 }  // namespace diloco::syncer_core
