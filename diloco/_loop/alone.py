@@ -38,6 +38,7 @@ class Loop:
         position: The number of the present iteration.
         iterations: How many this process has begun.
         is_idle: Whether training is over, so that the optimizer's steps in a last iteration must do nothing.
+        divided: The iterators that the script has got from divide().
         lacks_start: Whether the script seems to resume, and has not said from where.
     """
 
@@ -47,6 +48,7 @@ class Loop:
         self._last: float = math.inf
         self.is_idle = self.lacks_start = self._is_told_to_stop = False
         self._taken: TakenOver | None = None
+        self.divided: list[Any] = []
 
     def steps(self, count: int, start: int) -> Generator[int]:
         self._last, self._highest = count - 1, start - 1

@@ -8,12 +8,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Generic, TypeVar
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import IterableDataset
 
 from diloco._base.errors import log_warning
 from diloco._loop.alone import LACKS_START, Loop
 from diloco._loop.check import check_script
+from diloco._loop.divided import Divided
 from diloco._loop.kept import Kept, holders_of, objects_in
+from diloco._loop.wrapped import Wrapped
 
 _T = TypeVar("_T")
 _DATA_OPTIONS = ("name", "identity", "ranks")
@@ -23,6 +25,7 @@ class LoopCalls(ABC):
     """The script's numbers in these calls are the work of all learners together."""
 
     _loop: Loop | None = None
+    _divided: tuple[Divided, ...] = ()
 
     @abstractmethod
     def _make_loop(self, keep: Kept, options: dict[str, Any], variables: list[object]) -> Loop: ...
@@ -55,7 +58,7 @@ class LoopCalls(ABC):
         return self._looping(lambda loop, first: loop.steps(count, first), start, keep, {})
 
     def epochs(
-        self, count: int, loader: DataLoader[Any], *, start: int | None = None, keep: Kept = (), **options: Any
+        self, count: int, loader: Iterable[Any], *, start: int | None = None, keep: Kept = (), **options: Any
     ) -> Iterable[int]:
         """Stands in for `range(count)` around `for batch in loader`. All learners together make `count` epochs.
 
@@ -64,7 +67,8 @@ class LoopCalls(ABC):
 
         Args:
             count: The epochs that the script would make alone.
-            loader: The script's DataLoader over a map-style dataset. All learners need the same samples in it.
+            loader: The script's DataLoader over a map-style dataset, or a wrapper around it, such as a prefetcher or
+                a prepared loader of accelerate. All learners need the same samples in it.
             start: The epoch at which a new run begins, if the script has loaded a checkpoint.
             keep: As for `steps()`.
             **options: `name`, `identity` and `ranks`, as for `diloco.data.ShareLoader`.
@@ -75,7 +79,7 @@ class LoopCalls(ABC):
 
     def batches(
         self,
-        loader: DataLoader[Any],
+        loader: Iterable[Any],
         *,
         steps: int | None = None,
         epochs: int | None = None,
@@ -89,7 +93,7 @@ class LoopCalls(ABC):
         is as for `steps()`.
 
         Args:
-            loader: The script's DataLoader. It may read a stream if you give `steps`.
+            loader: As for `epochs()`. A plain DataLoader may also read a stream if you give `steps`.
             steps: The batches that the script would train on alone.
             epochs: The same as a number of epochs. Give one of the two.
             start: As for `steps()`.
@@ -103,6 +107,22 @@ class LoopCalls(ABC):
         if steps is None:
             return self._looping(lambda loop, first: loop.batches_of_epochs(loader, count, first), start, keep, options)
         return self._looping(lambda loop, first: loop.batches(loader, count, first), start, keep, options)
+
+    def divide(self, source: Callable[[], Iterable[_T]] | Iterable[_T], **options: Any) -> Iterator[_T]:
+        """Returns an iterator of this learner's batches, for a loop over `steps()` that calls `next()` itself.
+
+        Call it before the loop, and draw each batch in the iteration that trains on it. Every batch goes to one
+        learner, a restart continues where the run is, and a source that ends begins again.
+
+        Args:
+            source: A loader as for `batches()`, or a function that makes a new iterator of this rank's batches, as in
+                `lambda: generator(rank, world_size)`. That must give the same batches in all learners, each of which
+                reads all of them and keeps its own.
+            **options: `name`, `identity` and `ranks`, as for `diloco.data.ShareLoader`.
+        """
+        _check(None, options, has_epochs=False)
+        self._divided += (divided := Divided(source, {"name": f"divided {len(self._divided)}"} | options),)
+        return divided
 
     def enumerate(self, loader: Iterable[_T], start: int = 0) -> Iterable[tuple[int, _T]]:
         """Stands in for `enumerate(loader)` under `epochs()`, and gives each batch its index in the whole epoch."""
@@ -163,7 +183,9 @@ class LoopCalls(ABC):
             lacks_start = start is None and self._loop is None and self._has_resumed()
             self._loop = self._make_loop(keep, options, variables[:])
             variables.clear()
-            self._loop.lacks_start = lacks_start
+            self._loop.lacks_start, self._loop.divided = lacks_start, [*self._divided]
+            for one in self._divided:
+                one.may_read = True
             if lacks_start and type(self._loop) is Loop:
                 log_warning("state-not-restored", LACKS_START)
             return self._loop.to_its_end(iterations(self._loop, first))
@@ -199,9 +221,7 @@ def _whole(name: str, value: Any, least: int = 1) -> int:
 
 def _check(loader: Any, options: dict[str, Any], *, has_epochs: bool) -> None:
     """Raises also without a run, so that a trial on one machine shows what the launch would refuse."""
-    if not isinstance(loader, DataLoader):
-        raise TypeError(f"loader: expected a torch DataLoader over the whole dataset, got {type(loader).__name__}")
     if unknown := options.keys() - set(_DATA_OPTIONS):
         raise TypeError(f"got an unexpected argument '{min(unknown)}'; the options are {', '.join(_DATA_OPTIONS)}")
-    if has_epochs and isinstance(loader.dataset, IterableDataset):
+    if loader is not None and isinstance(Wrapped(loader).inner.dataset, IterableDataset) and has_epochs:
         raise ValueError("the run cannot foresee the end of a stream; expected optimizer.batches(loader, steps=N)")

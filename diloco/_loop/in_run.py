@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
@@ -14,10 +14,11 @@ from torch import nn
 from diloco._base.config import launched
 from diloco._base.errors import refused
 from diloco._base.rank_reports import Event, report
-from diloco._loop.alone import LACKS_START, Loop, endless
+from diloco._loop.alone import LACKS_START, Loop
 from diloco._loop.averages import MovingAverages
 from diloco._loop.batches import Batches, step_numbers
 from diloco._loop.decrees import Decrees
+from diloco._loop.divided import Divided
 from diloco._loop.evaluation import on_global_weights
 from diloco._loop.finish import finish, prepare_end
 from diloco._loop.handle import LearnerHandle, Wrapper
@@ -36,10 +37,9 @@ from diloco._loop.schedule import (
     set_options,
 )
 from diloco._loop.seeds import seeds_of_process
-from diloco._loop.share import share_of
 from diloco._loop.taken_over import taken_over
 from diloco._loop.tokens import tokens_or_samples
-from diloco.data import ShareLoader, in_order
+from diloco._loop.wrapped import Wrapped
 
 _T = TypeVar("_T")
 _NUMBERS = "kept numbers"
@@ -77,28 +77,30 @@ class LoopInRun(Loop):
         yield from self._until_end(self.position for _ in self._iterations(lambda _: tokens))
 
     def batches(self, loader: Any, count: int, start: int) -> Generator[tuple[int, Any]]:
-        in_order(share := share_of(loader, "lease", 0, self._ranks, **self._options))
-        self._begin(step_numbers(), count, start, [share])
-        batches, samples_of = endless(share), _samples_of(loader)
+        batches, samples_of = Divided(loader, self._options), _samples_of(loader)
+        self.divided.insert(0, batches)
+        self._begin(step_numbers(), count, start)
 
         def numbered() -> Iterator[tuple[int, Any]]:
             for _ in self._iterations(lambda _: 0):
-                self._tokens += samples_of(batch := next(iter(loader) if self.is_idle else batches))
+                self._tokens += samples_of(batch := next(batches))
                 yield self.position, batch
 
         yield from self._until_end(numbered())
 
     def batches_of_epochs(self, loader: Any, count: int, start: int) -> Generator[tuple[int, Any]]:
         self._begin(self._batches_of(loader), count * len(loader), start, length=len(loader))
-        yield from self._until_end((self.position, batch) for batch in self._iterations(_samples_of(loader)))
+        batches = self._passed_through(Wrapped(loader), len(loader), self._iterations(_samples_of(loader)))
+        yield from self._until_end((self.position, batch) for batch in batches)
 
     def epochs(self, count: int, loader: Any, start: int) -> Generator[int]:
         self._length = length = len(loader)
+        wrapped = Wrapped(loader)
         self._begin(self._batches_of(loader), count * length, start * length, length=length, has_epochs=True)
         numbers, stop, samples_of, epoch = self._numbers, self._plan.early_stop, _samples_of(loader), -1
 
         def of_epoch(plain: Iterator[Any]) -> Iterator[Any]:
-            yield from self._real_iterations(samples_of, (epoch + 1) * length)
+            yield from self._passed_through(wrapped, length, self._real_iterations(samples_of, (epoch + 1) * length))
             if numbers.next is None and epoch == count - 1:
                 yield from self._idle_iteration(lambda: next(plain))
 
@@ -146,20 +148,17 @@ class LoopInRun(Loop):
     # ---- the start ----
 
     def _batches_of(self, loader: Any) -> Batches:
+        loader = Wrapped(loader).inner
         return Batches(loader, loader.dataset, loader.sampler, "lease", 0, self._ranks, **self._options)
 
-    def _begin(
-        self,
-        batches: Batches,
-        count: int,
-        start: int,
-        data: Sequence[ShareLoader] = (),
-        *,
-        length: int = 0,
-        has_epochs: bool = False,
-    ) -> None:
+    def _passed_through(self, wrapped: Wrapped, length: int, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in batches:
+            yield from wrapped.passed(batch, self.position // length, is_last=(self.position + 1) % length == 0)
+
+    def _begin(self, batches: Batches, count: int, start: int, *, length: int = 0, has_epochs: bool = False) -> None:
         """Recovers, and finds the first of `count` iterations. `length` is that of an epoch, or 0 for mere numbers."""
         optimizer, learner = self._optimizer, self._learner
+        data = [one.join(self._ranks, lambda: learner.closed) for one in self.divided]
         steps, epochs = (math.inf, count // length) if length else (count, math.inf)
         self._plan = plan = Plan(batches, steps, epochs, 1)
         plan.uses_epochs, plan.ends_loop, self._last = has_epochs, leads_site(), count - 1
@@ -184,7 +183,7 @@ class LoopInRun(Loop):
         plan.begin(learner)
         learner.describe("batches of a step", "")  # Its first steps will show them.
         plan.early_stop.decides = True  # A `break` may depend on a number that only this learner has.
-        dataset = data[0].dataset if data else plan.dataset
+        dataset = data[0].dataset if data and not length else plan.dataset
         seeds_of_process().set_apart(plan.text_for_seeds, self._ranks[0], dataset, self._others)
         numbers.begin(learner)
         for schedule in self._schedules:
@@ -356,6 +355,7 @@ class LoopInRun(Loop):
 
 
 def _samples_of(loader: Any) -> Callable[[Any], int]:
+    loader = Wrapped(loader).inner
     size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
     return (lambda _: size) if size else tokens_or_samples(None)
 

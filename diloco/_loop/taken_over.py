@@ -8,6 +8,8 @@ from typing import Any
 
 import torch
 
+from diloco._loop.wrapped import Wrapped, plain_iterator, with_methods
+
 _OfEpoch = Callable[[Iterator[Any]], Iterator[Any]]
 
 
@@ -21,8 +23,9 @@ class TakenOver:
 
     def __init__(self, loader: Any, of_epoch: _OfEpoch, position: Callable[[], int]) -> None:
         self._of_epoch, self._position, self._length = of_epoch, position, len(loader)
-        short = -len(loader.sampler) % loader.batch_size / loader.batch_size if loader.batch_size else 0
-        self._short = 0 if loader.drop_last else short  # the part that an epoch's last batch lacks
+        cut = loader.batch_sampler
+        has_rest = type(cut).__name__ == "BatchSampler" and not cut.drop_last
+        self._short = has_rest and -len(cut.sampler) % cut.batch_size / cut.batch_size  # what the last batch lacks
         self._samples_per_batch = len(loader.dataset) / max(1e-9, self._length - self._short)
         self.begin_epoch()
 
@@ -46,17 +49,10 @@ def taken_over(loader: Any, of_epoch: _OfEpoch, position: Callable[[], int]) -> 
 
     After an epoch its length is the number of batches that it has given, so that `total / len(loader)` is a true mean.
     """
-    kind, taken = type(loader), TakenOver(loader, of_epoch, position)
-
-    def plain() -> Iterator[Any]:  # It starts workers only once it is read.
-        yield from kind.__iter__(loader)
-
+    kind, plain, taken = type(loader), plain_iterator(loader), TakenOver(Wrapped(loader).inner, of_epoch, position)
     methods = {
         "__iter__": lambda _: taken.batches(plain()),
         "__len__": lambda _: (taken.is_read and taken.count) or kind.__len__(loader),
     }
-    loader.__class__ = type(kind.__name__, (kind,), methods)
-    try:
+    with with_methods(loader, methods):
         yield taken
-    finally:
-        loader.__class__ = kind

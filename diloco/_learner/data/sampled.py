@@ -11,7 +11,7 @@ from torch.utils.data import Sampler
 from diloco._learner.data.generators import random_states_kept, reseed, seed_generators
 
 _COMPARED_BATCHES = 8
-_RANK_COUNTS = ("num_replicas", "world_size", "dp_size")
+_RANK_COUNTS = ("num_replicas", "world_size", "dp_size", "num_processes")
 
 
 class SampledBatches:
