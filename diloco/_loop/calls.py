@@ -120,8 +120,11 @@ class LoopCalls(ABC):
                 reads all of them and keeps its own.
             **options: `name`, `identity` and `ranks`, as for `diloco.data.ShareLoader`.
         """
+        if self._loop is not None and type(self._loop) is not Loop:
+            raise RuntimeError("divide(): expected the call before the loop, and the loop has begun")
         _check(None, options, has_epochs=False)
-        self._divided += (divided := Divided(source, {"name": f"divided {len(self._divided)}"} | options),)
+        divided = Divided(source, {"name": f"divided {len(self._divided)}"} | options)
+        self._divided += (divided,)
         return divided
 
     def enumerate(self, loader: Iterable[_T], start: int = 0) -> Iterable[tuple[int, _T]]:

@@ -316,6 +316,37 @@ def test_an_optimizer_that_is_not_understood_is_left_alone(make):
     assert scaled.reports[-1][-2:] == (False, 1.0) and not scaled.optimizer._optimizer_step_pre_hooks
 
 
+class Unknown(optim.Optimizer):
+    def step(self):
+        self.state["seen"] = {key: value for key, value in self.param_groups[0].items() if key != "params"}
+
+
+@pytest.mark.parametrize(
+    ("name", "like", "own", "scaled"),
+    [
+        ("Muon", None, {"mu": 0.9}, {"lr": FAST, "mu": SHORT}),
+        ("Muon", None, {"beta": 0.9}, {"lr": FAST, "beta": SHORT}),
+        ("Other", "muon", {"mu": 0.9}, {"lr": FAST, "mu": SHORT}),
+        ("Other", "sgd", {"momentum": 0.9}, OF_SGD),
+        ("Other", "adam", {"betas": (0.9, 0.95)}, {"lr": FAST, "betas": (SHORT, 0.95)}),
+        ("Other", "rate", {"mu": 0.9}, {"lr": FAST, "mu": 0.9}),
+    ],
+)
+def test_a_momentum_is_found_by_its_name_and_an_unknown_step_is_scaled_as_declared(name, like, own, scaled):
+    def make(parameters):
+        optimizer = type(name, (Unknown,), {})(parameters := list(parameters), {"lr": RATE, **own})
+        diloco.DiLoCoOptimizer(optimizer, [(str(at), one) for at, one in enumerate(parameters)], scale_like=like).close()
+        return optimizer
+
+    (run := Scaled(make)).train(1)
+    assert run.optimizer.state["seen"] == pytest.approx(scaled) and run.reports[0][2] == 0.9
+
+
+def test_a_declared_kind_needs_its_momentum():
+    with pytest.raises(ValueError, match=r"expected betas in a group.*Pass 'rate'"):
+        diloco.DiLoCoOptimizer(optim.Adagrad((model := small_model()).parameters()), model, scale_like="adam")
+
+
 def test_a_list_is_scaled_if_the_optimizers_that_are_understood_train_most_weights():
     large, small = ([torch.nn.Parameter(torch.zeros(size))] for size in (9, 8))
     assert scalable([adamw := ADAMW(large), optim.Adagrad(small)]) == [adamw]

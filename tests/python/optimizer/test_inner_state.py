@@ -101,6 +101,21 @@ def test_methods_of_the_inner_optimizer_are_forwarded(nobody):
             assert not any(hasattr(opt, name) for name in ("consolidate_state_dict", "optimizer", "_switch"))
 
 
+def test_the_wrapper_passes_for_its_optimizer(nobody):
+    class Skipping(torch.optim.SGD):
+        latest_loss = 0.0
+
+        def step(self, *, limit):
+            self.has_skipped = self.latest_loss > limit
+
+    with wrap(Skipping((model := small_model()).parameters()), model, nobody) as opt:
+        assert isinstance(opt, Skipping) and isinstance(opt, diloco.DiLoCoOptimizer)
+        opt.latest_loss = 9.0
+        opt.step(limit=5.0)
+        assert opt.has_skipped and opt.inner.latest_loss == 9.0 and not isinstance(opt, torch.optim.Adam)
+        assert type(twin := copy.deepcopy(opt)) is diloco.DiLoCoOptimizer and isinstance(twin, Skipping)
+
+
 # ---- checkpoints ----
 
 

@@ -93,10 +93,10 @@ def test_nothing_is_scaled_without_the_setting(settings):
     assert run.moves[0] == pytest.approx(1e-4, rel=0.01)
 
 
-def test_an_optimizer_that_is_left_alone_is_named_once():
+def test_an_optimizer_that_is_left_alone_is_named_once_by_each_learner(caplog):
     (run := Simulated(torch.optim.Adagrad)).scale_at(10)
-    (line,) = run.lines()
-    assert "cannot scale the optimizer of learner 'l0'" in line and "[inner-scale]" in line
+    (line,) = set(lines := [line for line in caplog.messages if "[inner-scale]" in line])
+    assert "step of Adagrad, which can cost half" in line and "scale_like=" in line and len(lines) == 8
     assert {(one["scalable"], one["rate_scale"]) for one in run.cluster.status()["learners"]} == {(False, 1)}
 
 
