@@ -35,6 +35,7 @@ nav:
       - docs/guides/install.md
       - docs/guides/trainer.md
       - docs/guides/training.md
+      - docs/guides/recipes.md
       - docs/guides/data.md
       - docs/guides/islands.md
       - docs/guides/operate.md
