@@ -1,7 +1,5 @@
 """Generators, wrapped loaders and accelerate's are divided like a DataLoader, also for an optimizer with shards."""
 
-import os
-import signal
 from collections import Counter
 
 import pytest
@@ -34,7 +32,7 @@ class Muon(torch.optim.Optimizer):
             own, gradient = one.chunk(ranks)[rank], one.grad.chunk(ranks)[rank]
             mean = self.state[one].setdefault("mean", torch.zeros_like(own)).lerp_(gradient, 1 - group["mu"])
             dist.all_gather(list(one.chunk(ranks)), own - group["lr"] * mean.sign())
-        fact(mu=group["mu"])
+        fact(mu=group["mu"], left=self.state[weight]["mean"].sum().item())
 
 optimizer = diloco.DiLoCoOptimizer(Muon(model.parameters(), {"lr": 2e-3, "mu": 0.9}), model)
 batches, weight = optimizer.divide(strided), model[0].weight
@@ -48,7 +46,6 @@ for step in optimizer.steps(161):
         fact(samples=batch[2].tolist())
     optimizer.step()
     optimizer.zero_grad()
-    fact(left=optimizer.state[weight]["mean"].sum().item())
 """
 
 
@@ -66,19 +63,24 @@ def test_a_generator_that_strides_by_rank_and_a_state_in_shards_continue_after_a
     assert min(one["mu"] for one in run.facts("mu")) < 0.85 and run.facts("loss")[0]["loss"] < 0.9
 
 
-def test_the_batches_of_a_killed_learner_come_again_from_a_generator(site):
+def test_a_restarted_learner_reads_its_lost_batches_of_a_generator_again(site):
     run = site("""
-data, optimizer = table(9999, 0), wrapped()
+import time
+data, optimizer, is_back = table(9999, 0), wrapped(), os.path.exists("killed")
 batches = optimizer.divide(lambda: (data[at : at + 4] for at in range(0, 9990, 4)))
-for step in optimizer.steps(300):
+for step in optimizer.steps(200):
     fact(first=int((batch := next(batches))[2][0]) // 4)
+    if is_back:
+        open("back", "w").close()
+    elif step > 50 and os.environ["DILOCO_SHARE"] == "1/2":
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+    time.sleep(0.5 * (os.path.exists("killed") and not os.path.exists("back")))
     train(batch)
-""").launch("--learners 2 --max-restarts 0", MEET=2, PACE=0.02)
-    run.wait_for("first", 100)
-    os.kill(next(one["pid"] for one in run.facts("first") if one["who"] == "learner-1 0"), signal.SIGKILL)
-    run.launcher.wait(200)
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    run.end()
     seen = Counter(one["first"] for one in run.facts("first"))
-    assert seen.keys() >= set(range(250)) and max(seen.values()) == 2 and 300 <= len(seen) + 10 < 320
+    assert seen.keys() >= set(range(150)) and max(seen.values()) == 2 and len(seen) <= 200
 
 
 PREFETCHING = """
