@@ -335,7 +335,9 @@ class Unknown(optim.Optimizer):
 def test_a_momentum_is_found_by_its_name_and_an_unknown_step_is_scaled_as_declared(name, like, own, scaled):
     def make(parameters):
         optimizer = type(name, (Unknown,), {})(parameters := list(parameters), {"lr": RATE, **own})
-        diloco.DiLoCoOptimizer(optimizer, [(str(at), one) for at, one in enumerate(parameters)], scale_like=like).close()
+        diloco.DiLoCoOptimizer(
+            optimizer, [(str(at), one) for at, one in enumerate(parameters)], scale_like=like
+        ).close()
         return optimizer
 
     (run := Scaled(make)).train(1)

@@ -86,7 +86,9 @@ def texts(name):
 
 def reading(loader, *names):
     mixture = data.DatasetMixConfig(datasets=tuple(data.WeightedDataset(dataset=texts(name)) for name in names))
-    return replace(loader, shuffle=False, dataset=replace(loader.dataset, dataset=mixture if names[1:] else texts(*names)))
+    return replace(
+        loader, shuffle=False, dataset=replace(loader.dataset, dataset=mixture if names[1:] else texts(*names))
+    )
 
 
 def tiny(model, *changes):
