@@ -6,7 +6,9 @@ This is the only place where the source of such a script is read, and it has no 
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
+from itertools import filterfalse
 from types import FrameType
 from typing import Any, TypeAlias
 
@@ -16,6 +18,7 @@ from diloco._model.state.schedules import SCHEDULED
 
 _Finding: TypeAlias = tuple[Code, Any, str, str]  # where it is, what goes wrong, and what to write
 _ONE_LEARNER = "counts only one learner's iterations"
+_DURATION = re.compile(r"(?<![a-z])(time|elapsed|seconds)(?![a-z])")  # One learner's is also that of the run.
 
 
 def check_script(frame: FrameType, kept: list[Any], *, has_epochs: bool) -> None:
@@ -92,7 +95,7 @@ class _Check:
         numbers, end = self._numbers(code, loop), loop.end_lineno or 0
         later = [one for one in below(code.scope) if getattr(one, "lineno", 0) >= loop.lineno]
         changing = stored(one for one in later if isinstance(one, ast.stmt)) - numbers
-        for total in _sums(loop) - numbers:
+        for total in filterfalse(_DURATION.search, _sums(loop) - numbers):
             resets = [one.lineno for one in later if isinstance(one, ast.Assign) and total in stored([one])]
             until = min((line for line in resets if line > end), default=10**9)
             for one in later:

@@ -97,6 +97,7 @@ def test_a_line_that_would_go_wrong_is_shown_with_its_replacement(tmp_path, sour
         f"{STEPS} if step % 5 == 0:\n  print({{'lr': group['lr']}})\n  metrics['lr'] = group['lr']",
         f"{STEPS} for _ in optimizer.pause(5):\n  loss = f()\n  if loss < best['loss']:\n   torch.save(1)",
         "for step in optimizer.steps(9, keep=[average]):\n average.update_parameters(model)",
+        f"{STEPS} total_time += dt\n print(total_time / step)\nprint(total_time / 60)",
         "bar = optimizer.steps(9)\nfor step in bar:\n if step: break",
     ],
 )

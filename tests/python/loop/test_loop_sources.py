@@ -165,7 +165,7 @@ def test_a_wrapper_that_does_not_pass_each_batch_on_once_is_refused(iterate, fau
 
 def test_without_a_run_divide_gives_all_batches_and_only_within_the_loop():
     optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD((model := nn.Linear(2, 1)).parameters(), 0.1), model)
-    with pytest.raises(TypeError, match="got a generator with 0.*a function that makes"):
+    with pytest.raises(TypeError, match=r"got a generator with 0.*a function that makes"):
         optimizer.divide(at for at in range(3))
     batches = optimizer.divide(lambda: range(3))
     with pytest.raises(ValueError, match="one was drawn before it"):
