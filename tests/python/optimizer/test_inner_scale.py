@@ -341,7 +341,8 @@ def test_a_momentum_is_found_by_its_name_and_an_unknown_step_is_scaled_as_declar
         return optimizer
 
     (run := Scaled(make)).train(1)
-    assert run.optimizer.state["seen"] == pytest.approx(scaled) and run.reports[0][2] == 0.9
+    assert run.optimizer.state["seen"] == {key: pytest.approx(value) for key, value in scaled.items()}
+    assert run.reports[0][2] == 0.9
 
 
 def test_a_declared_kind_needs_its_momentum():

@@ -9,7 +9,7 @@ from functools import partial, reduce
 from pathlib import Path
 from types import SimpleNamespace
 
-os.environ.update(HF_HUB_OFFLINE="1", HF_DATASETS_OFFLINE="1", TORCH_COMPILE_DISABLE="1")
+os.environ.update(HF_HUB_OFFLINE="1", HF_DATASETS_OFFLINE="1", TORCHDYNAMO_DISABLE="1")
 
 import torch
 from torch.distributed.fsdp import FSDPModule
