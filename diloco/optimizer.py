@@ -313,7 +313,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         return name[0] != "_" and name != "optimizer" and hasattr(self.__dict__.get("_inner"), name)
 
     @property  # type: ignore[misc]
-    def __class__(self) -> type:  # type: ignore[override]
+    def __class__(self) -> type:
         """isinstance() looks here too. See _forwards() for why it does not pass for a framework's wrapper."""
         inner = self.__dict__.get("_inner")
         return type(self if inner is None or isinstance(inner, Several) or hasattr(inner, "optimizer") else inner)

@@ -68,9 +68,7 @@ def test_the_files_of_every_release_count_as_a_runs(name):
 
 @pytest.mark.usefixtures("warm_starts")
 def test_a_script_keeps_the_names_of_the_page_if_it_uses_them():
-    write(
-        "train.py", ADDS + "for name in 'history.json', 'report.html':\n    open(f'diloco-run/{name}', 'a').write('x')"
-    )
+    write("train.py", ADDS + "for name in 'history.json', 'report.html':\n    open(f'diloco-run/{name}', 'a').write('x')")
     for launches in 1, 2:
         done = run_diloco("launch", "--learners", 1, "--out", "diloco-run", "train.py", launches)
         assert "diloco-run/.page/report.html shows how the run went" in done.stdout, done.stdout + done.stderr
