@@ -253,7 +253,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
     def _adopt_inner(self, optimizer: Optimizer) -> None:
         # Optimizer.__init__ is not called. It would give the wrapper groups and state of its own, which would differ
         # from the inner optimizer's after the first load.
-        self._inner = optimizer
+        self._inner, self._may_skip = optimizer, hasattr(optimizer, "gradient_state")
         self._learner = self._to_join = None
         self._early_reports: dict[str, float | torch.Tensor] = {}  # from before it has joined
         self._names = {}
@@ -375,7 +375,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         except BaseException:
             self._stepping = False
             raise
-        if initialising or self._learner is None or has_skipped(self._inner):
+        if initialising or self._learner is None or (self._may_skip and call(has_skipped, self._inner)):
             self._stepping = False
         else:
             call(self._boundary if self._whole is None else self._take_turn)

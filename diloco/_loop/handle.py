@@ -70,6 +70,14 @@ class LearnerHandle:
             reshard(model)
         return self._runtime.deliver(within_s or WHILE_PROGRESSING_S)
 
+    def defer_drained(self) -> None:
+        """Lets step() return although the learner has left on request. The caller must raise `drained` later."""
+        self._runtime.loop_raises_drained = True
+
+    @property
+    def drained(self) -> SystemExit | None:
+        return self._runtime.drained
+
     @property
     def has_trained_before(self) -> bool:
         """Whether recovery has found that an earlier process has trained under this learner's id."""
@@ -150,12 +158,14 @@ class LearnerHandle:
         self._runtime.starting_over.dismiss()
         self._runtime.expects_steps, self._state.donors_will_step = False, True
 
-    def resume_at(self, step: int, shared: Mapping[str, Stateful] | None = None) -> None:
+    def resume_at(self, step: int, shared: Mapping[str, Stateful] | None = None, *, of_run: bool = False) -> None:
         """Notes that the framework has loaded the optimizer's state from its own checkpoint of that step.
 
-        If it has loaded the `shared` objects too, the learner offers them to others.
+        If it has loaded the `shared` objects too, the learner offers them to others. A step `of_run` cannot be compared
+        with those of the learner's stored states, so it outdates none.
         """
         self._runtime.resumed(step)
+        self._state.counts_all_learners = of_run
         if shared is not None:
             self._state.shared = shared
 

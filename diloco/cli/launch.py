@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from diloco._base.display.command import CommandError, exits
+from diloco._base.display.terminal import MARK
 from diloco._base.errors import coded
 
 # The options by purpose, in the order in which the help shows them.
@@ -414,7 +415,7 @@ def launch(
         options, line = layout.laid_out(options, accelerate_config, named)
         lines.append(line)
     for line in filter(None, lines):
-        print(line, flush=True)
+        print(MARK + line, flush=True)
     if kubernetes is None:
         options = replace(options, key_dir=os.path.abspath(key_dir) if key_dir else choose_key_dir(options.keys))
     if join:

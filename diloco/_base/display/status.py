@@ -27,7 +27,7 @@ from diloco._base.shard_status import Status
 _RATE_WINDOW_S = 60.0
 _LEAST_WINDOW_S = 5.0
 _LINE_EVERY_S = 30.0
-_AT_WORK = ("training", "stalled", "outlier", "leaving")
+_AT_WORK = ("training", "evaluating", "stalled", "outlier", "leaving")
 _CONTROL = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -53,6 +53,8 @@ def state_of(row: Status) -> str:
         return "starting"
     if row["finished"]:
         return "leaving"
+    if row["state"] == "stalled" and row.get("evaluating"):
+        return "evaluating"
     if row["state"] == "stalled":
         return "training" if row["step"] == 1 else "stalled"  # Only the second step shows how long its steps take.
     return "outlier" if row["suspect"] else "training"
@@ -60,11 +62,7 @@ def state_of(row: Status) -> str:
 
 def unit_of(status: Status) -> str:
     """Returns what the run's counts of tokens stand for, which is samples or steps if its scripts count no tokens."""
-    rows = [row for row in status.get("learners", ()) if row.get("script")]
-    told = {row["script"].get(units.UNIT) for row in rows}
-    if told == {"steps"} and all(row["tokens"] <= row["step"] for row in rows):
-        return "steps"
-    return "samples" if told == {"samples"} else "tokens"
+    return light.unit_of(json.dumps(status.get("learners", []))) or "tokens"
 
 
 class Progress(NamedTuple):
@@ -136,8 +134,9 @@ class _Console(LiteralConsole):
 class Display:
     """Shows the run's progress. A terminal that goes away does not keep the run from being saved."""
 
-    def __init__(self, line_every_s: float = _LINE_EVERY_S, *, transient: bool = True) -> None:
-        self.console = _Console()
+    def __init__(self, line_every_s: float = _LINE_EVERY_S, *, transient: bool = True, mark: str = "") -> None:
+        self.console, self._mark = _Console(), mark
+        self._bar = ""  # the script's unfinished line
         self._live = Live(console=self.console, auto_refresh=False, transient=transient)
         self._line_every_s, self._line_due_at = line_every_s, 0.0
         self._state: object = None  # at the last line
@@ -152,7 +151,21 @@ class Display:
 
     def say(self, text: str) -> None:
         with suppress(OSError):
-            self.console.print(_CONTROL.sub("", text), soft_wrap=True)
+            if not self.console.is_interactive and self._bar:
+                self._bar = ""
+                self.console.line()
+            self.console.print(Text.assemble((self._mark, "cyan"), _CONTROL.sub("", text)), soft_wrap=True)
+
+    def pass_on(self, output: str) -> None:
+        """Shows a script's output as it is. On a terminal its progress bar stays above the run's table."""
+        *lines, begun = (self._bar + output).split("\n")
+        self._bar = _last_drawn(begun) and _last_drawn(begun) + "\r"
+        with suppress(OSError, UnicodeError):
+            if self.console.is_interactive:
+                for line in lines:
+                    self.console.print(Text.from_ansi(_last_drawn(line)), soft_wrap=True)
+            elif output and not self.console.quiet:
+                print(output, end="", file=self.console.file, flush=True)
 
     def show(
         self,
@@ -170,12 +183,14 @@ class Display:
         rate, pace = self._tokens.per_second(progress.tokens), self._share.per_second(progress.share)
         first = headline(progress, rows, rate, pace)
         if self.console.is_interactive:
+            bar = [Text.from_ansi(_last_drawn(self._bar))] if self._bar else []
             with suppress(OSError):
                 self._live.start()
-                self._live.update(Group(_picture(first, progress, rows, note), *more), refresh=True)
+                self._live.update(Group(*bar, _picture(first, progress, rows, note), *more), refresh=True)
             return
-        lines = [f"{row.name} {row.state}" for row in rows if self._states.get(row.name) != row.state]
-        self._states |= {row.name: row.state for row in rows}
+        states = {row.name: row.state for row in rows if row.state != "evaluating"}
+        lines = [f"{name} {now}" for name, now in states.items() if self._states.get(name) != now]
+        self._states |= states
         state = progress.tokens > 0 and not progress.is_starting, progress.share == 1, state
         if time.monotonic() >= self._line_due_at or state != self._state:
             lines += [progress.metrics * (progress.metrics != self._metrics), "; ".join(filter(None, [first, note]))]
@@ -188,6 +203,10 @@ class Display:
         """Ends the redrawing. A later show() begins it again."""
         with suppress(OSError):
             self._live.stop()
+
+
+def _last_drawn(line: str) -> str:
+    return line.rstrip("\r").rpartition("\r")[2]
 
 
 def headline(progress: Progress, rows: Sequence[LearnerRow], rate: float = 0.0, pace: float = 0.0) -> str:

@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 
 from diloco._base.display.inner_scale import inner_scale_text
+from diloco._base.display.units import UNIT
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
@@ -14,6 +15,7 @@ from diloco._launcher.core.view import View
 
 # A progress bar may stand before a line.
 _LINE = re.compile(r"\d\d:\d\d:\d\d diloco (?P<level>[A-Z]+) \[[^\]]*\] (?P<text>.*?(?: \[(?P<code>[a-z-]+)\])?)$")
+_ANY_OF_OURS = re.compile(r"(\d\d:\d\d:\d\d diloco [A-Z]+ \[|diloco launch: |--- \S+ \S+ diloco launch starts ).*\n")
 _KINDS = {info.name: info.kind for info in light.codes_table()}
 _OF_AN_ENDING = ("[work-not-delivered]", "[error-at-exit]")
 _OF_A_WAIT = ("long-wait", "state-arriving")
@@ -34,7 +36,7 @@ class Notices:
         """Reports the site's whole batch once, when the first of its scripts has told its own."""
         for script in (row["script"] for row in status["learners"] if row["id"] in names and row["state"] != "gone"):
             size = re.fullmatch(r"([0-9,]+)( samples)?", script.get("batch") or script.get("tokens per step", ""))
-            if size and not self._has_stated_batch:
+            if size and not self._has_stated_batch and script.get(UNIT) != "steps":
                 self._has_stated_batch, accumulated = True, script.get("batches of a step", "")
                 each = int(size[1].replace(",", "")) * int(accumulated or 1)
                 rest = ", before any gradient accumulation" if size[2] and not accumulated else ""
@@ -47,7 +49,7 @@ class Notices:
         if own and len(scaled) == len(own) and not self._has_stated_scale and (scale := inner_scale_text(status)):
             self._has_stated_scale = True
             yield coded(
-                "inner-scale", f"The inner step uses {scale}. The first site's setting scale_inner controls that."
+                "inner-scale", f"The optimizer uses {scale}. The first site's setting scale_inner controls that."
             )
 
     def storage(self, view: View, now: float) -> Iterator[str]:
@@ -113,6 +115,11 @@ class Notices:
         self._kept[_gist(text)] = text, sources
         if source not in sources:
             sources.append(source)
+
+
+def of_script(output: str) -> str:
+    """Returns a learner's output without the lines of diloco."""
+    return _ANY_OF_OURS.sub("", output)
 
 
 def _gist(text: str) -> str:

@@ -43,8 +43,7 @@ def is_initialising_call(groups: list[dict[str, Any]], island: Island | None) ->
 
 def has_skipped(optimizer: Any) -> bool:
     """Returns whether a prepared optimizer of accelerate has left its step out, as it does while it accumulates."""
-    accumulation = optimizer.__dict__.get("gradient_state")
-    return accumulation is not None and (not accumulation.sync_gradients or optimizer.step_was_skipped)
+    return not optimizer.gradient_state.sync_gradients or bool(optimizer.step_was_skipped)
 
 
 def _has_nonzero(grad: Tensor) -> bool:
