@@ -61,7 +61,7 @@ class InnerStep:
             for reference in self._scalable:
                 if (optimizer := reference()) is not None:
                     Scaler.of(optimizer).source = weakref.WeakMethod(self._next_update)
-        elif self._steps and not (self._scalable or self._has_warned) and self._hear() != NEUTRAL:
+        elif self._traits and self._steps and not (self._scalable or self._has_warned) and self._hear() != NEUTRAL:
             self._warn_of_unscaled_step()
 
     def _warn_of_unscaled_step(self) -> None:
