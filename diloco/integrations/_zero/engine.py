@@ -60,7 +60,7 @@ class EngineOptimizer(DiLoCoOptimizer):
         around(engine, "step", self._step_engine)
         around(engine, "load_checkpoint", self._load_late)
 
-    def step(self, closure: Callable[[], Any] | None = None) -> NoReturn:
+    def step(self, closure: Callable[[], Any] | None = None, **options: Any) -> NoReturn:
         raise RuntimeError("DeepSpeed steps this optimizer; expected engine.step() in place of optimizer.step()")
 
     def add_param_group(self, param_group: dict[str, Any]) -> NoReturn:
