@@ -13,6 +13,7 @@ PUBLISHED = (
     "docs/**/*.*",
     "examples/**/*.py",
     "examples/**/*.sh",
+    "examples/**/*.yaml",
     "tests/released/README.md",
 )
 

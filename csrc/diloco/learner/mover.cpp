@@ -161,7 +161,10 @@ void Mover::copy_anchor(std::uint32_t tensor, float* out) {
 
 void Mover::write_anchor(std::uint32_t tensor, std::span<const float> values) {
   const auto lock = lock_anchors();
-  if (const Anchor& anchor = anchor_of_.at(tensor); anchor.numel == values.size()) std::ranges::copy(values, anchor.values);
+  if (const Anchor& anchor = anchor_of_.at(tensor); anchor.numel == values.size()) {
+    std::ranges::copy(values, anchor.values);
+    if (const auto held = buffers_.find(tensor); held != buffers_.end()) std::ranges::copy(values, held->second.global.begin());
+  }
 }
 
 void Mover::copy_displacement(const TensorRows& slice, float* out) {

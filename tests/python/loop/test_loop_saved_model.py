@@ -1,5 +1,7 @@
 """The saved model is the one that the script had."""
 
+import shutil
+
 import pytest
 import torch
 from looping import Site
@@ -67,3 +69,28 @@ def test_rows_that_the_script_releases_are_saved_as_they_were_trained(program, t
     run.launch("--learners 1", EDITS=100, PACE=0.01).end()
     assert load_file(run.out / "model.safetensors")["3.weight"].all()
     assert torch.load(run.folder / "final.pt")["3.weight"].all()
+
+
+def test_a_site_that_continues_from_its_own_copy_has_the_runs_buffers(program, site, tmp_path):
+    first = site("""
+model.register_buffer("level", torch.zeros(3))
+optimizer = wrapped()
+for step in optimizer.steps(10**6):
+    if os.environ["STAGE"] == "1":
+        model.level.fill_(100)
+    train()
+    fact(**{"stage" + os.environ["STAGE"]: model.level.min().item()})
+""")
+    lyon, address = Site(program, tmp_path / "lyon", (first.folder / "train.py").read_text()), "127.0.0.1:0"
+    for stage in 1, 2:
+        variables = {"STAGE": stage, "PACE": 0.02, "MEET": 2}
+        shutil.rmtree(tmp_path / "facts/started", ignore_errors=True)
+        first.launch(f"--learners 1 --listen {address}", **variables)
+        if stage == 1:
+            first.invite(lyon)
+        lyon.launch("--learners 1 --join lyon.invite", **variables)
+        first.wait_for(f"stage{stage}", 160)
+        address = (first.out / "address").read_text().strip()
+        first.stop(), first.end(), lyon.end()
+    assert {one["stage2"] for one in first.facts("stage2")} == {100}
+    assert load_file(first.out / "model.safetensors")["level"].tolist() == [100] * 3

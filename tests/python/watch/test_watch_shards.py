@@ -150,6 +150,7 @@ def test_a_new_key_of_the_status_needs_a_rule(real: Status) -> None:
         "suspect",
         "loss_finite",
         "scalable",
+        "evaluating",
         "rate_scale",
     }
 
