@@ -180,7 +180,7 @@ class LoopInRun(Loop):
         self._decrees = Decrees(optimizer, found, self._schedules, lambda: self._version(None))
         paces = {f"schedule {at}": one for at, one in enumerate(self._schedules)}
         shared = paces | {f"plateau {at}": one for at, one in enumerate(filter(follows_metric, found))}
-        self._own = {**paces, **self._keep, "kept numbers": numbers}
+        self._own = {**paces, **self._keep, "kept numbers": numbers, "kept averages": self._averages}
         optimizer.learner.recover(data=[*data, plan.loader], shared=shared, own=self._own)
         if self._schedules:  # The recovered rates may be those of another stage.
             first.restore_once()
@@ -194,8 +194,7 @@ class LoopInRun(Loop):
         numbers.begin(learner)
         for schedule in self._schedules:
             schedule.begin_with(start, numbers.origin, length or count)
-        self._others, self._highest = (), numbers.served
-        self._averages.first = numbers.served + 1 if numbers.is_recovered else min(start, numbers.first)
+        self._others, self._highest, self._averages.first = (), numbers.served, min(start, numbers.first)
 
     # ---- the iterations ----
 
@@ -209,8 +208,11 @@ class LoopInRun(Loop):
         while numbers.next is not None and numbers.next < end:
             batch, steps, front = next(plan.endless()), learner.steps, self._front()
             self._share_decisions()
-            for schedule in self._schedules:
+            for at, schedule in enumerate(self._schedules):
+                was_paced = schedule.is_paced
                 schedule.follow(self.iterations, front, is_regular=numbers.is_regular)
+                if schedule.is_paced and not was_paced:  # After a kill, the first steps then have the right rates.
+                    learner.save_own([f"schedule {at}"])
             self._present = options_of(self._optimizer) if self.iterations and numbers.next < front else []
             self._begin_iteration(numbers.next, front)
             self._tokens, self._is_in_iteration = self._tokens + tokens_of(batch), True

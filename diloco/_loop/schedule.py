@@ -151,6 +151,11 @@ class LoopSchedule(Schedule):
         # the last epoch that was entered, `_epoch_calls` at that time, and the calls that an epoch adds
         self._epoch, self._at_entry, self._per_epoch = 0, 0, 1
 
+    @property
+    def is_paced(self) -> bool:
+        """Whether it is known how often the script steps the scheduler for each batch."""
+        return bool(self._per_batch)
+
     def state_dict(self) -> dict[str, Any]:
         entered = self._epoch, self._at_entry, self._per_epoch
         return {"calls for each batch": self._per_batch, "epoch": entered, "origin": self._origin_of_run}

@@ -69,7 +69,7 @@ import time
 data, optimizer, is_back = table(9999, 0), wrapped(), os.path.exists("killed")
 batches = optimizer.divide(lambda: (data[at : at + 4] for at in range(0, 9990, 4)))
 for step in optimizer.steps(200):
-    fact(first=int((batch := next(batches))[2][0]) // 4)
+    fact(first=int((batch := next(batches))[2][0]) // 4, number=step)
     if is_back:
         open("back", "w").close()
     elif step > 50 and os.environ["DILOCO_SHARE"] == "1/2":

@@ -43,7 +43,7 @@ class Simulated:
         return self.cluster.status()["effective"]["inner_scale"]
 
     def lines(self):
-        return [line for line in self.cluster.log_lines() if "inner step" in line]
+        return [line for line in self.cluster.log_lines() if "[inner-scale]" in line]
 
 
 def test_simulated_learners_apply_the_scale_from_their_first_step_on_and_it_is_said_once():
@@ -56,7 +56,7 @@ def test_simulated_learners_apply_the_scale_from_their_first_step_on_and_it_is_s
     for learner in run.cluster.status()["learners"]:
         assert (learner["scalable"], learner["rate_scale"], learner["outliers"]) == (True, scale["rate"], 0)
     (line,) = run.lines()
-    assert "8 learners" in line and "scale_inner=false" in line and "[inner-scale]" in line
+    assert "8 learners" in line and "scale_inner=false" in line
     assert run.optimizers[0].param_groups[0]["lr"] == 1e-4 and run.cluster.check() == []
 
 
