@@ -23,6 +23,8 @@ _LEAST_DECAY = 0.5  # Below it the script has copied the weights, as into its be
 class MovingAverages(FrameworkState):
     """Repeats each update of an average once for every iteration that other learners have made since the last."""
 
+    belongs_to_weights = True
+
     def __init__(self, kept: Iterable[Any], model: nn.Module, counts: Callable[[], tuple[int, int] | None]) -> None:
         """`counts` returns the iterations of this process and of the run, or None where an update is not repeated."""
         weights = [one for one in model.parameters() if one.requires_grad]
@@ -75,6 +77,7 @@ class MovingAverages(FrameworkState):
         if (now := self._counts()) is None:
             return 1
         own, of_run = self._last.get(at, (0, self.first))
+        of_run = min(of_run, now[1] - 1) if not own else of_run  # A stored count may be of work that the run has lost.
         repeats = (now[1] - of_run) // max(1, now[0] - own)
         self._last[at] = now[0], of_run + max(0, repeats) * (now[0] - own)
         return max(1, min(repeats, _MOST_REPEATS))
