@@ -72,7 +72,12 @@ double Length::scale_to(const Length& other) const {
 }
 
 // A lower scale does not count, because the learner may have made most of its steps before it got that scale.
-double Length::speed_up_to(const Length& other) const { return std::max(1.0, other.rate_scale / rate_scale); }
+// A schedule may raise the rate at once, and some learner is the first to get there.
+double Length::speed_up_to(const Length& other) const {
+  constexpr double kRounding = 1.01;
+  const bool is_scheduled = stride > 0.0 && other.stride <= kRounding * peak_stride * other.rate_scale;
+  return std::max({1.0, other.rate_scale / rate_scale, is_scheduled ? other.stride / stride : 0.0});
+}
 
 // In a linear warm-up the last norm is up to twice the median. Faster growth does not become usual.
 double Lengths::Track::usual(const Length& like) const {
@@ -94,9 +99,15 @@ bool Lengths::Track::compares_with(const Track& gone) const {
 
 void Lengths::note(FragmentId p, Incarnation learner, Length length) {
   auto& tracks = fragments_[p].by_learner;
+  const double announced = length.peak_stride;
   // A run that lost its first learner may have begun anew with another model.
   if (!tracks.empty() && tracks.begin()->second.latest.tensors.size() != length.tensors.size()) tracks.clear();
+  // A schedule with a wrong top must not excuse itself.
+  for (const auto& [other, track] : tracks) {
+    if (other != learner) length.peak_stride = std::min(length.peak_stride, track.announced_stride);
+  }
   Track& own = tracks[learner];
+  own.announced_stride = announced;
   own.latest = std::move(length);
   const auto is_company = [&](Incarnation other) { return other != learner && connected_(other); };
   own.had_company = own.had_company || std::ranges::any_of(std::views::keys(tracks), is_company);
@@ -142,6 +153,8 @@ void Lengths::accept(FragmentId p, Incarnation learner, bool burst) {
 }
 
 void Lengths::reject(FragmentId p, Incarnation learner) {
+  // A survivor whose work is refused ends no round, and would be held to its lost company for ever.
+  for (auto& [other, track] : fragments_.at(p).by_learner) track.absent += connected_(other) ? 0 : 1;
   const std::uint64_t to = fragments_.at(p).by_learner.at(learner).latest.to;
   for (Tracks& tracks : std::views::values(fragments_)) {
     const auto own = tracks.by_learner.find(learner);

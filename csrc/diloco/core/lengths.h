@@ -26,13 +26,14 @@ struct Length {
   double rate = 0.0;               // its learner's learning rate; 0 if that is not known
   double stride = 0.0;             // how far its optimizer moves a weight in a step at full speed; 0 if that is not known
   double rate_scale = 1.0;         // the preset's factor on its learner's rate, which `stride` contains and `rate` does not
+  double peak_stride = 0.0;        // at the top of the script's schedule, without that factor; 0 if that is not known
 
   double norm() const;
   double moved(std::size_t tensor) const;  // the root mean square over the tensor's elements
   double tokens_per_step() const { return static_cast<double>(to - from) / steps; }
   // How many times as long as this one the other may be, for its steps, its batch and its scaled rate.
   double scale_to(const Length& other) const;
-  // How many times as high the other's rate is scaled, and at least 1.
+  // How many times as high the preset or the schedule has set the other's rate, and at least 1.
   double speed_up_to(const Length& other) const;
 };
 
@@ -69,8 +70,9 @@ class Lengths {
     bool had_company = false;     // it has trained beside another learner
     unsigned above = 0;           // contributions in a row that were clearly longer than the others'
     double lead = 1.0;            // its ratio to the others before those
-    unsigned absent = 0;          // rounds since its learner left
+    unsigned absent = 0;          // rounds and rejections since its learner left
 
+    double announced_stride = 0.0;             // its own peak stride, whereas `latest` has the least of all learners
     std::optional<std::uint32_t> spike_in;     // of the newest accepted one, if that was a burst
     std::optional<double> accepted_rate;       // of the last accepted one; unlike `accepted`, it outlasts a restart
     std::optional<std::uint64_t> rejected_to;  // where a recent outlier of its learner ended, on any fragment

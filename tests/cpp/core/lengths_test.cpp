@@ -85,6 +85,52 @@ TEST(Lengths, ASurvivorIsNotHeldToAPeerThatLeftInItsWarmUp) {
   EXPECT_DOUBLE_EQ(excess_after({kRate, kRate, kRate}), 100.0);
 }
 
+Length at_rate(double rate, double peak, std::uint64_t from = 0) {
+  Length length = length_of(rate * 300.0, rate, from);
+  length.stride = rate;
+  length.peak_stride = peak;
+  return length;
+}
+
+// Two learners have made some rounds at a constant rate.
+Lengths with_peer(const bool& peer_is_here, double peak_of_peer, double own_peak) {
+  Lengths lengths([&peer_is_here](Incarnation learner) { return learner == kAlone || peer_is_here; });
+  for (int round = 0; round < 5; ++round) {
+    for (const Incarnation learner : {kGone, kAlone}) {
+      lengths.note(0, learner, at_rate(kRate, learner == kAlone ? own_peak : peak_of_peer));
+      lengths.accept(0, learner);
+    }
+    lengths.end_round(0);
+  }
+  return lengths;
+}
+
+TEST(Lengths, TheFirstLearnerToReachAJumpOfTheCommonScheduleIsNoOutlier) {
+  for (const bool peer_stays : {true, false}) {
+    const auto excess_at = [&](double rate, double peak_of_peer, double own_peak) {
+      bool peer_is_here = true;
+      Lengths lengths = with_peer(peer_is_here, peak_of_peer, own_peak);
+      peer_is_here = peer_stays;
+      return excess_of(lengths, 0, at_rate(rate, own_peak));
+    };
+    EXPECT_DOUBLE_EQ(excess_at(100 * kRate, 200 * kRate, 200 * kRate), 0.0);
+    EXPECT_DOUBLE_EQ(excess_at(400 * kRate, 200 * kRate, 200 * kRate), 400.0);
+    EXPECT_DOUBLE_EQ(excess_at(100 * kRate, kRate, 200 * kRate), 100.0);
+  }
+}
+
+TEST(Lengths, ASurvivorIsBelievedInTheEndAlthoughNoRoundOfItsFragmentEnds) {
+  bool peer_is_here = true;
+  Lengths lengths = with_peer(peer_is_here, 0.0, 0.0);
+  peer_is_here = false;
+  std::uint64_t rejections = 0;
+  for (; rejections < 100 && excess_of(lengths, 0, at_rate(100 * kRate, 0.0, 10 * rejections)) > 0.0; ++rejections) {
+    lengths.reject(0, kAlone);
+    lengths.restart(kAlone);
+  }
+  EXPECT_EQ(rejections, 9U);
+}
+
 TEST(Lengths, AWarmUpIsUsualWhileTheIntervalsGrow) {
   Lengths lengths([](Incarnation) { return true; });
   lengths.note(0, kGone, length_of(1.0));  // a peer that is still at the start of its warm-up

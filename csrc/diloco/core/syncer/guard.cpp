@@ -119,6 +119,7 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
     length.rate = rates_.contains(incarnation) ? rates_.at(incarnation) : 0.0;
     length.stride = account.scaled_stride();
     length.rate_scale = account.rate_scale;
+    length.peak_stride = account.peak_stride;
     lengths_.note(round.fragment, incarnation, std::move(length));
     candidates.push_back(&*held);
   }
