@@ -18,7 +18,7 @@ double width_of(const Layout& layout, const Settings& settings);
 // A connected learner. The values of its optimizer are those of inner.h.
 struct SeenLearner {
   bool has_stepped = false;
-  bool lags = false;  // Its links are too slow for its work to count.
+  bool lags = false;               // Its links are too slow for its work to count.
   std::optional<double> momentum;  // It is missing if the learner has found no optimizer.
   bool orthogonal = false;
   double stride = 0.0, peak_stride = 0.0;

@@ -55,7 +55,7 @@ struct RunState {
   std::uint32_t shard_count = 0;                  // 0 if no shard answered
   std::map<std::uint32_t, ShardCounters> shards;  // those that answered, by index
   std::vector<std::string> errors;                // why answers are missing or left out
-  std::string unit;  // of the counts of tokens, if it is known
+  std::string unit;                               // of the counts of tokens, if it is known
   bool lockstep = false, ended = false;
   std::uint64_t tokens = 0, rounds_merged = 0, budget = 0, sync_every = 0;
   double effective_sync_every = 0.0, share_of_plan = 0.0;

@@ -66,7 +66,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     for one in (again, other):
         assert_delivered(out, one)
         assert gone(one["pid"], 0)
-    assert re.search(r"(?m)^The launch was stopped\. .* with 1 learner restart\.$", "\n".join(first.stdout_lines))
+    assert re.search(r"(?m)^\[diloco] The launch was stopped\. .* with 1 learner restart\.$", "\n".join(first.stdout_lines))
     stopped = saved_model(out)
     assert run_diloco("export", out / "state", tmp_path / "stored").returncode == 0
     torch.testing.assert_close(stopped, load_file(tmp_path / "stored"), rtol=0, atol=0)
@@ -80,7 +80,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     total, added = (int(one.replace(",", "")) for one in re.search(r"on ([\d,]+) .* added ([\d,]+)", said).groups())
     assert "Continuing the run" in said and f"{total - added:,}" == tokens
     assert "changes the settings" not in said and "--learners is" not in said
-    assert "of 20,000,000 tokens (100.0%)" in said and ", 0 learners" not in said
+    assert "of 20,000,000 steps (100.0%)" in said and ", 0 learners" not in said
     assert re.findall(r"learner-0 (finished|done)", said) == ["finished"]
     of_shard = (out / "logs/syncer-0.log").read_text()
     assert "the launcher ends the syncer" in of_shard and "SIGINT" not in of_shard
@@ -151,7 +151,7 @@ def test_a_second_ctrl_c_saves_without_the_learner_that_does_not_leave(program, 
     launcher.wait_line("learner-0 leaving", stream="stdout")
     launcher.send_signal(signal.SIGINT)
     assert launcher.wait() == 130, launcher.tail()
-    assert "Learners that did not finish: learner-0." in launcher.stdout_lines
+    assert "[diloco] Learners that did not finish: learner-0." in launcher.stdout_lines
     assert gone(events(tmp_path / "diloco-run", "join")[0]["pid"], 0)
     assert set(load_file(tmp_path / "diloco-run/model.safetensors")) == {"weight", "bias"}
 

@@ -48,7 +48,7 @@ def test_figures_of_all_sites_reach_the_history_and_the_snapshots(program, tmp_p
     until(lambda: "lyon.learner-0 start" in figures(), lambda: lyon.tail() + logs(tmp_path / "lyon"))
     assert run_diloco("stop", out).returncode == 0
     assert [first.wait(200), lyon.wait(200)] == [0, 0], first.tail() + lyon.tail()
-    assert re.search(r"(?m)^[\d:]{8} learner-0 (start 1.5|end 0.5) at", "\n".join(lyon.stdout_lines))
+    assert re.search(r"(?m)^\[diloco] [\d:]{8} learner-0 (start 1.5|end 0.5) at", "\n".join(lyon.stdout_lines))
     assert "The scripts last reported learner-0 " in "".join(first.stdout_lines)
     ((tokens, value),) = figures()["lyon.learner-0 start"]
     assert tokens > 0 and value == 1.5 and figures()["learner-0 end"][0][0] >= tokens
