@@ -33,7 +33,7 @@ def language_model(kind="llama", **more):
 
 def loaded(said, **names):
     """Does what the last line says."""
-    call = said.splitlines()[-1].removeprefix("Load the model with ")
+    call = said.splitlines()[-1].partition("Load the model with ")[2]
     return eval(call, {"transformers": transformers, "peft": peft, **names})
 
 
