@@ -260,6 +260,6 @@ def test_a_launch_names_a_site_that_waits_for_the_model_and_a_faster_link_helps(
     assert re.search(r"lyon spent \d+%", says(first, "Of that time")) and says(lyon, "2 sites trained")
     with closing(Browser(installed("chromium-headless-shell"), tmp_path / "profile")) as browser:
         browser.open((out / "report.html").as_uri())
-        assert until(lambda: browser.texts("#gain p"))[0] == speed.strip()
+        assert until(lambda: browser.texts("#gain p"))[0] == speed.strip().removeprefix("[diloco] ")
         assert browser.texts("#gain td:first-child") == ["the first site", "lyon"]
         (tmp_path / "report.png").write_bytes(browser.screenshot())
