@@ -77,12 +77,14 @@ double merged_share_of_plan(const json& status) {
 
 // Scripts that count no tokens count samples or steps in their place.
 std::string unit_of_rows(const json& learners) {
+  bool may_be_steps = true;  // A learner may have left before it could describe its script.
+  for (const json& row : learners) may_be_steps = may_be_steps && row.value("tokens", 0.0) <= row.value("step", 0.0);
   std::set<std::string> told;
   for (const json& row : learners) {
     const json script = row.value("script", json::object());
     if (script.empty()) continue;
     const std::string unit = script.value("the unit of their counts", "");
-    told.insert(unit == "samples" || (unit == "steps" && row.at("tokens") <= row.at("step")) ? unit : "tokens");
+    told.insert(unit == "samples" || (unit == "steps" && may_be_steps) ? unit : "tokens");
   }
   if (told.size() > 1) return "tokens";
   return told.empty() ? "" : *told.begin();
