@@ -80,7 +80,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     total, added = (int(one.replace(",", "")) for one in re.search(r"on ([\d,]+) .* added ([\d,]+)", said).groups())
     assert "Continuing the run" in said and f"{total - added:,}" == tokens
     assert "changes the settings" not in said and "--learners is" not in said
-    assert "of 20,000,000 steps (100.0%)" in said and ", 0 learners" not in said
+    assert "of 20,000,000 tokens (100.0%)" in said and ", 0 learners" not in said
     assert re.findall(r"learner-0 (finished|done)", said) == ["finished"]
     of_shard = (out / "logs/syncer-0.log").read_text()
     assert "the launcher ends the syncer" in of_shard and "SIGINT" not in of_shard
