@@ -274,7 +274,7 @@ class Runtime:
         self.replica.watch.look()
         if self.replica.weights.replays:
             return
-        self.context.telemetry.report_batches()
+        self.context.telemetry.report_batches(self._serve_late_learners)
         if not self._has_trained:
             has_loader, restarted = bool(session.readers.attached), session.progress.trained_before > 0
             unattached.check_first_step(has_loader=has_loader, restarted=restarted and launched())
@@ -316,6 +316,11 @@ class Runtime:
             session.progress.recent.append(tokens)
         else:
             session.ranks.island.before_boundary()
+
+    def _serve_late_learners(self) -> None:
+        """A learner that this one waits for may itself be waiting for this one's optimizer state."""
+        if self.donor is not None:
+            self.donor.answer(self.session.progress.total_steps() + 1)
 
     def _while_held(self) -> None:
         """Serves donor requests while the step waits in lockstep, because the awaited learner may be recovering."""

@@ -44,18 +44,18 @@ class Telemetry:
         if self.metrics is not None and not self._session.closed and (mean := self._loss.add(loss)) is not None:
             self._session.native.report_loss(mean)
 
-    def report_batches(self) -> None:
+    def report_batches(self, while_waiting: Callable[[], None]) -> None:
         """Sends the digest of the first batches once it is complete. Call it after each step."""
         if self._digest_step:
-            self._wait_for_comparison()
+            self._wait_for_comparison(while_waiting)
         elif self.first_inputs.active and (digest := self.first_inputs.after_step()):
             self._session.native.report_batches(digest)
             self._digest_step = self._session.progress.steps + 1
 
-    def _wait_for_comparison(self) -> None:
+    def _wait_for_comparison(self, while_waiting: Callable[[], None]) -> None:
         """Lets the other learners of a new launch send their digests, so that a refusal comes in the first steps.
 
-        A learner whose data the run divides does not wait.
+        A learner whose data the run divides does not wait, and a stop ends the wait.
         """
         session, step, self._digest_step = self._session, self._digest_step, 0
         if not launched() or session.readers.attached or session.progress.trained_before:
@@ -63,8 +63,10 @@ class Telemetry:
         learners, deadline = this_launch().learners, time.monotonic() + _comparison_s()
         with suppress(ConnectionError, ValueError):
             while learners > 1 and session.has_global_weights() and (left_s := deadline - time.monotonic()) > 0:
-                if sum(one.step >= step for one in session.run_state(left_s).learners.values()) >= learners:
+                arrived = sum(one.step >= step for one in session.run_state(left_s).learners.values())
+                if arrived >= learners or session.native.asked_to_finish():
                     return
+                while_waiting()
                 time.sleep(0.05)
 
     def weights_changed(self) -> None:

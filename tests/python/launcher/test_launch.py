@@ -66,7 +66,9 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     for one in (again, other):
         assert_delivered(out, one)
         assert gone(one["pid"], 0)
-    assert re.search(r"(?m)^\[diloco] The launch was stopped\. .* with 1 learner restart\.$", "\n".join(first.stdout_lines))
+    assert re.search(
+        r"(?m)^\[diloco] The launch was stopped\. .* with 1 learner restart\.$", "\n".join(first.stdout_lines)
+    )
     stopped = saved_model(out)
     assert run_diloco("export", out / "state", tmp_path / "stored").returncode == 0
     torch.testing.assert_close(stopped, load_file(tmp_path / "stored"), rtol=0, atol=0)
