@@ -66,14 +66,12 @@ class InnerStep:
 
     def _warn_of_unscaled_step(self) -> None:
         if self._traits and (found := self._traits.optimizers()):
-            self._has_warned, text = (
-                True,
-                Advised(
-                    "the preset cannot scale the step of %s, which can cost half of the speed-up",
-                    ". If the step is proportional to its lr, give DiLoCoOptimizer scale_like='adam', 'muon', 'sgd' or "
-                    "'rate'",
-                    ". Adam, SGD, Muon and their relatives are scaled",
-                ),
+            self._has_warned = True
+            text = Advised(
+                "the preset cannot scale the step of %s, which can cost half of the speed-up",
+                ". If the step is proportional to its lr, give DiLoCoOptimizer scale_like='adam', 'muon', 'sgd' or "
+                "'rate'",
+                ". Adam, SGD, Muon and their relatives are scaled",
             )
             log_warning("inner-scale", text, type(found[-1]).__name__)
 

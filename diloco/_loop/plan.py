@@ -121,7 +121,8 @@ class Plan:
 
     def begin(self, learner: LearnerHandle) -> None:
         """Notes where the run stands. Call it once the learner has recovered."""
-        self._learner, trackers.step = learner, (lambda: self.steps_done) if launched() else None
+        self._learner = learner
+        trackers.step = (lambda: self.steps_done) if launched() else None
         learner.describe("batches of a step", str(self.accumulated))
         self._first_tokens, self.budget = learner.ranks.of_leader(learner.budget)
         self.name = f"{self.stage} {self.steps} {self.budget}"

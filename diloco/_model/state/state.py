@@ -195,9 +195,8 @@ class State:
 
     def shortfall(self, moments: Moments) -> str:
         """Returns a warning if these moments of a trained learner may be incomplete, else ""."""
-        stacked = {
-            one.shape[1:] for one in tensors_in(moments) if one.dim() > 2
-        }  # One parameter has the state of many.
+        # An optimizer may stack the moments of several parameters of one shape, and store them under one of them.
+        stacked = {one.shape[1:] for one in tensors_in(moments) if one.dim() > 2}
         missing = [p.name for p in self.parameters if p.name not in moments and p.tensor.shape not in stacked]
         if not missing or self.is_known() or (not moments and self._is_stateless()):
             return ""

@@ -77,7 +77,8 @@ class RunStep:
 
     def follow(self, of_run: Callable[[], int], get: Callable[[], int], set_to: Callable[[int], None]) -> None:
         """Begins to show the step `of_run`. The other two functions read and write `global_step`."""
-        self._of_run, self._get, self._set_to, trackers.renumbers = of_run, get, set_to, True
+        self._of_run, self._get, self._set_to = of_run, get, set_to
+        trackers.renumbers = True
 
     def _wrapped(self, function: Any, anneals: bool) -> Callable[..., Any]:
         @functools.wraps(function)
