@@ -84,7 +84,6 @@ nav:
       - docs/results/gpu.md
   - The papers' experiments:
       - docs/results/lab.md
-      - The papers' claims: docs/results/evidence.md
   - Contributors:
       - CONTRIBUTING.md
       - docs/dev/architecture.md

@@ -1,20 +1,18 @@
 """`make studies`: the measurements and random searches that are too long for `make soak`. All of them take a day.
 
-    python -m benchmarks.studies [scenarios] [lives] [fuzz] [torch] [margin] [links] [fleet] [evidence] [rehearsal]
+    python -m benchmarks.studies [scenarios] [lives] [fuzz] [torch] [margin] [links] [fleet] [rehearsal]
 
-Without a name, it runs all. The report goes to build/studies/, in the form of the soak's. The study evidence rewrites
-docs/results/evidence.md and evidence.json. The exit status is 0 only if each study ran something and nothing failed.
+Without a name, it runs all. The report goes to build/studies/, in the form of the soak's. The exit status is 0 only
+if each study ran something and nothing failed.
 """
 
 import argparse
 import csv
-import json
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-from diloco._lab.evidence.command import recorded_tables
 from tools.soak import RANDOM_LIVES, RANDOM_SCENARIOS, ROOT, Part, Row, call, cpp, rows_of, run, run_parts
 
 REHEARSAL_LIMIT_S = 24 * 3600
@@ -40,20 +38,6 @@ def margin(folder: Path, seeds: int = MARGIN_SEEDS, *options: str) -> Part:
     status, row, values = run(*words, file=folder / "margin.json", more=("--plain",))
     row.measured = {name: f"{values[name]:.4g}" for name in ("margin", "spread", "ratio") if name in values}
     return Part("margin", [row], status)
-
-
-def evidence(folder: Path, *options: str) -> Part:
-    """`diloco evidence`: writes the whole page. Verdicts are findings and fail nothing; a starved learner does."""
-    file = ROOT / "docs" / "results" / "evidence.json"
-    names = tuple(table.name for table in recorded_tables(file.parent))
-    status, row, _ = run("diloco", "evidence", "--write", *options, more=names)
-    verdicts: dict[str, int] = {}
-    for table in json.loads(file.read_text())["tables"] if status in (0, 1) else []:
-        for claim in table["claims"]:
-            name = claim["verdict"] + (" (fitted)" if claim.get("fitted") else "")
-            verdicts[name] = verdicts.get(name, 0) + 1
-    row.measured = {name: str(count) for name, count in sorted(verdicts.items())}
-    return Part("evidence", [row], status)
 
 
 def links(folder: Path, *options: str) -> Part:
@@ -136,7 +120,6 @@ STUDIES: dict[str, Callable[..., Part]] = {
     "margin": margin,
     "links": links,
     "fleet": fleet,
-    "evidence": evidence,
     "rehearsal": rehearsal,
 }
 

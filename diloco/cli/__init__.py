@@ -30,7 +30,7 @@ _COMMANDS = {
     "The model and the run": ("export", "snapshot", "ctl"),
     "Find a fault": ("doctor", "audit", "replay"),
     "Without the launcher": ("syncer", "keygen"),
-    "Experiments": ("demo", "bench", "simulate", "chaos", "evidence"),
+    "Experiments": ("demo", "bench", "simulate", "chaos"),
 }
 
 

@@ -279,5 +279,4 @@ def table_11(seed: int, workers: int, switches: Switches = Switches()) -> PaperT
         [("goodput", row)],
     )
     table.checks = sums(table)
-    table.notes = ["The quality row of that table needs a model of 5 billion parameters; see diloco evidence failures."]
     return table

@@ -56,5 +56,5 @@ def table_hetero(seed: int, workers: int) -> PaperTable:
     )
     table.checks = [within("largest difference", largest_difference(cells), POINTS, "points")]
     members = ", ".join(f"{cell['members']:.1f} with {cell['rule']}" for cell in cells)
-    table.notes = [f"Learners in a merge: {members}. The quality of these rows is in docs/results/evidence.md."]
+    table.notes = [f"Learners in a merge: {members}."]
     return table

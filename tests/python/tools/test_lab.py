@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from launch import run_diloco, run_python
 
-from diloco._lab.evidence.failures import FailureConfig
 from diloco._lab.native import _C_lab
 from diloco._lab.simulate import bandwidth, goodput, hetero, parameters, published, scavenge
 from diloco._lab.simulate.command import TABLES, run_table
@@ -421,17 +420,3 @@ def test_a_trace_takes_settings_and_nothing_else(event_log: Path) -> None:
         with pytest.raises(ValueError, match=r".") as refused:
             analyse_trace(event_log, given, 0, 1)
         assert words in str(refused.value)
-
-
-# ---- quality ----
-
-
-def test_quality_under_failures_is_made_of_the_same_failures() -> None:
-    for learners in (0, 2):
-        whole_run = FailureConfig(learners, 0.0, steps=40).run(0)
-        broken = FailureConfig(learners, 4e6, steps=40).run(0)
-        assert whole_run.values["goodput"] == pytest.approx(1.0, abs=0.03)
-        assert 0.1 < broken.values["goodput"] < 0.95
-        assert broken.values["loss"] > whole_run.values["loss"]
-        assert [at for at, _ in whole_run.curve] == [20.0, 40.0]
-    assert FailureConfig(0, 4e6).stops(0, 0) == FailureConfig(1, 4e6).stops(0, 0) != FailureConfig(0, 4e6).stops(1, 0)
