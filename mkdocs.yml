@@ -67,7 +67,6 @@ nav:
       - docs/reference/faults.md
       - docs/reference/files.md
       - docs/reference/protocol.md
-      - Cluster file: docs/reference/cluster.md
       - docs/reference/compatibility.md
       - docs/reference/glossary.md
       - SECURITY.md

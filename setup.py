@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 OLDEST_TORCH = "2.9"
-LIBRARIES = "numpy rich typer matplotlib safetensors>=0.8 python-socks>=3.2 tomli typing-extensions"
+LIBRARIES = "numpy rich typer matplotlib safetensors>=0.8 python-socks>=3.2 typing-extensions"
 # This takes milliseconds, and importing torch would take seconds.
 FIND_TORCH = """import sys; sys.path[:] = filter(None, sys.path)
 import importlib.util, pathlib, runpy

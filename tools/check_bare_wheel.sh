@@ -19,7 +19,7 @@ install() {
     echo "wheel: pip does not refuse another minor version of torch" && cat "$work/refusal" && exit 1
   fi
   # shellcheck disable=SC2046
-  pip_install $("$python" -m pip freeze | grep -E '^(torch|transformers|trl|peft)==') "$wheel" pytest pytest-timeout
+  pip_install $("$python" -m pip freeze | grep -E '^(torch|transformers|trl|peft)==') "$wheel" pytest pytest-timeout tomli
   package=$(echo "$work"/env/lib/python3.*/site-packages/diloco | cut -d' ' -f1)
   ls "$package"-*.dist-info/licenses/{cli11,fmt,libevent,libsodium,libstdc++,nlohmann_json,xxhash,zeromq,zstd}/* >/dev/null
   if command -v nvcc >/dev/null; then

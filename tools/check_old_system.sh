@@ -16,7 +16,7 @@ install() {
     cli11=2.3.1 fmt=8.1.1 libevent=2.1.12 nlohmann_json=3.10.5 xxhash=0.8.1 zeromq=4.3.4 zstd=1.5
   git clone -q . "$work/clone"
   pip install -qq --no-compile "torch==$(grep -oP 'OLDEST_TORCH = "\K[0-9.]+' setup.py)" -r tests/oldest.txt \
-    pytest pytest-timeout pytest-xdist hypothesis mypy
+    pytest pytest-timeout pytest-xdist hypothesis mypy tomli
   # The root has no network, so pip finds there what it would otherwise download.
   # shellcheck disable=SC2046
   pip download -qq -d "$work/wheels" setuptools wheel cmake ninja $(grep -oP 'LIBRARIES = "\K[^"]+' setup.py)

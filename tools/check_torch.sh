@@ -50,7 +50,7 @@ install() {
   pip_install "torch==$(installed)" "${frameworks[@]}"
   git clone -q "$root" "$work/clone"
   cd "$work/clone"
-  pip_install "git+file://$PWD" pytest pytest-timeout pytest-xdist hypothesis mypy
+  pip_install "git+file://$PWD" pytest pytest-timeout pytest-xdist hypothesis mypy tomli
   # The tests expect the package beside them, so the installed files take the place of the clone's.
   rm -r diloco
   cp -a "$work"/venv/lib/python*/site-packages/diloco .

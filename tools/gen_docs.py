@@ -1,4 +1,4 @@
-"""Writes the generated pages of the manual: Python API, settings, commands, cluster file and codes from the code.
+"""Writes the generated pages of the manual: Python API, settings, commands and codes from the code.
 
 python tools/gen_docs.py           writes the pages
 python tools/gen_docs.py --check   writes nothing; exit status 1, naming the file, if one is not what the code says
@@ -19,7 +19,6 @@ from typing import Any
 import typer.main
 
 from diloco._base.light import light
-from diloco._lab.simulate.config import FIELDS
 from diloco._model.native import _C
 from diloco._model.parameters import Spec
 from diloco._tools.forecast.prediction import Prediction
@@ -78,28 +77,10 @@ These options describe the run as they do for `diloco launch`: {}.
 LABORATORY_INTRO = """\
 ## The laboratory
 
-These commands measure and test diloco itself, and [repeat the papers' experiments](../results/lab.md).
+These commands measure and test diloco itself, and [repeat the paper's goodput table](../results/lab.md).
 
 | Command | What it does |
 |---|---|
-"""
-
-CLUSTER_INTRO = """\
-`diloco simulate run --config FILE.toml` reads this description of a cluster.
-[Size a run](../guides/sizing.md#simulate-a-cluster) shows how to use it. A value out of range is refused, and the
-message gives the range.
-
-```toml
-[fleet]
-chips = 4096
-
-[model]
-parameters = 7e9
-tokens_per_step = 4e6
-
-[network]
-gbit_per_s = 10
-```
 """
 
 CODES_INTRO = """\
@@ -292,20 +273,6 @@ def cli_page() -> str:
     return "\n".join([*lines, LABORATORY_INTRO + "".join(rows)])
 
 
-def fields_table() -> str:
-    lines = ["| Section | Name | Default | Meaning |", "|---|---|---|---|"]
-    for section, fields in FIELDS.items():
-        for name, field in fields.items():
-            default = "must be given" if field.default is None else f"{field.default}" + (f" {field.unit}".rstrip())
-            choices = f": {listed(list(field.choices), 'or')}" if field.choices else ""
-            lines.append(f"| `[{section}]` | `{name}` | {default} | {field.help}{choices} |")
-    return "\n".join(lines)
-
-
-def cluster_page() -> str:
-    return "\n".join([MARK, "", "# Cluster file", "", CLUSTER_INTRO, fields_table(), ""])
-
-
 def troubleshooting_page() -> str:
     """Only what follows the mark is generated."""
     written = (ROOT / "docs/reference/troubleshooting.md").read_text().partition(CODES_MARK)[0]
@@ -474,7 +441,6 @@ PAGES = {
     "docs/reference/python.md": python_page,
     "docs/reference/settings.md": settings_page,
     "docs/reference/cli.md": cli_page,
-    "docs/reference/cluster.md": cluster_page,
     "docs/reference/troubleshooting.md": troubleshooting_page,
 }
 

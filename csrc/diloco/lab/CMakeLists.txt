@@ -1,6 +1,5 @@
 diloco_layer(lab
   SOURCES
-    bandwidth.cpp
     decoupled.cpp
     failures.cpp
     lab_json.cpp

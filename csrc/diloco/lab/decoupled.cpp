@@ -19,9 +19,8 @@ constexpr std::uint64_t kTokens = 10000;  // of a step of a whole learner
 // As many tensors as fragments, so that the plan has num_fragments of them, all alike.
 Layout layout_of(const DecoupledRun& run) {
   Layout layout;
-  const auto each = static_cast<std::int64_t>(std::max<std::uint64_t>(1, run.parameters / run.settings.num_fragments));
   for (std::uint32_t p = 0; p < run.settings.num_fragments; ++p) {
-    layout.tensors.push_back({fmt::format("fragment.{:04}", p), {each}, Dtype::kF32, {}});
+    layout.tensors.push_back({fmt::format("fragment.{:04}", p), {1}, Dtype::kF32, {}});
   }
   return layout;
 }
@@ -52,20 +51,11 @@ std::vector<sim::Pause> pauses_of(const Timeline& life) {
   return pauses;
 }
 
-TimePoint leaves_at(const DecoupledLearner& learner, Seconds horizon_s) {
-  return learner.until_s > 0.0 ? std::min(learner.until_s, horizon_s) : horizon_s;
-}
-
 // Share of the time in which at least one learner trains.
 double uptime(const DecoupledRun& run) {
   std::vector<std::pair<TimePoint, int>> edges;
   for (const auto& learner : run.learners) {
-    const TimePoint until = leaves_at(learner, run.horizon_s);
-    const auto add = [&](TimePoint from, TimePoint to) {
-      from = std::max(from, learner.from_s);
-      to = std::min(to, until);
-      if (from < to) edges.insert(edges.end(), {{from, 1}, {to, -1}});
-    };
+    const auto add = [&](TimePoint from, TimePoint to) { edges.insert(edges.end(), {{from, 1}, {to, -1}}); };
     if (learner.life.spans.empty()) add(0.0, run.horizon_s);
     for (const Span& span : learner.life.spans) {
       if (span.doing == Doing::kTrains) add(span.from_s, span.to_s);
@@ -88,7 +78,6 @@ sim::ClusterOptions cluster_options(const DecoupledRun& run) {
   options.settings = run.settings;
   options.layout = layout_of(run);
   options.seed = run.seed;
-  options.merge_s = run.merge_s;
   options.light = true;
   options.keep_lines = false;
   for (std::size_t i = 0; i < run.learners.size(); ++i) {
@@ -97,8 +86,6 @@ sim::ClusterOptions cluster_options(const DecoupledRun& run) {
     spec.id = fmt::format("learner-{:03}", i);
     spec.step_s = learner.step_s;
     spec.jitter = learner.jitter;
-    spec.start_s = learner.from_s;
-    spec.link = run.link;
     spec.pauses = pauses_of(learner.life);
     options.learners.push_back(std::move(spec));
   }
@@ -113,7 +100,7 @@ double outer_progress(const std::vector<sim::MergeRecord>& merges, Seconds faste
 
 }  // namespace
 
-DecoupledResult run_decoupled(const DecoupledRun& run, double token_budget) {
+DecoupledResult run_decoupled(const DecoupledRun& run) {
   if (run.settings.min_quorum > run.learners.size()) {
     throw ConfigError(fmt::format("min_quorum must be from 1 to the number of learners, {}, got {}", run.learners.size(),
                                   run.settings.min_quorum));
@@ -124,9 +111,7 @@ DecoupledResult run_decoupled(const DecoupledRun& run, double token_budget) {
   for (const auto& learner : run.learners) slices.emplace_back(learner.life);
   sim::Cluster* clock = nullptr;
   double processed = 0.0, worked = 0.0;  // The second counts a step by the time that it has taken, which jitters.
-  std::vector<TimePoint> stepped_at;
-  for (const auto& learner : run.learners) stepped_at.push_back(learner.from_s);
-  result.budget_s = run.horizon_s;
+  std::vector<TimePoint> stepped_at(run.learners.size(), 0.0);
   options.training.step = [&](std::size_t i, sim::Tensors& local) {
     auto& tensor = local[processed == 0.0 ? 0 : static_cast<std::size_t>(processed) / kTokens % local.size()];
     tensor[0] += 1e-3f;  // so that what is sent differs from the last time
@@ -134,20 +119,16 @@ DecoupledResult run_decoupled(const DecoupledRun& run, double token_budget) {
     processed += static_cast<double>(tokens);
     const double steps = (clock->now() - std::exchange(stepped_at[i], clock->now())) / run.learners[i].step_s;
     worked += static_cast<double>(tokens) * (steps > 1.0 + run.learners[i].jitter ? 1.0 : steps);  // A longer one has had a pause.
-    if (token_budget > 0.0 && result.budget_s == run.horizon_s && processed >= token_budget * kTokens) result.budget_s = clock->now();
     return tokens;
   };
   sim::Cluster cluster(std::move(options));
   clock = &cluster;
-  for (std::size_t i = 0; i < run.learners.size(); ++i) {
-    if (run.learners[i].until_s > 0.0) cluster.at(run.learners[i].until_s, [&cluster, i] { cluster.kill_learner(i); });
-  }
   cluster.run_until(run.horizon_s);
 
   double whole = 0.0;  // tokens of learners that never stop
   Seconds fastest_s = 1e300;
   for (const auto& learner : run.learners) {
-    whole += std::max(0.0, leaves_at(learner, run.horizon_s) - learner.from_s) / learner.step_s * kTokens;
+    whole += run.horizon_s / learner.step_s * kTokens;
     fastest_s = std::min(fastest_s, learner.step_s);
     result.failures += learner.life.failures;
   }

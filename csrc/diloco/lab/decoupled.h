@@ -16,8 +16,6 @@ namespace diloco::lab {
 struct DecoupledLearner {
   Seconds step_s = 1.0;
   double jitter = 0.0;      // a step takes step_s * (1 +- this), uniformly
-  Seconds from_s = 0.0;     // joins then,
-  Seconds until_s = 0.0;    // and leaves for good then; 0 = never
   Timeline life;            // from time 0; empty: it never fails
 };
 
@@ -26,9 +24,6 @@ struct DecoupledRun {
   std::vector<DecoupledLearner> learners;
   Seconds horizon_s = 0.0;
   std::uint64_t seed = 1;
-  sim::Link link;                      // of every learner
-  std::uint64_t parameters = 0;        // of the model as the wire sees it; 0: as small as can be
-  Seconds merge_s = 0.01;
 };
 
 struct DecoupledResult {
@@ -38,11 +33,9 @@ struct DecoupledResult {
   double outer_progress = 0.0;  // advance of the syncer's clock T_K, over the steps of the fastest learner
   std::uint64_t core_events = 0, merges = 0, failures = 0;
   double members = 0.0;         // of a merge, on average
-  Seconds budget_s = 0.0;       // see token_budget; horizon if it was not reached
   std::vector<std::string> violations;
 };
 
-// `token_budget`: also tells when so much work had been done, in steps of a whole learner; 0 = no.
-DecoupledResult run_decoupled(const DecoupledRun& run, double token_budget = 0.0);
+DecoupledResult run_decoupled(const DecoupledRun& run);
 
 }  // namespace diloco::lab

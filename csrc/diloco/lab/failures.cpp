@@ -23,42 +23,12 @@ double open_unit(sim::Stream& random) { return sim::unit(random()) + 0x1.0p-54; 
 
 Seconds exponential(sim::Stream& random, Seconds mean) { return -mean * std::log(open_unit(random)); }
 
-// Mean of the exponentiated Weibull distribution with scale 1, by the midpoint rule over its quantiles.
-double weibull_mean(const Repair& repair) {
-  constexpr int kPoints = 4000;
-  double sum = 0.0;
-  for (int i = 0; i < kPoints; ++i) {
-    const double p = (i + 0.5) / kPoints;
-    sum += std::pow(-std::log1p(-std::pow(p, 1.0 / repair.power)), 1.0 / repair.shape);
-  }
-  return sum / kPoints;
-}
-
-class RepairTime {
- public:
-  explicit RepairTime(const Repair& repair)
-      : repair_(repair), scale_(repair.kind == RepairKind::kWeibull ? repair.mean_s / weibull_mean(repair) : 0.0) {}
-  Seconds draw(sim::Stream& random) const {
-    switch (repair_.kind) {
-      case RepairKind::kFixed: return repair_.mean_s;
-      case RepairKind::kExponential: return exponential(random, repair_.mean_s);
-      case RepairKind::kWeibull: break;
-    }
-    const double p = std::pow(open_unit(random), 1.0 / repair_.power);
-    return scale_ * std::pow(-std::log1p(-p), 1.0 / repair_.shape);
-  }
-
- private:
-  Repair repair_;
-  double scale_;
-};
-
 using Returns = std::priority_queue<TimePoint, std::vector<TimePoint>, std::greater<>>;
 
 class Sampler {
  public:
   Sampler(const Failures& failures, Seconds horizon_s, std::uint64_t seed)
-      : failures_(failures), horizon_(horizon_s), random_(seed), repair_(failures.repair) {
+      : failures_(failures), horizon_(horizon_s), random_(seed) {
     out_.slices = up_ = failures.slices();
     if (failures.elastic && failures.returns) now_ = -std::min(kWarmRepairs * failures.repair.mean_s, kWarmHorizons * horizon_s);
   }
@@ -113,7 +83,7 @@ class Sampler {
     } else {
       count_failure();
       --up_;
-      if (failures_.returns) returns_.push(now_ + repair_.draw(random_));
+      if (failures_.returns) returns_.push(now_ + exponential(random_, failures_.repair.mean_s));
       spend(Doing::kShrinks, now_ + failures_.downscale_s);
     }
     take_up_what_is_back();
@@ -122,7 +92,6 @@ class Sampler {
   const Failures& failures_;
   Seconds horizon_;
   sim::Stream random_;
-  RepairTime repair_;
   TimePoint now_ = 0.0;
   std::uint64_t up_ = 0;
   Returns returns_;
@@ -173,8 +142,6 @@ void check(const Failures& f) {
   want(std::isfinite(f.upscale_s) && f.upscale_s >= 0.0, "upscale_s", "at least 0", f.upscale_s);
   want(std::isfinite(f.restart_s) && f.restart_s >= 0.0, "restart_s", "at least 0", f.restart_s);
   want(std::isfinite(f.repair.mean_s) && f.repair.mean_s > 0.0, "repair_s", "above 0", f.repair.mean_s);
-  want(f.repair.shape > 0.0, "repair_shape", "above 0", f.repair.shape);
-  want(f.repair.power > 0.0, "repair_power", "above 0", f.repair.power);
 }
 
 }  // namespace diloco::lab

@@ -19,15 +19,9 @@
 
 namespace diloco::lab {
 
-enum class RepairKind : std::uint8_t { kExponential, kFixed, kWeibull };
-
-// Time until a failed slice comes back. kWeibull: exponentiated Weibull, P(t) = (1 - exp(-(t/scale)^shape))^power, with the
-// scale that makes the mean mean_s.
+// Time until a failed slice comes back, which is exponentially distributed.
 struct Repair {
-  RepairKind kind = RepairKind::kExponential;
   Seconds mean_s = 600.0;
-  double shape = 1.5;
-  double power = 2.0;
 };
 
 struct Failures {

@@ -1,5 +1,5 @@
-"""Models of the goodput, quorum and bandwidth of large clusters, which are compared with the tables of the papers.
+"""A model of large clusters whose chips fail, which `diloco simulate table` compares with the paper's goodput table.
 
-`diloco simulate table` and `diloco simulate run` are its commands; docs/results/lab.md explains the models. What
-happens in simulated time is C++ (csrc/diloco/lab), around the production cores where learners are merged.
+docs/results/lab.md explains the model. What happens in simulated time is C++ (csrc/diloco/lab), around the production
+cores where learners are merged.
 """

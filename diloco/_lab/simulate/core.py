@@ -36,14 +36,6 @@ def percents(result: Spec, *names: str) -> dict[str, float]:
     return {name: 100.0 * result[name] for name in names}
 
 
-def timeline(spec: Spec) -> Spec:
-    return _answer(_C_lab.lab_timeline, spec)
-
-
-def bandwidth(spec: Spec) -> Spec:
-    return _answer(_C_lab.lab_bandwidth, spec)
-
-
 def cost(spec: Spec) -> float:
     """Returns about how long a decoupled simulation takes, in any unit."""
     steps = sum(float(spec["horizon_s"]) / float(learner["step_s"]) for learner in spec["learners"])

@@ -1,9 +1,8 @@
-"""Tables 1a, 1b and 11 of Decoupled DiLoCo: goodput and uptime under failures, 150 thousand to 2.4 million chips."""
+"""Table 1a of Decoupled DiLoCo: goodput under failures, with 150 thousand to 2.4 million chips."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from diloco._lab.simulate import published
@@ -22,22 +21,7 @@ from diloco._lab.simulate.table import (
 POINTS, MEAN_POINTS = 5.0, 1.5  # percent points: of a cell, and of all of them on average
 LEAST_HOURS, LEAST_FAILURES = 4.0, 100.0
 LEARNER_HOURS = 32.0  # few learners are simulated for longer, so that all cells are about as certain
-# "About 100 %". Where 4 learners of 2.4 million chips train for 73 % of the time each, as the paper says, and stop
-# independently, none trains for 0.27^4 = 0.5 % of it.
-UPTIME = 0.99
 OF_THE_FLEET = "Percent of what the fleet would do without failures"
-
-
-@dataclass(frozen=True)
-class Switches:
-    """Turns parts of the model off, to show what a table's values depend on."""
-
-    returns: bool = True
-    quorum: int = 1  # K; at most M
-
-    @property
-    def plain(self) -> bool:
-        return self == Switches()
 
 
 def hours_of(chips: float, learners: int) -> float:
@@ -50,14 +34,14 @@ def seed_of(seed: int, chips: float, learners: int, learner: int) -> int:
     return ((seed * 1_000_003 + int(chips)) * 101 + learners) * 1009 + learner
 
 
-def decoupled_spec(chips: float, learners: int, seed: int, hours: float, quorum: int = 1, returns: bool = True) -> Spec:
+def decoupled_spec(chips: float, learners: int, seed: int, hours: float, quorum: int = 1) -> Spec:
     return {
-        "settings": settings(min_quorum=min(quorum, learners)),
+        "settings": settings(min_quorum=quorum),
         "learners": [
             {
                 "step_s": value("step_s"),
                 "jitter": value("jitter"),
-                "failures": failures(chips / learners, returns=returns),
+                "failures": failures(chips / learners),
                 "seed": seed_of(seed, chips, learners, i),
             }
             for i in range(learners)
@@ -67,9 +51,9 @@ def decoupled_spec(chips: float, learners: int, seed: int, hours: float, quorum:
     }
 
 
-def data_parallel(chips: float, elastic: bool, seed: int, hours: float, returns: bool = True) -> dict[str, Any]:
+def data_parallel(chips: float, elastic: bool, seed: int, hours: float) -> dict[str, Any]:
     own_seed = seed_of(seed, chips, 1, 0 if elastic else 1)
-    return goodput(failures(chips, elastic=elastic, returns=returns), 3600.0 * hours, own_seed)
+    return goodput(failures(chips, elastic=elastic), 3600.0 * hours, own_seed)
 
 
 def closed_form(chips: float, learners: int, hours: float, **more: Any) -> float:
@@ -77,25 +61,22 @@ def closed_form(chips: float, learners: int, hours: float, **more: Any) -> float
     return 100.0 * float(goodput(failures(chips / learners, **more), 3600.0 * hours)["closed_form"])
 
 
-Rows = Mapping[tuple[str, int], Sequence[tuple[int, float | None]]]  # (system, learners): (chips, the paper's figure)
+Rows = Mapping[tuple[str, int], Sequence[tuple[int, float]]]  # (system, learners): (chips, the paper's figure)
 
 
-def cells(rows: Rows, seed: int, workers: int, switches: Switches = Switches()) -> list[list[Cell]]:
+def cells(rows: Rows, seed: int, workers: int) -> list[list[Cell]]:
     """Simulates a table's cells, and returns them by row."""
     wanted = [(system, m, chips, paper) for (system, m), row in rows.items() for chips, paper in row]
     specs = {
-        (m, chips): decoupled_spec(chips, m, seed, hours_of(chips, m), switches.quorum, switches.returns)
+        (m, chips): decoupled_spec(chips, m, seed, hours_of(chips, m))
         for system, m, chips, _ in wanted
         if system == "decoupled"
     }
     results = dict(zip(specs, run_all(list(specs.values()), workers), strict=True))
 
-    def cell_of(system: str, m: int, chips: int, paper: float | None) -> Cell:
+    def cell_of(system: str, m: int, chips: int, paper: float) -> Cell:
         hours = hours_of(chips, m)
-        if system == "decoupled":
-            result = results[m, chips]
-        else:
-            result = data_parallel(chips, system == "elastic", seed, hours, switches.returns)
+        result = results[m, chips] if system == "decoupled" else data_parallel(chips, system == "elastic", seed, hours)
         percent = 100.0 * result["goodput"]
         cell: Cell = {
             "system": system,
@@ -103,7 +84,7 @@ def cells(rows: Rows, seed: int, workers: int, switches: Switches = Switches()) 
             "chips": chips,
             "goodput": percent,
             **compared(percent, paper, POINTS),
-            "closed_form": closed_form(chips, m, hours, elastic=system != "non_elastic", returns=switches.returns),
+            "closed_form": closed_form(chips, m, hours, elastic=system != "non_elastic"),
             "uptime": 100.0 * result["uptime" if system == "decoupled" else "training"],
             "hours": hours,
             "failures": result["failures"],
@@ -144,15 +125,13 @@ def long_enough(table: PaperTable) -> TableCheck:
     )
 
 
-def by_chips(rows: Rows, made: Sequence[list[Cell]], name: str, title: str, source: str, unit: str) -> PaperTable:
-    named = [(name_of(*key), row) for key, row in zip(rows, made, strict=True)]
-    return PaperTable(name, title, source, unit, tuple(map(chips_text, published.CHIPS)), named)
-
-
-def table_1a(seed: int, workers: int, switches: Switches = Switches()) -> PaperTable:
+def table_1a(seed: int, workers: int) -> PaperTable:
     rows = {key: tuple(zip(published.CHIPS, row, strict=True)) for key, row in published.TABLE_1A.items()}
-    made = cells(rows, seed, workers, switches)
-    table = by_chips(rows, made, "1a", "Goodput under failures", f"table 1a of {published.DECOUPLED}", OF_THE_FLEET)
+    named = [(name_of(*key), row) for key, row in zip(rows, cells(rows, seed, workers), strict=True)]
+    columns = tuple(map(chips_text, published.CHIPS))
+    table = PaperTable(
+        "1a", "Goodput under failures", f"table 1a of {published.DECOUPLED}", OF_THE_FLEET, columns, named
+    )
     closed = max(abs(cell["closed_form"] - cell["goodput"]) for cell in table.cells)
     lag = max(cell["goodput"] - cell["merged_goodput"] for cell in table.cells if "merged_goodput" in cell)
     table.checks = [
@@ -160,9 +139,9 @@ def table_1a(seed: int, workers: int, switches: Switches = Switches()) -> PaperT
         long_enough(table),
         within("the closed form is nowhere further from the sample than", closed, 3.0, "points"),
         within("the core has merged all of the work but", lag, 1.0, "points of goodput"),
-        *(controls(table, seed, workers) if switches.plain else ()),
+        *controls(table, seed, workers),
+        rule_of_thumb(table),
     ]
-    table.checks.append(rule_of_thumb(table))
     table.notes = [core_sentence(table), outer_progress_sentence(table)]
     return table
 
@@ -240,43 +219,3 @@ def without_returns(cell: Cell, seed: int) -> Cell:
         "goodput": percent,
         **compared(percent, cell["paper"], POINTS),
     }
-
-
-def table_1b(seed: int, workers: int, switches: Switches = Switches()) -> PaperTable:
-    rows = {key: tuple(zip(published.CHIPS, row, strict=True)) for key, row in published.TABLE_1B.items()}
-    made = cells(rows, seed, workers, switches)
-    promised = []
-    for row in made:
-        for cell in row:
-            cell |= compared(cell["uptime"], cell["paper"], POINTS)
-            if cell["learners"] >= published.UPTIME_LEARNERS:
-                cell["pass"] = cell["uptime"] >= 100.0 * UPTIME
-                promised.append(cell)
-    source = f"table 1b of {published.DECOUPLED}"
-    unit = "Percent of the time in which at least one learner trains"
-    table = by_chips(rows, made, "1b", "Uptime under failures", source, unit)
-    least = min(cell["uptime"] for cell in promised)
-    table.checks = [
-        TableCheck(
-            f"from {published.UPTIME_LEARNERS} learners on uptime is at least {least:.2f} %, wanted {100 * UPTIME:g}",
-            least >= 100.0 * UPTIME,
-        )
-    ]
-    return table
-
-
-def table_11(seed: int, workers: int, switches: Switches = Switches()) -> PaperTable:
-    chips = 1_200_000
-    rows = {("decoupled", m): ((chips, paper),) for m, paper in published.TABLE_11.items()}
-    made = cells(rows, seed, workers, switches)
-    row = [one[0] for one in made]
-    table = PaperTable(
-        "11",
-        "Goodput at 1.2 million chips by number of learners",
-        f"table 11 of {published.DECOUPLED}",
-        OF_THE_FLEET,
-        tuple(f"M = {m}" for m in published.TABLE_11),
-        [("goodput", row)],
-    )
-    table.checks = sums(table)
-    return table

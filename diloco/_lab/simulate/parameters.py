@@ -56,34 +56,6 @@ PARAMETERS: dict[str, Assumption] = {
         4, "s", "chosen", "no connection breaks in these simulations, so that fewer heartbeats give the same merges"
     ),
     "heartbeat_timeout_s": Assumption(20, "s", "chosen", "as many intervals as by default"),
-    "hetero_slower": Assumption(
-        1.18, "of a step", "published", "Decoupled DiLoCo, heterogeneous learners: 18 % slower"
-    ),
-    "payload_share": Assumption(
-        0.85,
-        "of the parameters",
-        "calibrated",
-        "share of the nominal parameters that is reduced, from table 4 of Streaming DiLoCo: with 1 every cell is "
-        "half a grid step high. The paper does not say how it counts",
-    ),
-    "scavenged_tokens": Assumption(
-        0.5,
-        "of the tokens",
-        "calibrated",
-        "part of a run that has the extra compute: with one half, the decoupled row is 1/2 + 1/2 / (1 + extra)",
-    ),
-    "scavenged_churn_s": Assumption(
-        54,
-        "s",
-        "calibrated",
-        "time between two changes of the extra compute worth one learner; fitted to the data-parallel row",
-    ),
-    "scavenged_gather_s": Assumption(
-        16,
-        "s",
-        "calibrated",
-        "the data-parallel job gathers changes for so long before it stops for them; fitted to the same row",
-    ),
 }
 
 

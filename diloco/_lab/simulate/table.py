@@ -37,46 +37,35 @@ class PaperTable:
         return all(check.ok for check in self.checks)
 
 
-def compared(ours: float, paper: float | None, within: float) -> dict[str, Any]:
-    """Returns the keys of a cell that has a figure of the paper's beside it."""
-    if paper is None:
-        return {"paper": None, "difference": None, "pass": None}
+def compared(ours: float, paper: float, within: float) -> dict[str, Any]:
+    """Returns the keys of a cell that compare it with the paper's value."""
     difference = ours - paper
     return {"paper": paper, "difference": difference, "pass": abs(difference) <= within}
 
 
 def mean_difference(cells: list[Cell]) -> float:
-    differences: list[float] = [abs(cell["difference"]) for cell in cells if cell["difference"] is not None]
-    return sum(differences) / max(1, len(differences))
+    return sum(abs(float(cell["difference"])) for cell in cells) / len(cells)
 
 
 def largest_difference(cells: list[Cell]) -> float:
-    return max((abs(float(cell["difference"])) for cell in cells if cell["difference"] is not None), default=0.0)
+    return max(abs(float(cell["difference"])) for cell in cells)
 
 
 def within(name: str, number: float, limit: float, unit: str) -> TableCheck:
-    return TableCheck(f"{name} {number:.2f} {unit}, at most {limit:g}".replace("  ", " "), number <= limit)
+    return TableCheck(f"{name} {number:.2f} {unit}, at most {limit:g}", number <= limit)
 
 
-def text(table: PaperTable, key: str, digits: int) -> str:
+def text(table: PaperTable) -> str:
     """Formats each cell as "sampled | closed form (paper)", with a mark if they are too far apart."""
 
-    both = key in ("goodput", "time")  # of which there is a closed form
-
     def shown(cell: Cell) -> str:
-        ours = f"{cell[key]:.{digits}f}"
-        if both and "closed_form" in cell:
-            ours += f" | {cell['closed_form']:.{digits}f}"
-        if cell["paper"] is None:
-            return ours
         mark = "" if cell["pass"] else " !"
-        return f"{ours} ({cell['paper']:g}){mark}"
+        return f"{cell['goodput']:.1f} | {cell['closed_form']:.1f} ({cell['paper']:g}){mark}"
 
     grid = [["", *table.columns]]
     grid += [[name, *(shown(cell) for cell in cells)] for name, cells in table.rows]
     widths = [max(len(row[i]) for row in grid if i < len(row)) for i in range(max(map(len, grid)))]
-    closed = "; sampled | closed form" if both and any("closed_form" in cell for cell in table.cells) else ""
-    lines = [f"{table.title}. {table.unit}{closed}; in brackets {table.source}"]
+    lines = [f"{table.title}. {table.unit}; sampled | closed form; in brackets {table.source}"]
     lines += ["  ".join(word.ljust(width) for word, width in zip(row, widths, strict=False)).rstrip() for row in grid]
     lines += [f"{'pass' if check.ok else 'FAIL'}  {check.text}" for check in table.checks]
     lines += table.notes

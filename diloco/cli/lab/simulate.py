@@ -1,4 +1,4 @@
-"""`diloco simulate`: random simulations of the virtual cluster, and the lab."""
+"""`diloco simulate`: random simulations of the virtual cluster, and the paper's goodput table."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from diloco.cli.options import JsonFile
 SCHEMA = "diloco.simulate.cluster.1"
 CHUNK_EVENTS = 200_000  # events between two looks at Ctrl-C
 
-Picture = Annotated[str | None, typer.Option("--picture", metavar="FILE", help="Write a plot.")]
 Seed = Annotated[int, typer.Option(min=0, max=2**31, metavar="S", help="The random seed.")]
 Workers = Annotated[int, typer.Option(min=0, max=1024, metavar="N", help="Simulations at a time; 0 = one per core.")]
 
@@ -74,50 +73,15 @@ def _cluster(
 
 @app.command("table")
 def _table(
-    name: Annotated[
-        str,
-        typer.Argument(
-            metavar="TABLE",
-            help="1a, 1b, 11, hetero, scavenge, bandwidth, bandwidth-scaling or bandwidth-eager.",
-        ),
-    ],
+    name: Annotated[str, typer.Argument(metavar="TABLE", help="The number of the table, which is 1a.")],
     seed: Seed = 0,
     json_file: JsonFile = None,
-    picture: Picture = None,
     workers: Workers = 0,
-    min_quorum: Annotated[
-        int, typer.Option(min=1, max=256, metavar="K", help="Use this quorum in tables 1a, 1b and 11.")
-    ] = 1,
-    no_returns: Annotated[
-        bool, typer.Option("--no-returns", help="In tables 1a, 1b and 11, never repair a failed slice.")
-    ] = False,
 ) -> int:
-    """Simulate a table from the papers, and compare it with the published values."""
+    """Simulate the goodput table of Decoupled DiLoCo, and compare it with the published values."""
     from diloco._lab.simulate.command import run_table
-    from diloco._lab.simulate.goodput import Switches
 
-    switches = Switches(returns=not no_returns, quorum=min_quorum)
-    return run_table(name, seed, json_file, picture, workers, switches)
-
-
-@app.command("run")
-def _run(
-    config: Annotated[
-        Path | None, typer.Option(metavar="FILE.toml", help="The cluster; see docs/reference/cluster.md.")
-    ] = None,
-    trace: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE", help="Simulate the learners of the run in this event log."),
-    ] = None,
-    seed: Seed = 0,
-    json_file: JsonFile = None,
-    picture: Picture = None,
-    workers: Workers = 0,
-) -> int:
-    """Estimate the goodput, uptime, bandwidth and tokens per day of your own cluster."""
-    from diloco._lab.simulate.own import run_own
-
-    return run_own(config, trace, seed, json_file, picture, workers)
+    return run_table(name, seed, json_file, workers)
 
 
 def many(events: int, seed: int, values: bool) -> dict[str, Any]:

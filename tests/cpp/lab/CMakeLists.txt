@@ -1,1 +1,1 @@
-target_sources(diloco_core_tests PRIVATE bandwidth_test.cpp decoupled_test.cpp failures_test.cpp)
+target_sources(diloco_core_tests PRIVATE decoupled_test.cpp failures_test.cpp)

@@ -79,15 +79,6 @@ TEST(LabDecoupled, AStepGoesOnAfterAPauseAndTheConnectionLives) {
   EXPECT_TRUE(result.violations.empty()) << result.violations.front();
 }
 
-TEST(LabDecoupled, LearnersJoinLateAndLeaveAndABudgetIsTimed) {
-  DecoupledRun run = run_of(2, 0.0, 300.0);
-  run.learners[1].from_s = 100.0;
-  run.learners[1].until_s = 200.0;
-  const DecoupledResult result = run_decoupled(run, 200.0);
-  EXPECT_NEAR(result.goodput, 1.0, 0.03);
-  EXPECT_NEAR(result.budget_s, 150.0, 3.0);  // 100 steps alone, then two at a time
-}
-
 TEST(LabDecoupled, MoreThanThereAreIsNoQuorum) {
   EXPECT_THROW(run_decoupled(run_of(2, 0.0, 100.0, 3)), ConfigError);
 }

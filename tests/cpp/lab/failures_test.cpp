@@ -81,21 +81,17 @@ TEST(LabFailures, WithoutReturnsSlicesDecay) {
 TEST(LabFailures, ALearnerWithoutSlicesWaitsForOne) {
   Failures f = fleet(256.0);  // one slice
   f.mtbi_chip_s = 256.0 * 100.0;
-  f.repair.kind = RepairKind::kFixed;
-  const Timeline life = sample_timeline(f, 100 * kHour, 2);
-  // 100 s of training, 8 s, and then the rest of 600 s without any.
-  EXPECT_NEAR(life.work_s / (100 * kHour), 100.0 / (100.0 + 600.0), 0.01);
+  const Timeline life = sample_timeline(f, 1000 * kHour, 2);
+  // On average, 100 s of training, 8 s, and then the rest of 600 s without any.
+  EXPECT_NEAR(life.work_s / (1000 * kHour), 100.0 / (100.0 + 600.0), 0.01);
   EXPECT_EQ(life.slices, 1u);
 }
 
-TEST(LabFailures, EveryRepairTimeHasItsMean) {
-  for (const RepairKind kind : {RepairKind::kExponential, RepairKind::kFixed, RepairKind::kWeibull}) {
-    Failures f = fleet(150e3);
-    f.repair.kind = kind;
-    f.downscale_s = f.upscale_s = 0.0;  // so that only slices that are away cost anything
-    f.repair.mean_s = 6000.0;
-    EXPECT_NEAR(goodput(f, 2000 * kHour, 7), expected(f, 2000 * kHour).goodput, 0.003);
-  }
+TEST(LabFailures, TheRepairTimeHasItsMean) {
+  Failures f = fleet(150e3);
+  f.downscale_s = f.upscale_s = 0.0;  // so that only slices that are away cost anything
+  f.repair.mean_s = 6000.0;
+  EXPECT_NEAR(goodput(f, 2000 * kHour, 7), expected(f, 2000 * kHour).goodput, 0.003);
 }
 
 TEST(LabFailures, ImpossibleOnesAreRefusedWithTheRange) {

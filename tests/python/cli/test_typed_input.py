@@ -12,7 +12,6 @@ import diloco
 from diloco import audit
 from diloco._base import config
 from diloco._base.light import light
-from diloco._lab.simulate import config as lab_config
 from diloco._lab.testing import Keys, syncer_program
 
 MARK = "\ufeff"
@@ -48,11 +47,6 @@ def test_a_settings_file_is_read_however_it_was_saved(tmp_path, save):
     read = light.settings_from_file(str(save(tmp_path / "run.toml", text)))
     wanted = {"credit_window_bytes": "2097152", "preset": "finetune", "max_tokens": "1000000", "run_id": "1.10"}
     assert wanted.items() <= read.items()
-
-
-def test_the_file_of_simulate_is_read_however_it_was_saved(tmp_path, save):
-    file = save(tmp_path / "lab.toml", "[fleet]\nchips = 1_000\n[run]\ngrace = 'auto'\n")
-    assert lab_config.read(file) == {"fleet": {"chips": 1000}, "run": {"grace": "auto"}}
 
 
 def test_key_files_work_however_they_were_saved(tmp_path, save, syncer):
@@ -159,12 +153,6 @@ def test_other_mistakes_in_files_are_named(tmp_path):
         from_file(tmp_path, "preset = \u201cfinetune\u201d")
     with pytest.raises(ValueError, match=r":2: .*redefine"):
         from_file(tmp_path, "credit_window_bytes = 8MiB\ncredit_window_bytes = 4MiB")
-    (tmp_path / "lab.toml").write_text("[run]\ngrace = auto\n")
-    with pytest.raises(ValueError, match="text needs quotes, as in grace = 'auto'"):
-        lab_config.read(tmp_path / "lab.toml")
-    (tmp_path / "lab.toml").write_text("[run]\n", encoding="utf-16")
-    with pytest.raises(ValueError, match="UTF-16; save it as UTF-8"):
-        lab_config.read(tmp_path / "lab.toml")
 
 
 def test_spaces_around_merge_rules_are_no_part_of_them():
@@ -217,15 +205,12 @@ def test_a_pattern_has_limits(pattern):
 def test_nesting_has_a_limit(tmp_path, text):
     (tmp_path / "deep").write_text(text)
     assert "limit of 64 levels" in refusal(syncer_program(), "--config", tmp_path / "deep")
-    with pytest.raises(ValueError, match="limit of 64 levels"):
-        lab_config.read(tmp_path / "deep")
 
 
 def test_nesting_in_json_has_a_limit(tmp_path):
     (tmp_path / "deep").write_text('{"event":"start","t":0,"x":' + "[" * 600 + "]" * 600 + "}\n")
-    for words in (("simulate", "cluster", "--replay"), ("simulate", "run", "--trace")):
-        done = run_diloco(*words, tmp_path / "deep")
-        assert done.returncode == 2 and "limit of 64 levels" in done.stderr
+    done = run_diloco("simulate", "cluster", "--replay", tmp_path / "deep")
+    assert done.returncode == 2 and "limit of 64 levels" in done.stderr
     with pytest.raises(audit.AuditError, match="line 1 is nested deeper than the limit of 64 levels"):
         audit.read_events([tmp_path / "deep"])
     (tmp_path / "flat").write_text(json.dumps({"event": "note", "text": '\\"[' * 600, "x": [[]] * 600}))
@@ -238,6 +223,5 @@ def test_a_file_of_3_gb_is_refused_within_1_gib_of_memory(tmp_path):
         file.truncate(3 * 10**9)
     assert "limit of 1 MiB" in refusal(syncer_program(), "--config", huge)
     assert "limit of 64 MiB" in refusal(syncer_program(), "--bind", "127.0.0.1:0", "--event-log", huge)
-    assert "limit of 1 MiB" in refusal(*command, "simulate", "run", "--config", huge)
     assert "limit of 64 MiB" in refusal(*command, "audit", huge, "--ledger-dir", tmp_path)
     assert huge.stat().st_size == 3 * 10**9
