@@ -10,7 +10,7 @@ from diloco._base.arguments import seconds
 from diloco._base.errors import Advised, code_of, logger, name_list
 from diloco._base.patience import RECOVERY_S
 from diloco._learner.connector import Connector
-from diloco._learner.constants import Constants
+from diloco._learner.constants import report_constants
 from diloco._learner.options import LearnerOptions, Selection
 from diloco._learner.own_copy import OwnCopy
 from diloco._learner.parts.context import LearnerContext
@@ -39,7 +39,7 @@ def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) 
     try:
         return _join(selection, options, has_optimizer=has_optimizer, refusal=None)
     except ValueError as error:
-        if code_of(error) != "refused-layout" and (options.local_buffers or code_of(error) != "refused-buffers"):
+        if options.local_buffers or code_of(error) != "refused-buffers":
             raise
         refusal = error.with_traceback(None)
     return _join(selection, options, has_optimizer=has_optimizer, refusal=refusal)
@@ -53,14 +53,14 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     model, parameters = selection
     syncer, keys = connector.syncer, connector.keys
     untrained = Untrained(model, parameters, options.local_buffers)
-    reshaped = stand_in(untrained, refusal, syncer, keys, connector.name, parameters[0].real.device) if refusal else []
+    if refusal:
+        stand_in(untrained, syncer, keys, connector.name, parameters[0].real.device)
     island = connector.island(untrained.buffers)
     if island:
         untrained.buffers = island.buffers
-    constants = Constants(untrained, reshaped)
     session = Session(Ranks(island), syncer, keys)
     gather = session.ranks.gather
-    fixed = untrained.frozen.describe(gather) | digests(constants.computed(), untrained.masks, gather)
+    fixed = untrained.frozen.describe(gather) | digests([], untrained.masks, gather)
     replica = Replica(session, model, parameters, untrained)
     replica.state.economises = should_economise(session.ranks, parameters)
     waits_for_all = config.launched() and limit_s is None
@@ -69,19 +69,19 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     session.open(connector.native(island, untrained.buffers, fixed, copy.digests if copy else ()))
     context = LearnerContext(session, replica, timing)
     donor = Donor(session.native, replica.state, island)
-    runtime = Runtime(context, donor, constants, connector.ring)
+    runtime = Runtime(context, donor, connector.ring)
     try:
         if copy and copy.digests:
             copy.write_anchors()
         with context.adopting(), session.doing(Activity.DOWNLOADING):
-            has_weights = _wait_for_weights(context, limit_s, may_evaluate=not has_optimizer and not config.launched())
+            _wait_for_weights(context, limit_s, may_evaluate=not has_optimizer and not config.launched())
         if copy and copy.digests:
             replica.weights.take_global()
         if island:
             island.joined()
         runtime.may_lack_weights = config.launched() and not waits_for_all
         session.progress.trained_before = runtime.starting_over.tokens = tokens_before_restart(session)
-        constants.joined(session, replica.buffers, context.uploader, fixed, has_weights=has_weights)
+        report_constants(session, untrained, context.uploader, fixed)
         if (of_run := session.ranks.of_leader(session.fixed_of_run)) is not None:
             fixed |= _take_frozen(session, untrained, of_run)
         runtime.loads.accept()
@@ -103,7 +103,7 @@ def _take_frozen(session: Session, untrained: Untrained, of_run: dict[str, str])
     return {name: of_run[name] for name in names}
 
 
-def _wait_for_weights(context: LearnerContext, limit_s: float | None, *, may_evaluate: bool) -> bool:
+def _wait_for_weights(context: LearnerContext, limit_s: float | None, *, may_evaluate: bool) -> None:
     session, replica = context.session, context.replica
     start, timeout_s = time.perf_counter(), _JOIN_S if limit_s is None else limit_s
     try:
@@ -136,7 +136,6 @@ def _wait_for_weights(context: LearnerContext, limit_s: float | None, *, may_eva
             f"the global weights of the syncer at {session.syncer} did not arrive within {timeout_s:g} s, so the model "
             "keeps its own until a step adopts them. To evaluate the run's weights, raise join_timeout_s",
         )
-    return joined
 
 
 def _join_in_time(context: LearnerContext, timeout_s: float, *, is_default: bool, may_seed: bool) -> bool:

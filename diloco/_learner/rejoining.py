@@ -25,7 +25,7 @@ def rejoin(
     untrained, device = replica.untrained, replica.parameters[0].real.device
     connector.name = session.learner_id
     with suppress(ConnectionError):  # The syncer has gone again, and its next refusal leads here once more.
-        stand_in(untrained, refusal, session.syncer, session.keys, connector.name, device)
+        stand_in(untrained, session.syncer, session.keys, connector.name, device)
     with nullcontext() if session.ranks.of_leader(lambda: _has_trained_apart(session)) else _at_the_anchors(replica):
         session.native.close(0.0)
         session.write_log()

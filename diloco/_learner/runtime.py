@@ -21,7 +21,6 @@ from diloco._base.rank_reports import Event, report
 from diloco._checkpoint.run_directory import of_this_learner
 from diloco._learner import exit
 from diloco._learner.closing import Closing
-from diloco._learner.constants import Constants
 from diloco._learner.data import unattached
 from diloco._learner.inner_step import InnerStep
 from diloco._learner.late_load import LateLoads
@@ -88,13 +87,7 @@ class Runtime:
             may come before them.
     """
 
-    def __init__(
-        self,
-        context: LearnerContext,
-        donor: Donor | None = None,
-        constants: Constants | None = None,
-        ring: RingOptions | None = None,
-    ) -> None:
+    def __init__(self, context: LearnerContext, donor: Donor | None = None, ring: RingOptions | None = None) -> None:
         session, replica = context.session, context.replica
         self.context, self.session, self.replica, self.donor = context, session, replica, donor
         self.loads = LateLoads(session, replica)
@@ -107,7 +100,7 @@ class Runtime:
         self.completed_sync = self.is_mid_step = self.may_lack_weights = self.loop_raises_drained = False
         self.drained: Drained | None = None
         self.starting_over, self.expects_steps = StartingOver(session, replica.state), True
-        self._script, self._constants = ScriptReporter(session, replica.state), constants
+        self._script = ScriptReporter(session, replica.state)
         self._pinned = None
         if context.uploader:
             self._pinned = Pinned(session, replica.parameters, context.uploader)
@@ -349,11 +342,9 @@ class Runtime:
             closing.checkpointer.after_step()
 
     def _check_model(self, adopted: int) -> None:
-        """Looks for replaced constants after an adoption, and for changes to the model once in each sync."""
+        """Looks for changes to the model once in each sync."""
         self._adopted_in_sync += adopted
         self.completed_sync = adopted > 0 and self._adopted_in_sync >= self._fragments
-        if adopted and self._constants is not None and self._constants.is_open:
-            self._constants.after_adoption()
         if self.completed_sync:
             self._meet_run_late()
             self._adopted_in_sync, self._fragments = 0, len(self.session.native.stats()["versions"])
@@ -442,8 +433,6 @@ class Runtime:
                 result, replay, closing.at_close, closing.checkpointer, self._state_warning = recovered
             if self.expects_steps:
                 self._warn_of_state()
-            if self._constants is not None:
-                self._constants.look(for_the_last_time=False)
             self.loads.accept()
             if replay is not None:
                 self._replay(replay)

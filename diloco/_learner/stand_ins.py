@@ -4,51 +4,37 @@ from __future__ import annotations
 
 import torch
 
-from diloco._base.errors import code_of, log_warning, name_list
+from diloco._base.errors import log_warning, name_list
 from diloco._base.interruptible import interruptible
 from diloco._base.shard_status import addresses
 from diloco._model.native import _C
 from diloco._model.values.buffers import Buffer
-from diloco._model.values.computed import is_computed
 from diloco._model.values.forms import DTYPES, INTEGERS, from_numbers
 from diloco._model.values.untrained import Untrained
 
 _TIMEOUT_S = 30.0
 
 
-def stand_in(
-    untrained: Untrained, refusal: ValueError, syncer: str, keys: tuple[str, str], learner: str, device: torch.device
-) -> list[Buffer]:
+def stand_in(untrained: Untrained, syncer: str, keys: tuple[str, str], learner: str, device: torch.device) -> None:
     """Adds stand-ins for the run's buffers that the model lacks.
 
     They adopt the global values and send them back. That slows a running mean, and does not bias it.
-
-    It returns the computed buffers that have another shape than the run's, and raises `refusal` if it is of no help.
     """
-    computed = [buffer for buffer in untrained.buffers if is_computed(buffer.tensor)]
-    only_lacks = code_of(refusal) == "refused-buffers"
-    of_run = (
-        interruptible(lambda: _C.run_buffers(addresses(syncer)[0], _TIMEOUT_S, keys)) if computed or only_lacks else []
-    )
-    shapes = {name: shape for name, shape, *_ in of_run}
-    reshaped = [one for one in computed if one.name in shapes and shapes[one.name] != list(one.numbers.shape)]
-    if not (reshaped or only_lacks):
-        raise refusal
+    of_run = interruptible(lambda: _C.run_buffers(addresses(syncer)[0], _TIMEOUT_S, keys))
     known = {one.name for one in untrained.buffers} | {mask.name for mask in untrained.masks} | untrained.transient()
-    if absent := [name for name in shapes if name not in known]:
+    if absent := [name for name, *_ in of_run if name not in known]:
         log_warning(
             "buffers-local",
             "[%s] joins again, without the run's buffers %s: its own stay local. Pass the same whole model everywhere",
             learner,
             name_list(absent),
         )
-    own = {buffer.name: buffer for buffer in untrained.buffers if buffer not in reshaped}
+    own = {buffer.name: buffer for buffer in untrained.buffers}
     untrained.buffers = list(own.values()) + [
         Buffer([name, *aliases], [({name: _blank(shape, DTYPES[dtype]).to(device)}, name)], stands_in=True)
         for name, shape, dtype, aliases in of_run
         if name not in own
     ]
-    return reshaped
 
 
 def _blank(shape: list[int], dtype: torch.dtype) -> torch.Tensor:

@@ -159,12 +159,6 @@ class Buffers:
             new, own = with_infinities(buffer.mirror).to(buffer.numbers.device), buffer.numbers
             own.copy_(torch.where(own.float() == new, own, new))  # a float64 constant keeps its digits
 
-    def keep_local(self, values: dict[Buffer, Tensor]) -> None:
-        """Gives the model these values for good. The mirrors keep the global ones, and send those back."""
-        self.put(values.items())
-        self.active[:] = [buffer for buffer in self.active if buffer not in values]
-        self._group()
-
     def copies(self) -> list[tuple[Buffer, Tensor]]:
         """Copies the values of each synchronised buffer to the CPU."""
         self._follow()

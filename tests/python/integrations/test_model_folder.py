@@ -251,7 +251,7 @@ tokenizer = transformers.AutoTokenizer.from_pretrained("base")
 model = transformers.AutoModelForCausalLM.from_pretrained("base")
 model.config.local_paths = sys.argv[2:]  # They differ between sites, as that of an adapter's base model may.
 model.model.layers[0].mlp.requires_grad_(False)
-model.register_buffer("angles", float(sys.argv[1]) ** -torch.linspace(0, 1, 16))
+model.register_buffer("causal", torch.ones(context := int(sys.argv[1]), context).tril())
 fully_shard(model)
 optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, tokens=lambda: 4)
 loader = diloco.data.ShareLoader(diloco.data.ByFile(range(10**5), 20), diloco.data.share(), 4)
@@ -282,20 +282,20 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
     def weights_in(folder):
         assert AutoTokenizer.from_pretrained(folder).get_vocab()["b"] == 1
         weights = load_file(f"{folder}/model.safetensors")
-        assert weights["angles"].equal(rotary_base ** -torch.linspace(0, 1, 16))
+        assert weights["causal"].equal(torch.ones(context, context).tril())
         assert all(weights[name].equal(first) == ("mlp" in name) for name, first in base.named_parameters())
         return weights
 
     (base := language_model(vocab_size=50257, tie_word_embeddings=True)).save_pretrained("base")
     run = ["--preset", "auto", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
-    for life, rotary_base in enumerate((1e4, 5e5), 1):
-        first = launch(*run, "--ranks", 2, "--out", "run", "train.py", rotary_base)
+    for life, context in enumerate((32, 64), 1):
+        first = launch(*run, "--ranks", 2, "--out", "run", "train.py", context)
         first.wait_line("lets another site join", stream="stdout")
         if life == 1:
             assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
         else:
             Path("lyon/model/config.json").write_text("mine")
-        second = launch("--join", "lyon.invite", "--out", "lyon", "train.py", rotary_base, "/lyon/base")
+        second = launch("--join", "lyon.invite", "--out", "lyon", "train.py", context, "/lyon/base")
         for learner in ("learner-0", "lyon.learner-0"):
             training(tmp_path / "run", learner, life)
         if life == 1:
@@ -327,15 +327,15 @@ def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path)
     """The first site has no learners, and oslo comes when the budget is spent."""
 
     def launch(*words):
-        return program("launch", *words, "train.py", rotary_base, module="diloco", cwd=tmp_path)
+        return program("launch", *words, "train.py", context, module="diloco", cwd=tmp_path)
 
     def files_in(folder):
-        assert load_file(f"{folder}/model.safetensors")["angles"].equal(rotary_base ** -torch.linspace(0, 1, 16))
+        assert load_file(f"{folder}/model.safetensors")["causal"].equal(torch.ones(context, context).tril())
         return {file.name: file.read_bytes() for file in Path(folder).iterdir()}
 
     run = ["--preset", "auto", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
     run += ["--learners", 0, "--out", "run"]
-    for stage, rotary_base in enumerate((1e4, 5e5), 1):  # noqa: B007
+    for stage, context in enumerate((32, 64), 1):  # noqa: B007
         language_model(vocab_size=50257, intermediate_size=20000, max_position_embeddings=8 * stage).save_pretrained(
             "base"
         )

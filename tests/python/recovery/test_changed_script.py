@@ -1,6 +1,5 @@
 """What a script has changed since its last start takes effect, and what training has changed is restored."""
 
-import time
 from collections import defaultdict
 
 import pytest
@@ -14,8 +13,6 @@ from torch.optim import lr_scheduler as schedulers
 
 import diloco
 from diloco._model.state.state import State
-from diloco._model.values.computed import is_computed
-from diloco.learner import runtime_of
 
 
 @pytest.fixture
@@ -110,73 +107,42 @@ def test_a_shared_progress_schedule_keeps_the_scripts_rate(start, monkeypatch, r
         optimizer.close(finish=True)
 
 
-def long_model(length, base, kind):
+def long_model(length, base, persistent=True):
     model, frequencies = nn.Linear(4, 4), base ** -torch.linspace(0, 1, 16)
-    values = torch.outer(torch.arange(length), frequencies).cos() if kind == "table" else frequencies
-    for name, constant in {"angles": values, "causal": torch.ones(length, length).tril()}.items():
-        model.register_buffer(name, constant, persistent=kind != "transient" or length == 64)
+    model.register_buffer("angles", torch.outer(torch.arange(length), frequencies).cos(), persistent=persistent)
+    model.register_buffer("causal", torch.ones(length, length).tril())
     model.register_buffer("temperature", torch.tensor(length / 100))
     model.register_buffer("projection", torch.randn(16, 16))
-    model.register_buffer("edges", torch.linspace(0, length, 16))
     return model
 
 
-@pytest.mark.parametrize("kind", ["frequencies", "table", "transient"])
-def test_new_constants_are_trained_with_and_exported(start, kind, tmp_path, caplog):
-    earlier = None
+def test_masks_and_buffers_that_are_no_longer_persistent_change_and_other_buffers_stay(start, tmp_path, caplog):
+    first = None
     for length, base in ((64, 1e4), (128, 5e5), (256, 1e6), (64, 1e4)):
-        optimizer = start(model := long_model(length, base, kind))
+        optimizer = start(model := long_model(length, base, persistent=length == 64))
         optimizer.recover()
-        if earlier:
-            torch.testing.assert_close((model.projection, model.edges), (earlier.projection, earlier.edges))
-        model.edges += 1
         train(optimizer, 10)
         optimizer.close(finish=True)
-        for name in ("angles", "causal", "temperature"):
-            assert model.get_buffer(name).equal(long_model(length, base, kind).get_buffer(name))
+        first, fresh = first or model, long_model(length, base)
+        assert model.angles.equal(fresh.angles) and model.causal.equal(fresh.causal)
+        assert model.projection.equal(first.projection) and model.temperature.equal(first.temperature)
         until(lambda: start.run.status()["storage"]["waiting"] == 0)
         assert run_diloco("export", tmp_path / "state", tmp_path / "model").returncode == 0
         torch.testing.assert_close(load_file(tmp_path / "model"), dict(model.state_dict()), atol=0.01, rtol=0)
-        earlier = model
-    assert len(caplog.messages) == 2 and all(
-        "'temperature'" in said and "[script-changed]" in said for said in caplog.messages
-    )
+    assert len(caplog.messages) == 2
+    assert all("'causal', 'angles'" in said and "[script-changed]" in said for said in caplog.messages)
 
 
-def test_a_new_learner_keeps_its_constants_when_the_weights_come_late(syncer, tap, tmp_path, monkeypatch):
-    def model_of(base):
-        return long_model(64, base, "frequencies")
-
-    run, file = syncer(sync_every=4), tmp_path / "state/learners/constants-0.safetensors"
-    describe_launch(monkeypatch, run_dir=str(tmp_path))
-    for base in (1e4, 5e5):
-        learner = diloco.Learner(model_of(base), run.endpoint, learner_id="first")
-        for _ in range(8):
-            learner.step()
-        learner.close(finish=True)
-    held = (cable := tap(run)).hold("down", "begin")
-    with diloco.Learner(model := model_of(1e6), cable.endpoint, learner_id="new", join_timeout_s=5) as learner:
-        assert not runtime_of(learner).session.ever_adopted() and file.exists()
-        line = held.wait()
-        while not learner.step().adopted and line.down.waiting:  # The first fragment arrives alone.
-            line.let_pass("down", 16)
-            time.sleep(0.01)
-        line.release()
-        until(lambda: learner.step() and load_file(file)["angles"].equal(model_of(1e6).angles))
-        assert model.angles.equal(model_of(1e6).angles)
+def test_a_persistent_buffer_with_a_new_shape_is_refused(start):
+    start(long_model(64, 1e4)).close()
+    with pytest.raises(ValueError, match=r"'angles'.*\[refused-layout\]"):
+        start(long_model(128, 1e4))
 
 
 def test_a_learner_with_other_constants_than_a_running_one_is_refused(syncer, cleanup):
     run = syncer()
-    old = cleanup.enter_context(diloco.Learner(long_model(64, 1e4, ""), run.endpoint, learner_id="old"))
+    old = cleanup.enter_context(diloco.Learner(long_model(64, 1e4, False), run.endpoint, learner_id="old"))
     until(lambda: old.step() and run.status()["learners"][0].get("script"))
-    new = cleanup.enter_context(diloco.Learner(long_model(128, 1e4, ""), run.endpoint, learner_id="new"))
+    new = cleanup.enter_context(diloco.Learner(long_model(128, 1e4, False), run.endpoint, learner_id="new"))
     with pytest.raises(ValueError, match=r"'old' and 'new' have different masks.*\[refused-frozen\]"):
         until(lambda: not new.step(), timeout_s=30)
-
-
-def test_random_buffers_never_count_as_computed():
-    torch.manual_seed(0)
-    shapes = [(), (3,), (8,), (16,), (2, 8), (64, 8), (100, 100)]
-    drawn = [draw(shape) for shape in shapes for draw in (torch.rand, torch.randn) for _ in range(50)]
-    assert not any(map(is_computed, [*drawn, torch.randperm(50), torch.tensor(1234), torch.ones(64)]))
