@@ -22,12 +22,11 @@ SPLIT_FROM_BYTES = 8e9  # of host memory. Split ranks cannot halt in mid-step, s
 
 
 class Connector:
-    """It checks the options and reads the launch's description once, so that it can connect again later."""
+    """Checks a learner's options, and completes them from the launch's description."""
 
     def __init__(self, selection: Selection, options: LearnerOptions, *, has_optimizer: bool) -> None:
-        self._model, parameters = selection
+        self._model, self.parameters = selection
         launch = this_launch()
-        self.parameters = list(parameters)  # without those that are added later
         self._options, self._has_optimizer = options, has_optimizer
         self.keys = config.key_files(options.key_file, options.syncer_key_file)
         self._give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from functools import partial
 
 from diloco._base import config
 from diloco._base.arguments import seconds
@@ -23,7 +22,6 @@ from diloco._learner.parts.transfers import Traffic
 from diloco._learner.recovery.donor import Donor
 from diloco._learner.recovery.load import wait_for_weights
 from diloco._learner.recovery.rounded import should_economise
-from diloco._learner.rejoining import rejoin
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
 from diloco._learner.stand_ins import stand_in
@@ -37,24 +35,23 @@ _AT_ONCE_S = 1.0  # A longer wait is shown, and leaves the cores to others.
 
 def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) -> Runtime:
     try:
-        return _join(selection, options, has_optimizer=has_optimizer, refusal=None)
+        return _join(selection, options, has_optimizer=has_optimizer, with_stand_ins=False)
     except ValueError as error:
-        if options.local_buffers or code_of(error) != "refused-buffers":
+        if code_of(error) != "refused-buffers":
             raise
-        refusal = error.with_traceback(None)
-    return _join(selection, options, has_optimizer=has_optimizer, refusal=refusal)
+    return _join(selection, options, has_optimizer=has_optimizer, with_stand_ins=True)
 
 
-def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool, refusal: ValueError | None) -> Runtime:
-    """Makes one attempt to join. After a `refusal` of its model, it uses stand-ins for the run's buffers."""
+def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool, with_stand_ins: bool) -> Runtime:
+    """Makes one attempt to join."""
     timing = Timing()
     limit_s = None if options.join_timeout_s is None else seconds("join_timeout_s", options.join_timeout_s)
     connector = Connector(selection, options, has_optimizer=has_optimizer)
     model, parameters = selection
     syncer, keys = connector.syncer, connector.keys
     untrained = Untrained(model, parameters, options.local_buffers)
-    if refusal:
-        stand_in(untrained, syncer, keys, connector.name, parameters[0].real.device)
+    if with_stand_ins:
+        stand_in(untrained, syncer, keys, parameters[0].real.device)
     island = connector.island(untrained.buffers)
     if island:
         untrained.buffers = island.buffers
@@ -89,8 +86,6 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     except BaseException:
         session.native.close(0.0)
         raise
-    if not options.local_buffers:
-        context.rejoin = partial(rejoin, connector, fixed, donor)
     return runtime
 
 

@@ -106,7 +106,7 @@ class Runtime:
             self._pinned = Pinned(session, replica.parameters, context.uploader)
             replica.weights.after_global = self._pinned.restore
         self._placement = DevicePlacement(session, replica, ring)
-        self.inner_step = InnerStep(  # A refusal can replace the native learner.
+        self.inner_step = InnerStep(
             lambda: NEUTRAL if session.closed else session.native.inner_scale(),
             lambda *traits: None if session.closed else session.native.report_optimizer(*traits),
         )

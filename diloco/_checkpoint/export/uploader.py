@@ -51,7 +51,7 @@ class Uploader:
 
     def __init__(self, learner_id: str, connect: Callable[[Callable[[], None]], Client]) -> None:
         self._learner_id, self._run = learner_id, of_this_learner()
-        self.connect = connect  # A learner that joins again replaces it.
+        self._connect = connect
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
         self._closing, self._deadline = threading.Event(), math.inf
         self._lock = threading.RLock()  # It guards the next two, and a signal handler may enter it again.
@@ -114,16 +114,14 @@ class Uploader:
                 self._drop(str(error))
 
     def _deliver(self, file: Path) -> None:
-        connect = self.connect
-
         def check() -> None:
-            if self._gives_up() or self.connect is not connect:
+            if self._gives_up():
                 raise ConnectionError("the learner has left first. Its next start sends the rest")
 
         if file.exists():
-            upload(connect(check), file, check)
+            upload(self._connect(check), file, check)
         else:
-            connect(check).remove(f"files/{file.name}")
+            self._connect(check).remove(f"files/{file.name}")
 
     def _next(self, is_done: bool) -> Path | None:
         with self._lock:

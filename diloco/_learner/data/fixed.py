@@ -139,7 +139,7 @@ class FixedShare(Source):
             super().load(kept)
             if self._point() < before:
                 self._load(saved)
-            elif self._of_run and self._point() > self._of_run[1:3] and not self._session.progress.crossed.tokens:
+            elif self._of_run and self._point() > self._of_run[1:3] and not self._session.progress.crossed_tokens:
                 self._due_warning = "data-position", _NOT_REPEATED
 
     def _catch_up(self) -> None:

@@ -238,7 +238,7 @@ class Source(ABC):
         self._takes_positions, self._is_loaded = is_only_dataset, False
         # A stored position includes unmerged work, so it holds only if recovery has brought that work back.
         holds = session.ranks.of_leader(
-            lambda: record.is_empty or session.progress.crossed.tokens > 0 or self._has_counted_steps()
+            lambda: record.is_empty or session.progress.crossed_tokens > 0 or self._has_counted_steps()
         )
         self._continue(client, record, cutter, kept if holds and is_only_dataset else {})
 

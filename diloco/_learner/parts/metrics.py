@@ -33,7 +33,7 @@ class Metrics:
 
     def __init__(self, learner_id: str, send: Callable[[list[Metric]], str]) -> None:
         self.tokens = 0  # of the run, when the weights last changed. Other learners train on during an evaluation.
-        self._learner_id, self.send, self._pid = learner_id, send, os.getpid()
+        self._learner_id, self._send, self._pid = learner_id, send, os.getpid()
         self._said: set[str] = set()
         self._closed = threading.Event()
         self._lock = threading.RLock()  # It guards the next three, and a signal handler may enter it again.
@@ -104,7 +104,7 @@ class Metrics:
     def _deliver(self, batch: list[Metric], *, last_try: bool) -> None:
         trouble = ""
         try:
-            if why := self.send(batch):
+            if why := self._send(batch):
                 self._drop(f"some figures are not shown: {why}", once_for="refused")
         except (OSError, ValueError) as error:  # A key file may have gone.
             trouble = str(error)

@@ -20,26 +20,18 @@ class Counters:
 
 
 @dataclass
-class Crossed:
-    """The step boundaries that this rank has passed, its own tokens, and the thread that passed the last one."""
-
-    steps: int = 0
-    tokens: int = 0
-    thread: int = 0
-
-
-@dataclass
 class Progress:
     """Counts the work of this incarnation and of the earlier ones.
 
     Attributes:
         steps: The steps that this incarnation has begun.
+        crossed_tokens: This rank's own tokens in the step boundaries that it has passed.
         recent: The token counts of the last steps.
         trained_before: The tokens that this learner's id had trained on before, if the syncer has told them.
     """
 
     steps: int = 0
-    crossed: Crossed = field(default_factory=Crossed)
+    crossed_tokens: int = 0
     recent: deque[int] = field(default_factory=lambda: deque(maxlen=_STEPS_KEPT))
     before: Counters = field(default_factory=Counters)
     trained_before: int = 0

@@ -15,7 +15,7 @@ from diloco._base.config import launched
 from diloco._base.launch import this_launch
 from diloco._learner.parts.first_inputs import FirstInputs
 from diloco._learner.parts.loss import LossMean
-from diloco._learner.parts.metrics import Metric, Metrics, send_metrics
+from diloco._learner.parts.metrics import Metrics, send_metrics
 from diloco._learner.parts.session import Session
 from diloco._model.parameters import Named
 
@@ -30,15 +30,10 @@ class Telemetry:
         reports = bool(session.syncer) and session.ranks.rank == 0
         self.first_inputs = FirstInputs(model if reports else ())
         self._digest_step = 0  # the step that has sent the digest, until the next one
-        self.metrics = Metrics(session.learner_id, self._sender()) if reports else None
-
-    def _sender(self) -> Callable[[list[Metric]], str]:
-        return partial(send_metrics, self._session.syncer, self._session.native.incarnation(), self._session.keys)
-
-    def follow_incarnation(self) -> None:
-        """Sends later metrics in the name of the session's new native learner."""
-        if self.metrics is not None:
-            self.metrics.send = self._sender()
+        self.metrics: Metrics | None = None
+        if reports:
+            send = partial(send_metrics, session.syncer, session.native.incarnation(), session.keys)
+            self.metrics = Metrics(session.learner_id, send)
 
     def report_loss(self, loss: float | Tensor) -> None:
         if self.metrics is not None and not self._session.closed and (mean := self._loss.add(loss)) is not None:

@@ -57,14 +57,11 @@ class Donor:
 
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
         self._state = state
-        self.use(native, island)
+        self._native, self._island, self._split = native, island, island.split if island else None
         self.pool = Pool(state, island)  # while it is active, after_step() is due at every step
         self._buffers: WarmBuffers | None = None  # as long as a donation lasts
         self.kept: _SnapshotPart | None = None  # while there is one, after_step() is due at every step
         self._resets = 0
-
-    def use(self, native: _C.Learner, island: Island | None) -> None:
-        self._native, self._island, self._split = native, island, island.split if island else None
 
     def note_reset(self) -> None:
         """Notes that the optimizer's state is about to start afresh."""

@@ -131,12 +131,6 @@ class Buffers:
                 buffer.mirror.data = buffer.mirror.to(buffer.numbers.device if buffer in active else device)
         self._group()
 
-    def replace(self, buffers: list[Buffer]) -> None:
-        """Replaces the list of buffers. Those that have become local stay so."""
-        inactive = set(self.all) - set(self.active)
-        self.all[:], self.active[:] = buffers, [buffer for buffer in buffers if buffer not in inactive]
-        self._group()
-
     def clear(self) -> None:
         self.all.clear()
         self.active.clear()

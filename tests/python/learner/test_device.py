@@ -110,7 +110,7 @@ def test_without_kernels_the_host_does_the_work_and_says_why_once(order, reason,
 
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
-@pytest.mark.parametrize("kind", ["single", "late", "bare", "ddp", "split"])
+@pytest.mark.parametrize("kind", ["single", "late", "transient", "ddp", "split"])
 def test_a_model_that_moves_after_joining_is_followed_to_its_device(kind, device, job):
     if (kind, device) == ("split", "cuda"):
         pytest.skip("a group with only NCCL cannot split a model that joins on the CPU")

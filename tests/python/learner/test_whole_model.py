@@ -255,20 +255,21 @@ def test_buffers_that_cannot_be_followed_are_named(caplog):
             wrap(Whole(), syncer, "b", local_buffers="count")
 
 
-@pytest.mark.parametrize("size", [1, 2])
-def test_a_learner_that_got_only_the_parameters_joins_and_leaves_the_buffers_as_they_are(ranks, size, tmp_path, capfd):
+def test_a_learner_that_got_only_the_parameters_is_refused_by_a_run_with_buffers():
+    named = Whole().named_parameters(remove_duplicate=False)
+    with alone(4) as syncer, wrap(Whole(), syncer), pytest.raises(ValueError, match=r"'count'.*\[refused-buffers\]"):
+        diloco.Learner(named, syncer.endpoint, learner_id="b")
+
+
+def test_an_island_keeps_a_buffer_to_itself_that_it_has_made_non_persistent(ranks):
     with diloco.Syncer(preset="auto", sync_every=4, num_fragments=2) as syncer:
         first = wrap(model := Whole(), syncer)
         train(model, first, torch.randn(8, 32))
         first.close(finish=True)
-        job = ranks("parameters_only", size, syncer=syncer.endpoint)
-        job.finish()
-        assert "refused learner" not in capfd.readouterr().err
-        state = exported(syncer.endpoint, tmp_path)
-    buffers = {name: one for name, one in model.named_buffers() if name in state}
-    assert_equal({name: state[name] for name in buffers}, buffers)
-    assert not torch.equal(state["first.weight"], model.first.weight)
-    assert "without the run's buffers 'count'" in job.wait("warning", 0)["text"]
+        reports = ranks("count_is_not_persistent", 2, syncer=syncer.endpoint).finish()
+        weights = syncer.weights()
+    assert [report["count"] for report in reports] == [9, 9] and weights["count"] == FIRST_COUNT + 1
+    assert not torch.equal(weights["first.weight"], model.first.weight)
 
 
 def test_only_attention_masks_and_quantised_weights_count_as_constant():

@@ -229,15 +229,15 @@ def with_buffers(device, syncer, steps, kind, run_has_them):
 
 
 def moved(device, syncer, steps, kind, **options):
-    """The model joins on the CPU. A "late" one trains there first, and a "bare" one has stand-ins for its buffers."""
+    """The model joins on the CPU. A "late" one trains there first, and a "transient" one has a stand-in."""
     model = counter_of("single", "cpu")
     model.count = nn.Buffer(torch.zeros(4096))
-    if kind == "bare":
+    if kind == "transient":
         diloco.Learner(model, syncer, learner_id="first").close()
-    given = model.named_parameters() if kind == "bare" else model
+        model.register_buffer("count", model.count.detach(), persistent=False)
     light.usable_cores = lambda: 6  # stands in for the cores of a GPU machine
     os.environ["LOCAL_WORLD_SIZE"] = "1"
-    learner = diloco.Learner(given, syncer, learner_id="a", split_replicas=kind == "split", **options)
+    learner = diloco.Learner(model, syncer, learner_id="a", split_replicas=kind == "split", **options)
     waits, first = Waits(learner, device), 11 if kind == "late" else 0
     for step in range(first + steps):
         if step == first:

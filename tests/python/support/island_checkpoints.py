@@ -266,28 +266,14 @@ def exported(how: str, syncer: str, path: str) -> None:
 
 
 @program
-def parameters_only(syncer: str) -> None:
+def count_is_not_persistent(syncer: str) -> None:
     model = Whole()
-    inner, named = torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters(remove_duplicate=False)
-    opt = diloco.DiLoCoOptimizer(inner, named, syncer, learner_id="b", tokens=lambda: 1)
+    model.register_buffer("count", torch.tensor(0), persistent=False)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    opt = diloco.DiLoCoOptimizer(inner, model, syncer, learner_id="b", tokens=lambda: 1)
     for _ in range(8):
         train(model, opt, torch.eye(8, 32))
     opt.load_state_dict(opt.state_dict())
     train(model, opt, torch.eye(8, 32))
     opt.close(finish=True)
-    say("done")
-
-
-@program
-def before_its_syncer(**options: Any) -> None:
-    model, steps = Whole(), 3
-    learner = diloco.Learner(model.named_parameters(remove_duplicate=False), learner_id="late", **options)
-    for _ in range(steps):
-        model.first.bias.data += 0.25
-        learner.step(7)
-    say("alone")
-    while not learner.stats()["adoptions"]:
-        learner.step(7)
-        steps += 1
-    learner.close(finish=True)
-    say("done", tokens=7 * steps)
+    say("done", count=model.count.item())
