@@ -29,8 +29,7 @@ from diloco._lab.testing import Host, LearnerProcess, SyncerProcess, connect, mi
 LONGEST_CALL_S = 0.25  # in steps of 0.1 s on a machine that also forwards every packet
 FRAGMENTS = 16  # of 4 MiB
 LEARNER = f"""
-import sys, time, torch, diloco
-from diloco._lab.testing.tiny_learner import say
+import json, sys, time, torch, diloco
 torch.set_num_threads(1)
 tensors = {{str(i): torch.zeros(1024, 1024, requires_grad=True) for i in range({FRAGMENTS})}}
 learner = diloco.Learner(tensors, sys.argv[1], learner_id="a", join_timeout_s=120)
@@ -38,7 +37,8 @@ while True:
     for tensor in tensors.values():
         tensor.data[0] += 1e-3
     learner.step()
-    say("step", call_s=learner.take_blocked()[-1], bytes_in=learner.stats()["bytes_in"], t=time.monotonic())
+    measured = dict(call_s=learner.take_blocked()[-1], bytes_in=learner.stats()["bytes_in"], t=time.monotonic())
+    print(json.dumps(dict(event="step", **measured)), flush=True)
     time.sleep(0.1)
 """
 

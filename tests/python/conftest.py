@@ -32,11 +32,13 @@ import torch
 from launch import FRAMEWORKS, forks, output_of
 from recovering import Trainer
 from slow import is_slow
+from tap import Tap
+from tiny_learner import TinyLearner
 from toys import dead_address
 from warm_starts import relayed_to
 
 import diloco
-from diloco._lab.testing import Host, LearnerProcess, Link, Process, SyncerProcess, Tap, TinyLearner, connect, missing
+from diloco._lab.testing import Host, LearnerProcess, Link, Process, SyncerProcess, connect, missing
 
 # Started in the background of a shell, pytest inherits an ignored SIGINT, and would hand it on to every child.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
@@ -190,7 +192,7 @@ def syncer(process: Callable[..., Any]) -> Callable[..., SyncerProcess]:
 
 @pytest.fixture
 def learner(process: Callable[..., Any]) -> Callable[..., TinyLearner]:
-    """learner(syncer or endpoint, "a", steps=100, ...): a running diloco._lab.testing.tiny_learner."""
+    """learner(syncer or endpoint, "a", steps=100, ...): a running tiny_learner.py."""
 
     def start(at: SyncerProcess | Tap | str, learner_id: str, **options: Any) -> TinyLearner:
         endpoint = at if isinstance(at, str) else at.endpoint

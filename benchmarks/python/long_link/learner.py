@@ -3,13 +3,13 @@
 Its matrices are so narrow that they are averaged, so the link is the bound and not the syncer's cores.
 """
 
+import json
 import sys
 import time
 
 import torch
 
 import diloco
-from diloco._lab.testing.tiny_learner import say
 
 TENSORS, WIDTH = 16, 8
 
@@ -28,7 +28,8 @@ def main(syncer: str, name: str, millions: str, step_s: str) -> None:
             moved += 1e-3 * torch.randn_like(moved)
         learner.step()
         stats = learner.stats()
-        say("step", t=time.monotonic(), **{key: stats[key] for key in ("bytes_in", "bytes_out", "versions")})
+        measured = {key: stats[key] for key in ("bytes_in", "bytes_out", "versions")}
+        print(json.dumps({"event": "step", "t": time.monotonic(), **measured}), flush=True)
         time.sleep(max(0.0, began + float(step_s) - time.monotonic()))
 
 

@@ -5,8 +5,7 @@ from diloco._lab.testing.fork_server import ForkServer
 from diloco._lab.testing.hosts import Host, HostError, missing
 from diloco._lab.testing.keys import Keys
 from diloco._lab.testing.link import Link, Shape, connect
-from diloco._lab.testing.processes import LearnerProcess, SyncerProcess, TinyLearner, syncer_program
-from diloco._lab.testing.tap import Tap, TapConnection
+from diloco._lab.testing.processes import LearnerProcess, SyncerProcess, syncer_program
 
 __all__ = [
     "ForkServer",
@@ -19,9 +18,6 @@ __all__ = [
     "ProcessError",
     "Shape",
     "SyncerProcess",
-    "Tap",
-    "TapConnection",
-    "TinyLearner",
     "child_environment",
     "connect",
     "describe_exit",

@@ -1,6 +1,6 @@
 """Python programs that start in milliseconds, as forks of a process that has imported torch and made nothing yet.
 
-    with ForkServer() as forks, TinyLearner(endpoint, "a", forks=forks) as learner:
+    with ForkServer() as forks, LearnerProcess(script="train.py", forks=forks) as learner:
         ...
 
 A fork is a real process. It has its own pid, session, standard streams, environment, working directory, random seeds,

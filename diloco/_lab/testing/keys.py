@@ -2,7 +2,7 @@
 
     keys = Keys(tmp_path, "a", "b")
     syncer = SyncerProcess(keys=keys)
-    TinyLearner(syncer.endpoint, "a", env=keys.environment("a"))
+    LearnerProcess(syncer.endpoint, script="train.py", env=keys.environment("a"))
 
 The syncer lets in these learners, and who asks it for its status.
 """

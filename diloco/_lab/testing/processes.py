@@ -1,8 +1,7 @@
-"""The processes of a run: a native syncer, any Python program, a tiny learner. All of them are a child.Process."""
+"""The processes of a run: a native syncer, or any Python program. Each of them is a child.Process."""
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import sys
@@ -145,43 +144,3 @@ class LearnerProcess(Process):
         run = ["-m", module] if module else [str(script)] if script else ["-c", code or ""]
         argv = [sys.executable, *run, *(str(argument) for argument in arguments)]
         super().__init__(argv, name=name, env=env, place=place, cwd=cwd, forks=forks)
-
-
-class TinyLearner(LearnerProcess):
-    """Runs diloco._lab.testing.tiny_learner as a process; see its --help for the options."""
-
-    def __init__(
-        self,
-        syncer: str,
-        learner_id: str,
-        *,
-        env: Mapping[str, str] | None = None,
-        place: CommandPlace | None = None,
-        forks: Forks | None = None,
-        **options: object,
-    ) -> None:
-        arguments: list[object] = ["--syncer", syncer, "--id", learner_id]
-        for option, value in options.items():
-            text = json.dumps(value) if isinstance(value, Mapping) else value
-            arguments += ["--" + option.replace("_", "-"), text]
-        module = "diloco._lab.testing.tiny_learner"
-        super().__init__(*arguments, module=module, name=f"learner {learner_id}", env=env, place=place, forks=forks)
-        self.learner_id = learner_id
-
-    def steps(self, count: int, *, timeout_s: float = DEADLINE_S) -> Event:
-        """Blocks until `count` more steps than now have been made; the event of the last of them."""
-        start = self.mark()
-        done = max((event["step"] for event in self.events[:start] if event.get("event") == "step"), default=0)
-        return self.wait_for("step", lambda event: event["step"] >= done + count, timeout_s=timeout_s, start=start)
-
-    def last(self, event: str = "step") -> Event:
-        """Returns the newest event of this name."""
-        with self._changed:
-            return next(found for found in reversed(self.events) if found.get("event") == event)
-
-    def finish(self, timeout_s: float = DEADLINE_S) -> Event:
-        """Lets it end at its next step boundary; its closing report."""
-        self.close_stdin()
-        report = self.wait_for("done", timeout_s=timeout_s)
-        self.wait_success(timeout_s)
-        return report

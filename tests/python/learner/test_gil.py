@@ -10,10 +10,11 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from tiny_learner import TinyLearner
 from toys import QUICK, Pair, train_step
 
 import diloco
-from diloco._lab.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing import SyncerProcess
 
 HELD_S = 5
 SILENCE = {"heartbeat_interval_s": 0.2, "heartbeat_timeout_s": HELD_S / 2}

@@ -19,11 +19,11 @@ import time
 from typing import Any
 
 import torch
+from tiny_learner import Task, loss_of, make_model
 from torch import distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 import diloco
-from diloco._lab.testing.tiny_learner import Task, loss_of, make_model
 from diloco.logs import log_to_stderr
 
 

@@ -20,7 +20,7 @@ def forks(*modules: str) -> ForkServer:
     it is a fork of the server that has all but the last of them."""
     return ForkServer(
         modules or ["tests.python.support.preloaded"],
-        end_quickly=["diloco", "diloco._lab.testing.tiny_learner", "mypy.stubtest"],
+        end_quickly=["diloco", "tests.python.support.tiny_learner", "mypy.stubtest"],
         parent=forks(*modules[:-1]) if modules else None,
     )
 

@@ -14,7 +14,7 @@ import socket
 import struct
 from typing import Any, NamedTuple
 
-from diloco._lab.testing.tap import MESSAGES
+from tap import MESSAGES
 
 NAMES = {number: name for name, number in MESSAGES.items()}
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)

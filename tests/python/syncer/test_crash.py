@@ -12,9 +12,10 @@ import time
 
 import pytest
 from exact_memory import EXACT_MEMORY
+from tiny_learner import TinyLearner
 
 import diloco
-from diloco._lab.testing import ProcessError, SyncerProcess, TinyLearner
+from diloco._lab.testing import ProcessError, SyncerProcess
 
 pytestmark = pytest.mark.timeout(300)
 # Each thread would keep freed blocks of every size.
@@ -332,7 +333,7 @@ def test_sigterm_gives_up_on_a_round_that_cannot_close(run):
 JOINER = """
 import json, random, sys, time
 import torch, diloco
-from diloco._lab.testing.tiny_learner import make_model
+from tiny_learner import make_model
 torch.set_num_threads(1)
 dice = random.Random(3)
 for number in range(int(sys.argv[2])):

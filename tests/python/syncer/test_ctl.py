@@ -105,7 +105,7 @@ def test_sigterm_in_mid_window_loses_no_token(run, program):
     syncer = run.syncer(**KEEPS_ALL)
     code = """
 import sys, diloco, torch
-from diloco._lab.testing.tiny_learner import Task, make_model, loss_of, say
+from tiny_learner import Task, make_model, loss_of, say
 diloco.leave_on_sigterm(10.0)
 model, task = make_model(32, 2, 0), Task(int(sys.argv[3]), 8)
 opt = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.05), model, syncer=sys.argv[1],

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 
+from tiny_learner import make_model
+
 import diloco
-from diloco._lab.testing.tiny_learner import make_model
 
 HUGE_ONCE = """
 import sys, diloco, torch
-from diloco._lab.testing.tiny_learner import Task, make_model, loss_of, say
+from tiny_learner import Task, make_model, loss_of, say
 diloco.logs.log_to_stderr()
 model, task = make_model(64, 2, 0), Task(1, 8)
 opt = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.05), model, syncer=sys.argv[1], learner_id="sick",

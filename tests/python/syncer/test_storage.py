@@ -16,11 +16,11 @@ from launched import until
 from light import end_light, events_of, start_light, wait_all_merged
 from safetensors import safe_open
 from safetensors.torch import load_file, load_model
+from tiny_learner import fingerprint, make_model
 from toys import QUICK, small_model
 
 import diloco
 from diloco._lab.testing import ProcessError
-from diloco._lab.testing.tiny_learner import fingerprint, make_model
 from diloco._model.native import _C
 from diloco._tools.replay.replay import replay, write_safetensors
 from diloco.audit import read_events

@@ -6,9 +6,7 @@ import threading
 
 import pytest
 from launched import until
-
-from diloco._lab.testing import Tap
-from diloco._lab.testing.tap import MESSAGES
+from tap import MESSAGES, Tap
 
 
 def message(name: str, payload: bytes) -> bytes:

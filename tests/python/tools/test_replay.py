@@ -17,10 +17,11 @@ from typing import Any
 import pytest
 import torch
 from launch import forks, run_program
+from tiny_learner import TinyLearner
 from typer.testing import CliRunner
 
 import diloco
-from diloco._lab.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing import SyncerProcess
 from diloco._tools.replay import rounds
 from diloco.cli import app
 

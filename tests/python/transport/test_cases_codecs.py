@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 from launch import forks
 from raw_learner import RawLearner, hello_body, layout_of
+from tiny_learner import TinyLearner, make_model
 from zmtp import Message, RawPeer, checksum, frame, header, pack
 
 import diloco
-from diloco._lab.testing import SyncerProcess, TinyLearner
-from diloco._lab.testing.tiny_learner import make_model
+from diloco._lab.testing import SyncerProcess
 
 pytestmark = pytest.mark.timeout(60)
 

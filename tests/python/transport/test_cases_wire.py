@@ -17,10 +17,10 @@ import pytest
 from launch import forks
 from light import events_of
 from raw_learner import ANCHOR, IMAGE, RawLearner, hello_body, layout_of, step_body
+from tiny_learner import TinyLearner, make_model
 from zmtp import Message, RawPeer, checksum, frame, header, pack
 
-from diloco._lab.testing import SyncerProcess, TinyLearner
-from diloco._lab.testing.tiny_learner import make_model
+from diloco._lab.testing import SyncerProcess
 
 pytestmark = pytest.mark.timeout(60)
 

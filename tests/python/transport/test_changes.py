@@ -7,10 +7,11 @@ shadow, so whoever followed changes to it must have arrived at the same.
 import random
 
 import pytest
+from tiny_learner import TinyLearner
 from toys import LOCKSTEP
 
 import diloco
-from diloco._lab.testing import SyncerProcess, TinyLearner
+from diloco._lab.testing import SyncerProcess
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -7,13 +7,14 @@ import pytest
 import torch
 from light import FIRST, end_light, start_light
 from safetensors.torch import load_file
+from tap import Tap
 from toys import QUICK, small_model
 from typer.testing import CliRunner
 from zmtp import GREETING
 
 import diloco
 from diloco._base.light import light
-from diloco._lab.testing import Keys, Tap
+from diloco._lab.testing import Keys
 from diloco._model.native import _C
 from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
 from diloco.cli import app

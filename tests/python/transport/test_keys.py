@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 from launch import run_diloco
 from light import FIRST, start_light
+from tap import Tap
 from toys import small_model
 
 import diloco
-from diloco._lab.testing import Keys, ProcessError, Tap, syncer_program
+from diloco._lab.testing import Keys, ProcessError, syncer_program
 from diloco._tools.doctor import SyncerSide, check_syncer
 
 

@@ -3,8 +3,7 @@
 import time
 
 import pytest
-
-from diloco._lab.testing import Tap
+from tap import Tap
 
 pytestmark = pytest.mark.timeout(180)
 

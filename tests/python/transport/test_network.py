@@ -5,8 +5,9 @@ from typing import NamedTuple
 
 import pytest
 from light import FIRST, end_light, start_light
+from tiny_learner import TinyLearner
 
-from diloco._lab.testing import Host, Link, ProcessError, SyncerProcess, TinyLearner
+from diloco._lab.testing import Host, Link, ProcessError, SyncerProcess
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 from island_ranks import Job
-
-from diloco._lab.testing import Tap
+from tap import Tap
 
 SETTINGS = {"preset": "auto", "lanes": 2, "chunk_bytes": 512}
 WAYS = pytest.mark.parametrize("ways", [["up"], ["down"], ["up", "down"]], ids="+".join)

@@ -1,6 +1,6 @@
 """A learner small enough to be killed by the dozen: a tiny regression on CPU that reports every step as a JSON line.
 
-    python -m diloco._lab.testing.tiny_learner --syncer 127.0.0.1:29400 --id a --steps 200
+    python -m tests.python.support.tiny_learner --syncer 127.0.0.1:29400 --id a --steps 200
 
 stdout, one object a line:
   start {pid}; joined {state, epoch, versions, join_s, held_out, fingerprint};
@@ -21,12 +21,14 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 
 import diloco
+from diloco._lab.testing import LearnerProcess
+from diloco._lab.testing.child import DEADLINE_S, CommandPlace, Event, Forks
 from diloco.logs import log_to_stderr
 
 HELD_OUT = 256
@@ -263,6 +265,46 @@ def main(argv: list[str] | None = None) -> int:
         print(f"{type(error).__name__}: {error}", file=sys.stderr)
         return 1
     return 0
+
+
+class TinyLearner(LearnerProcess):
+    """Runs this module as a process; see its --help for the options."""
+
+    def __init__(
+        self,
+        syncer: str,
+        learner_id: str,
+        *,
+        env: Mapping[str, str] | None = None,
+        place: CommandPlace | None = None,
+        forks: Forks | None = None,
+        **options: object,
+    ) -> None:
+        arguments: list[object] = ["--syncer", syncer, "--id", learner_id]
+        for option, value in options.items():
+            text = json.dumps(value) if isinstance(value, Mapping) else value
+            arguments += ["--" + option.replace("_", "-"), text]
+        module = "tests.python.support.tiny_learner"
+        super().__init__(*arguments, module=module, name=f"learner {learner_id}", env=env, place=place, forks=forks)
+        self.learner_id = learner_id
+
+    def steps(self, count: int, *, timeout_s: float = DEADLINE_S) -> Event:
+        """Blocks until `count` more steps than now have been made; the event of the last of them."""
+        start = self.mark()
+        done = max((event["step"] for event in self.events[:start] if event.get("event") == "step"), default=0)
+        return self.wait_for("step", lambda event: event["step"] >= done + count, timeout_s=timeout_s, start=start)
+
+    def last(self, event: str = "step") -> Event:
+        """Returns the newest event of this name."""
+        with self._changed:
+            return next(found for found in reversed(self.events) if found.get("event") == event)
+
+    def finish(self, timeout_s: float = DEADLINE_S) -> Event:
+        """Lets it end at its next step boundary; its closing report."""
+        self.close_stdin()
+        report = self.wait_for("done", timeout_s=timeout_s)
+        self.wait_success(timeout_s)
+        return report
 
 
 if __name__ == "__main__":
